@@ -1,11 +1,17 @@
 //! One sled database, and the guard around it.
+//!
+//! sled is made for small values: it writes a page anew at every tenth change and when it splits, and a large page
+//! becomes a file of its own. So blocks stand on *shelves*: trees with so few of them that their one page is written
+//! once. A shelf is named as its first block is.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use sled::transaction::{TransactionError, TransactionResult, Transactional};
 use store_api::Revision;
 use store_mvcc::{BlockMark, HistoryError, verify_block};
 
@@ -13,14 +19,23 @@ use crate::files;
 
 /// What sled keeps of its pages in memory. The archive has a cache of its own.
 const PAGE_CACHE_BYTES: u64 = 1 << 20;
+/// The blocks of a shelf.
+const SHELF_BLOCKS: usize = 8;
+/// Whatever its cache may hold, sled keeps up to 256 pages: after so many blocks came or went, it is worth closing.
+const WARM_BLOCKS: usize = 64;
 /// How long a database that was closed a moment ago may still be locked.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// A directory with blocks that follow each other.
 #[derive(Debug)]
 pub(crate) struct Generation {
-    db: sled::Db,
+    /// Opened when it is needed.
+    db: Option<sled::Db>,
+    /// How many blocks were read or written since then.
+    touched: usize,
     path: PathBuf,
+    /// The shelf of each block, both by their first revisions.
+    shelves: BTreeMap<Revision, Revision>,
     /// The first revision of its first block; none while it is empty.
     pub(crate) first: Option<Revision>,
     /// The last revision of its last block.
@@ -33,54 +48,76 @@ impl Generation {
     /// Opens a directory, or makes it, and reads everything in it.
     pub(crate) fn open(path: &Path) -> Result<(Generation, Vec<BlockMark>), HistoryError> {
         files::create(path).map_err(failed)?;
-        let db = guard(|| open_db(path))?;
-        let mut generation =
-            Generation { db, path: path.to_owned(), first: None, last: Revision(0), bytes: 0 };
-        let marks = guard(|| {
-            let mut marks = Vec::new();
-            for item in generation.db.iter() {
-                let (key, block) = item?;
-                let mark = verify_block(&block).map_err(sled::Error::ReportableBug)?;
-                if key.as_ref() != mark.first.0.to_be_bytes() {
-                    return Err(sled::Error::ReportableBug(format!("a block lies under {key:?}")));
-                }
-                marks.push((mark, block.len()));
-            }
-            Ok(marks)
-        })?;
-        for (mark, len) in &marks {
-            generation.note(*mark, *len);
+        let found = guard(|| blocks_in(&open_db(path)?))?;
+        let mut generation = Generation {
+            db: None,
+            touched: 0,
+            path: path.to_owned(),
+            shelves: BTreeMap::new(),
+            first: None,
+            last: Revision(0),
+            bytes: 0,
+        };
+        for (shelf, mark, len) in &found {
+            generation.note(*shelf, *mark, *len);
         }
-        Ok((generation, marks.into_iter().map(|(mark, _)| mark).collect()))
+        Ok((generation, found.into_iter().map(|(_, mark, _)| mark).collect()))
     }
 
-    fn note(&mut self, mark: BlockMark, len: usize) {
+    fn note(&mut self, shelf: Revision, mark: BlockMark, len: usize) {
+        self.shelves.insert(mark.first, shelf);
         self.first.get_or_insert(mark.first);
         self.last = self.last.max(mark.last);
         self.bytes += len as u64;
     }
 
-    /// Adds blocks; durable when it returns.
+    fn db(&mut self) -> sled::Result<&sled::Db> {
+        let db = self.db.take().map_or_else(|| open_db(&self.path), Ok)?;
+        Ok(self.db.insert(db))
+    }
+
+    /// Adds blocks, all or none; durable when it returns.
     pub(crate) fn append(&mut self, blocks: &[(BlockMark, Bytes)]) -> Result<(), HistoryError> {
+        self.touched += blocks.len();
         guard(|| {
-            let mut batch = sled::Batch::default();
-            for (mark, block) in blocks {
-                batch.insert(&mark.first.0.to_be_bytes(), block.as_ref());
-            }
-            self.db.apply_batch(batch)?;
-            self.db.flush()
+            let db = self.db()?;
+            let shelves = blocks.chunks(SHELF_BLOCKS).map(|shelf| db.open_tree(name(shelf[0].0.first)));
+            let shelved: TransactionResult<(), sled::Error> =
+                shelves.collect::<Result<Vec<_>, _>>()?.transaction(|shelves| {
+                    for (at, (mark, block)) in blocks.iter().enumerate() {
+                        shelves[at / SHELF_BLOCKS].insert(&name(mark.first), block.as_ref())?;
+                    }
+                    Ok(())
+                });
+            shelved.map_err(|(TransactionError::Abort(error) | TransactionError::Storage(error))| error)?;
+            db.flush()
         })?;
         files::sync_all_below(&self.path).map_err(failed)?;
-        for (mark, block) in blocks {
-            self.note(*mark, block.len());
+        for shelf in blocks.chunks(SHELF_BLOCKS) {
+            shelf.iter().for_each(|(mark, block)| self.note(shelf[0].0.first, *mark, block.len()));
         }
         Ok(())
     }
 
     /// A block; none if it is not there.
-    pub(crate) fn read(&self, first: Revision) -> Result<Option<Bytes>, HistoryError> {
-        let found = guard(|| self.db.get(first.0.to_be_bytes()))?;
-        Ok(found.map(|block| Bytes::copy_from_slice(&block)))
+    pub(crate) fn read(&mut self, first: Revision) -> Result<Option<Bytes>, HistoryError> {
+        let Some(shelf) = self.shelves.get(&first).copied() else { return Ok(None) };
+        self.touched += 1;
+        let found = guard(|| self.db()?.open_tree(name(shelf))?.get(name(first)))?;
+        Ok(found.map(Bytes::from_owner))
+    }
+
+    /// Gives back what sled keeps in memory, if that may be much.
+    pub(crate) fn rest(&mut self) -> Result<(), HistoryError> {
+        if self.touched >= WARM_BLOCKS { self.close() } else { Ok(()) }
+    }
+
+    fn close(&mut self) -> Result<(), HistoryError> {
+        self.touched = 0;
+        guard(|| {
+            self.db = None;
+            Ok(())
+        })
     }
 
     /// What it takes on the disk.
@@ -89,14 +126,34 @@ impl Generation {
     }
 
     /// Closes it and removes its directory.
-    pub(crate) fn remove(self) -> Result<(), HistoryError> {
-        let Generation { db, path, .. } = self;
-        guard(|| {
-            drop(db);
-            Ok(())
-        })?;
-        files::remove(&path).map_err(failed)
+    pub(crate) fn remove(mut self) -> Result<(), HistoryError> {
+        self.close()?;
+        files::remove(&self.path).map_err(failed)
     }
+}
+
+/// What a block or a shelf is found by.
+fn name(first: Revision) -> [u8; 8] {
+    first.0.to_be_bytes()
+}
+
+/// Reads all blocks, oldest first: the shelf of each, which it is, and its bytes.
+fn blocks_in(db: &sled::Db) -> sled::Result<Vec<(Revision, BlockMark, usize)>> {
+    let mut found = Vec::new();
+    for shelf in db.tree_names() {
+        for item in db.open_tree(&shelf)?.iter() {
+            let (key, block) = item?;
+            let mark = verify_block(&block).map_err(sled::Error::ReportableBug)?;
+            if key.as_ref() != name(mark.first) {
+                return Err(sled::Error::ReportableBug(format!("a block lies under {key:?}")));
+            }
+            let earlier = |_| sled::Error::Unsupported("it was written by an earlier release".to_owned());
+            let shelf = u64::from_be_bytes(shelf.as_ref().try_into().map_err(earlier)?);
+            found.push((Revision(shelf), mark, block.len()));
+        }
+    }
+    found.sort_by_key(|(_, mark, _)| mark.first);
+    Ok(found)
 }
 
 fn open_db(path: &Path) -> sled::Result<sled::Db> {

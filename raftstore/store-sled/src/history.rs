@@ -159,6 +159,7 @@ impl Shared {
     }
 
     fn begin_generation(&self, state: &mut State) -> Result<(), HistoryError> {
+        state.generations.values_mut().try_for_each(Generation::rest)?;
         let number = state.next_number;
         let (generation, _) = Generation::open(&path_of(&self.root, number))?;
         state.generations.insert(number, generation);
@@ -181,9 +182,16 @@ impl Shared {
     }
 
     fn read(&self, mark: BlockMark) -> Result<Bytes, HistoryError> {
-        let state = self.lock();
-        let holds = |generation: &&Generation| generation.first.is_some_and(|first| first <= mark.first);
-        let generation = state.generations.values().rev().find(holds);
+        let mut state = self.lock();
+        let mut generation = None;
+        for (age, one) in state.generations.values_mut().rev().enumerate() {
+            if generation.is_none() && one.first.is_some_and(|first| first <= mark.first) {
+                generation = Some(one);
+            } else if age > 0 {
+                // Memory has pages of the one that is written and of the one that is read, however many there are.
+                one.rest()?;
+            }
+        }
         let missing = || HistoryError::Damaged(format!("the block {mark:?} is missing"));
         generation.map_or(Ok(None), |generation| generation.read(mark.first))?.ok_or_else(missing)
     }
