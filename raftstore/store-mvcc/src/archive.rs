@@ -17,18 +17,22 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
-use store_api::{KeyValue, Revision};
+use store_api::Revision;
 use tokio::sync::Notify;
 
 use crate::history::{Block, BlockMark, History, HistoryError, MemoryHistory};
+use crate::hub::give_way;
 use crate::old::{Old, Place};
+use crate::packed::Packed;
+use crate::prefetch::prefetch;
 use crate::view::View;
 
 /// How many blocks that were read stay in memory.
 const CACHED_BLOCKS: usize = 32;
 /// How many bytes of values one call of [`Archive::advance`] moves, about.
 const MOVE_BYTES_MAX: u64 = 4 << 20;
+/// How many values, about: writes wait while they are picked.
+const MOVE_VALUES_MAX: usize = 8 * 1024;
 /// How many revisions it looks through.
 const SCAN_RECORDS_MAX: usize = 64 * 1024;
 /// How many blocks that are there already it takes up.
@@ -196,27 +200,39 @@ impl Archive {
         if excess == 0 || (resident_bytes > 0 && excess < worthwhile) {
             return Ok(more);
         }
-        let pieces = self.cut(whose, &view, moved, excess.min(MOVE_BYTES_MAX))?;
-        let encode = |piece: &Piece| (piece.mark, Block::encode(piece.mark, view.applied().0, &piece.values));
-        let blocks: Vec<(BlockMark, Bytes)> = pieces.iter().map(encode).collect();
-        // While the disk works, the writer need not copy what the view has.
+        let pieces = self.cut(whose, &view, moved, excess.min(MOVE_BYTES_MAX));
+        let applied = view.applied().0;
+        // From here on the writer need not copy what the view has.
         drop(view);
-        self.history.append(blocks).await?;
-        let mut inner = self.inner();
-        if inner.cursor(whose).epoch != epoch {
-            // Another state is there by now. Its past is the same, as far as this one goes.
-            inner.blocks.extend(pieces.iter().map(|piece| (piece.mark.last, piece.mark)));
-            return Ok(true);
-        }
+        let mut blocks = Vec::with_capacity(pieces.len());
         for piece in &pieces {
-            inner.blocks.insert(piece.mark.last, piece.mark);
-            let cursor = inner.cursor(whose);
+            blocks.push((piece.mark, Block::encode(piece.mark, applied, &piece.values()?)));
+            give_way().await;
+        }
+        self.history.append(blocks).await?;
+        if self.note_moved(whose, epoch, &pieces) {
+            for piece in &pieces {
+                prefetch(piece.olds.iter().map(|old| old.bytes()));
+                piece.olds.iter().for_each(|old| old.leave());
+            }
+        }
+        Ok(true)
+    }
+
+    /// Notes blocks that history has now; whether the state that they were cut from is still there.
+    fn note_moved(&self, whose: Whose, epoch: u64, pieces: &[Piece]) -> bool {
+        let mut inner = self.inner();
+        // Should another state be there by now, its past is the same as far as this one goes.
+        inner.blocks.extend(pieces.iter().map(|piece| (piece.mark.last, piece.mark)));
+        let cursor = inner.cursor(whose);
+        if cursor.epoch != epoch {
+            return false;
+        }
+        for piece in pieces {
             cursor.moved = piece.mark.last;
             cursor.pending_bytes = cursor.pending_bytes.saturating_sub(piece.bytes);
         }
-        drop(inner);
-        pieces.iter().flat_map(|piece| &piece.olds).for_each(|old| old.leave());
-        Ok(true)
+        true
     }
 
     /// Lets go of what history has already. `None`: it has nothing more of the state's past; otherwise
@@ -282,35 +298,24 @@ impl Archive {
     }
 
     /// Cuts the oldest values in memory into blocks, until these have `bytes`.
-    fn cut(
-        &self,
-        whose: Whose,
-        view: &View,
-        moved: Revision,
-        mut bytes: u64,
-    ) -> Result<Vec<Piece>, HistoryError> {
+    fn cut(&self, whose: Whose, view: &View, moved: Revision, mut bytes: u64) -> Vec<Piece> {
         let scanned = self.inner().cursor(whose).scanned;
-        let mut pieces = Vec::new();
+        let (mut pieces, mut values) = (Vec::new(), 0);
         let mut piece: Option<Piece> = None;
         for (revision, record) in view.records_in(moved.next().max(view.compacted())..=scanned) {
             let mark = BlockMark { first: revision, last: revision, chain_hash: record.chain_hash };
             let growing = piece.get_or_insert_with(|| Piece::new(mark));
             growing.mark = BlockMark { first: growing.mark.first, ..mark };
-            let mut ended: Vec<&Arc<Old>> = record.ended().collect();
-            ended.sort_by(|a, b| a.key().cmp(b.key()));
-            for old in ended {
-                let value = old.here().ok_or_else(|| {
-                    HistoryError::Damaged(format!("a value ended by {revision} is neither here nor there"))
-                })?;
-                growing.bytes += old.bytes();
-                growing.values.push((revision, value));
-                growing.olds.push(Arc::clone(old));
-            }
+            let before = growing.olds.len();
+            growing.olds.extend(record.ended().cloned());
+            growing.olds[before..].sort_by(|a, b| a.key().cmp(b.key()));
+            growing.bytes += record.ended_bytes();
             if growing.bytes >= self.config.block_bytes {
                 bytes = bytes.saturating_sub(growing.bytes);
+                values += growing.olds.len();
                 pieces.extend(piece.take());
             }
-            if bytes == 0 {
+            if bytes == 0 || values >= MOVE_VALUES_MAX {
                 break;
             }
         }
@@ -318,28 +323,31 @@ impl Archive {
         if pieces.is_empty() || bytes > 0 {
             pieces.extend(piece);
         }
-        Ok(pieces)
+        pieces
     }
 
     /// The values, in order: from memory or history. Waits while the history is being repaired.
-    pub(crate) async fn fetch(&self, places: &[Place]) -> Result<Vec<Arc<KeyValue>>, HistoryError> {
-        let mut values = Vec::with_capacity(places.len());
-        let mut recent: Option<(BlockMark, Arc<Block>)> = None;
-        for place in places {
-            values.push(match (place.here(), place) {
-                (Some(kv), _) => kv,
-                (None, Place::Old(old)) => self.find(old, &mut recent).await?,
-                (None, Place::Here(kv)) => Arc::clone(kv),
-            });
+    pub(crate) async fn fetch(&self, places: &[Place]) -> Result<Vec<Packed>, HistoryError> {
+        let mut values: Vec<_> = places.iter().map(Place::here).collect();
+        let away = places.iter().zip(&mut values).filter_map(|(place, value)| match place {
+            Place::Old(old) if value.is_none() => Some((old.ended, old, value)),
+            _ => None,
+        });
+        // In the order of history, so that each block is read once.
+        let mut away: Vec<_> = away.collect();
+        away.sort_unstable_by_key(|(ended, ..)| *ended);
+        let mut recent = None;
+        for (_, old, value) in away {
+            *value = Some(self.find(old, &mut recent).await?);
         }
-        Ok(values)
+        Ok(values.into_iter().flatten().collect())
     }
 
     async fn find(
         &self,
         old: &Old,
         recent: &mut Option<(BlockMark, Arc<Block>)>,
-    ) -> Result<Arc<KeyValue>, HistoryError> {
+    ) -> Result<Packed, HistoryError> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -545,22 +553,30 @@ impl Archive {
     }
 }
 
-fn value_in(block: &Block, old: &Old) -> Result<Arc<KeyValue>, HistoryError> {
+fn value_in(block: &Block, old: &Old) -> Result<Packed, HistoryError> {
     let found = block.get(old.ended, old.key()).filter(|kv| kv.mod_revision == old.mod_revision);
     let missing = || HistoryError::Damaged(format!("a block lacks what {} ended", old.ended));
-    found.cloned().ok_or_else(missing)
+    found.as_ref().map(Packed::new).ok_or_else(missing)
 }
 
 /// A block in the making.
 struct Piece {
     mark: BlockMark,
     bytes: u64,
-    values: Vec<(Revision, Arc<KeyValue>)>,
     olds: Vec<Arc<Old>>,
 }
 
 impl Piece {
     fn new(mark: BlockMark) -> Piece {
-        Piece { mark, bytes: 0, values: Vec::new(), olds: Vec::new() }
+        Piece { mark, bytes: 0, olds: Vec::new() }
+    }
+
+    /// Each behind the revision that ended it.
+    fn values(&self) -> Result<Vec<(Revision, Packed)>, HistoryError> {
+        let value = |old: &Arc<Old>| {
+            let lost = || format!("a value ended by {} is neither here nor there", old.ended);
+            Ok((old.ended, old.here().ok_or_else(|| HistoryError::Damaged(lost()))?))
+        };
+        self.olds.iter().map(value).collect()
     }
 }

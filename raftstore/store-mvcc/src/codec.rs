@@ -1,7 +1,8 @@
 //! How numbers and byte strings lie in a snapshot: little-endian u64, and a length before bytes.
 
-use bytes::Bytes;
-use store_api::{KeyValue, Revision, StoreLeaseId};
+use store_api::{Revision, StoreLeaseId};
+
+use crate::packed::Fields;
 
 pub(crate) fn put_u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
@@ -12,11 +13,10 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-pub(crate) fn put_key_value(out: &mut Vec<u8>, kv: &KeyValue) {
-    put_bytes(out, &kv.key);
-    put_bytes(out, &kv.value);
-    let KeyValue { create_revision, mod_revision, version, lease: StoreLeaseId(lease), .. } = kv;
-    for number in [create_revision.0, mod_revision.0, *version, *lease] {
+pub(crate) fn put_key_value(out: &mut Vec<u8>, kv: &Fields<'_>) {
+    put_bytes(out, kv.key);
+    put_bytes(out, kv.value);
+    for number in kv.numbers() {
         put_u64(out, number);
     }
 }
@@ -52,12 +52,10 @@ impl<'a> Take<'a> {
         Some(head)
     }
 
-    pub(crate) fn key_value(&mut self) -> Option<KeyValue> {
-        let (key, value) = (self.bytes()?, self.bytes()?);
-        let buffer = Bytes::from([key, value].concat());
-        Some(KeyValue {
-            key: buffer.slice(..key.len()),
-            value: buffer.slice(key.len()..),
+    pub(crate) fn key_value(&mut self) -> Option<Fields<'a>> {
+        Some(Fields {
+            key: self.bytes()?,
+            value: self.bytes()?,
             create_revision: Revision(self.u64()?),
             mod_revision: Revision(self.u64()?),
             version: self.u64()?,

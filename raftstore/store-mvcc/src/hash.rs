@@ -2,8 +2,9 @@
 //! machine and in every version.
 
 use sha2::{Digest, Sha256};
-use store_api::{Event, EventKind, KeyValue, Revision, Setting, StoreLeaseId};
+use store_api::{Event, EventKind, Revision, Setting};
 
+use crate::packed::Fields;
 use crate::state::StoreLease;
 
 fn first_eight(hasher: Sha256) -> u64 {
@@ -21,15 +22,13 @@ pub(crate) fn bytes(bytes: &[u8]) -> u64 {
 }
 
 /// The hash of one key with everything that belongs to it.
-pub(crate) fn key_value(kv: &KeyValue) -> u64 {
+pub(crate) fn key_value(kv: &Fields<'_>) -> u64 {
     let mut hasher = Sha256::new();
     hasher.update((kv.key.len() as u64).to_le_bytes());
-    hasher.update(&kv.key);
+    hasher.update(kv.key);
     hasher.update((kv.value.len() as u64).to_le_bytes());
-    hasher.update(&kv.value);
-    let KeyValue { create_revision, mod_revision, version, lease: StoreLeaseId(lease), .. } = kv;
-    let numbers = [create_revision.0, mod_revision.0, *version, *lease];
-    hasher.update(numbers.map(u64::to_le_bytes).as_flattened());
+    hasher.update(kv.value);
+    hasher.update(kv.numbers().map(u64::to_le_bytes).as_flattened());
     first_eight(hasher)
 }
 

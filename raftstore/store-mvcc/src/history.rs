@@ -10,16 +10,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use store_api::{KeyValue, LogIndex, Revision};
+use store_api::{LogIndex, Revision};
 
 use crate::codec::{self, Take};
 use crate::hash;
+use crate::packed::{Fields, Packed};
 
 const FORMAT: u64 = 1;
+/// A block has seven numbers, and so has each value in it.
+const NUMBERS_BYTES: usize = 7 * 8;
 
 /// Why old values cannot be had from history, or put there.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,26 +80,29 @@ pub trait History: Debug + Send + Sync + 'static {
 /// A block as it is in memory: ended values, ordered by the revision that ended them, then by key.
 #[derive(Debug)]
 pub(crate) struct Block {
-    values: Vec<(Revision, Arc<KeyValue>)>,
+    bytes: Bytes,
+    /// Which revision ended each value, and where it begins. Most readers want few of them.
+    values: Vec<(Revision, usize)>,
 }
 
 impl Block {
     /// The bytes of a block of these values, which are sorted. `applied` is for whoever looks at a dump.
-    pub(crate) fn encode(mark: BlockMark, applied: LogIndex, values: &[(Revision, Arc<KeyValue>)]) -> Bytes {
-        let mut out = Vec::new();
+    pub(crate) fn encode(mark: BlockMark, applied: LogIndex, values: &[(Revision, Packed)]) -> Bytes {
+        let bytes: usize = values.iter().map(|(_, kv)| NUMBERS_BYTES + kv.fields().bytes() as usize).sum();
+        let mut out = Vec::with_capacity(NUMBERS_BYTES + bytes);
         for number in [FORMAT, mark.first.0, mark.last.0, applied.0, mark.chain_hash, values.len() as u64] {
             codec::put_u64(&mut out, number);
         }
         for (ended, kv) in values {
             codec::put_u64(&mut out, ended.0);
-            codec::put_key_value(&mut out, kv);
+            codec::put_key_value(&mut out, &kv.fields());
         }
         let digest = hash::bytes(&out);
         codec::put_u64(&mut out, digest);
         Bytes::from(out)
     }
 
-    fn decode(bytes: &[u8]) -> Result<(BlockMark, Block), String> {
+    fn decode(bytes: &Bytes) -> Result<(BlockMark, Block), String> {
         let body = checked(bytes)?;
         let mut take = Take(body);
         let short = "the block is too short";
@@ -105,13 +111,14 @@ impl Block {
         let mut values = Vec::new();
         for _ in 0..count {
             let ended = Revision(take.u64().ok_or(short)?);
-            values.push((ended, Arc::new(take.key_value().ok_or(short)?)));
+            values.push((ended, body.len() - take.0.len()));
+            take.key_value().ok_or(short)?;
         }
-        Ok((mark, Block { values }))
+        Ok((mark, Block { bytes: bytes.clone(), values }))
     }
 
     /// Reads a block that was stored under `mark`.
-    pub(crate) fn read(mark: BlockMark, bytes: &[u8]) -> Result<Block, HistoryError> {
+    pub(crate) fn read(mark: BlockMark, bytes: &Bytes) -> Result<Block, HistoryError> {
         let block = match Block::decode(bytes) {
             Ok((found, block)) if found == mark => Ok(block),
             Ok((found, _)) => Err(format!("block {found:?} is where {mark:?} should be")),
@@ -121,9 +128,11 @@ impl Block {
     }
 
     /// The value that `ended` ended.
-    pub(crate) fn get(&self, ended: Revision, key: &[u8]) -> Option<&Arc<KeyValue>> {
-        let at = self.values.binary_search_by(|(found, kv)| (*found, kv.key.as_ref()).cmp(&(ended, key)));
-        at.ok().map(|at| &self.values[at].1)
+    pub(crate) fn get(&self, ended: Revision, key: &[u8]) -> Option<Fields<'_>> {
+        let from = |offset: usize| Take(&self.bytes[offset..]);
+        let at =
+            self.values.binary_search_by_key(&(ended, Some(key)), |(found, at)| (*found, from(*at).bytes()));
+        from(self.values[at.ok()?].1).key_value()
     }
 }
 

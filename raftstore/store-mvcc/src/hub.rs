@@ -396,7 +396,7 @@ impl Drop for Watcher {
 }
 
 /// Lets other tasks of whatever executor this is run once.
-async fn give_way() {
+pub(crate) async fn give_way() {
     let mut gave_way = false;
     std::future::poll_fn(|context| {
         if std::mem::replace(&mut gave_way, true) {

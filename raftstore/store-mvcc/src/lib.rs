@@ -18,19 +18,22 @@
 //! No disk, no consensus, no clock and no tasks. Leases do not expire here: somebody proposes their
 //! revocation. Somebody else implements [`History`] over a disk.
 //!
-//! Reading order: [`mvcc`], `path`, `state`, `old`, `origin`, [`view`], `past`, [`hub`], [`snapshot`], [`history`],
-//! [`archive`].
+//! Reading order: [`mvcc`], `path`, `state` with `index` and `packed`, `old`, `origin`, [`view`], `past`, [`hub`],
+//! [`snapshot`], [`history`], [`archive`].
 
 pub mod archive;
 mod codec;
 mod hash;
 pub mod history;
 pub mod hub;
+mod index;
 pub mod mvcc;
 mod old;
 mod origin;
+mod packed;
 mod past;
 mod path;
+mod prefetch;
 pub mod snapshot;
 mod state;
 pub mod view;

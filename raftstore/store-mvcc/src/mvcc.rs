@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use store_api::{
-    Command, CommandOutcome, KeyValue, LogIndex, Revision, Setting, StoreLeaseId, Term, Txn, TxnResult,
+    Command, CommandOutcome, KeyValue, LogIndex, Op, Revision, Setting, StoreLeaseId, Term, Txn, TxnResult,
     WriteError,
 };
 
 use crate::archive::Archive;
 use crate::origin::{Made, Origins, Written};
+use crate::packed::Fields;
 use crate::path::Path;
 use crate::state::{Draft, RevisionRecord, State, StoreLease};
 use crate::view::{Newest, Reader, View};
@@ -105,8 +106,8 @@ impl Mvcc {
             let known = kv.lease == StoreLeaseId(0) || state.leases.contains_key(&kv.lease);
             // A lease that is gone takes its keys with it; those are a moment from that.
             let kv = if known { kv } else { KeyValue { lease: StoreLeaseId(0), ..kv } };
-            state.attach(&kv);
-            if !state.insert_base(kv) {
+            state.attach(&kv.key, kv.lease);
+            if !state.insert_base(&Fields::of(&kv)) {
                 return Err("a key is there twice".to_owned());
             }
         }
@@ -189,6 +190,11 @@ pub struct Entry<'a> {
 }
 
 impl Entry<'_> {
+    /// Says which commands are about to be applied, which then takes less time.
+    pub fn expect<'c>(&self, commands: impl Iterator<Item = &'c Command>) {
+        self.state.prefetch(commands.filter_map(first_put));
+    }
+
     /// Applies a command of this entry, and keeps with the revision, if one is made, when it was written and
     /// by whom. Refused, it changes nothing.
     pub fn apply(&mut self, command: &Command, fence: Option<Term>, written: Written<'_>) -> Applied {
@@ -201,6 +207,18 @@ impl Entry<'_> {
         let effect = applying.effect;
         self.state.reclaim(RECLAIM_PER_APPLY);
         Applied { outcome, effect }
+    }
+}
+
+/// The key that a command puts, if it is of the usual kind.
+fn first_put(command: &Command) -> Option<&[u8]> {
+    match command {
+        Command::Txn(Txn { success, .. }) => match success.first()? {
+            Op::Put { key, .. } => Some(key),
+            _ => None,
+        },
+        Command::Guarded { command, .. } => first_put(command),
+        _ => None,
     }
 }
 

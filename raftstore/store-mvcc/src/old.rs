@@ -1,41 +1,39 @@
 //! Values that were overwritten or deleted, and what each revision did: the index of the past. The
 //! values themselves leave memory for [`crate::history`] when they are old enough.
 
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use imbl::Vector;
-use store_api::{EventKind, Key, KeyValue, Revision};
+use store_api::{EventKind, Revision};
 
 use crate::origin::Made;
+use crate::packed::{Fields, Packed};
 
 /// A value that was overwritten or deleted in revision `ended`. All views share it, so that its value
 /// leaves all of them at once.
 #[derive(Debug)]
 pub(crate) struct Old {
-    key: Key,
+    key: Arc<[u8]>,
     pub(crate) mod_revision: Revision,
     pub(crate) ended: Revision,
     value_bytes: u32,
-    value: Mutex<Option<Arc<KeyValue>>>,
+    value: Mutex<Option<Packed>>,
 }
 
 impl Old {
-    pub(crate) fn new(kv: &Arc<KeyValue>, ended: Revision) -> Old {
+    pub(crate) fn new(key: Arc<[u8]>, kv: &Packed, ended: Revision) -> Old {
+        let Fields { mod_revision, value, .. } = kv.fields();
         Old {
-            key: kv.key.clone(),
-            mod_revision: kv.mod_revision,
+            key,
+            mod_revision,
             ended,
-            value_bytes: u32::try_from(kv.value.len()).expect("invariant: a value is smaller than 4 GiB"),
-            value: Mutex::new(Some(Arc::clone(kv))),
+            value_bytes: u32::try_from(value.len()).expect("invariant: a value is smaller than 4 GiB"),
+            value: Mutex::new(Some(kv.clone())),
         }
     }
 
     pub(crate) fn key(&self) -> &[u8] {
-        &self.key
-    }
-
-    pub(crate) fn shared_key(&self) -> &Key {
         &self.key
     }
 
@@ -45,7 +43,7 @@ impl Old {
     }
 
     /// The value, if it is in memory.
-    pub(crate) fn here(&self) -> Option<Arc<KeyValue>> {
+    pub(crate) fn here(&self) -> Option<Packed> {
         self.slot().clone()
     }
 
@@ -56,7 +54,7 @@ impl Old {
         drop(gone);
     }
 
-    fn slot(&self) -> MutexGuard<'_, Option<Arc<KeyValue>>> {
+    fn slot(&self) -> MutexGuard<'_, Option<Packed>> {
         // No statement under the lock can panic.
         self.value.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -74,7 +72,7 @@ pub(crate) struct Change {
 #[derive(Clone, Debug)]
 pub(crate) enum After {
     /// It is as it was then.
-    Live(Arc<KeyValue>),
+    Live(Packed),
     /// It was changed again since.
     Old(Arc<Old>),
     /// It was deleted; `prev` has its name.
@@ -91,19 +89,69 @@ impl Change {
 
     pub(crate) fn key(&self) -> &[u8] {
         match (&self.after, &self.prev) {
-            (After::Live(kv), _) => &kv.key,
+            (After::Live(kv), _) => kv.key(),
             (After::Old(old), _) => old.key(),
             (After::Deleted, Some(prev)) => prev.key(),
             (After::Deleted, None) => &[],
         }
     }
 
+    /// Where the value is that it put, unless it deleted.
+    pub(crate) fn put(&self) -> Option<Place> {
+        match &self.after {
+            After::Live(kv) => Some(Place::Here(kv.clone())),
+            After::Old(old) => Some(Place::Old(Arc::clone(old))),
+            After::Deleted => None,
+        }
+    }
+
     /// About how many bytes of key and value a snapshot has of it.
     pub(crate) fn bytes(&self) -> u64 {
         match &self.after {
-            After::Live(kv) => (kv.key.len() + kv.value.len()) as u64,
+            After::Live(kv) => kv.fields().bytes(),
             After::Old(old) => old.bytes(),
             After::Deleted => self.key().len() as u64,
+        }
+    }
+}
+
+/// The changes of a revision. Most have one, which needs no list.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Changes {
+    #[default]
+    None,
+    One(Change),
+    Many(Arc<Vec<Change>>),
+}
+
+impl Changes {
+    pub(crate) fn push(&mut self, change: Change) {
+        match self {
+            Changes::None => *self = Changes::One(change),
+            Changes::One(first) => *self = Changes::Many(Arc::new(vec![first.clone(), change])),
+            Changes::Many(all) => Arc::make_mut(all).push(change),
+        }
+    }
+}
+
+impl Deref for Changes {
+    type Target = [Change];
+
+    fn deref(&self) -> &[Change] {
+        match self {
+            Changes::None => &[],
+            Changes::One(change) => std::slice::from_ref(change),
+            Changes::Many(all) => all,
+        }
+    }
+}
+
+impl DerefMut for Changes {
+    fn deref_mut(&mut self) -> &mut [Change] {
+        match self {
+            Changes::None => &mut [],
+            Changes::One(change) => std::slice::from_mut(change),
+            Changes::Many(all) => Arc::make_mut(all).as_mut_slice(),
         }
     }
 }
@@ -114,7 +162,7 @@ pub(crate) struct Record {
     /// The hash of this revision and all before it.
     pub(crate) chain_hash: u64,
     /// In the order of the transaction, at most one a key.
-    pub(crate) changes: Arc<[Change]>,
+    pub(crate) changes: Changes,
     /// When it was made and by whom: in no hash.
     pub(crate) made: Made,
 }
@@ -202,16 +250,16 @@ impl Records {
 #[derive(Clone, Debug)]
 pub(crate) enum Place {
     /// In memory.
-    Here(Arc<KeyValue>),
+    Here(Packed),
     /// Among the old ones: in memory or in history.
     Old(Arc<Old>),
 }
 
 impl Place {
     /// The value, if it is in memory.
-    pub(crate) fn here(&self) -> Option<Arc<KeyValue>> {
+    pub(crate) fn here(&self) -> Option<Packed> {
         match self {
-            Place::Here(kv) => Some(Arc::clone(kv)),
+            Place::Here(kv) => Some(kv.clone()),
             Place::Old(old) => old.here(),
         }
     }
@@ -225,7 +273,7 @@ mod tests {
     fn revisions_are_found_by_counting_from_the_first_that_is_left() {
         let mut records = Records::default();
         for revision in 5..1005 {
-            let record = Record { chain_hash: revision, changes: [].into(), made: Made::default() };
+            let record = Record { chain_hash: revision, changes: Changes::default(), made: Made::default() };
             records.push(Revision(revision), record);
         }
         for revision in 5..305 {

@@ -3,6 +3,7 @@
 use store_api::{Author, EventKind, Key, KeyHistory, KeyVersion, Revision, TimeError, WrittenAt};
 
 use crate::old::Record;
+use crate::packed::Packed;
 use crate::view::View;
 
 /// A search for the revision of a time, as far as it came.
@@ -25,7 +26,7 @@ impl View {
             ..KeyHistory::default()
         };
         let limit = if limit == 0 { usize::MAX } else { limit };
-        let live = self.get(key);
+        let live = self.state().get(key).map(Packed::fields);
         let put = |revision, bytes| self.version(revision, EventKind::Put, bytes);
         // From the newest to the oldest.
         let mut versions = Vec::new();

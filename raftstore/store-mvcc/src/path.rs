@@ -7,10 +7,11 @@
 use std::cmp::Ordering;
 
 use store_api::{
-    Command, CommandOutcome, Compare, CompareTarget, KeyValue, Op, OpResult, Operand, Range, RangeResult,
-    ReadError, Relation, Revision, StoreLeaseId, Txn, TxnResult, WriteError,
+    Command, CommandOutcome, Compare, CompareTarget, Op, OpResult, Operand, Range, RangeResult, ReadError,
+    Relation, Revision, StoreLeaseId, Txn, TxnResult, WriteError,
 };
 
+use crate::packed::{Fields, Packed};
 use crate::state::{Draft, State};
 use crate::view::{Reader, View};
 
@@ -38,7 +39,7 @@ impl<'a> Path<'a> {
 }
 
 fn holds(state: &State, compare: &Compare) -> bool {
-    let kv = state.get(&compare.key);
+    let kv = state.get(&compare.key).map(Packed::fields);
     match &compare.target {
         CompareTarget::ModRevisionIs(revision) => kv.map_or(Revision(0), |kv| kv.mod_revision) == *revision,
         CompareTarget::CreateRevisionIs(revision) => {
@@ -48,21 +49,21 @@ fn holds(state: &State, compare: &Compare) -> bool {
         CompareTarget::ValueIs(value) => kv.is_some_and(|kv| kv.value == *value),
         CompareTarget::Exists => kv.is_some(),
         CompareTarget::Relation(Relation { range: None, is, operand }) => {
-            relate(kv.map(AsRef::as_ref), operand).is_some_and(|ordering| is.holds(ordering))
+            relate(kv, operand).is_some_and(|ordering| is.holds(ordering))
         }
         CompareTarget::Relation(Relation { range: Some(range), is, operand }) => {
             let mut kvs = state.live_in(range).peekable();
             if kvs.peek().is_none() {
                 return relate(None, operand).is_some_and(|ordering| is.holds(ordering));
             }
-            kvs.all(|kv| relate(Some(kv), operand).is_some_and(|ordering| is.holds(ordering)))
+            kvs.all(|kv| relate(Some(kv.fields()), operand).is_some_and(|ordering| is.holds(ordering)))
         }
     }
 }
 
 /// How a property of `kv` is ordered towards the operand; `None` where there is nothing to compare.
-fn relate(kv: Option<&KeyValue>, operand: &Operand) -> Option<Ordering> {
-    let number = |property: fn(&KeyValue) -> u64, than: i64| {
+fn relate(kv: Option<Fields<'_>>, operand: &Operand) -> Option<Ordering> {
+    let number = |property: fn(Fields<'_>) -> u64, than: i64| {
         // Revisions, versions and lease ids are etcd's signed numbers.
         (kv.map_or(0, property) as i64).cmp(&than)
     };
@@ -71,7 +72,7 @@ fn relate(kv: Option<&KeyValue>, operand: &Operand) -> Option<Ordering> {
         Operand::CreateRevision(than) => number(|kv| kv.create_revision.0, *than),
         Operand::ModRevision(than) => number(|kv| kv.mod_revision.0, *than),
         Operand::Lease(than) => number(|kv| kv.lease.0, *than),
-        Operand::Value(than) => kv?.value.cmp(than),
+        Operand::Value(than) => kv?.value.cmp(&than[..]),
     })
 }
 
@@ -131,13 +132,13 @@ impl State {
         match op {
             Op::Put { key, value, lease } => self.run_put(key, value, *lease, draft),
             Op::Update { key, value, lease } => {
-                let present = self.get(key).cloned().expect("invariant: the way was admitted");
+                let present = self.get(key).map(Packed::unpack).expect("invariant: the way was admitted");
                 let value = value.as_ref().unwrap_or(&present.value);
                 self.run_put(key, value, lease.unwrap_or(present.lease), draft)
             }
             Op::Delete { range } => {
                 draft.ops.deletes += 1;
-                let doomed: Vec<_> = self.live_in(range).cloned().collect();
+                let doomed: Vec<_> = self.live_in(range).map(Packed::unpack).collect();
                 for kv in &doomed {
                     self.delete(&kv.key, draft);
                 }

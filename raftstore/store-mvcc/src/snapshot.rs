@@ -18,6 +18,7 @@
 //! the hashes it arrives at: so a snapshot that does not describe the state it was taken from is
 //! refused, not believed.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -27,9 +28,11 @@ use store_api::{EventKind, KeyRange, LogIndex, Revision, Setting, StoreLeaseId, 
 use crate::archive::{Archive, Pin};
 use crate::codec::{self, Take};
 use crate::history::HistoryError;
+use crate::hub::give_way;
 use crate::mvcc::Mvcc;
-use crate::old::{After, Change, Place, Record};
+use crate::old::{Change, Place, Record};
 use crate::origin::{self, Made};
+use crate::packed::Packed;
 use crate::state::{Draft, State, StoreLease};
 use crate::view::View;
 
@@ -40,6 +43,9 @@ const FORMAT: u32 = 3;
 const FORMAT_WITHOUT_ORIGINS: u32 = 2;
 /// About how many bytes the making of a revision takes.
 const ORIGIN_BYTES: usize = 48;
+/// The values of so many frames are fetched together. History has them by when they ended, in another order than
+/// frames: fetched for one frame, nearly each value would cost a block.
+const FRAMES_AHEAD: usize = 128;
 const FRAME_HEAD_BYTES: usize = 8;
 /// More than any frame can be: a length beyond it is damage, and is not waited for.
 const FRAME_BYTES_MAX: usize = 1 << 30;
@@ -86,6 +92,8 @@ pub struct SnapshotWriter {
     frame_bytes: usize,
     digest: Sha256,
     stage: Stage,
+    /// The values that the next frames have, in their order.
+    ahead: VecDeque<Packed>,
 }
 
 #[derive(Debug)]
@@ -107,7 +115,15 @@ enum Stage {
 impl SnapshotWriter {
     pub(crate) fn new(view: View, extra: Bytes, frame_bytes: usize) -> SnapshotWriter {
         let _pin = view.archive().pin(&view);
-        SnapshotWriter { _pin, view, extra, frame_bytes, digest: Sha256::new(), stage: Stage::Header }
+        SnapshotWriter {
+            _pin,
+            view,
+            extra,
+            frame_bytes,
+            digest: Sha256::new(),
+            stage: Stage::Header,
+            ahead: VecDeque::new(),
+        }
     }
 
     /// The last entry that the snapshot covers.
@@ -140,13 +156,34 @@ impl SnapshotWriter {
     }
 
     /// A frame of the base from `from` on, and the key after it.
-    async fn base(&self, from: Bytes) -> Result<(Vec<u8>, Option<Bytes>), HistoryError> {
+    async fn base(&mut self, from: Bytes) -> Result<(Vec<u8>, Option<Bytes>), HistoryError> {
         let mut out = vec![BASE];
-        let (places, next) = self.base_places(from);
-        for kv in self.view.archive().fetch(&places).await? {
-            codec::put_key_value(&mut out, &kv);
+        let (places, next) = self.base_places(from.clone());
+        if self.ahead.is_empty() {
+            self.fetch_ahead(from, Self::base_places).await?;
+        }
+        for kv in self.ahead.drain(..places.len()) {
+            codec::put_key_value(&mut out, &kv.fields());
         }
         Ok((out, next))
+    }
+
+    /// Fetches the values of the frames from `from` on. `frame` says where those of one are, and where the next begins.
+    async fn fetch_ahead<At>(
+        &mut self,
+        mut from: At,
+        frame: impl Fn(&Self, At) -> (Vec<Place>, Option<At>),
+    ) -> Result<(), HistoryError> {
+        let mut places = Vec::new();
+        for _ in 0..FRAMES_AHEAD {
+            let (more, next) = frame(self, from);
+            places.extend(more);
+            let Some(next) = next else { break };
+            from = next;
+            give_way().await;
+        }
+        self.ahead = self.view.archive().fetch(&places).await?.into();
+        Ok(())
     }
 
     fn base_places(&self, from: Bytes) -> (Vec<Place>, Option<Bytes>) {
@@ -164,18 +201,12 @@ impl SnapshotWriter {
     }
 
     /// A frame of the revisions from `from` on, and the revision after it.
-    async fn records(&self, from: Revision) -> Result<(Vec<u8>, Option<Revision>), HistoryError> {
+    async fn records(&mut self, from: Revision) -> Result<(Vec<u8>, Option<Revision>), HistoryError> {
         let mut out = vec![RECORDS];
         let (records, next) = self.some_records(from);
-        let mut places = Vec::new();
-        for (_, record) in &records {
-            places.extend(record.changes.iter().filter_map(|change| match &change.after {
-                After::Live(kv) => Some(Place::Here(Arc::clone(kv))),
-                After::Old(old) => Some(Place::Old(Arc::clone(old))),
-                After::Deleted => None,
-            }));
+        if self.ahead.is_empty() {
+            self.fetch_ahead(from, Self::record_places).await?;
         }
-        let mut values = self.view.archive().fetch(&places).await?.into_iter();
         for (revision, record) in &records {
             codec::put_u64(&mut out, revision.0);
             codec::put_u64(&mut out, record.changes.len() as u64);
@@ -185,14 +216,21 @@ impl SnapshotWriter {
                     codec::put_bytes(&mut out, change.key());
                     continue;
                 }
-                let kv = values.next().expect("invariant: a value for each place");
+                let kv = self.ahead.pop_front().expect("invariant: a value for each place");
+                let kv = kv.fields();
                 out.push(0);
-                codec::put_bytes(&mut out, &kv.key);
-                codec::put_bytes(&mut out, &kv.value);
+                codec::put_bytes(&mut out, kv.key);
+                codec::put_bytes(&mut out, kv.value);
                 codec::put_u64(&mut out, kv.lease.0);
             }
         }
         Ok((out, next))
+    }
+
+    fn record_places(&self, from: Revision) -> (Vec<Place>, Option<Revision>) {
+        let (records, next) = self.some_records(from);
+        let changes = records.iter().flat_map(|(_, record)| record.changes.iter());
+        (changes.filter_map(Change::put).collect(), next)
     }
 
     fn some_records(&self, from: Revision) -> (Vec<(Revision, Record)>, Option<Revision>) {
@@ -428,7 +466,7 @@ impl SnapshotReader {
 
     fn take_base(&mut self, mut take: Take<'_>) -> Option<()> {
         while !take.is_empty() {
-            self.state.insert_base(take.key_value()?);
+            self.state.insert_base(&take.key_value()?);
         }
         Some(())
     }
@@ -471,15 +509,15 @@ impl SnapshotReader {
             self.state.grant(StoreLease { id: StoreLeaseId(id), ttl_seconds });
         }
         // Attached here and not in the replay: a lease of an old value may be long gone.
-        let keys = self.state.keys.clone();
-        for kv in keys.values().filter_map(|versions| versions.live.as_ref()).map(|live| &live.kv) {
+        let read = self.state.clone();
+        for kv in read.live_in(&KeyRange::all()).map(Packed::fields) {
             if kv.lease != StoreLeaseId(0) && !self.state.leases.contains_key(&kv.lease) {
                 return Err(format!(
                     "a key is attached to the store lease {}, which does not exist",
                     kv.lease
                 ));
             }
-            self.state.attach(kv);
+            self.state.attach(kv.key, kv.lease);
         }
         Ok(())
     }

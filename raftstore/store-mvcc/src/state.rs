@@ -23,23 +23,27 @@
 //! revision 5, which a watch from 5 still delivers.
 
 use std::cmp::Ordering;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet, Vector};
 use store_api::metrics::OpCounts;
 use store_api::{
-    Event, EventKind, Key, KeyRange, KeyValue, LogIndex, Range, RangeResult, Revision, Setting, StoreLeaseId,
-    Term,
+    Event, EventKind, Key, KeyRange, LogIndex, Range, RangeResult, Revision, Setting, StoreLeaseId, Term,
 };
 
 use crate::hash;
-use crate::old::{After, Change, Old, Place, Record, Records};
+use crate::index::{Index, Keyed};
+use crate::old::{After, Change, Changes, Old, Place, Record, Records};
 use crate::origin::Made;
+use crate::packed::{Fields, Packed};
+use crate::prefetch::prefetch;
 
 /// What looking at a key costs beside its content, in bytes that could be hashed meanwhile.
 const KEY_COST_BYTES: u64 = 64;
+
+/// So many values of a range are asked of memory together.
+const UNPACKED_AT_ONCE: usize = 64;
 
 /// One revision: the events of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,73 +65,64 @@ pub struct StoreLease {
     pub ttl_seconds: u64,
 }
 
-/// A live value. Its hash is kept because it is asked for again when the value ends.
+/// What a key is and was: at least one of the two.
 #[derive(Clone, Debug)]
-pub(crate) struct Live {
-    pub(crate) kv: Arc<KeyValue>,
-    hash: u64,
-}
-
-impl Live {
-    fn new(kv: Arc<KeyValue>) -> Live {
-        let hash = hash::key_value(&kv);
-        Live { kv, hash }
-    }
-
-    /// Whether it is still what it was made as.
-    fn is_whole(&self) -> bool {
-        hash::key_value(&self.kv) == self.hash
-    }
-}
-
-/// What a key is and was.
-#[derive(Clone, Debug, Default)]
 pub(crate) struct Versions {
-    pub(crate) live: Option<Live>,
-    /// In the order in which they ended. Most keys have none.
-    past: Option<Box<Vector<Arc<Old>>>>,
+    live: Option<Packed>,
+    /// Most keys have none.
+    past: Option<Arc<Past>>,
+}
+
+#[derive(Clone, Debug)]
+struct Past {
+    /// Shared with the old values, which need it when they have left memory.
+    key: Arc<[u8]>,
+    /// In the order in which they ended.
+    olds: Vector<Arc<Old>>,
+}
+
+impl Keyed for Versions {
+    fn key(&self) -> &[u8] {
+        let key = self.live.as_ref().map(Packed::key).or_else(|| Some(&self.past.as_ref()?.key));
+        key.expect("invariant: a key is or was")
+    }
 }
 
 impl Versions {
     /// The values that ended, in that order.
     pub(crate) fn past(&self) -> impl DoubleEndedIterator<Item = &Arc<Old>> {
-        self.past.iter().flat_map(|past| past.iter())
+        self.past.iter().flat_map(|past| past.olds.iter())
     }
 
     /// The value as of `revision`.
     fn at(&self, revision: Revision) -> Option<Value<'_>> {
-        if let Some(live) = self.live.as_ref().filter(|live| live.kv.mod_revision <= revision) {
-            return Some(Value::Live(&live.kv));
+        if let Some(live) = self.live.as_ref().filter(|live| live.fields().mod_revision <= revision) {
+            return Some(Value::Live(live));
         }
-        let past = self.past.as_ref()?;
+        let past = &self.past.as_ref()?.olds;
         let over = |old: &Arc<Old>| if old.ended <= revision { Ordering::Less } else { Ordering::Greater };
         let at = past.binary_search_by(over).unwrap_or_else(|at| at);
         past.get(at).filter(|old| old.mod_revision <= revision).map(Value::Old)
     }
 
     /// Ends the live value, if there is one.
-    fn end(&mut self, ended: Revision) -> Option<(Live, Arc<Old>)> {
+    fn end(&mut self, ended: Revision) -> Option<(Packed, Arc<Old>)> {
         let live = self.live.take()?;
-        let old = Arc::new(Old::new(&live.kv, ended));
-        self.past.get_or_insert_default().push_back(Arc::clone(&old));
+        let past =
+            self.past.get_or_insert_with(|| Arc::new(Past { key: live.key().into(), olds: Vector::new() }));
+        let old = Arc::new(Old::new(Arc::clone(&past.key), &live, ended));
+        Arc::make_mut(past).olds.push_back(Arc::clone(&old));
         Some((live, old))
     }
 
-    /// Forgets the value that ended first; whether nothing is left.
+    /// Forgets the value that ended first; whether nothing is left but the key.
     fn forget_oldest(&mut self) -> bool {
-        if let Some(past) = &mut self.past {
-            past.pop_front();
-            if past.is_empty() {
-                self.past = None;
-            }
+        match &mut self.past {
+            Some(past) if past.olds.len() > 1 => drop(Arc::make_mut(past).olds.pop_front()),
+            _ if self.live.is_none() => return true,
+            _ => self.past = None,
         }
-        self.live.is_none() && self.past.is_none()
-    }
-
-    /// The buffer that all values of the key share.
-    fn key(&self) -> Option<&Key> {
-        let live = self.live.as_ref().map(|live| &live.kv.key);
-        live.or_else(|| Some(self.past.as_ref()?.back()?.shared_key()))
+        false
     }
 }
 
@@ -136,9 +131,7 @@ impl Versions {
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
     pub(crate) events: Vec<Event>,
-    changes: Vec<Change>,
-    /// Of what each event left of its key.
-    hashes: Vec<u64>,
+    changes: Changes,
     made: Made,
     /// The operations that made them.
     pub(crate) ops: OpCounts,
@@ -149,24 +142,23 @@ impl Draft {
         Draft { made, ..Draft::default() }
     }
 
-    fn push(&mut self, event: Event, change: Change, hash: u64) {
+    fn push(&mut self, event: Event, change: Change) {
         self.events.push(event);
         self.changes.push(change);
-        self.hashes.push(hash);
     }
 }
 
 /// A value found by a read in the past.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
-    Live(&'a Arc<KeyValue>),
+    Live(&'a Packed),
     Old(&'a Arc<Old>),
 }
 
 impl<'a> Value<'a> {
     pub(crate) fn key(self) -> &'a [u8] {
         match self {
-            Value::Live(kv) => &kv.key,
+            Value::Live(kv) => kv.key(),
             Value::Old(old) => old.key(),
         }
     }
@@ -174,14 +166,14 @@ impl<'a> Value<'a> {
     /// Bytes of key and value.
     pub(crate) fn bytes(self) -> u64 {
         match self {
-            Value::Live(kv) => bytes_of(kv),
+            Value::Live(kv) => kv.fields().bytes(),
             Value::Old(old) => old.bytes(),
         }
     }
 
     pub(crate) fn place(self) -> Place {
         match self {
-            Value::Live(kv) => Place::Here(Arc::clone(kv)),
+            Value::Live(kv) => Place::Here(kv.clone()),
             Value::Old(old) => Place::Old(Arc::clone(old)),
         }
     }
@@ -232,7 +224,7 @@ pub(crate) struct State {
     /// Bytes of keys and values that were ever ended here, since this state was restored: what two times
     /// differ in, is what the history between them holds.
     pub(crate) ended_bytes: u64,
-    pub(crate) keys: OrdMap<Key, Versions>,
+    pub(crate) keys: Index<Versions>,
     /// How many of them have a live value.
     pub(crate) live_count: u64,
     /// From `compacted` on, and those below it that are not reclaimed yet.
@@ -257,7 +249,7 @@ impl State {
             lease_hash: 0,
             stored_bytes: 0,
             ended_bytes: 0,
-            keys: OrdMap::new(),
+            keys: Index::new(),
             live_count: 0,
             records: Records::default(),
             leases: OrdMap::new(),
@@ -273,43 +265,43 @@ impl State {
         hash::numbers(&[revision.0, compacted.0, chain_hash, live_hash, lease_hash, settings_hash])
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&Arc<KeyValue>> {
-        self.keys.get(key)?.live.as_ref().map(|live| &live.kv)
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&Packed> {
+        self.keys.get(key)?.live.as_ref()
+    }
+
+    /// Has memory bring what writes of these keys will touch, one step for all after the other.
+    pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        let found: Vec<&Versions> = keys.filter_map(|key| self.keys.guess(key)).collect();
+        let lives = || found.iter().filter_map(|versions| versions.live.as_ref());
+        let pasts = || found.iter().filter_map(|versions| versions.past.as_ref());
+        prefetch(lives().map(Packed::hash));
+        prefetch(
+            pasts().map(|past| (Arc::strong_count(past), Arc::strong_count(&past.key), past.olds.len())),
+        );
+        prefetch(pasts().map(|past| past.olds.back().map(Arc::as_ptr)));
+        let made: Vec<_> = lives().filter_map(|live| self.records.get(live.fields().mod_revision)).collect();
+        prefetch(made.iter().map(|record| record.changes.len()));
     }
 
     /// [`crate::View::check_live`].
     pub(crate) fn check_live(&self, from: &[u8], bytes_max: u64) -> Result<Option<Key>, Key> {
-        let (mut bytes, end) = (0, Bound::<&[u8]>::Unbounded);
-        for (key, versions) in self.keys.range::<_, [u8]>((Bound::Included(from), end)) {
+        let mut bytes = 0;
+        for versions in self.keys.range(KeyRange { start: Key::copy_from_slice(from), end: None }) {
             if bytes >= bytes_max {
-                return Ok(Some(key.clone()));
+                return Ok(Some(Key::copy_from_slice(versions.key())));
             }
             // A key that is gone takes a look, too.
-            bytes += KEY_COST_BYTES + versions.live.as_ref().map_or(0, |live| bytes_of(&live.kv));
+            bytes += KEY_COST_BYTES + versions.live.as_ref().map_or(0, |live| live.fields().bytes());
             if versions.live.as_ref().is_some_and(|live| !live.is_whole()) {
-                return Err(key.clone());
+                return Err(Key::copy_from_slice(versions.key()));
             }
         }
         Ok(None)
     }
 
-    /// The keys of a range, in order.
-    fn keys_in<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = &'a Versions> + use<'a> {
-        let empty = is_empty(range);
-        let end = match &range.end {
-            Some(_) if empty => Bound::Excluded(range.start.as_ref()),
-            Some(end) => Bound::Excluded(end.as_ref()),
-            None => Bound::Unbounded,
-        };
-        self.keys.range::<_, [u8]>((Bound::Included(range.start.as_ref()), end)).map(|(_, versions)| versions)
-    }
-
     /// The live values of a range, in key order.
-    pub(crate) fn live_in<'a>(
-        &'a self,
-        range: &KeyRange,
-    ) -> impl Iterator<Item = &'a Arc<KeyValue>> + use<'a> {
-        self.keys_in(range).filter_map(|versions| versions.live.as_ref()).map(|live| &live.kv)
+    pub(crate) fn live_in<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = &'a Packed> + use<'a> {
+        self.keys.range(range.clone()).filter_map(|versions| versions.live.as_ref())
     }
 
     /// The values of a range as of `revision`, in key order.
@@ -318,20 +310,25 @@ impl State {
         range: &KeyRange,
         revision: Revision,
     ) -> impl Iterator<Item = Value<'a>> + use<'a> {
-        self.keys_in(range).filter_map(move |versions| versions.at(revision))
+        self.keys.range(range.clone()).filter_map(move |versions| versions.at(revision))
     }
 
     /// [`State::range_now`] of a range that is one key.
     pub(crate) fn key_now(&self, range: &Range) -> RangeResult {
         let found = self.get(&range.range.start);
-        let kvs = found.filter(|_| !range.count_only).cloned().into_iter().collect();
+        let kvs = found.filter(|_| !range.count_only).map(Packed::unpack).into_iter().collect();
         RangeResult { count: u64::from(found.is_some()), more: false, kvs, revision: self.revision }
     }
 
     /// Reads a range as of now.
     pub(crate) fn range_now(&self, range: &Range) -> RangeResult {
-        let found = Found::collect(range, self.live_in(&range.range), Arc::clone);
-        RangeResult { count: found.count, more: found.more, kvs: found.values, revision: self.revision }
+        let found = Found::collect(range, self.live_in(&range.range), |live| live);
+        let mut kvs = Vec::with_capacity(found.values.len());
+        for some in found.values.chunks(UNPACKED_AT_ONCE) {
+            prefetch(some.iter().map(|live| live.hash()));
+            kvs.extend(some.iter().map(|live| live.unpack()));
+        }
+        RangeResult { count: found.count, more: found.more, kvs, revision: self.revision }
     }
 
     /// Reads a range as of an old revision, which must be readable: the answer but for the values.
@@ -345,45 +342,33 @@ impl State {
     /// Writes a key as part of the revision that `draft` collects.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: StoreLeaseId, draft: &mut Draft) {
         let revision = self.revision.next();
-        // Buffers of their own: a slice of the message they came in would keep all of that.
-        let make = |key: Key, prev: Option<&KeyValue>| {
-            Live::new(Arc::new(KeyValue {
-                key,
-                value: Bytes::copy_from_slice(value),
-                create_revision: prev.map_or(revision, |prev| prev.create_revision),
-                mod_revision: revision,
-                version: prev.map_or(1, |prev| prev.version + 1),
-                lease,
-            }))
+        let make = |prev: Option<Fields<'_>>| {
+            let create_revision = prev.map_or(revision, |prev| prev.create_revision);
+            let version = prev.map_or(1, |prev| prev.version + 1);
+            Packed::new(&Fields { key, value, create_revision, mod_revision: revision, version, lease })
         };
         let (live, ended) = match self.keys.get_mut(key) {
             Some(versions) => {
-                let shared = versions.key().cloned().unwrap_or_else(|| Key::copy_from_slice(key));
-                let live = make(shared, versions.live.as_ref().map(|live| live.kv.as_ref()));
+                let live = make(versions.live.as_ref().map(Packed::fields));
                 let ended = versions.end(revision);
                 versions.live = Some(live.clone());
                 (live, ended)
             }
             None => {
-                let key = Key::copy_from_slice(key);
-                let live = make(key.clone(), None);
-                self.keys.insert(key, Versions { live: Some(live.clone()), past: None });
+                let live = make(None);
+                self.keys.insert(Versions { live: Some(live.clone()), past: None });
                 (live, None)
             }
         };
-        let Live { kv, hash } = live;
         if let Some((before, old)) = &ended {
             self.note_end(before, old);
         }
-        self.attach(&kv);
-        self.live_count += 1;
-        self.live_hash = self.live_hash.wrapping_add(hash);
-        self.stored_bytes += bytes_of(&kv);
+        self.attach(key, lease);
+        self.note_live(&live);
         let (before, old) = ended.unzip();
         draft.push(
-            Event { kind: EventKind::Put, kv: Arc::clone(&kv), prev: before.map(|before| before.kv) },
-            Change { after: After::Live(kv), prev: old },
-            hash,
+            Event { kind: EventKind::Put, kv: live.unpack(), prev: before.as_ref().map(Packed::unpack) },
+            Change { after: After::Live(live), prev: old },
         );
     }
 
@@ -394,25 +379,27 @@ impl State {
             return;
         };
         self.note_end(&live, &old);
-        let kv = Arc::new(tombstone(live.kv.key.clone(), revision));
-        let hash = hash::key_value(&kv);
+        let tombstone = Packed::tombstone(key, revision);
         draft.push(
-            Event { kind: EventKind::Delete, kv, prev: Some(live.kv) },
+            Event { kind: EventKind::Delete, kv: tombstone.unpack(), prev: Some(live.unpack()) },
             Change { after: After::Deleted, prev: Some(old) },
-            hash,
         );
     }
 
     /// Closes the revision that `draft` collected; none if nothing changed.
     pub(crate) fn commit(&mut self, draft: Draft) -> Option<RevisionRecord> {
-        let Draft { events, changes, hashes, made, ops } = draft;
+        let Draft { events, changes, made, ops } = draft;
         self.ops.note(ops);
         if events.is_empty() {
             return None;
         }
         self.revision = self.revision.next();
+        let hashes = changes.iter().zip(&events).map(|(change, event)| match &change.after {
+            After::Live(live) => live.hash(),
+            After::Old(_) | After::Deleted => hash::key_value(&Fields::of(&event.kv)),
+        });
         self.chain_hash = hash::chain(self.chain_hash, self.revision, events.iter().zip(hashes));
-        let record = Record { chain_hash: self.chain_hash, changes: changes.into(), made };
+        let record = Record { chain_hash: self.chain_hash, changes, made };
         self.records.push(self.revision, record);
         Some(RevisionRecord { revision: self.revision, events: events.into(), chain_hash: self.chain_hash })
     }
@@ -431,7 +418,8 @@ impl State {
         self.revision = self.revision.next();
         self.chain_hash = hash::chain(self.chain_hash, self.revision, std::iter::empty());
         let made = Made::default();
-        self.records.push(self.revision, Record { chain_hash: self.chain_hash, changes: [].into(), made });
+        self.records
+            .push(self.revision, Record { chain_hash: self.chain_hash, changes: Changes::None, made });
     }
 
     /// Everything below `revision` is no longer to be read. Freeing it is [`State::reclaim`]'s.
@@ -465,32 +453,39 @@ impl State {
         self.records.first().map(|(revision, _)| revision).filter(|revision| *revision < self.compacted)
     }
 
+    /// Counts a new live value.
+    fn note_live(&mut self, live: &Packed) {
+        self.live_count += 1;
+        self.live_hash = self.live_hash.wrapping_add(live.hash());
+        self.stored_bytes += live.fields().bytes();
+    }
+
     /// Notes everywhere else that a live value has become an old one.
-    fn note_end(&mut self, Live { kv, hash }: &Live, old: &Arc<Old>) {
+    fn note_end(&mut self, live: &Packed, old: &Arc<Old>) {
+        let kv = live.fields();
         self.live_count -= 1;
-        self.live_hash = self.live_hash.wrapping_sub(*hash);
+        self.live_hash = self.live_hash.wrapping_sub(live.hash());
         self.ended_bytes += old.bytes();
         // The revision that made it must not keep its value in memory.
         if let Some(record) = self.records.get_mut(kv.mod_revision) {
             let made =
-                |change: &&mut Change| matches!(&change.after, After::Live(live) if live.key == kv.key);
-            if let Some(change) = Arc::make_mut(&mut record.changes).iter_mut().find(made) {
+                |change: &&mut Change| matches!(&change.after, After::Live(live) if live.key() == kv.key);
+            if let Some(change) = record.changes.iter_mut().find(made) {
                 change.after = After::Old(Arc::clone(old));
             }
         }
         if kv.lease != StoreLeaseId(0)
             && let Some(state) = self.leases.get_mut(&kv.lease)
         {
-            state.keys.remove(&kv.key);
+            state.keys.remove(kv.key);
         }
     }
 
-    pub(crate) fn attach(&mut self, kv: &KeyValue) {
-        if kv.lease != StoreLeaseId(0)
-            && let Some(state) = self.leases.get_mut(&kv.lease)
+    pub(crate) fn attach(&mut self, key: &[u8], lease: StoreLeaseId) {
+        if lease != StoreLeaseId(0)
+            && let Some(state) = self.leases.get_mut(&lease)
         {
-            // A copy, lest the lease keep the value's buffer.
-            state.keys.insert(Bytes::copy_from_slice(&kv.key));
+            state.keys.insert(Bytes::copy_from_slice(key));
         }
     }
 
@@ -514,35 +509,12 @@ impl State {
         }
     }
 
-    /// Takes a value of a snapshot's base.
-    pub(crate) fn insert_base(&mut self, kv: KeyValue) -> bool {
-        // A copy, lest the key keep the buffer of a value.
-        let key = Key::copy_from_slice(&kv.key);
-        let live = Live::new(Arc::new(KeyValue { key: key.clone(), ..kv }));
-        self.live_hash = self.live_hash.wrapping_add(live.hash);
-        self.stored_bytes += bytes_of(&live.kv);
-        self.live_count += 1;
-        self.keys.insert(key, Versions { live: Some(live), past: None }).is_none()
-    }
-}
-
-fn is_empty(range: &KeyRange) -> bool {
-    range.end.as_ref().is_some_and(|end| *end <= range.start)
-}
-
-fn bytes_of(kv: &KeyValue) -> u64 {
-    (kv.key.len() + kv.value.len()) as u64
-}
-
-/// What a delete leaves of a key in its event.
-pub(crate) fn tombstone(key: Key, revision: Revision) -> KeyValue {
-    KeyValue {
-        key,
-        value: Bytes::new(),
-        create_revision: Revision(0),
-        mod_revision: revision,
-        version: 0,
-        lease: StoreLeaseId(0),
+    /// Takes a value of a snapshot's base; whether its key is new.
+    pub(crate) fn insert_base(&mut self, kv: &Fields<'_>) -> bool {
+        let (live, is_new) = (Packed::new(kv), self.keys.get(kv.key).is_none());
+        self.note_live(&live);
+        self.keys.insert(Versions { live: Some(live), past: None });
+        is_new
     }
 }
 
@@ -561,7 +533,8 @@ mod tests {
         assert_eq!(state.check_live(b"", u64::MAX), Ok(None));
         assert_eq!(state.check_live(b"", 1), Ok(Some(Key::from("b"))));
         let live = state.keys.get_mut(&b"b"[..]).and_then(|versions| versions.live.as_mut());
-        live.expect("it lives").hash ^= 1;
+        let live = live.expect("it lives");
+        *live = live.flipped(0);
         assert_eq!(state.check_live(b"", u64::MAX), Err(Key::from("b")));
         assert_eq!(state.check_live(b"c", u64::MAX), Ok(None));
     }

@@ -13,9 +13,10 @@ use store_api::{
 
 use crate::archive::Archive;
 use crate::history::HistoryError;
-use crate::old::{After, Change, Place, Record};
+use crate::old::{Change, Place, Record};
+use crate::packed::Packed;
 use crate::snapshot::{SnapshotWriter, base_revision};
-use crate::state::{RevisionRecord, State, StoreLease, Value, tombstone};
+use crate::state::{RevisionRecord, State, StoreLease, Value};
 
 /// How many revisions [`View::revisions`] returns at most.
 const REVISIONS_AT_ONCE: usize = 256;
@@ -194,8 +195,8 @@ impl View {
     }
 
     /// The live value of one key.
-    pub fn get(&self, key: &[u8]) -> Option<&Arc<KeyValue>> {
-        self.state.get(key)
+    pub fn get(&self, key: &[u8]) -> Option<Arc<KeyValue>> {
+        self.state.get(key).map(Packed::unpack)
     }
 
     /// Reads a range from memory: now, or at an old revision. What has moved to history is refused with
@@ -203,7 +204,7 @@ impl View {
     pub fn range(&self, range: &Range) -> Result<RangeResult, ReadError> {
         let Some(revision) = self.old_revision(range)? else { return Ok(self.state.range_now(range)) };
         let (result, places) = self.state.range_old(range, revision);
-        let kvs: Option<Vec<_>> = places.iter().map(Place::here).collect();
+        let kvs: Option<Vec<_>> = places.iter().map(|place| Some(place.here()?.unpack())).collect();
         let kvs = kvs.ok_or_else(|| ReadError::Unavailable(format!("revision {revision} is on disk")))?;
         Ok(RangeResult { kvs, ..result })
     }
@@ -213,13 +214,17 @@ impl View {
     pub async fn read(&self, range: &Range) -> Result<RangeResult, ReadError> {
         let Some(revision) = self.old_revision(range)? else { return Ok(self.state.range_now(range)) };
         let (result, places) = self.state.range_old(range, revision);
-        match self.archive.fetch(&places).await {
+        match self.fetch(&places).await {
             Ok(kvs) => Ok(RangeResult { kvs, ..result }),
             Err(HistoryError::Gone(compacted)) => {
                 Err(ReadError::Compacted { requested: revision, compacted })
             }
             Err(error) => Err(ReadError::Unavailable(error.to_string())),
         }
+    }
+
+    async fn fetch(&self, places: &[Place]) -> Result<Vec<Arc<KeyValue>>, HistoryError> {
+        Ok(self.archive.fetch(places).await?.iter().map(Packed::unpack).collect())
     }
 
     /// The revision that a range asks for, if it is not the newest; it can be read.
@@ -272,17 +277,11 @@ impl View {
             record.changes.iter().filter(|change| range.contains(change.key())).collect();
         let mut places = Vec::new();
         for change in &changes {
-            match &change.after {
-                After::Live(kv) => places.push(Place::Here(Arc::clone(kv))),
-                After::Old(old) => places.push(Place::Old(Arc::clone(old))),
-                After::Deleted => {
-                    let key = Key::copy_from_slice(change.key());
-                    places.push(Place::Here(Arc::new(tombstone(key, revision))));
-                }
-            }
+            places
+                .push(change.put().unwrap_or_else(|| Place::Here(Packed::tombstone(change.key(), revision))));
             places.extend(change.prev.as_ref().map(|old| Place::Old(Arc::clone(old))));
         }
-        let mut values = self.archive.fetch(&places).await?.into_iter();
+        let mut values = self.fetch(&places).await?.into_iter();
         let mut next = || values.next().expect("invariant: a value for each place");
         let event = |change: &&Change| Event {
             kind: change.kind(),
@@ -296,7 +295,7 @@ impl View {
     pub async fn base(&self) -> Result<Vec<Arc<KeyValue>>, HistoryError> {
         let Some(at) = base_revision(self.state.compacted) else { return Ok(Vec::new()) };
         let places: Vec<Place> = self.state.values_at(&KeyRange::all(), at).map(Value::place).collect();
-        self.archive.fetch(&places).await
+        self.fetch(&places).await
     }
 
     /// Some revisions from `first` on, in order; none if there are no more. They begin later if `first`
