@@ -25,7 +25,7 @@ const BREATH: Duration = Duration::from_millis(2);
 /// How long it waits after the disk failed.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// How many compacted revisions are freed at a time: a fraction of a millisecond, for which apply waits.
-const FREED_AT_ONCE: usize = 256;
+const FREED_AT_ONCE: usize = 64;
 /// How many entries are read at a time when a history is filled again.
 const REPLAYED_AT_ONCE: u64 = 512;
 /// In how many turns without other work all of history is read once, to find damage: about a minute.

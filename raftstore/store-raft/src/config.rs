@@ -183,7 +183,7 @@ impl Default for Retention {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotConfig {
     /// One is taken when the log grew by this many bytes since the last one, or by the size of the last
-    /// one if that is more.
+    /// one if that is more; from an eighth of it on, if the snapshot would be far smaller than that.
     pub log_bytes: u64,
     /// One is taken when so many entries, or writes in them, came since the last one, or one for each
     /// [`SnapshotConfig::BYTES_AN_ENTRY`] of the last one if that is more.
@@ -205,13 +205,19 @@ impl SnapshotConfig {
     pub(crate) fn is_due(&self, bytes: u64, entries: u64, size: u64) -> bool {
         bytes > self.log_bytes.max(size) || entries > self.log_entries.max(size / Self::BYTES_AN_ENTRY)
     }
+
+    /// Whether one pays before it is due: it would have `stored` bytes, and take the place of far more `bytes` of the
+    /// log. So it is after a compaction. Without one, a snapshot has all that the log has, and saves nothing.
+    pub(crate) fn pays(&self, bytes: u64, stored: u64) -> bool {
+        bytes > self.log_bytes / 8 && stored < bytes / 4
+    }
 }
 
 impl Default for SnapshotConfig {
     fn default() -> SnapshotConfig {
         SnapshotConfig {
             log_bytes: 256 << 20,
-            log_entries: 100_000,
+            log_entries: 1_000_000,
             entries_kept: 5_000,
             frame_bytes: 64 << 10,
             chunk_bytes: 512 << 10,
@@ -250,6 +256,14 @@ mod tests {
             config.members_move = true;
             assert_eq!(config.where_is(MemberId(1), &recorded), member("recorded:1", expected));
         }
+    }
+
+    #[test]
+    fn a_snapshot_pays_once_most_of_the_log_is_compacted() {
+        let pays = |log: u64, stored: u64| SnapshotConfig::default().pays(log << 20, stored << 20);
+        assert!(pays(40, 3));
+        assert!(!pays(40, 35), "it would be as large as the log");
+        assert!(!pays(20, 3), "the log is short");
     }
 
     #[test]

@@ -177,7 +177,8 @@ async fn snapshot_if_due<E: Env>(node: &Node<E>, last: &mut LastSnapshot) {
     let entries = applied.0.saturating_sub(covers.map_or(0, |covers| log_index(covers.index).0));
     // An entry may carry many, and each takes its time when the log is replayed.
     let writes = entries.max(proposals - last.proposals);
-    if !wanted && !node.shared.config.snapshots.is_due(grown, writes, size) {
+    let (config, stored) = (&node.shared.config.snapshots, node.shared.reader.stored_bytes());
+    if !wanted && !config.is_due(grown, writes, size) && !config.pays(grown, stored) {
         return;
     }
     node.shared.grown.store(0, Ordering::Relaxed);

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use store_api::{Author, Command, LogIndex, Term, WrittenAt};
 
 use crate::codec::{self, CodecError};
+use crate::lead::GATHERED_MAX;
 use crate::types::{Payload, Proposal};
 use crate::wire::MembershipWire;
 
@@ -118,7 +119,9 @@ impl Proposal {
                 Ok((Some(WrittenAt(u64::from_le_bytes(*at))), vec![Envelope::decode(envelope)?]))
             }
             Some(([GATHERED, at @ ..], mut rest)) => {
-                let mut envelopes = Vec::new();
+                // They are of about one size, and large enough to be worth not moving.
+                let first = rest.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize);
+                let mut envelopes = Vec::with_capacity((rest.len() / first.max(1) + 1).min(GATHERED_MAX));
                 while let Some((length, behind)) = rest.split_first_chunk::<LENGTH_BYTES>() {
                     let cut = behind.split_at_checked(u32::from_le_bytes(*length) as usize);
                     let (envelope, behind) = cut.ok_or_else(cut_off)?;

@@ -6,10 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use store_api::{LogIndex, MemberId};
+use store_env::BootInstant;
 
 use crate::node::lock;
+
+/// For so long after a client has read or written through a member, another one is expected to.
+const CLIENTS_STAY: Duration = Duration::from_secs(1);
 
 /// Who waits for what.
 #[derive(Debug, Default)]
@@ -22,6 +27,8 @@ struct Writes {
     open: u64,
     /// The last entry that had one which was answered. The answer may overtake the news of the commit.
     answered: LogIndex,
+    /// When it last asked for anything in the name of a client.
+    asked: Option<BootInstant>,
 }
 
 /// A write that came from another member, until it is answered or given up.
@@ -35,6 +42,17 @@ impl Forwarded {
     pub(crate) fn open(&self, from: MemberId) -> Open<'_> {
         lock(&self.0).entry(from).or_default().open += 1;
         Open { forwarded: self, from }
+    }
+
+    /// A client reads or writes through a member.
+    pub(crate) fn note_client(&self, of: MemberId, now: BootInstant) {
+        lock(&self.0).entry(of).or_default().asked = Some(now);
+    }
+
+    /// Whether clients would wait if entries came late to a member.
+    pub(crate) fn has_clients(&self, member: MemberId, now: BootInstant) -> bool {
+        let asked = lock(&self.0).get(&member).and_then(|writes| writes.asked);
+        asked.is_some_and(|asked| now.since(asked) < CLIENTS_STAY)
     }
 
     /// Whether a member, which was told that everything up to `told` is committed, waits for more.

@@ -31,7 +31,7 @@ const CROWD_WAIT: Duration = Duration::from_millis(2);
 /// How long others wait behind a round that is not committed. Its proposers try again, under the same ids.
 const ROUND_WAIT: Duration = Duration::from_secs(1);
 /// The most proposals of an entry. Readers wait while one is applied: for less than a millisecond.
-const GATHERED_MAX: usize = 64;
+pub(crate) const GATHERED_MAX: usize = 64;
 /// The most bytes of an entry that has several.
 const GATHERED_BYTES_MAX: usize = 64 << 10;
 

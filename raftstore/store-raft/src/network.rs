@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use crate::node::Shared;
 use crate::propose::Deadline;
 use crate::snapshots::SnapshotData;
-use crate::types::{Config, Peer, RaftVote, Snapshot, StoredMembership};
+use crate::types::{Config, Payload, Peer, RaftVote, Snapshot, StoredMembership};
 use crate::wire::{
     self, Append, AppendAnswer, EntryWire, PositionWire, SnapshotAnswer, SnapshotChunk, Transfer,
     TransferAnswer, VoteAnswer, VoteCall, VoteWire,
@@ -31,6 +31,12 @@ use crate::wire::{
 
 /// How long the news of what is committed waits for entries to go with.
 const COMMIT_WAIT: Duration = Duration::from_millis(10);
+
+/// How long entries gather for a member that the quorum does not wait for: also the most that a write loses when
+/// the member that it did wait for falls silent.
+const SPARE_WAIT: Duration = Duration::from_millis(4);
+/// A message with so many bytes of proposals is worth its cost, and its member may have much to catch up with.
+const WORTH_BYTES: usize = 128 << 10;
 
 /// Makes links to other members.
 pub(crate) struct Links<E: Env> {
@@ -192,6 +198,30 @@ fn with_entries<E: Env>(
     })
 }
 
+/// What goes to a member, with a pause behind each small message that it `was_spare` for, given its last entry.
+///
+/// A quorum of three is the leader and the faster of the others. The slower one then gets the entries of several rounds
+/// in one message, with one sync, and is out of the way of those that a write waits for (ADR 6).
+fn thrifty<E: Env>(
+    requests: impl Stream<Item = AppendEntriesRequest<Config<E>>> + Send + Unpin + 'static,
+    was_spare: impl Fn(LogIndex) -> bool + Send + Sync + 'static,
+) -> impl Stream<Item = AppendEntriesRequest<Config<E>>> + Send + 'static {
+    // It is asked for the next request when the one before is answered.
+    stream::unfold((requests, was_spare, None), |(mut requests, was_spare, answered)| async move {
+        if answered.is_some_and(&was_spare) {
+            E::Runtime::sleep(SPARE_WAIT).await;
+        }
+        let request = requests.next().await?;
+        let bytes = request.entries.iter().map(|entry| match &entry.payload {
+            Payload::Normal(proposal) => proposal.bytes.len(),
+            Payload::Blank | Payload::Membership(_) => 0,
+        });
+        let last = request.entries.last().filter(|_| bytes.sum::<usize>() < WORTH_BYTES);
+        let last = last.map(|last| wire::log_index(last.log_id.index));
+        Some((request, (requests, was_spare, last)))
+    })
+}
+
 /// What came of one request of a stream.
 type Appended<E> = Result<StreamAppendResult<Config<E>>, RPCError<Config<E>>>;
 
@@ -209,7 +239,11 @@ impl<E: Env> RaftNetworkV2<Config<E>> for Link<E> {
         let (shared, to) = (self.shared.clone(), self.to.id);
         // Entries that are about to follow are there as soon as the answer to a message before them would be.
         let awaits = move |told| shared.forwarded.awaits(to, told) && !shared.leads_on();
-        let requests = with_entries::<E>(input, awaits);
+        let shared = self.shared.clone();
+        let was_spare = move |last| {
+            shared.progress.applied() >= last && !shared.forwarded.has_clients(to, shared.env.now())
+        };
+        let requests = thrifty::<E>(Box::pin(with_entries::<E>(input, awaits)), was_spare);
         stream_append_sequential(self, Box::pin(requests), option)
     }
 
@@ -317,7 +351,7 @@ mod tests {
 
     use super::*;
     use crate::net_tonic::TonicNet;
-    use crate::types::{Entry, Payload};
+    use crate::types::Entry;
 
     type World = RealEnv<TonicNet>;
     type Request = AppendEntriesRequest<Config<World>>;
@@ -348,6 +382,14 @@ mod tests {
         assert_eq!(going_out(&[true, false, true, false, false, true], nothing).await, [1, 1, 1]);
         assert_eq!(going_out(&[true, false], nothing).await, [1, 0], "nothing follows");
         assert_eq!(going_out(&[false, false, false, true], LogIndex(2)).await, [0, 0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_member_that_nobody_waited_for_is_left_alone_for_a_moment() {
+        let requests = stream::iter([request(1, true), request(2, true), request(3, true)]);
+        let begun = tokio::time::Instant::now();
+        let out = thrifty::<World>(requests, |last| last == LogIndex(3)).map(|_| begun.elapsed());
+        assert_eq!(out.collect::<Vec<_>>().await, [Duration::ZERO, Duration::ZERO, SPARE_WAIT]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -160,6 +160,9 @@ impl<E: Env> PeerService for Service<E> {
         if let Some(reason) = node.shared.stop_reason() {
             return Err(refused(format!("the replica has stopped: {reason}")));
         }
+        if matches!(method, PeerMethod::Forward | PeerMethod::ReadIndex) {
+            node.shared.forwarded.note_client(from, node.shared.env.now());
+        }
         match method {
             PeerMethod::Append => append(&node, wire::decode_call(&body)?).await.map(|a| wire::encode(&a)),
             PeerMethod::Vote => vote(&node, wire::decode_call(&body)?, false).await.map(|a| wire::encode(&a)),

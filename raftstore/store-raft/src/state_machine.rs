@@ -21,7 +21,7 @@ use crate::snapshots::{Extra, Restored, SnapshotData, SnapshotFile, SnapshotStor
 use crate::types::{
     Config, Entry, Membership, Proposal, RaftLogId, Snapshot, SnapshotMeta, StoredMembership,
 };
-use crate::window::{Outcome, Seen, Window};
+use crate::window::{ANSWERED_PROPOSALS_MAX, Outcome, Seen, Window};
 use crate::wire::log_index;
 
 /// How often it is looked whether a full disk has room again.
@@ -196,9 +196,11 @@ impl<E: Env> StateMachine<E> {
         }
         let boot = self.outside.boot;
         Ok(lock(&self.mvcc).entry(at, term, |entry| {
+            entry.expect(envelopes.iter().map(|envelope| &envelope.command));
+            let keeps_answer = envelopes.len() <= ANSWERED_PROPOSALS_MAX;
             envelopes
                 .iter()
-                .map(|envelope| apply_envelope(entry, window, boot, at, written_at, envelope))
+                .map(|envelope| apply_envelope(entry, window, boot, at, written_at, envelope, keeps_answer))
                 .collect()
         }))
     }
@@ -246,6 +248,7 @@ fn apply_envelope(
     at: LogIndex,
     written_at: Option<WrittenAt>,
     envelope: &Envelope,
+    keeps_answer: bool,
 ) -> Done {
     let (id, request) = (envelope.id, envelope.author.request_id.as_str());
     let span = tracing::debug_span!(target: PROPOSAL_TARGET, "apply", boot = id.boot, sequence = id.sequence, request, index = %at);
@@ -261,7 +264,11 @@ fn apply_envelope(
             let applied = entry.apply(&envelope.command, envelope.fence, written.unwrap_or_default());
             effect = applied.effect;
             let outcome = Arc::new(applied.outcome);
-            window.insert(at, id, outcome.clone());
+            if keeps_answer {
+                window.insert(at, id, outcome.clone());
+            } else {
+                window.insert_unanswered(at, id);
+            }
             Answer::Seen(Seen::Answered(outcome))
         }
     };
@@ -409,7 +416,7 @@ impl<E: Env> Builder<E> {
 /// The answer to a proposer, out of what apply found.
 pub(crate) fn outcome_of(seen: Seen) -> Outcome {
     match seen {
-        Seen::Answered(outcome) => Outcome::clone(&outcome),
+        Seen::Answered(outcome) => Arc::unwrap_or_clone(outcome),
         Seen::Forgotten => Err(WriteError::Unknown(
             "it was applied, but the answer was lost on the way and is no longer kept".to_owned(),
         )),

@@ -32,6 +32,10 @@ const GATHERED_ENTRIES: u64 = 2 * 1024;
 /// answer is gone is answered with `Unknown`.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
+/// An entry with more proposals leaves no answers. Only a proposer that skips its entry by a snapshot needs one, and
+/// at such a pace they are dropped within a fraction of a second anyway: then at a fifth of what applying costs.
+pub(crate) const ANSWERED_PROPOSALS_MAX: usize = 16;
+
 /// What an answer, and each key in it, is taken to hold beside its bytes.
 const EACH_BYTES: usize = 64;
 
@@ -138,13 +142,28 @@ impl Window {
 
     /// Remembers a proposal applied at `at`, and forgets those that left the window.
     pub(crate) fn insert(&mut self, at: LogIndex, id: ProposalId, outcome: Arc<Outcome>) {
-        while self.order.front().is_some_and(|oldest| oldest.at.0 + self.entries() < at.0) {
-            self.forget_oldest();
-        }
+        self.slide_to(at);
         // Counted once: when it is dropped, what it holds has long left the processor's cache.
         let bytes = bytes_of(&outcome);
         self.push(at, id, Some((outcome, bytes)));
-        while self.answer_bytes > ANSWER_BYTES_MAX {
+        self.keep_answers(ANSWER_BYTES_MAX);
+    }
+
+    /// The same without its answer. Those before it go, too: only the newest have theirs.
+    pub(crate) fn insert_unanswered(&mut self, at: LogIndex, id: ProposalId) {
+        self.slide_to(at);
+        self.keep_answers(0);
+        self.push(at, id, None);
+    }
+
+    fn slide_to(&mut self, at: LogIndex) {
+        while self.order.front().is_some_and(|oldest| oldest.at.0 + self.entries() < at.0) {
+            self.forget_oldest();
+        }
+    }
+
+    fn keep_answers(&mut self, bytes_max: u64) {
+        while self.answer_bytes > bytes_max {
             let oldest = self.order.get_mut(self.unanswered).and_then(|oldest| oldest.answer.take());
             let Some((_, bytes)) = oldest else { break };
             self.answer_bytes -= bytes;
@@ -373,6 +392,18 @@ mod tests {
         };
         let results = vec![OpResult::Put { kv: Arc::new(kv), prev: None }];
         Arc::new(Ok(CommandOutcome::Txn(TxnResult { succeeded: true, revision: Revision(2), results })))
+    }
+
+    #[test]
+    fn an_id_without_an_answer_is_known_all_the_same_and_after_a_snapshot() {
+        let mut window = Window::default();
+        window.insert(LogIndex(1), id(1), put(1));
+        window.insert_unanswered(LogIndex(2), id(2));
+        window.insert(LogIndex(3), id(3), put(3));
+        for window in [Window::of_wire(window.to_wire(), false), window] {
+            let expected = [Seen::Forgotten, Seen::Forgotten, Seen::Answered(put(3))];
+            assert_eq!([1, 2, 3].map(|sequence| window.seen(id(sequence))), expected.map(Some));
+        }
     }
 
     #[test]
