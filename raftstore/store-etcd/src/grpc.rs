@@ -260,18 +260,20 @@ pub(crate) fn unary<M: Message>(result: Result<M, Status>) -> Response<Answer> {
 /// The answer to a range. A large one is encoded piece by piece as it goes out: so it needs no memory of
 /// its size beside what it shows, and what is copied is still in the processor's cache when it is sent.
 pub(crate) fn range(result: Result<RangeResponse, Status>) -> Response<Answer> {
+    let bytes = result.as_ref().map_or(0, Message::encoded_len);
     let found = match result {
-        Ok(found) if found.encoded_len() > PIECE_BYTES => found,
+        Ok(found) if bytes > PIECE_BYTES => found,
         small => return unary(small),
     };
     let mut head = BytesMut::with_capacity(HEAD_BYTES);
-    put_head(found.encoded_len(), &mut head);
+    put_head(bytes, &mut head);
     let RangeResponse { header, kvs, more, count } = found;
     let rest = RangeResponse { header, kvs: Vec::new(), more, count };
     // Fields may stand in any order; the keys, whose number is theirs, stand last.
     let begun = (head, Some(rest), kvs.into_iter());
     let pieces = stream::unfold(begun, |(mut out, rest, mut kvs)| async move {
-        out.reserve(PIECE_BYTES);
+        // With room for the last key, which begins before the end.
+        out.reserve(PIECE_BYTES + PIECE_BYTES / 4);
         if let Some(rest) = rest {
             put_message(&rest, &mut out);
         }

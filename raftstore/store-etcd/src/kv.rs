@@ -114,10 +114,11 @@ impl Facade {
         // After the barrier, so that the decision, too, is as new as the answer.
         self.auth.permit(caller, |state, user| state.check_read(user, &request.key, &request.range_end))?;
         let wanted = range::to_store(request);
-        self.store
-            .range(&wanted, Consistency::Local, self.limits.request_timeout)
-            .await
-            .map_err(errors::of_read)
+        let found = match wanted.revision {
+            None => self.store.range_local(&wanted),
+            Some(_) => self.store.read(&wanted, self.limits.request_timeout).await,
+        };
+        found.map_err(errors::of_read)
     }
 
     /// Makes what is applied here as new as anything acknowledged before.

@@ -23,6 +23,7 @@ mod alarms;
 mod auth;
 mod cluster;
 mod contest;
+mod cork;
 mod errors;
 mod facade;
 mod grpc;

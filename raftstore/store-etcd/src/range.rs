@@ -97,7 +97,11 @@ pub(crate) fn respond(
     }
     RangeResponse {
         header,
-        kvs: found.kvs.iter().map(|kv| key_value(kv, !request.keys_only)).collect(),
+        kvs: found
+            .kvs
+            .into_iter()
+            .map(|kv| into_key_value(Arc::unwrap_or_clone(kv), !request.keys_only))
+            .collect(),
         more,
         count: number(found.count),
     }
@@ -119,12 +123,16 @@ fn sort(kvs: &mut [Arc<KeyValue>], order: SortOrder, target: SortTarget) {
 
 /// A key as etcd's API has it. Bytes are shared, not copied.
 pub(crate) fn key_value(kv: &KeyValue, with_value: bool) -> mvccpb::KeyValue {
+    into_key_value(kv.clone(), with_value)
+}
+
+fn into_key_value(kv: KeyValue, with_value: bool) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
-        key: kv.key.clone(),
+        key: kv.key,
         create_revision: number(kv.create_revision.0),
         mod_revision: number(kv.mod_revision.0),
         version: number(kv.version),
-        value: if with_value { kv.value.clone() } else { Bytes::new() },
+        value: if with_value { kv.value } else { Bytes::new() },
         lease: number(kv.lease.0),
     }
 }

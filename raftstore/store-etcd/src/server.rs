@@ -23,6 +23,7 @@ use tonic::Status;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::auth::Caller;
+use crate::cork::corked;
 use crate::facade::{Facade, Parts};
 use crate::grpc::{self, Answer};
 use crate::http as plain_http;
@@ -37,8 +38,8 @@ const STREAMS_MAX: u32 = 65_536;
 /// How much a client may have on its way to the server, in one call and in all of a connection.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// How much of one answer waits for the client's window.
-const SEND_BUFFER_BYTES: usize = 1 << 20;
+/// How much of one answer waits for the client's window: little, so that it is still in the processor's cache.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// How often an idle connection is tried, and how long the answer may take.
 const KEEPALIVE: Duration = Duration::from_secs(20);
 /// How often the leader looks after members that are to vote.
@@ -182,7 +183,8 @@ where
         .auto_date_header(false)
         .keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE);
-    if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
+    let served = corked(stream, |stream| builder.serve_connection(TokioIo::new(stream), service)).await;
+    if let Err(error) = served.unwrap_or_else(|error| Err(error.into())) {
         tracing::debug!(%from, %error, "the connection of a client ended");
     }
     facade.counters.connections.fetch_sub(1, Ordering::Relaxed);
