@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -14,6 +15,9 @@ use crate::recorder::Recorder;
 /// Events waiting to be written. When the API server is slower than that, the newest are dropped: an
 /// event is worth less than the work.
 const QUEUE_MAX: usize = 1024;
+/// So long the API server is left to others after each event, unless events would soon be dropped: they come in bursts,
+/// just when the work that they tell of needs it. Upstream's kubelet and scheduler write 50 a second, too.
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// Nearly always a constant; a refusal names the resource.
 type Reason = Cow<'static, str>;
@@ -74,6 +78,9 @@ impl Writer {
     pub async fn run(mut self) {
         while let Some(Item { about, event_type, reason, message, at }) = self.receiver.recv().await {
             self.recorder.record(&about, event_type, &reason, &message, at).await;
+            if self.receiver.len() < QUEUE_MAX / 2 {
+                tokio::time::sleep(PAUSE).await;
+            }
         }
     }
 }

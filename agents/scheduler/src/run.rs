@@ -1,5 +1,6 @@
 //! The loop: takes Pods from the queue, decides, binds, and says why when it cannot.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use client::k8s_openapi::api::storage::v1::StorageClass;
-use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams};
 use client::kube::{self, Client, ResourceExt};
 use client::volume_claims::{SELECTED_NODE, annotation, claim_names, is_bound, volume_name};
@@ -18,10 +18,11 @@ use client::{
     while_held,
 };
 use http::Request;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::changes::{Leading, Queue, Queued, Slot, lock, telling};
 use crate::cluster::Assumed;
@@ -40,9 +41,9 @@ const UNSCHEDULABLE_AGAIN: Duration = Duration::from_secs(30);
 /// fit nowhere must not keep those waiting that do.
 const HELD_BACK_MIN: Duration = Duration::from_secs(1);
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
-/// An event says the same of a Pod again only after this time: of hundreds that fit nowhere, each is tried again every
+/// An event says the same of a Pod again only once in this time: of hundreds that fit nowhere, each is tried again every
 /// few seconds.
-const SAID_AGAIN: SignedDuration = SignedDuration::from_secs(30);
+const SAID_AGAIN: Duration = Duration::from_secs(30);
 /// A Pod whose volumes are being made is looked at again when its claims change, and at least this often.
 const VOLUMES_AGAIN: Duration = Duration::from_secs(5);
 
@@ -151,7 +152,15 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     let (events, writer) = events::queue(Recorder::new(client.clone(), NAME, ""));
     let mut beside = JoinSet::new();
     beside.spawn(writer.run());
-    let mut turn = Turn { caches, leading, queue: queue.clone(), client, events, count: 0 };
+    let mut turn = Turn {
+        caches,
+        leading,
+        queue: queue.clone(),
+        client,
+        events,
+        said: Said::since(Instant::now()),
+        count: 0,
+    };
     loop {
         let taken = queue.take().await;
         if !survives(turn.schedule_one(taken.key())).await {
@@ -169,7 +178,28 @@ struct Turn {
     queue: Queue,
     client: Client,
     events: Events,
+    said: Said,
     count: u64,
+}
+
+/// The Pods of which an event has lately said why they wait.
+struct Said {
+    since: Instant,
+    pods: BTreeSet<ObjectKey>,
+}
+
+impl Said {
+    fn since(since: Instant) -> Said {
+        Said { since, pods: BTreeSet::new() }
+    }
+
+    /// Notes a Pod; whether nothing was said of it lately.
+    fn note(&mut self, pod: &Pod, now: Instant) -> bool {
+        if now - self.since >= SAID_AGAIN {
+            *self = Said::since(now);
+        }
+        self.pods.insert(ObjectKey::of(pod))
+    }
 }
 
 impl Turn {
@@ -211,7 +241,7 @@ impl Turn {
     }
 
     /// Makes room for a Pod that fits nowhere, if others may be evicted for it, and says why it waits.
-    async fn refuse(&self, pod: &Pod, view: &ClusterView, why: &Unschedulable) {
+    async fn refuse(&mut self, pod: &Pod, view: &ClusterView, why: &Unschedulable) {
         let mut message = why.to_string();
         let nominated = match preemption(pod, view, why, &self.caches.budgets.list()) {
             Ok(preemption) => {
@@ -227,9 +257,8 @@ impl Turn {
                 kept.map(str::to_owned)
             }
         };
-        let said_at = said_at(pod, &message);
         self.mark_unschedulable(pod, &message, nominated.as_deref()).await;
-        if said_at.is_none_or(|at| Timestamp::now().duration_since(at) >= SAID_AGAIN) {
+        if self.said.note(pod, Instant::now()) || !says(pod, &message) {
             self.events.warning(reference(pod), "FailedScheduling", message);
         }
     }
@@ -325,7 +354,7 @@ impl Turn {
     /// Notes in the Pod's status why it waits, and where room is made for it, if that is news.
     async fn mark_unschedulable(&self, pod: &Pod, message: &str, nominated: Option<&str>) {
         let mut news = json!({});
-        if said_at(pod, message).is_none() {
+        if !says(pod, message) {
             news["conditions"] = json!([{
                 "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
                 "message": message, "lastTransitionTime": now_seconds(),
@@ -349,12 +378,11 @@ impl Turn {
     }
 }
 
-/// Since when a Pod's status gives this reason for why it waits.
-fn said_at(pod: &Pod, why: &str) -> Option<Timestamp> {
+/// Whether a Pod's status gives this reason for why it waits.
+fn says(pod: &Pod, why: &str) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-    let there = conditions.into_iter().flatten().find(|condition| condition.type_ == "PodScheduled")?;
-    let is_it = there.message.as_deref() == Some(why);
-    is_it.then(|| there.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |Time(at)| *at))
+    let there = conditions.into_iter().flatten().find(|condition| condition.type_ == "PodScheduled");
+    there.is_some_and(|there| there.message.as_deref() == Some(why))
 }
 
 /// What an event about a Pod refers to.

@@ -9,6 +9,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// Who takes longer than this no longer keeps others from beginning: a network plugin that hangs holds up its own pod
 /// alone.
 const TURN_MAX: Duration = Duration::from_secs(5);
+/// The time between two pods that tell of nothing but that they wait: those of a full node within half a minute.
+const WAITING_TOLD_EVERY: Duration = Duration::from_millis(250);
 
 /// Pods that come by the hundred begin in turn. They all run about as soon as if everything was begun at once, the
 /// first ones much earlier, and what else the node does does not wait behind hundreds of programs.
@@ -18,6 +20,7 @@ const TURN_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Turns {
     line: Arc<Semaphore>,
     next_sandbox: Arc<Semaphore>,
+    telling: Semaphore,
 }
 
 /// Held while something begins, or is about to.
@@ -29,7 +32,11 @@ pub(crate) struct Turn {
 impl Turns {
     /// So many begin at a time.
     pub(crate) fn new(count: usize) -> Turns {
-        Turns { line: Arc::new(Semaphore::new(count)), next_sandbox: Arc::new(Semaphore::new(1)) }
+        Turns {
+            line: Arc::new(Semaphore::new(count)),
+            next_sandbox: Arc::new(Semaphore::new(1)),
+            telling: Semaphore::new(1),
+        }
     }
 
     /// To begin a sandbox or a container.
@@ -40,6 +47,12 @@ impl Turns {
     /// To prepare a sandbox and stand in the line for it. Held until it begins.
     pub(crate) async fn next_sandbox(&self) -> Turn {
         Turn::of(&self.next_sandbox).await
+    }
+
+    /// To tell that a pod is still being made. Those that came together lose their patience together.
+    pub(crate) async fn to_tell_of_waiting(&self) {
+        let _first = self.telling.acquire().await;
+        tokio::time::sleep(WAITING_TOLD_EVERY).await;
     }
 }
 
@@ -67,6 +80,14 @@ mod tests {
         // The task that has the place ends now.
         tokio::task::yield_now().await;
         turn
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_that_wait_tell_of_it_one_after_the_other() {
+        let (turns, begun) = (Turns::new(1), tokio::time::Instant::now());
+        let told =
+            futures::future::join_all((0..3).map(|_| turns.to_tell_of_waiting().map(|()| begun.elapsed())));
+        assert_eq!(told.await, [1, 2, 3].map(|place| WAITING_TOLD_EVERY * place));
     }
 
     #[tokio::test(start_paused = true)]

@@ -340,17 +340,21 @@ impl Worker {
         patience: Duration,
     ) -> Executed {
         let news = self.news(wanted, observed, waiting, now);
-        let client = self.node.client.clone();
+        let node = self.node.clone();
+        let overdue = async {
+            tokio::time::sleep(patience).await;
+            node.turns.to_tell_of_waiting().await;
+        };
         // Nothing is told by those who do the steps.
         let mut reporter = std::mem::take(&mut self.reporter);
         let executed = {
             let mut steps = Box::pin(self.execute(wanted, observed, ops, false));
-            match tokio::time::timeout(patience, &mut steps).await {
-                Ok(executed) => executed,
-                Err(_) => {
+            tokio::select! {
+                executed = &mut steps => executed,
+                () = overdue => {
                     let telling = async {
                         if let Some((shown, status)) = news {
-                            reporter.report(&client, shown, status).await;
+                            reporter.report(&node.client, shown, status).await;
                         }
                     };
                     tokio::join!(steps, telling).0
