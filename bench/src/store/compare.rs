@@ -57,7 +57,9 @@ impl Comparison<'_> {
                 [Part::Speed, Part::Size].into_iter().flat_map(|part| order.map(|one| (part, one)))
             {
                 let file = runs.join(format!("{run:02}-{}-{part:?}.json", system.name()).to_lowercase());
-                match self.part(&file, part, system)? {
+                // Compaction is measured against a system itself. etcd's takes minutes, and has no bound: once will do.
+                let windows = if system == System::Etcd && run > 1 { 0 } else { self.scale.windows };
+                match self.part(&file, part, system, &Scale { windows, ..self.scale.clone() })? {
                     Some(outcome) => measured.parts.push(outcome),
                     None => measured.missing += 1,
                 }
@@ -70,13 +72,13 @@ impl Comparison<'_> {
         Ok(measured)
     }
 
-    fn part(&self, file: &Path, part: Part, system: System) -> Result<Option<PartOutcome>> {
+    fn part(&self, file: &Path, part: Part, system: System, scale: &Scale) -> Result<Option<PartOutcome>> {
         let binary = if system == System::Etcd { self.etcd } else { self.xebec };
         let build = build(binary)?;
-        let fits = |kept: &PartOutcome| kept.scale == *self.scale && kept.build == build;
+        let fits = |kept: &PartOutcome| kept.scale == *scale && kept.build == build;
         self.once(file, fits, || {
             tracing::info!(file = %file.display(), system = system.name(), ?part, "runs");
-            run_part(system, binary, part, self.scale, &self.dir.join("cluster"))
+            run_part(system, binary, part, scale, &self.dir.join("cluster"))
         })
     }
 

@@ -121,7 +121,7 @@ const BOUNDS: &[(&str, Metric, Bound)] = &[
 ];
 
 /// What is shown of every workload that has no bound.
-const SHOWN: [Metric; 3] = [Metric::Throughput, Metric::P99, Metric::ServerCpu];
+const SHOWN: [Metric; 4] = [Metric::Throughput, Metric::P99, Metric::ServerCpu, Metric::ClientCpu];
 
 /// Medians of all runs, by system and workload.
 pub(crate) struct Medians<'a> {

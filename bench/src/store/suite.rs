@@ -167,6 +167,20 @@ pub(crate) fn speed(
         keyspaces.push(made.clone());
         made
     };
+    // What writes little comes first. Nothing is compacted, so that whatever followed the large puts would be measured
+    // on gigabytes of history, and on the more of it the faster a system has put.
+    for watchers in [100, 10_000] {
+        let fan_out = FanOut {
+            name: format!("watch-{watchers}"),
+            watchers,
+            value_bytes: 256,
+            warm_up: Duration::from_secs_f64(scale.warm_up_seconds),
+            time: scale.time(),
+        };
+        if scale.wants(&fan_out.name) {
+            figures.push(report(fan_out.run(target)?));
+        }
+    }
     let mut run = |load: Load| -> Result<()> {
         if !scale.wants(&load.name) {
             return Ok(());
@@ -180,19 +194,6 @@ pub(crate) fn speed(
         figures.push(report(load.run(target)?));
         Ok(())
     };
-    for (bytes, size) in SIZES {
-        let keys = keyspace(&format!("put-{size}"), KEYS, bytes);
-        for clients in CLIENTS {
-            run(scale.load(format!("put-{size}-{clients}"), clients, Operation::Put(keys.clone())))?;
-        }
-    }
-    for (bytes, size) in SIZES {
-        let keys = keyspace(&format!("txn-{size}"), KEYS, bytes);
-        for clients in CLIENTS {
-            let operation = Operation::CompareAndPut(keys.clone());
-            run(scale.load(format!("txn-{size}-{clients}"), clients, operation))?;
-        }
-    }
     for (bytes, size) in SIZES {
         let keys = keyspace(&format!("get-{size}"), KEYS, bytes);
         for (serializable, name) in [(false, "linearizable"), (true, "serializable")] {
@@ -209,16 +210,12 @@ pub(crate) fn speed(
     }
     let keys = keyspace("mixed", KEYS, OBJECT_BYTES);
     run(scale.load("mixed-64".to_owned(), 64, Operation::Mixed(keys)))?;
-    for watchers in [100, 10_000] {
-        let fan_out = FanOut {
-            name: format!("watch-{watchers}"),
-            watchers,
-            value_bytes: 256,
-            warm_up: Duration::from_secs_f64(scale.warm_up_seconds),
-            time: scale.time(),
-        };
-        if scale.wants(&fan_out.name) {
-            figures.push(report(fan_out.run(target)?));
+    for (bytes, size) in SIZES {
+        let put = Operation::Put(keyspace(&format!("put-{size}"), KEYS, bytes));
+        let txn = Operation::CompareAndPut(keyspace(&format!("txn-{size}"), KEYS, bytes));
+        for clients in CLIENTS {
+            run(scale.load(format!("put-{size}-{clients}"), clients, put.clone()))?;
+            run(scale.load(format!("txn-{size}-{clients}"), clients, txn.clone()))?;
         }
     }
     Ok(keyspaces)
