@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::select;
@@ -26,6 +27,10 @@ const FILL_BYTES: u64 = 256 * 1024;
 const AHEAD_BYTES: u64 = 4 * FILL_BYTES;
 /// The disk is left to others for so many times as long as that took.
 const AHEAD_PAUSE: u32 = 3;
+/// While there is time, so much goes to the disk between pauses that are so long: a sync of the log that meets such a
+/// piece loses a millisecond, and five behind a large one.
+const LEISURELY_BYTES: u64 = 64 * 1024;
+const LEISURELY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A segment that is ready to be put in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +42,8 @@ pub(crate) struct Spare {
 /// How a new segment is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Making {
+    /// In small pieces, long before its use.
+    Leisurely,
     /// Piece by piece, ahead of its use.
     Ahead,
     /// As fast as the disk takes it, since the log waits for it; and only so many bytes, if there are not more
@@ -152,15 +159,22 @@ async fn fill<E: Env>(
         if matches!(now, Making::Awaited { bytes } if filled >= bytes) {
             break;
         }
-        let count = (length - filled).min(FILL_BYTES);
+        let piece = if now == Making::Leisurely { LEISURELY_BYTES } else { FILL_BYTES - filled % FILL_BYTES };
+        let count = (length - filled).min(piece);
         on(unfinished, file.write_zeroes(filled, count as usize).await)?;
         filled += count;
-        if now == Making::Ahead && filled.is_multiple_of(AHEAD_BYTES) {
+        let pauses = match now {
+            Making::Leisurely => true,
+            Making::Ahead => filled.is_multiple_of(AHEAD_BYTES),
+            Making::Awaited { .. } => false,
+        };
+        if pauses && filled < length {
             on(unfinished, file.sync_data().await)?;
             let took = <E::Runtime as AsyncRuntime>::Instant::now() - begun;
-            let awaited = pin!(making.wait_for(|making| *making != Making::Ahead));
+            let pause = if now == Making::Leisurely { LEISURELY_PAUSE } else { took * AHEAD_PAUSE };
+            let awaited = pin!(making.wait_for(|making| *making != now));
             // Whoever would wait may also be gone: then the rest is filled in peace.
-            select(pin!(E::Runtime::sleep(took * AHEAD_PAUSE)), awaited).await;
+            select(pin!(E::Runtime::sleep(pause)), awaited).await;
             begun = <E::Runtime as AsyncRuntime>::Instant::now();
         }
     }

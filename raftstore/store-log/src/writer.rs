@@ -27,6 +27,8 @@ const ROOM_POLL: Duration = Duration::from_millis(500);
 const PAGE_BYTES: u64 = 4096;
 /// The least that a segment has which the log waited for, unless all have less.
 const AWAITED_BYTES_MIN: u64 = 1 << 20;
+/// A log that grows by more bytes than this in a second has its spares made without leisure.
+const FAST_BYTES: u64 = 2 << 20;
 
 type InstantOf<E> = <<E as Env>::Runtime as AsyncRuntime>::Instant;
 type PreparingTask<E> = <<E as Env>::Runtime as AsyncRuntime>::JoinHandle<Result<Spare, DiskFailure>>;
@@ -36,6 +38,8 @@ struct Preparing<E: Env> {
     task: PreparingTask<E>,
     /// Where the writer says that it waits for it.
     making: watch::Sender<Making>,
+    /// Since when bytes that the log grows by are counted, for a second at most, and how many they are.
+    grown: (InstantOf<E>, u64),
 }
 
 /// Where writing goes on.
@@ -282,6 +286,7 @@ impl<E: Env> Writer<E> {
             done(Ok(()));
         }
         self.prepare_ahead();
+        self.hurry(written);
         Ok(())
     }
 
@@ -363,6 +368,19 @@ impl<E: Env> Writer<E> {
         }
     }
 
+    /// Ends the leisure of the spare that is being made, if the log, which has just `written` more, may soon need it.
+    fn hurry(&mut self, written: u64) {
+        let Some(Preparing { making, grown: (since, bytes), .. }) = &mut self.preparing else { return };
+        if since.elapsed() >= Duration::from_secs(1) {
+            (*since, *bytes) = (InstantOf::<E>::now(), 0);
+        }
+        *bytes += written;
+        let is_near = self.at.spares.is_empty() && self.at.position > self.at.segment.length / 4 * 3;
+        if is_near || *bytes > FAST_BYTES {
+            making.send_if_modified(|making| std::mem::replace(making, Making::Ahead) != Making::Ahead);
+        }
+    }
+
     fn wants_spare(&self) -> bool {
         let coming = usize::from(self.preparing.is_some());
         self.at.spares.len() + coming < self.shared.config.spare_segments
@@ -374,10 +392,11 @@ impl<E: Env> Writer<E> {
         }
         let shared = &self.shared;
         let (env, dir) = (shared.env.clone(), shared.dir.clone());
-        let (making, told) = watch::channel(Making::Ahead);
+        let (making, told) = watch::channel(Making::Leisurely);
         let work = prepare(env, dir, self.at.next_spare, shared.config.segment_bytes, told);
         self.at.next_spare += 1;
-        self.preparing = Some(Preparing { task: E::Runtime::spawn(work), making });
+        self.preparing =
+            Some(Preparing { task: E::Runtime::spawn(work), making, grown: (InstantOf::<E>::now(), 0) });
     }
 
     /// Recycles the oldest segments that hold nothing beyond what was purged. The purge is durable; what
