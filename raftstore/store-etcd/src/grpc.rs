@@ -270,21 +270,25 @@ pub(crate) fn range(result: Result<RangeResponse, Status>) -> Response<Answer> {
     let RangeResponse { header, kvs, more, count } = found;
     let rest = RangeResponse { header, kvs: Vec::new(), more, count };
     // Fields may stand in any order; the keys, whose number is theirs, stand last.
-    let begun = (head, Some(rest), kvs.into_iter());
-    let pieces = stream::unfold(begun, |(mut out, rest, mut kvs)| async move {
+    let (mut rest, mut kvs) = (Some(rest), kvs.into_iter());
+    // Used in turn: when one's turn comes again, its last piece has left.
+    let mut buffers = [BytesMut::new(), head, BytesMut::new()];
+    let pieces = std::iter::from_fn(move || {
+        buffers.rotate_left(1);
+        let out = &mut buffers[0];
         // With room for the last key, which begins before the end.
         out.reserve(PIECE_BYTES + PIECE_BYTES / 4);
-        if let Some(rest) = rest {
-            put_message(&rest, &mut out);
+        if let Some(rest) = rest.take() {
+            put_message(&rest, out);
         }
         while out.len() < PIECE_BYTES
             && let Some(kv) = kvs.next()
         {
-            prost::encoding::message::encode(KVS_FIELD, &kv, &mut out);
+            prost::encoding::message::encode(KVS_FIELD, &kv, out);
         }
-        (!out.is_empty()).then(|| (Ok(out.freeze()), (BytesMut::new(), None, kvs)))
+        (!out.is_empty()).then(|| Ok(out.split().freeze()))
     });
-    response(Answer::Stream(Outgoing { messages: pieces.boxed(), end: None, done: false }))
+    response(Answer::Stream(Outgoing { messages: stream::iter(pieces).boxed(), end: None, done: false }))
 }
 
 /// An answer that is only a status.

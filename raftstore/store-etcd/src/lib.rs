@@ -15,8 +15,8 @@
 //! No Raft, no disk: what only a replica can do comes in as [`store_api::Operations`], snapshots for
 //! clients as a [`SnapshotSource`]. No retries of writes.
 //!
-//! Reading order: [`server`], `methods`, `grpc` (framing), `facade`; then the services: `kv` with `range`,
-//! `range_stream` and `txn`; `past`; `profile`; `watch`, `lease`, `cluster`, `maintenance`, `alarms`, `auth`,
+//! Reading order: [`server`] with `cork`, `methods`, `grpc` (framing), `facade`; then the services: `kv` with
+//! `range`, `range_stream` and `txn`; `past`; `profile`; `watch`, `lease`, `cluster`, `maintenance`, `alarms`, `auth`,
 //! `contest` (elections and locks), `http`; `errors`; [`proto`].
 
 mod alarms;
