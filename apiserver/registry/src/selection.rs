@@ -166,7 +166,7 @@ impl Changed {
             return Ok(Arc::clone(&found.traits));
         }
         let traits = Arc::new(Traits::of(kind, kv)?);
-        let (revision, key) = (kv.mod_revision, kv.key.clone());
+        let (revision, key) = (kv.mod_revision, Key::copy_from_slice(&kv.key));
         self.lock().insert(place, Remembered { revision, key, kind, traits: Arc::clone(&traits) });
         Ok(traits)
     }

@@ -372,6 +372,7 @@ impl Archive {
             };
             match found {
                 Ok(kv) => return Ok(kv),
+                Err(HistoryError::NoRoom) => return Err(HistoryError::NoRoom),
                 // It may have been forgotten or cleared while it was read.
                 Err(error) => match self.mark_of(old.ended) {
                     Err(known) if known != error => {}
@@ -434,6 +435,7 @@ impl Archive {
             Err(error) => Err(error),
         };
         if let Err(error) = read
+            && error != HistoryError::NoRoom
             && self.inner().blocks.contains_key(&mark.last)
         {
             self.note_damage(error);

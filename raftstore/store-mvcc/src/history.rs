@@ -33,6 +33,9 @@ pub enum HistoryError {
     /// The disk failed or is full; what was there before still is.
     #[error("the history cannot be written: {0}")]
     Io(String),
+    /// The disk has no room, and reading needs some. What is there stays there.
+    #[error("the history cannot be read while the disk is full")]
+    NoRoom,
     /// It was compacted.
     #[error("the history begins at revision {0}")]
     Gone(Revision),

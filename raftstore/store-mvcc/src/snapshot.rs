@@ -204,7 +204,7 @@ impl SnapshotWriter {
     async fn records(&mut self, from: Revision) -> Result<(Vec<u8>, Option<Revision>), HistoryError> {
         let mut out = vec![RECORDS];
         let (records, next) = self.some_records(from);
-        if self.ahead.is_empty() {
+        if self.ahead.is_empty() && !self.record_places(from).0.is_empty() {
             self.fetch_ahead(from, Self::record_places).await?;
         }
         for (revision, record) in &records {

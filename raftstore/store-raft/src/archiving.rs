@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use openraft::AsyncRuntime;
 use store_api::{LogIndex, Revision};
-use store_env::Env;
+use store_env::{BootInstant, Env};
 use store_mvcc::{HistoryError, WatchHub};
 
 use crate::log_store::LogStore;
@@ -33,7 +33,7 @@ const SCRUB_TURNS: usize = 100;
 
 /// Minds the past until the replica stops.
 pub(crate) async fn keep<E: Env>(node: Arc<Node<E>>) {
-    let mut keeper = Keeper { complained: None, scrubbed: Revision(0) };
+    let mut keeper = Keeper { complained: None, scrubbed: Revision(0), next_look: BootInstant::default() };
     loop {
         let pause = keeper.turn(&node.shared).await;
         let sleep = std::pin::pin!(E::Runtime::sleep(pause));
@@ -48,15 +48,24 @@ struct Keeper {
     complained: Option<HistoryError>,
     /// Where the scrub is.
     scrubbed: Revision,
+    /// When history has its next turn.
+    next_look: BootInstant,
 }
 
 impl Keeper {
     /// One piece of work, and how long to wait before the next.
     async fn turn<E: Env>(&mut self, shared: &Shared<E>) -> Duration {
-        // What is compacted need not go to history first.
-        if free(shared) {
+        // Freeing a million revisions takes half a minute, in which history has its turns as ever.
+        let is_freeing = free(shared);
+        if is_freeing && shared.env.now() < self.next_look {
             return BREATH;
         }
+        let pause = self.mind_history(shared).await;
+        self.next_look = shared.env.now().plus(pause);
+        if is_freeing { BREATH } else { pause }
+    }
+
+    async fn mind_history<E: Env>(&mut self, shared: &Shared<E>) -> Duration {
         if shared.archive.damaged().is_some() {
             return self.repair(shared).await;
         }

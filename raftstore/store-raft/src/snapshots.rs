@@ -260,7 +260,10 @@ impl<E: Env> SnapshotStore<E> {
         let mut batch = Vec::with_capacity(IO_BYTES);
         let mut written = Sum::default();
         loop {
-            let frame = frames.next().await.map_err(io::Error::other)?;
+            let frame = frames.next().await.map_err(|error| match error {
+                HistoryError::NoRoom => io::Error::new(io::ErrorKind::StorageFull, error),
+                error => io::Error::other(error),
+            })?;
             batch.extend_from_slice(frame.as_deref().unwrap_or_default());
             if batch.len() >= IO_BYTES || frame.is_none() {
                 let offset = written.bytes;

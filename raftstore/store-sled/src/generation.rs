@@ -22,7 +22,7 @@ const PAGE_CACHE_BYTES: u64 = 1 << 20;
 /// The blocks of a shelf.
 const SHELF_BLOCKS: usize = 8;
 /// Whatever its cache may hold, sled keeps up to 256 pages: after so many blocks came or went, it is worth closing.
-const WARM_BLOCKS: usize = 64;
+const WARM_BLOCKS: usize = 256;
 /// How long a database that was closed a moment ago may still be locked.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 
@@ -103,8 +103,13 @@ impl Generation {
     pub(crate) fn read(&mut self, first: Revision) -> Result<Option<Bytes>, HistoryError> {
         let Some(shelf) = self.shelves.get(&first).copied() else { return Ok(None) };
         self.touched += 1;
-        let found = guard(|| self.db()?.open_tree(name(shelf))?.get(name(first)))?;
-        Ok(found.map(Bytes::from_owner))
+        guard(|| match self.db() {
+            // sled writes when it opens.
+            Err(sled::Error::Io(error)) if error.kind() == io::ErrorKind::StorageFull => {
+                Ok(Err(HistoryError::NoRoom))
+            }
+            db => Ok(Ok(db?.open_tree(name(shelf))?.get(name(first))?.map(Bytes::from_owner))),
+        })?
     }
 
     /// Gives back what sled keeps in memory, if that may be much.
