@@ -377,9 +377,8 @@ async fn pod_lives(config: &KubeletConfig, certificates: &Certificates, end: &Ca
     eventually("the pod is gone", async || api.get(POD).is_none()).await?;
     assert!(cri.sandboxes(&[]).await?.is_empty());
     assert!(!config.pod_folder("u-1").exists());
-    let reasons = api.reasons();
     for reason in ["Pulled", "Created", "Started", "Killing"] {
-        assert!(reasons.iter().any(|seen| seen == reason), "{reason} in {reasons:?}");
+        eventually(reason, async || api.reasons().iter().any(|seen| seen == reason)).await?;
     }
     stop.cancel();
     kubelet.await??;

@@ -179,8 +179,7 @@ fn preemption() -> Result<()> {
     kubectl.apply(&object("v1", "Pod", "urgent", pod))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/urgent", "--timeout=120s"])?;
     becomes(&kubectl, &["pods", "--selector=app=a"], ".items[*].status.phase", "Pending")?;
-    let victims = kubectl.ok(&["get", "events", "--field-selector=reason=Preempted", "-o", "name"])?;
-    ensure!(victims.lines().count() == 1, "{victims}");
+    becomes(&kubectl, &["events", "--field-selector=reason=Preempted"], ".items[*].reason", "Preempted")?;
     all.ok(&["delete", "priorityclass", "e2e-first"])?;
     kubectl.ok(&["delete", "namespace", "preempted", "--wait=false"]).map(|_| ())
 }

@@ -19,14 +19,18 @@ const DISK_BYTES: u64 = 2 << 30;
 /// Masters and workers as on machines of their own, as far as one machine can show that: the workers have a disk of
 /// their own, which lies in memory, and all processors but one, which is left to the masters and whoever asks them.
 /// What is measured then is what hundreds of pods cost the API, and not what they cost the machine.
-struct Apart(OnImage);
+struct Apart {
+    on_image: OnImage,
+    /// The workers' processors.
+    others: String,
+}
 
 impl Apart {
     fn up() -> Result<Apart> {
         let (own, others) = share(&std::fs::read_to_string("/proc/interrupts")?)?;
         let flags = ["--masters", "3", "--workers", "3"];
-        let apart = Apart(OnImage::up_with(Path::new("/dev/shm"), "workers", DISK_BYTES, &flags)?);
-        let cluster = &apart.0.cluster;
+        let on_image = OnImage::up_with(Path::new("/dev/shm"), "workers", DISK_BYTES, &flags)?;
+        let cluster = &on_image.cluster;
         for master in cluster.masters()? {
             keep_on(&own, cluster.pid(&master)?)?;
         }
@@ -36,7 +40,13 @@ impl Apart {
             keep_on(&others, containerd.trim().parse()?)?;
         }
         keep_on(&own, std::process::id())?;
-        Ok(apart)
+        Ok(Apart { on_image, others })
+    }
+
+    /// The programs that the scenario starts from now on run beside the workers. Starting a kubectl takes a processor
+    /// for longer than ten answers of the API.
+    fn step_aside(&self) -> Result<()> {
+        run("taskset", &["--cpu-list", "--pid", &self.others, &std::process::id().to_string()]).map(|_| ())
     }
 }
 
@@ -76,7 +86,7 @@ fn keep_on(processors: &str, pid: u32) -> Result<()> {
 /// Stated: all pods run in the end, however many more there are than nodes have room for at a time.
 pub(super) fn at_once() -> Result<()> {
     let apart = if is_acceptance() { Some(Apart::up()?) } else { None };
-    let cluster = apart.as_ref().map_or_else(shared, |Apart(own)| Ok(own.cluster.clone()))?;
+    let cluster = apart.as_ref().map_or_else(shared, |apart| Ok(apart.on_image.cluster.clone()))?;
     let image = cluster.registry()?;
     let before = Holdings::of(&cluster, "stress-many")?;
     let kubectl = in_namespace(&cluster.kubectl()?, "stress-many")?;
@@ -105,6 +115,7 @@ pub(super) fn at_once() -> Result<()> {
         let started = Instant::now();
         kubectl.run_with_input(&["create", "-f", "-"], &list.to_string())?.ok()?;
         let created = started.elapsed();
+        apart.as_ref().map_or(Ok(()), Apart::step_aside)?;
         let (bound, pause) = if is_acceptance() { (900, 10) } else { (180, 1) };
         eventually("all pods succeed", Duration::from_secs(bound), || {
             std::thread::sleep(Duration::from_secs(pause));
