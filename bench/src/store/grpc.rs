@@ -257,6 +257,10 @@ fn status(headers: &HeaderMap) -> Result<()> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status") {
         None | Some("0") => Ok(()),
-        Some(code) => bail!("gRPC status {code}: {}", text("grpc-message").unwrap_or_default()),
+        Some(code) => {
+            // Servers differ in what of the text they percent-encode.
+            let status = tonic::Status::from_header_map(headers);
+            bail!("gRPC status {code}: {}", status.as_ref().map_or("", tonic::Status::message))
+        }
     }
 }
