@@ -36,8 +36,10 @@ impl Apart {
         }
         for worker in cluster.workers()? {
             let containerd = std::fs::read_to_string(cluster.run_folder(&worker)?.join("containerd.pid"))?;
-            keep_on(&others, cluster.pid(&worker)?)?;
-            keep_on(&others, containerd.trim().parse()?)?;
+            for pid in [cluster.pid(&worker)?, containerd.trim().parse()?] {
+                keep_on(&others, pid)?;
+                give_way(pid)?;
+            }
         }
         keep_on(&own, std::process::id())?;
         Ok(Apart { on_image, others })
@@ -81,6 +83,13 @@ fn share(interrupts: &str) -> Result<(String, String)> {
 /// Keeps all threads of a process on these processors, and whatever it starts.
 fn keep_on(processors: &str, pid: u32) -> Result<()> {
     run("taskset", &["--all-tasks", "--cpu-list", "--pid", processors, &pid.to_string()]).map(|_| ())
+}
+
+/// Has a process, and whatever it starts, give way to all others (`SCHED_IDLE`). Hundreds of pods make work for the
+/// kernel's own threads, too: their disk, their networks, their memory. These wake on a processor that is free, which
+/// would always be the masters'; one that runs only such processes counts as free as well.
+fn give_way(pid: u32) -> Result<()> {
+    run("chrt", &["--all-tasks", "--idle", "--pid", "0", &pid.to_string()]).map(|_| ())
 }
 
 /// Stated: all pods run in the end, however many more there are than nodes have room for at a time.
