@@ -21,6 +21,8 @@ const CONNECT_WAIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long the quiet cluster is asked: enough for a hundredth that means something.
 const QUIET: Duration = Duration::from_secs(30);
+/// A long run tells how it goes after every so many answers: about once a minute.
+const TOLD_EVERY: usize = 2_500;
 const NAME: &str = "latency";
 /// The nice value of masters, which the one who measures has, too.
 const PRIORITY: i32 = -10;
@@ -45,6 +47,7 @@ pub fn beside<T>(cluster: &Arc<Cluster>, work: impl FnOnce() -> Result<T>) -> Re
     let quiet = Latency::start(cluster)?;
     std::thread::sleep(QUIET);
     let quiet = p99(quiet.end()?)?;
+    eprintln!("p99 of the quiet API: {quiet:.1?}");
     let busy = Latency::start(cluster)?;
     let done = work()?;
     let answers = busy.end()?;
@@ -103,6 +106,11 @@ async fn measure(api: Api<ConfigMap>, stop: CancellationToken) -> Vec<Duration> 
             let _ = api.patch(NAME, &PatchParams::default(), &Patch::Merge(&patch)).await;
         }
         answers.push(started.elapsed());
+        if answers.len().is_multiple_of(TOLD_EVERY)
+            && let Ok(p99) = p99(answers[answers.len() - TOLD_EVERY..].to_vec())
+        {
+            eprintln!("p99 of the API's last {TOLD_EVERY} answers: {p99:.1?}");
+        }
         if stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await.is_none() {
             break;
         }

@@ -200,11 +200,11 @@ fn a_node_is_deleted() -> Result<()> {
     before.nothing_leaked(&cluster)
 }
 
-/// How long it crashes in an acceptance run, whose parts end within an hour.
-const CRASHING: Duration = Duration::from_secs(50 * 60);
+/// How long it crashes in an acceptance run.
+const CRASHING: Duration = Duration::from_secs(60 * 60);
 /// Delays of 10, 20, 40, 80, 160 and then 300 s make so many restarts in that time, and some for the time
 /// that starts take.
-const RESTARTS_MEANWHILE: std::ops::RangeInclusive<u64> = 11..=15;
+const RESTARTS_MEANWHILE: std::ops::RangeInclusive<u64> = 13..=17;
 /// What the worker may have grown by then.
 const GROWTH_KIB_MAX: u64 = 16 << 10;
 
@@ -255,7 +255,7 @@ fn crash_loop() -> Result<()> {
         ensure!(RESTARTS_MEANWHILE.contains(&restarts), "{restarts} restarts");
         let grown = resident_kib(&cluster, &worker)?.saturating_sub(memory);
         ensure!(grown <= GROWTH_KIB_MAX, "the worker grew by {grown} KiB");
-        note(format!("{restarts} restarts in 50 minutes, the worker grew by {grown} KiB"));
+        note(format!("{restarts} restarts in an hour, the worker grew by {grown} KiB"));
     } else {
         ensure!(restarts >= 3, "{restarts} restarts");
     }
