@@ -26,21 +26,25 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
 /// The message that comes in, if there is one, or what is wrong with it.
 pub(crate) async fn received<M: Message + Default>(body: &mut RecvStream) -> Result<Option<M>, String> {
     let failed = |error: h2::Error| error.to_string();
-    let (mut pieces, mut length) = (Vec::new(), 0);
+    // Most come in one piece, which is not copied.
+    let (mut before, mut last) = (BytesMut::new(), Bytes::new());
     while let Some(piece) = body.data().await {
         let piece = piece.map_err(failed)?;
         body.flow_control().release_capacity(piece.len()).map_err(failed)?;
-        length += piece.len();
-        pieces.push(piece);
-        if length > MESSAGE_BYTES_MAX {
+        if before.len() + last.len() + piece.len() > MESSAGE_BYTES_MAX {
             return Err("the message is too long".to_owned());
         }
+        before.put(std::mem::replace(&mut last, piece));
     }
-    if length < HEAD_BYTES {
+    let bytes = if before.is_empty() {
+        last
+    } else {
+        before.put(last);
+        before.freeze()
+    };
+    if bytes.len() < HEAD_BYTES {
         return Ok(None);
     }
-    // Most come in one piece, which is not copied.
-    let bytes = if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
     let message = M::decode(bytes.slice(HEAD_BYTES..));
     message.map(Some).map_err(|error| format!("the message cannot be decoded: {error}"))
 }
