@@ -43,7 +43,8 @@ pub(crate) async fn attend<E: Env>(node: Arc<Node<E>>) {
         node.update_lease_book();
         node.update_links();
         heard = listen(&node, heard);
-        if let Some(fatal) = fatal(&node) {
+        // That openraft stops after the replica has is no news.
+        if let Some(fatal) = fatal(&node).filter(|_| node.shared.stop_reason().is_none()) {
             tracing::error!(reason = %fatal, "the replica stops");
             node.shared.stop(&fatal);
         }
@@ -115,11 +116,11 @@ pub(crate) async fn upkeep<E: Env>(node: Arc<Node<E>>) {
             return;
         }
         node.shared.hub.progress();
-        let now = node.shared.env.now();
         snapshot_if_due(&node, &mut last_snapshot).await;
         node.finish_change().await;
         look_for_room(&node).await;
 
+        let now = node.shared.env.now();
         let applied_in = node.shared.progress.term_start().term;
         let held = node.shared.lease_held(now).map(|(term, _)| term);
         // Until the term's first entry is applied, the leases known here may be out of date.
@@ -237,6 +238,8 @@ async fn measure<E: Env>(node: &Node<E>) {
 #[derive(Debug, Default)]
 pub(crate) struct Expiries {
     term: Option<Term>,
+    /// The newest in which it ever counted. Revocations of that one may be on their way; those of earlier ones are fenced.
+    newest_term: Option<Term>,
     due: BTreeMap<StoreLeaseId, BootInstant>,
     looked: Option<BootInstant>,
 }
@@ -252,6 +255,7 @@ impl Expiries {
     ) -> Vec<StoreLeaseId> {
         if self.term != held {
             self.term = held;
+            self.newest_term = self.newest_term.max(held);
             self.due.clear();
         }
         let looked = self.looked.replace(now);
@@ -274,9 +278,13 @@ impl Expiries {
         self.due.get(&id).map(|due| due.since(now))
     }
 
-    /// Gives a lease its full time again, if this member counts and has not found it expired: such a lease is
-    /// being revoked, and nobody may be told that it lives.
+    /// Gives a lease its full time again, unless it was found expired: such a lease is being revoked, and nobody
+    /// may be told that it lives. `term` is that in which this member holds the leader lease; in a new one it begins to
+    /// count at once, for clients have waited through an election already.
     pub(crate) fn renew(&mut self, term: Term, lease: &StoreLease, now: BootInstant) -> bool {
+        if Some(term) > self.newest_term {
+            self.update(Some(term), &[], now);
+        }
         let expired = self.due.get(&lease.id).is_some_and(|due| Some(*due) <= self.looked);
         let renewed = self.term == Some(term) && !expired;
         if renewed {
@@ -409,8 +417,18 @@ mod tests {
             expiries.update(Some(Term(1)), &leases, at(second));
         }
         assert!(expiries.renew(Term(1), &leases[0], at(9)));
-        assert!(!expiries.renew(Term(2), &leases[0], at(9)));
+        assert!(!expiries.renew(Term(0), &leases[0], at(9)));
         assert_eq!(first_expiry(&mut expiries, Term(1), &leases, 10), (19, vec![StoreLeaseId(1)]));
+    }
+
+    #[test]
+    fn a_new_holder_renews_before_it_has_looked() {
+        let mut expiries = Expiries::default();
+        let leases = [lease(1, 10), lease(2, 10)];
+        assert!(expiries.renew(Term(2), &leases[0], at(0)));
+        assert_eq!(first_expiry(&mut expiries, Term(2), &leases, 1), (10, vec![StoreLeaseId(1)]));
+        expiries.update(None, &leases, at(11));
+        assert!(!expiries.renew(Term(2), &leases[0], at(11)), "its revocation may still be committed");
     }
 
     #[test]
