@@ -347,7 +347,8 @@ struct Listed {
 async fn listen(cri: Cri, hints: Arc<Notify>) {
     loop {
         let mut events = EventsClient::new(cri.channel());
-        let filters = ["/tasks/start", "/tasks/exit", "/tasks/oom"];
+        // Who starts something looks by itself, and each hint has all of the node listed.
+        let filters = ["/tasks/exit", "/tasks/oom"];
         let filters = filters.map(|topic| format!("namespace==k8s.io,topic=={topic}")).to_vec();
         if let Ok(stream) = events.subscribe(SubscribeRequest { filters }).await {
             let mut stream = stream.into_inner();

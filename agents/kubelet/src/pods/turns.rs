@@ -44,6 +44,18 @@ impl Turns {
         Turn::of(&self.line).await
     }
 
+    /// Ends something at once, and lets one less begin meanwhile: ending takes a processor, too, and gives memory back.
+    pub(crate) async fn counting<T>(&self, ending: impl Future<Output = T>) -> T {
+        let place = async {
+            let _turn = self.to_begin().await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            ended = ending => ended,
+            never = place => never,
+        }
+    }
+
     /// To prepare a sandbox and stand in the line for it. Held until it begins.
     pub(crate) async fn next_sandbox(&self) -> Turn {
         Turn::of(&self.next_sandbox).await
@@ -88,6 +100,16 @@ mod tests {
         let told =
             futures::future::join_all((0..3).map(|_| turns.to_tell_of_waiting().map(|()| begun.elapsed())));
         assert_eq!(told.await, [1, 2, 3].map(|place| WAITING_TOLD_EVERY * place));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_ends_waits_for_nobody_and_what_begins_waits_for_it() {
+        let (turns, begun) = (Turns::new(1), tokio::time::Instant::now());
+        let ending = turns.counting(tokio::time::sleep(TURN_MAX / 2));
+        let ((), (_turn, waited)) =
+            tokio::join!(ending, turns.to_begin().map(|turn| (turn, begun.elapsed())));
+        assert_eq!(waited, TURN_MAX / 2);
+        assert!(turns.counting(async {}).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -469,7 +469,9 @@ impl Worker {
                 }
                 self.done(self.node.cri.remove_container(id).await)
             }
-            Op::StopSandbox { id } => self.done(self.node.cri.stop_sandbox(id).await),
+            Op::StopSandbox { id } => {
+                self.done(self.node.turns.counting(self.node.cri.stop_sandbox(id)).await)
+            }
             Op::RemoveSandbox { id } => self.done(self.node.cri.remove_sandbox(id).await),
             Op::Finish => self.finish(wanted).await,
         }
