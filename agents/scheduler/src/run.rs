@@ -402,3 +402,23 @@ fn reference(pod: &Pod) -> ObjectReference {
 fn now_seconds() -> String {
     Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn why_a_pod_waits_is_said_once_in_a_while() {
+        let [one, other] = ["one", "other"].map(|name| {
+            let mut pod = Pod::default();
+            pod.metadata.name = Some(name.to_owned());
+            pod
+        });
+        let begun = Instant::now();
+        let mut said = Said::since(begun);
+        assert!(said.note(&one, begun));
+        assert!(!said.note(&one, begun + SAID_AGAIN / 2));
+        assert!(said.note(&other, begun + SAID_AGAIN / 2));
+        assert!(said.note(&one, begun + SAID_AGAIN));
+    }
+}
