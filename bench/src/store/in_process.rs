@@ -8,14 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use futures::future::LocalBoxFuture;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose,
 };
 use store_api::{Member, MemberId, MemberRole, Op, StoreHandle, StoreLeaseId, Txn, WriteContext};
-use store_env::real::{RealDisk, RealEnv};
+use store_env::real::RealDisk;
+use store_raft::ReplicaConfig;
 use store_raft::net_tonic::{PeerListener, PeerTls, TonicNet, peer_name};
-use store_raft::{Replica, ReplicaConfig};
 use tokio::task::JoinSet;
 
 use super::figures::{Counted, Figures, Recorder};
@@ -27,6 +28,18 @@ const MEMBERS: u64 = 3;
 const WRITERS: usize = 1_000;
 const LEADER_WAIT: Duration = Duration::from_secs(30);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Starts a member. The binary knows how: what is measured is then the store as it serves, history included, and
+/// not a second copy of its generic code.
+pub type Start = fn(RealDisk, TonicNet, ReplicaConfig) -> LocalBoxFuture<'static, Result<Started>>;
+
+/// A member that runs.
+pub struct Started {
+    /// The door to it.
+    pub store: StoreHandle,
+    /// Shuts it down when it is awaited.
+    pub stop: LocalBoxFuture<'static, ()>,
+}
 
 /// Measures in a process of its own, so that its CPU is that of the store and the writers only.
 pub(crate) fn measure(binary: &Path, scale: &Scale, dir: &Path) -> Result<Figures> {
@@ -48,10 +61,10 @@ pub(crate) fn measure(binary: &Path, scale: &Scale, dir: &Path) -> Result<Figure
 }
 
 /// Runs three members in folders of `dir` and writes through the leader's handle.
-pub(crate) fn run(dir: &Path, scale: &Scale) -> Result<Figures> {
+pub(crate) fn run(start: Start, dir: &Path, scale: &Scale) -> Result<Figures> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
-        let members = Members::start(dir).await?;
+        let members = Members::start(start, dir).await?;
         let leader = members.leader().await?;
         let figures = write(&leader, scale).await;
         members.stop().await;
@@ -60,11 +73,11 @@ pub(crate) fn run(dir: &Path, scale: &Scale) -> Result<Figures> {
 }
 
 struct Members {
-    running: Vec<(Replica<RealEnv<TonicNet>>, PeerListener)>,
+    running: Vec<(Started, PeerListener)>,
 }
 
 impl Members {
-    async fn start(dir: &Path) -> Result<Members> {
+    async fn start(start: Start, dir: &Path) -> Result<Members> {
         let mut ca = CertificateParams::new(Vec::new())?;
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -95,7 +108,7 @@ impl Members {
         for ((id, net, door), member) in doors.into_iter().zip(&all) {
             let disk = RealDisk::open(&dir.join(id.to_string()))?;
             let config = ReplicaConfig::new("bench", member.clone(), all.clone());
-            running.push((Replica::start(RealEnv::new(disk, net), config).await?, door));
+            running.push((start(disk, net, config).await?, door));
         }
         Ok(Members { running })
     }
@@ -103,7 +116,7 @@ impl Members {
     async fn leader(&self) -> Result<StoreHandle> {
         let until = Instant::now() + LEADER_WAIT;
         loop {
-            let handles = self.running.iter().map(|(replica, _)| replica.handle());
+            let handles = self.running.iter().map(|(member, _)| member.store.clone());
             if let Some(leader) =
                 handles.into_iter().find(|handle| handle.status().role == MemberRole::Leader)
             {
@@ -117,8 +130,8 @@ impl Members {
     }
 
     async fn stop(self) {
-        for (replica, door) in &self.running {
-            replica.shutdown().await;
+        for (member, door) in self.running {
+            member.stop.await;
             door.shutdown().await;
         }
     }

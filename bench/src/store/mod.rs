@@ -36,6 +36,7 @@ use serde::Serialize;
 
 use self::compare::{Comparison, Measured, until, write_json};
 use self::figures::Figures;
+pub use self::in_process::{Start, Started};
 use self::ratios::Ratio;
 use self::suite::Scale;
 use self::target::Target;
@@ -98,7 +99,7 @@ struct Report<'a> {
 }
 
 /// Measures and reports; `false` if a bound is missed.
-pub fn run(options: &Store, out: &mut dyn Write) -> Result<bool> {
+pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
     let scale = Scale {
         seconds: options.seconds,
         warm_up_seconds: options.warm_up,
@@ -113,7 +114,7 @@ pub fn run(options: &Store, out: &mut dyn Write) -> Result<bool> {
         return Ok(true);
     }
     if let Some(dir) = &options.in_process {
-        serde_json::to_writer(out, &in_process::run(dir, &scale)?)?;
+        serde_json::to_writer(out, &in_process::run(start, dir, &scale)?)?;
         return Ok(true);
     }
     if !options.endpoints.is_empty() {
@@ -195,11 +196,13 @@ fn about(options: &Store, measured: &Measured) -> Result<Vec<String>> {
         if let Some(first) = parts.first() {
             let keys: u64 = parts.iter().map(|part| part.read_back.keys).sum();
             let errors: u64 = parts.iter().flat_map(|part| &part.figures).map(|one| one.errors).sum();
+            // What the store says is the version of etcd whose protocol it speaks.
+            let version =
+                if system == cluster::System::Etcd { &first.version } else { env!("CARGO_PKG_VERSION") };
             lines.push(format!(
-                "{} {}: three processes, the first leads; {keys} keys read back after all members were \
+                "{} {version}: three processes, the first leads; {keys} keys read back after all members were \
                  killed, none missing; {errors} failed operations",
                 system.name(),
-                first.version,
             ));
         }
     }

@@ -10,7 +10,7 @@
 //!
 //! Reading order: [`up`] (a cluster on one machine) with [`plan`], [`pki`], [`machine`] and
 //! [`supervise`]; [`master`] and [`worker`] (the roles) with [`separate`], [`part`], [`member`] and [`join`];
-//! [`store`] (the store alone); [`down`], [`status`].
+//! [`store`] (the store alone) and [`replica`]; [`down`], [`status`].
 
 mod api;
 mod api_client;
@@ -37,6 +37,7 @@ mod part;
 mod pki;
 mod plan;
 mod recover;
+mod replica;
 mod separate;
 mod signer;
 mod simulate;
@@ -173,7 +174,7 @@ fn run(command: Command) -> Result<ExitCode> {
             return Ok(if within { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Command::Bench(Bench::Store(options)) => {
-            let within = bench::store::run(&options, &mut std::io::stdout())?;
+            let within = bench::store::run(&options, replica::start_measured, &mut std::io::stdout())?;
             return Ok(if within { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Command::Get(options) => asking()?.block_on(objects::get(&options))?,

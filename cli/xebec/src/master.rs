@@ -30,7 +30,6 @@ use store_env::real::{RealDisk, RealEnv};
 use store_raft::backup::Backups;
 use store_raft::net_tonic::{ListenError, PeerListener, PeerTls, TonicNet};
 use store_raft::{Replica, ReplicaConfig};
-use store_sled::{SledConfig, SledHistory};
 use time::OffsetDateTime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -50,8 +49,6 @@ use crate::separate::SeparateArgs;
 use crate::signer::AuthoritySigner;
 use crate::{etcd_facade, files, part, pki, separate, supervise};
 
-/// Where history is in the data folder.
-const HISTORY_DIR: &str = "history";
 /// How long requests that run may go on after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(2);
 /// The nice value of a master: beside workers and their containers on the same machine, it gets a processor first, so
@@ -256,13 +253,7 @@ impl Store {
         let members = others.chain([member.clone()]).collect();
         let mut replica_config = ReplicaConfig::new(config.cluster_id.clone(), member.clone(), members);
         replica_config.bootstrap = id == config.member.id;
-        // After the disk, whose lock keeps a second process out.
-        let history =
-            SledHistory::open(&data.join(HISTORY_DIR), SledConfig::default()).with_context(cannot_start)?;
-        let env = RealEnv::new(disk, net);
-        let replica = Replica::start_with_history(env, replica_config, Arc::new(history))
-            .await
-            .with_context(cannot_start)?;
+        let replica = crate::replica::start(disk, net, replica_config).await.with_context(cannot_start)?;
         part::has_begun(&config.dir)?;
         let settling = tokio::spawn(part::settle(replica.handle(), replica.operations(), member.clone()));
         Ok(Store { member, replica, door, settling })

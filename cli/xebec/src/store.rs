@@ -19,7 +19,6 @@ use store_env::real::{RealDisk, RealEnv};
 use store_etcd::{EtcdServer, Limits, Listen, Parts};
 use store_raft::net_tonic::{self, PeerListener, PeerProof, PeerTls, TonicNet};
 use store_raft::{Introduction, Replica, ReplicaConfig};
-use store_sled::{SledConfig, SledHistory};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::identity::Identity;
@@ -28,8 +27,6 @@ use crate::backups::EtcdSnapshots;
 use crate::etcd_flags::{self, CompactionMode, Url, WithoutEffect};
 use crate::supervise;
 
-/// Where old revisions are in the data folder.
-const HISTORY_DIR: &str = "history";
 /// How long a member that has told the others of itself waits before it tries again.
 const PUBLISH_RETRY: Duration = Duration::from_secs(1);
 /// How long one attempt at that takes.
@@ -293,12 +290,7 @@ async fn start_member(args: &StoreArgs) -> Result<(RunningMember, Identity)> {
         config.retention = etcd_flags::retention(args.auto_compaction_mode, kept)?;
     }
     let cannot_start = || format!("{} cannot start on the data folder {}", args.name, data.display());
-    // After the disk, whose lock keeps a second process out.
-    let history =
-        SledHistory::open(&data.join(HISTORY_DIR), SledConfig::default()).with_context(cannot_start)?;
-    let replica = Replica::start_with_history(RealEnv::new(disk, net), config, Arc::new(history))
-        .await
-        .with_context(cannot_start)?;
+    let replica = crate::replica::start(disk, net, config).await.with_context(cannot_start)?;
     Ok((RunningMember { replica, doors, peer_tls: url.tls }, identity))
 }
 
