@@ -200,7 +200,9 @@ fn ratio(
     bound: Option<Bound>,
 ) -> Ratio {
     let ratio = ours / peer.max(1e-9);
-    Ratio { what, unit, ours, peer, peer_is, ratio, bound, met: bound.map(|bound| bound.holds(ratio)) }
+    // A system that did nothing in the time has no latency either, which meets no bound.
+    let met = bound.map(|bound| ours > 0.0 && peer > 0.0 && bound.holds(ratio));
+    Ratio { what, unit, ours, peer, peer_is, ratio, bound, met }
 }
 
 /// Which pages of a process are looked at.
