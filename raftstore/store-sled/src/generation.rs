@@ -5,6 +5,7 @@
 //! once. A shelf is named as its first block is.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -117,7 +118,8 @@ impl Generation {
         if self.touched >= WARM_BLOCKS { self.close() } else { Ok(()) }
     }
 
-    fn close(&mut self) -> Result<(), HistoryError> {
+    /// Closes it until it is needed again.
+    pub(crate) fn close(&mut self) -> Result<(), HistoryError> {
         self.touched = 0;
         guard(|| {
             self.db = None;
@@ -162,6 +164,13 @@ fn blocks_in(db: &sled::Db) -> sled::Result<Vec<(Revision, BlockMark, usize)>> {
 }
 
 fn open_db(path: &Path) -> sled::Result<sled::Db> {
+    // An opening that a full disk or a kill broke off leaves half a file, which sled 0.34 would take for damage.
+    for entry in fs::read_dir(path)? {
+        let file = entry?.path();
+        if file.extension().is_some_and(|extension| extension == "generating") {
+            fs::remove_file(file)?;
+        }
+    }
     let config = sled::Config::new()
         .path(path)
         .cache_capacity(PAGE_CACHE_BYTES)

@@ -168,17 +168,15 @@ impl Shared {
     }
 
     fn append_to_newest(&self, state: &mut State, blocks: &[(BlockMark, Bytes)]) -> Result<(), HistoryError> {
-        if let Some((number, mut newest)) = state.generations.pop_last() {
-            let appended = newest.append(blocks);
-            if appended.is_err() {
-                // After a failed write, a database does nothing more until it is opened again.
-                drop(newest);
-                newest = Generation::open(&path_of(&self.root, number))?.0;
-            }
-            state.generations.insert(number, newest);
-            appended?;
+        let Some((number, newest)) = state.generations.iter_mut().next_back() else { return Ok(()) };
+        let appended = newest.append(blocks);
+        if appended.is_err() {
+            // After a failed write, a database does nothing more until it is opened again. Where that fails, too, as
+            // on a full disk, what it holds is still known.
+            newest.close()?;
+            *newest = Generation::open(&path_of(&self.root, *number))?.0;
         }
-        Ok(())
+        appended
     }
 
     fn read(&self, mark: BlockMark) -> Result<Bytes, HistoryError> {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -125,4 +126,51 @@ async fn a_stranger_in_the_folder_is_wiped() {
     fs::write(root.join("00000001/db"), b"not a database").expect("a file");
     let history = open(&root, 1 << 20);
     assert_eq!(history.blocks().await.expect("readable"), vec![]);
+}
+
+/// A small file system in memory, for as long as this lives. Mounting takes root, as the scenarios do.
+struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn mount() -> SmallDisk {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut mount = process::Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=16m", "tmpfs"]).arg(folder.path());
+        assert!(mount.status().expect("mount runs").success(), "this test needs root");
+        SmallDisk(folder)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        process::Command::new("umount").arg("--lazy").arg(self.0.path()).status().ok();
+    }
+}
+
+#[tokio::test]
+async fn a_full_disk_is_no_damage_and_loses_nothing() {
+    let disk = SmallDisk::mount();
+    let archive = archive(open(&disk.0.path().join("history"), 1 << 20)).await;
+    let mut mvcc = Mvcc::with_archive(archive.clone());
+    fill(&mut mvcc, 1..500);
+    advance(&archive, &mvcc).await;
+
+    let ballast = disk.0.path().join("ballast");
+    fs::write(&ballast, vec![1; 16 << 20]).expect_err("it takes all that is left");
+    // More than the half mebibyte that sled has taken ahead.
+    fill(&mut mvcc, 500..3500);
+    for _ in 0..3 {
+        while let Ok(moved) = archive.advance(mvcc.view()).await {
+            assert!(moved, "all was written without room");
+        }
+        archive.scrub(Revision(0)).await;
+        assert_eq!(archive.damaged(), None);
+    }
+
+    fs::remove_file(ballast).expect("removed");
+    advance(&archive, &mvcc).await;
+    for revision in [2, 499, 501, 3400] {
+        check_value(&mvcc, revision).await;
+    }
+    assert!(archive.moved() > Revision(3400));
 }
