@@ -61,4 +61,4 @@ registry:
 
 # Licences, sources, duplicate and vulnerable dependencies.
 audit:
-	cargo deny --config .deny.toml check
+	cargo deny check
