@@ -29,6 +29,9 @@ use crate::workload::{
 use backoff::Backoffs;
 use placement::{pinned_affinity, should_run, target_node};
 
+/// The label with the set's generation when a pod was made.
+const TEMPLATE_GENERATION: &str = "pod-template-generation";
+
 /// See the module.
 pub struct DaemonSets {
     nodes: Informer<Node>,
@@ -133,7 +136,8 @@ pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Planned {
     let set = view.set;
     let spec = set.spec.clone().unwrap_or_default();
     let Some(selector) = ownership::workload_selector(&spec.selector) else { return Planned::default() };
-    let claimed = ownership::claim(set, &selector, view.pods.clone());
+    let mut claimed = ownership::claim(set, &selector, view.pods.clone());
+    claimed.changes.extend(ownership::claim(set, &selector, view.revisions.clone()).changes);
     if !claimed.changes.is_empty() {
         return claimed.changes.into();
     }
@@ -175,11 +179,18 @@ fn hash_label(pod: &Pod) -> String {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_HASH)).cloned().unwrap_or_default()
 }
 
-/// Those that are bound first, and of these the oldest.
+/// Those that are bound first, and of these the oldest. Times are whole seconds, and a rollout may take less.
 fn sort_by_age(pods: &mut [&Arc<Pod>]) {
     pods.sort_by_key(|pod| {
         let metadata = &pod.metadata;
-        (pods::node_name(pod).is_empty(), metadata.creation_timestamp.clone(), metadata.name.clone())
+        let generation = metadata.labels.as_ref().and_then(|labels| labels.get(TEMPLATE_GENERATION));
+        let generation = generation.and_then(|text| text.parse::<i64>().ok());
+        (
+            pods::node_name(pod).is_empty(),
+            metadata.creation_timestamp.clone(),
+            generation,
+            metadata.name.clone(),
+        )
     });
 }
 
@@ -309,10 +320,12 @@ impl Turn<'_> {
         let mut busy = 0;
         let mut at_once = Vec::new();
         let mut candidates = Vec::new();
-        for node in self.view.nodes.iter().filter(|node| self.suits(node).0) {
+        for node in &self.view.nodes {
             let active = self.pods_on(node).iter().filter(|pod| pods::is_active(pod));
             let (new, old): (Vec<_>, Vec<_>) = active.partition(|pod| hash_label(pod) == self.hash);
             match (&new[..], &old[..]) {
+                // A node that takes no new pod, as while it is not ready, counts only if its update has begun.
+                ([], _) if !self.suits(node).0 => {}
                 ([], [pod]) => {
                     let action =
                         if surge > 0 { self.create_on(node) } else { Action::delete(pod.as_ref(), "") };
@@ -347,7 +360,7 @@ impl Turn<'_> {
             pinned_affinity(&template, node.metadata.name.as_deref().unwrap_or_default());
         pod["metadata"]["labels"][REVISION_HASH] = json!(self.hash);
         if let Some(generation) = set.metadata.generation {
-            pod["metadata"]["labels"]["pod-template-generation"] = json!(generation.to_string());
+            pod["metadata"]["labels"][TEMPLATE_GENERATION] = json!(generation.to_string());
         }
         pods::create(set, pod)
     }

@@ -162,6 +162,36 @@ fn a_surge_keeps_the_old_pod_only_while_it_alone_works() {
     assert_eq!(updated("", "b"), ("+a -p0 +b".to_owned(), Some(1), Some(2)));
 }
 
+/// An update that has come as far as a new pod on `a`, which does not become ready.
+fn stuck(rolling: Value) -> Play {
+    let strategy = json!({"type": "RollingUpdate", "rollingUpdate": rolling});
+    let mut play = play(strategy.clone());
+    // By their names, `p10` comes before `p8`.
+    play.made = 8;
+    play.settle();
+    play.broken = "a";
+    play.set.spec = set("two", strategy).spec;
+    play.set.metadata.generation = Some(2);
+    play.settle();
+    play
+}
+
+#[test]
+fn the_old_pod_counts_also_if_the_new_one_is_of_the_same_second() {
+    let status = stuck(json!({"maxSurge": 1, "maxUnavailable": 0})).set.status.unwrap_or_default();
+    assert_eq!((status.updated_number_scheduled, status.number_available), (None, Some(2)));
+}
+
+#[test]
+fn a_release_that_takes_its_node_down_goes_no_further() {
+    for rolling in [json!({"maxSurge": 1, "maxUnavailable": 0}), json!({"maxUnavailable": 1})] {
+        let mut play = stuck(rolling);
+        play.nodes[0] =
+            node("a", "w", json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]));
+        assert_eq!(play.settle(), [""; 0]);
+    }
+}
+
 #[test]
 fn failed_pods_are_replaced_later_each_time() {
     let mut play = play(Value::Null);
