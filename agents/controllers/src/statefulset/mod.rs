@@ -174,12 +174,16 @@ pub fn plan(view: &View<'_>) -> Planned {
     let spec = set.spec.clone().unwrap_or_default();
     let Some(selector) = ownership::workload_selector(&spec.selector) else { return Planned::default() };
     let members = view.pods.iter().filter(|pod| ordinal_of(set, pod).is_some()).cloned().collect();
-    let claimed = ownership::claim(set, &selector, members);
+    let mut claimed = ownership::claim(set, &selector, members);
+    // Without the revisions of the set that left them behind, adopted pods would all look outdated.
+    claimed.changes.extend(ownership::claim(set, &selector, view.revisions.clone()).changes);
+    let is_ending = set.metadata.deletion_timestamp.is_some();
     if !claimed.changes.is_empty() {
         return claimed.changes.into();
     }
     let (update, older) = match revisions::current(set, &spec.template, &view.revisions, view.collisions) {
         Current::Known { revision, older } => (revision, older),
+        Current::ToWrite(_) if is_ending => return Planned::default(),
         Current::ToWrite(action) => return vec![action].into(),
     };
     let wanted = set.status.as_ref().and_then(|status| status.current_revision.clone());
@@ -191,8 +195,12 @@ pub fn plan(view: &View<'_>) -> Planned {
     if Some(&status) != set.status.as_ref() {
         actions.push(Action::status(set, json!(status)));
     }
+    if is_ending {
+        // It must not take back a claim that the garbage collector has just orphaned.
+        return actions.into();
+    }
     let handed_over = turn.claims_to_hand_over();
-    if set.metadata.deletion_timestamp.is_some() || !handed_over.is_empty() {
+    if !handed_over.is_empty() {
         // A pod takes the claims that are its with it: it must not go before they are.
         actions.extend(handed_over);
     } else {
@@ -346,16 +354,20 @@ impl Turn<'_> {
         usize::try_from(max.max(1)).ok()
     }
 
-    /// The highest pods of old templates go, as long as no more than `max` are missing.
+    /// The highest pods of old templates go, as long as no more than `max` are missing. One that does not work is
+    /// missing already: it goes as long as fewer than `max` others are being replaced.
     fn update_some(&self, ordinals: std::ops::Range<i32>, max: usize) -> Vec<Action> {
         let Some(partition) = self.partition() else { return Vec::new() };
-        let missing =
-            ordinals.clone().filter(|ordinal| !self.at(*ordinal).is_some_and(|pod| self.is_healthy(pod)));
-        let room = max.saturating_sub(missing.count());
+        let missing = ordinals
+            .clone()
+            .filter(|ordinal| !self.at(*ordinal).is_some_and(|pod| self.is_healthy(pod)))
+            .count();
         let first = partition.saturating_add(self.start());
         let old = ordinals.rev().filter(|ordinal| *ordinal >= first).filter_map(|ordinal| self.at(ordinal));
         let old = old.filter(|pod| !is_made_from(pod, &self.update) && !pods::is_ending(pod));
-        old.take(room).map(|pod| Action::delete(pod.as_ref(), "")).collect()
+        let (healthy, broken): (Vec<_>, Vec<_>) = old.partition(|pod| self.is_healthy(pod));
+        let room = max.saturating_sub(missing - broken.len());
+        broken.into_iter().chain(healthy).take(room).map(|pod| Action::delete(pod.as_ref(), "")).collect()
     }
 
     /// The highest pod of an old template goes, once all above it are healthy.

@@ -69,6 +69,12 @@ impl Play {
                 let claim = serde_json::from_value(object).expect("a claim");
                 self.claims.insert(name, Arc::new(claim));
             }
+            Action::Patch { at, patch, .. } if at.plural == "controllerrevisions" => {
+                let named =
+                    self.revisions.iter_mut().find(|one| one.metadata.name.as_ref() == Some(&at.name));
+                Arc::make_mut(named.expect("it is there")).metadata.owner_references =
+                    serde_json::from_value(patch["metadata"]["ownerReferences"].clone()).expect("owners");
+            }
             Action::Patch { at, patch, .. } => {
                 let mut claim = json!(self.claims[&at.name]);
                 claim["metadata"]["ownerReferences"] = patch["metadata"]["ownerReferences"].clone();
@@ -204,4 +210,29 @@ fn no_pod_begins_with_a_claim_that_leaves() {
     assert_eq!(play.settle(), [] as [String; 0]);
     play.claims.remove("data-db-0");
     assert_eq!(play.settle(), ["+db-0 one"]);
+}
+
+#[test]
+fn what_is_orphaned_is_left_alone_and_adopted_by_the_next_set() {
+    let mut play = play(1, "OrderedReady", Value::Null);
+    play.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
+    play.set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenDeleted": "Delete"});
+    play.settle();
+    play.set["metadata"]["deletionTimestamp"] = json!(Timestamp::UNIX_EPOCH);
+    play.claims.values_mut().for_each(|claim| Arc::make_mut(claim).metadata.owner_references = None);
+    play.settle();
+    assert_eq!(owners(&play), [("data-db-0", Vec::new())]);
+    Arc::make_mut(&mut play.revisions[0]).metadata.owner_references = None;
+    play.settle();
+    play.set["metadata"]["deletionTimestamp"] = Value::Null;
+    assert_eq!((play.settle().len(), play.revisions.len()), (0, 1));
+}
+
+#[test]
+fn a_broken_pod_does_not_hold_up_the_template_that_mends_it() {
+    let mut play = play(2, "Parallel", json!({"rollingUpdate": {"maxUnavailable": 1}}));
+    play.settle();
+    Arc::make_mut(&mut play.pods[0]).status = None;
+    play.set["spec"]["template"]["spec"]["containers"][0]["image"] = json!("two");
+    assert_eq!(play.settle(), ["-db-0", "+db-0 two", "-db-1", "+db-1 two"]);
 }

@@ -94,9 +94,15 @@ fn stateful_set() -> Result<()> {
     let commands = ".items[*].spec.containers[0].command[2]";
     becomes(&kubectl, &["pods"], commands, "sleep 3600 sleep 3600 sleep 3601")?;
     becomes(&kubectl, &["sts", "db"], ".status.updatedReplicas", "1")?;
-    apply(second, 0)?;
+    apply(second.clone(), 0)?;
     kubectl.ok(&["rollout", "status", "statefulset/db", "--timeout=120s"])?;
     becomes(&kubectl, &["pods"], commands, "sleep 3601 sleep 3601 sleep 3601")?;
+    // A set that is made anew takes over the pods that the one before it has left, and restarts none.
+    let pods = get(&kubectl, &["pods"], ".items[*].metadata.uid")?;
+    kubectl.ok(&["delete", "statefulset", "db", "--cascade=orphan"])?;
+    apply(second, 0)?;
+    becomes(&kubectl, &["sts", "db"], ".status.updatedReplicas", "3")?;
+    ensure!(get(&kubectl, &["pods"], ".items[*].metadata.uid")? == pods, "the pods are others");
     kubectl.ok(&["delete", "namespace", "ordinals", "--wait=false"]).map(|_| ())
 }
 
