@@ -60,6 +60,8 @@ pub fn new_set_size(deployment: &Deployment, sets: &Sets, present: i32) -> i32 {
 /// What a rolling update takes away from old sets now: unhealthy pods first, then others as far as
 /// enough stay available.
 pub fn shrink_old(deployment: &Deployment, new: &ReplicaSet, sets: &Sets) -> Vec<Resize> {
+    // The status of a set that has just shrunk still counts the pods that are about to go.
+    let available = |set: &ReplicaSet| available(set).min(replicas(set));
     let min_available = desired(deployment) - max_unavailable(deployment);
     let pods: i32 = sets.all().map(|set| replicas(set)).sum();
     let new_unavailable = replicas(new) - available(new);

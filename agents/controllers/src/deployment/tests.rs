@@ -283,3 +283,15 @@ fn a_taken_name_is_avoided() {
     assert_eq!(play.sets.len(), 2);
     assert_eq!(play.deployment["status"]["collisionCount"], 1);
 }
+
+#[test]
+fn pods_that_are_about_to_go_are_not_counted_on() {
+    let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}});
+    let deployment = serde_json::from_value(deployment(4, strategy, "two")).expect("a Deployment");
+    let set = |replicas: i32, available: i32| -> Arc<ReplicaSet> {
+        let set = json!({"spec": {"replicas": replicas}, "status": {"availableReplicas": available}});
+        Arc::new(serde_json::from_value(set).expect("a ReplicaSet"))
+    };
+    let sets = sets::Sets { new: Some(set(1, 0)), old: vec![set(4, 10)] };
+    assert_eq!(amounts::shrink_old(&deployment, &set(1, 0), &sets), [(set(4, 10), 3)]);
+}
