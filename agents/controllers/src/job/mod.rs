@@ -30,9 +30,10 @@ use crate::action::{Action, ActionError, Answer, Target};
 use crate::ownership::{self, controller_of};
 use crate::pods::{count_i32, is_active, is_ending, is_finished as pod_is_finished, is_ready, positive};
 use crate::reconcile::Planned;
-use crate::workload::{Occasion, Reconciler, Workload, WorkloadController, chooses};
+use crate::workload::{Notes, Occasion, Reconciler, Workload, WorkloadController, chooses};
 use indexes::Indexes;
 use outcome::Verdict;
+pub use pods::Ends;
 use pods::{completion_index, is_failed};
 
 /// The finalizer that keeps a pod until it is counted.
@@ -41,7 +42,9 @@ pub const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 pub const MANAGER: &str = "kubernetes.io/job-controller";
 
 /// See the module.
-pub struct Jobs;
+pub struct Jobs {
+    ends: Notes<Ends>,
+}
 
 /// Keeps Jobs.
 pub type JobController = WorkloadController<Jobs>;
@@ -59,20 +62,27 @@ impl Reconciler for Jobs {
     const NAME: &'static str = "job-controller";
 
     fn new(_: &Informers) -> Jobs {
-        Jobs
+        Jobs { ends: Notes::default() }
+    }
+
+    fn take_over(&self) {
+        self.ends.clear();
     }
 
     fn plan(&self, given: Occasion<'_, Jobs>) -> Planned {
-        let orphans =
-            release_orphans(&ObjectKey::of(given.owner), given.owner.metadata.uid.as_deref(), &given.parts);
-        if orphans.is_empty() {
-            plan(&View { job: given.owner, pods: given.parts, now: given.now })
-        } else {
-            orphans.into()
+        let key = ObjectKey::of(given.owner);
+        let orphans = release_orphans(&key, given.owner.metadata.uid.as_deref(), &given.parts);
+        if !orphans.is_empty() {
+            return orphans.into();
         }
+        let mut ends = self.ends.get(&key).unwrap_or_default();
+        let planned = plan(&View { job: given.owner, pods: given.parts, now: given.now }, &mut ends);
+        self.ends.set(&key, Some(ends).filter(|_| !is_finished(given.owner)));
+        planned
     }
 
     fn plan_without(&self, key: &ObjectKey, pods: Vec<Arc<Pod>>) -> Planned {
+        self.ends.forget(key);
         release_orphans(key, None, &pods).into()
     }
 
@@ -124,8 +134,8 @@ pub struct View<'a> {
     pub now: Timestamp,
 }
 
-/// What to do about a Job.
-pub fn plan(view: &View<'_>) -> Planned {
+/// What to do about a Job; `ends` is what is remembered of its pods, and takes in those of the view.
+pub fn plan(view: &View<'_>, ends: &mut Ends) -> Planned {
     let job = view.job;
     let Some(spec) = &job.spec else { return Planned::default() };
     if spec.managed_by.as_deref().is_some_and(|manager| manager != MANAGER) {
@@ -145,7 +155,8 @@ pub fn plan(view: &View<'_>) -> Planned {
         let tracked = turn.pods.iter().filter(|pod| tracking::is_tracked(pod));
         return tracked.map(|pod| tracking::release(pod)).collect::<Vec<_>>().into();
     }
-    turn.decide()
+    ends.note(&turn);
+    turn.decide(ends)
 }
 
 /// One decision in the making.
@@ -223,7 +234,7 @@ impl<'a> Turn<'a> {
         !self.is_indexed() || self.index_of(pod).is_some()
     }
 
-    fn decide(mut self) -> Planned {
+    fn decide(mut self, ends: &Ends) -> Planned {
         let mut events = Vec::new();
         let mut again_after = self.deadline_left();
         if self.status.start_time.is_none() && !self.is_suspended() {
@@ -235,7 +246,7 @@ impl<'a> Turn<'a> {
         } else if self.job.metadata.deletion_timestamp.is_some() {
             Vec::new()
         } else {
-            let (moves, wait) = pods::moves(&self);
+            let (moves, wait) = pods::moves(&self, ends);
             again_after = [again_after, wait].into_iter().flatten().min();
             if outcome::is_complete(&self) {
                 verdict = Some(Verdict::reached());
@@ -255,7 +266,8 @@ impl<'a> Turn<'a> {
             actions.push(Action::status(self.job, json!(status)));
         }
         actions.extend(events);
-        let steps = moves.into_iter().chain([releases]);
+        // Releases come first: a new pod may be refused until an old one has gone, as under a quota.
+        let steps = [releases].into_iter().chain(moves);
         actions.extend(steps.filter(|step| !step.is_empty()).map(Action::Together));
         Planned { actions, again_after }
     }

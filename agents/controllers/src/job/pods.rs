@@ -91,19 +91,41 @@ fn backoff_left(failures: u32, since: Option<Timestamp>, now: Timestamp) -> Opti
     pause.checked_sub(passed).filter(|left| !left.is_zero())
 }
 
-/// The pause that the failures since the last success ask for.
-fn job_backoff(turn: &Turn<'_>) -> Option<Duration> {
-    // A pod that ends and is tracked no more was given up, or is counted: it does not hold up the next.
-    let is_given_up = |pod: &Pod| is_ending(pod) && !tracking::is_tracked(pod);
-    let mut ends: Vec<(Option<Timestamp>, bool)> = turn
-        .pods
-        .iter()
-        .filter(|pod| phase(pod) == "Succeeded" || (is_failed(turn.spec, pod) && !is_given_up(pod)))
-        .map(|pod| (finished_at(pod), phase(pod) == "Succeeded"))
-        .collect();
-    ends.sort();
-    let failures = ends.iter().rev().take_while(|(_, success)| !success).count();
-    backoff_left(u32::try_from(failures).unwrap_or(u32::MAX), ends.last()?.0, turn.now)
+/// How the last pods of a Job ended. It is remembered because an evicted pod is gone as soon as it is counted: without
+/// a pause after it, a Job would use up all its attempts in a moment.
+#[derive(Clone, Debug, Default)]
+pub struct Ends {
+    job_uid: Option<String>,
+    /// When, whether well, and the pod's UID; the newest first.
+    last: Vec<(Option<Timestamp>, bool, Option<String>)>,
+}
+
+impl Ends {
+    /// More failures in a row make the pause no longer.
+    const KEPT: usize = 7;
+
+    pub(super) fn note(&mut self, turn: &Turn<'_>) {
+        if self.job_uid != turn.job.metadata.uid {
+            *self = Ends { job_uid: turn.job.metadata.uid.clone(), last: Vec::new() };
+        }
+        // A pod that ends and is tracked no more was given up, or is noted already.
+        let is_given_up = |pod: &Pod| is_ending(pod) && !tracking::is_tracked(pod);
+        let ended = turn
+            .pods
+            .iter()
+            .filter(|pod| phase(pod) == "Succeeded" || (is_failed(turn.spec, pod) && !is_given_up(pod)));
+        self.last.retain(|(_, _, uid)| ended.clone().all(|pod| pod.metadata.uid != *uid));
+        self.last
+            .extend(ended.map(|pod| (finished_at(pod), phase(pod) == "Succeeded", pod.metadata.uid.clone())));
+        self.last.sort_by(|a, b| b.cmp(a));
+        self.last.truncate(Ends::KEPT);
+    }
+
+    /// What is left of the pause that the failures since the last success ask for.
+    fn backoff(&self, now: Timestamp) -> Option<Duration> {
+        let failures = self.last.iter().take_while(|(_, success, _)| !success).count();
+        backoff_left(u32::try_from(failures).unwrap_or(u32::MAX), self.last.first()?.0, now)
+    }
 }
 
 fn index_backoff(turn: &Turn<'_>, index: i32) -> Option<Duration> {
@@ -150,7 +172,7 @@ pub(super) fn waiting_indexes(turn: &Turn<'_>) -> BTreeMap<i32, Arc<Pod>> {
 }
 
 /// The pods to make or to remove, in steps that follow each other, and how long to wait before more are made.
-pub(super) fn moves(turn: &Turn<'_>) -> (Vec<Vec<Action>>, Option<Duration>) {
+pub(super) fn moves(turn: &Turn<'_>, ends: &Ends) -> (Vec<Vec<Action>>, Option<Duration>) {
     let parallelism = turn.spec.parallelism.unwrap_or(1);
     let active = count_i32(turn.active.len());
     let wanted = match turn.spec.completions {
@@ -175,7 +197,7 @@ pub(super) fn moves(turn: &Turn<'_>) -> (Vec<Vec<Action>>, Option<Duration>) {
         return (Vec::new(), None);
     }
     if turn.spec.backoff_limit_per_index.is_none()
-        && let Some(left) = job_backoff(turn)
+        && let Some(left) = ends.backoff(turn.now)
     {
         return (Vec::new(), Some(left));
     }

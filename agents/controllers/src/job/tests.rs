@@ -7,6 +7,7 @@ struct Play {
     job: Value,
     pods: Vec<Value>,
     made: usize,
+    ends: Ends,
     now: i64,
 }
 
@@ -23,18 +24,21 @@ fn play(spec: Value) -> Play {
     for (key, value) in spec.as_object().into_iter().flatten() {
         job["spec"][key] = value.clone();
     }
-    Play { job, pods: Vec::new(), made: 0, now: 1000 }
+    Play { job, pods: Vec::new(), made: 0, ends: Ends::default(), now: 1000 }
 }
 
 impl Play {
-    fn plan(&self) -> Planned {
+    fn plan(&mut self) -> Planned {
         let job: Job = serde_json::from_value(self.job.clone()).expect("a Job");
         let pods = self
             .pods
             .iter()
             .map(|pod| Arc::new(serde_json::from_value(pod.clone()).expect("a Pod")))
             .collect();
-        plan(&View { job: &job, pods, now: Timestamp::from_second(self.now).expect("a time") })
+        plan(
+            &View { job: &job, pods, now: Timestamp::from_second(self.now).expect("a time") },
+            &mut self.ends,
+        )
     }
 
     /// Plays until nothing is left to do; the answer is the reasons of events and what was planned
@@ -347,4 +351,32 @@ fn pods_are_tracked_as_long_as_the_job_controls_them() {
         json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "work", "uid": "j", "controller": true}]);
     check(json!({"job": "work"}), json!([]), json!(["own"]), json!(["own", TRACKING]));
     check(json!({"job": "other"}), ours, json!(["own", TRACKING]), json!(["own"]));
+}
+
+#[test]
+fn a_pod_that_was_evicted_and_is_gone_is_replaced_after_a_pause() {
+    let mut play = play(json!({}));
+    play.settle();
+    for (name, pause) in [("p0", 10), ("p1", 20)] {
+        play.exits(name, 137);
+        play.pod(name)["metadata"]["deletionTimestamp"] = json!(Timestamp::UNIX_EPOCH);
+        assert_eq!(play.settle().1.again_after, Some(Duration::from_secs(pause)));
+        assert!(play.pods.is_empty());
+        play.now += pause.cast_signed();
+        play.settle();
+    }
+}
+
+#[test]
+fn a_pod_is_counted_also_if_the_next_one_is_refused() {
+    let mut play = play(json!({"completions": 2}));
+    play.settle();
+    play.exits("p0", 0);
+    let creates =
+        |step: &Action| matches!(step, Action::Together(all) if matches!(all[0], Action::CreateNew { .. }));
+    for _ in 0..2 {
+        let done = play.plan().actions.into_iter().take_while(|step| !creates(step));
+        done.for_each(|step| play.apply(step, &mut Vec::new()));
+    }
+    assert_eq!(play.status("succeeded"), 1);
 }
