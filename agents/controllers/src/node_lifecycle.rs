@@ -31,6 +31,8 @@ const LARGE_ZONE: usize = 50;
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 /// The taint of nodes that say nothing.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+const NO_SCHEDULE: &str = "NoSchedule";
+const NO_EXECUTE: &str = "NoExecute";
 
 /// See the module.
 pub struct NodeLifecycleController {
@@ -136,7 +138,8 @@ fn ready_heartbeat(node: Option<&Node>) -> Option<Time> {
 }
 
 /// Whether a node may lose its pods, seeing how many others are down. When all nodes are down it is
-/// the masters that are cut off; when most of a small zone is, waiting is wiser than moving.
+/// the masters that are cut off; when most of a small zone is, waiting is wiser than moving, except
+/// for nodes whose pods are on their way already.
 pub fn may_evict(node: &Node, all: &[Arc<Node>]) -> bool {
     let zone = |node: &Node| -> (Option<String>, Option<String>) {
         let labels = node.metadata.labels.as_ref();
@@ -151,7 +154,13 @@ pub fn may_evict(node: &Node, all: &[Arc<Node>]) -> bool {
     let ready = in_zone.iter().filter(|node| ready_status(node) == "True").count();
     let down = in_zone.len() - ready;
     let mostly_down = ready > 0 && down > 2 && down * 100 >= in_zone.len() * 55;
-    !mostly_down || in_zone.len() > LARGE_ZONE
+    !mostly_down || in_zone.len() > LARGE_ZONE || evicting_taint(node).is_some()
+}
+
+/// The taint by which a node that is down loses its pods.
+fn evicting_taint(node: &Node) -> Option<&Taint> {
+    let mut taints = node.spec.as_ref()?.taints.iter().flatten();
+    taints.find(|taint| taint.effect == NO_EXECUTE && [NOT_READY, UNREACHABLE].contains(&taint.key.as_str()))
 }
 
 /// What a decision about a node is made from.
@@ -222,8 +231,6 @@ fn mark_unknown(node: &Node, now: Timestamp) -> Action {
 
 /// The taints that follow from conditions; `None` if the node has just these.
 fn taint(view: &View<'_>) -> Option<Action> {
-    const NO_SCHEDULE: &str = "NoSchedule";
-    const NO_EXECUTE: &str = "NoExecute";
     let node = view.node;
     let ready = ready_status(node);
     let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
@@ -256,11 +263,13 @@ fn taint(view: &View<'_>) -> Option<Action> {
         .collect();
     for (key, effect, wanted) in managed {
         if wanted && !present.contains(&(key.to_owned(), effect.to_owned())) {
+            // Pods wait no longer for a node that is down now in one way, now in the other.
+            let replaced = evicting_taint(node).filter(|_| effect == NO_EXECUTE);
             after.push(Taint {
                 key: key.to_owned(),
                 effect: effect.to_owned(),
                 value: None,
-                time_added: Some(Time(view.now)),
+                time_added: replaced.and_then(|taint| taint.time_added.clone()).or(Some(Time(view.now))),
             });
         }
     }
@@ -338,6 +347,21 @@ mod tests {
         check_taints("True", not_ready.clone(), true, Some(&[("own", "NoSchedule")]));
         check_taints("False", not_ready, false, None);
         check_taints("True", json!([]), true, None);
+    }
+
+    #[test]
+    fn an_eviction_that_has_begun_keeps_its_time() {
+        let since = json!(Timestamp::UNIX_EPOCH);
+        let down =
+            node("n", "Unknown", json!([{"key": NOT_READY, "effect": NO_EXECUTE, "timeAdded": since}]));
+        let all =
+            ["Unknown", "Unknown", "Unknown", "True"].map(|state| Arc::new(node("n", state, json!([]))));
+        let actions = planned(&down, 1, may_evict(&down, &all));
+        let [Action::Patch { patch, .. }] = &actions[..] else { panic!("not a patch: {actions:?}") };
+        assert_eq!(
+            patch["spec"]["taints"][1],
+            json!({"key": UNREACHABLE, "effect": NO_EXECUTE, "timeAdded": since})
+        );
     }
 
     #[test]
