@@ -97,19 +97,9 @@ fn mirror_pod(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
         let why = format!("node {node_text} can not create pods that reference a service account");
         return Err(request.forbidden(why));
     }
-    for volume in items(&pod["spec"]["volumes"]) {
-        for (field, what) in [
-            ("secret", "secrets"),
-            ("configMap", "configmaps"),
-            ("persistentVolumeClaim", "persistentvolumeclaims"),
-        ] {
-            let projected =
-                items(&volume["projected"]["sources"]).iter().any(|source| source[field].is_object());
-            if volume[field].is_object() || projected {
-                let why = format!("node {node_text} can not create pods that reference {what}");
-                return Err(request.forbidden(why));
-            }
-        }
+    if let Some(what) = auth::referenced_resources(pod).first() {
+        let why = format!("node {node_text} can not create pods that reference {what}");
+        return Err(request.forbidden(why));
     }
     Ok(())
 }
@@ -124,10 +114,14 @@ fn pod_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
     }
     let Some(stored) = &request.old_object else { return Ok(()) };
     own_pod(request, node, stored, "update pod status for pods")?;
-    let labels = |pod: &Value| pod["metadata"]["labels"].clone();
-    if request.object.as_ref().is_some_and(|new| labels(new) != labels(stored)) {
-        let why = format!("node {node_text} cannot update labels through pod status");
-        return Err(request.forbidden(why));
+    for (part, field, what) in
+        [("metadata", "labels", "labels"), ("status", "resourceClaimStatuses", "resource claim statuses")]
+    {
+        if request.object.as_ref().is_some_and(|new| new[part][field] != stored[part][field]) {
+            return Err(
+                request.forbidden(format!("node {node_text} cannot update {what} through pod status"))
+            );
+        }
     }
     Ok(())
 }

@@ -49,11 +49,11 @@ pub(crate) async fn validate(request: &AdmissionRequest, view: &dyn View) -> Res
     if !text(&pod["spec"]["serviceAccountName"]).is_empty() {
         return Err(request.forbidden("a mirror pod may not reference service accounts"));
     }
+    if auth::referenced_resources(pod).contains("secrets") {
+        return Err(request.forbidden("a mirror pod may not reference secrets"));
+    }
     for volume in items(&pod["spec"]["volumes"]) {
         let sources = items(&volume["projected"]["sources"]);
-        if volume["secret"].is_object() || sources.iter().any(|s| s["secret"].is_object()) {
-            return Err(request.forbidden("a mirror pod may not reference secrets"));
-        }
         if sources.iter().any(|s| s["serviceAccountToken"].is_object()) {
             let why = "a mirror pod may not use ServiceAccountToken volume projections";
             return Err(request.forbidden(why));

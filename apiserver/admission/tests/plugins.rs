@@ -283,6 +283,14 @@ async fn a_kubelet_writes_only_its_own_pods() {
     };
     let create = |object: Value| as_node(request(Operation::Create, "", "pods", object), None);
     check(create(mirror("n1")), Ok(())).await;
+    for (source, why) in [
+        ("secretRef", "a mirror pod may not reference secrets"),
+        ("configMapRef", "node \"n1\" can not create pods that reference configmaps"),
+    ] {
+        let mut prying = mirror("n1");
+        prying["spec"]["containers"] = json!([{"envFrom": [{source: {"name": "of-others"}}]}]);
+        check(create(prying), Err(&format!("403 pods \"static\" is forbidden: {why}"))).await;
+    }
     check(
         create(mirror("n2")),
         Err("403 pods \"static\" is forbidden: node \"n1\" can only create pods with spec.nodeName set to itself"),

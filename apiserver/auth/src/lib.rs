@@ -40,7 +40,7 @@ pub use bootstrap_token::{BootstrapToken, BootstrapTokenError};
 pub use certificate::{CertificateError, ClientCertificate, organizations_of_request};
 pub use impersonation::Impersonation;
 pub use join_token::{JoinToken, JoinTokenError};
-pub use node::NodeGraph;
+pub use node::{NodeGraph, referenced_resources};
 pub use rbac::RbacIndex;
 pub use service_account::{
     BoundClaims, Claims, ISSUER, KeyError, ObjectRef, TokenError, TokenSigner, TokenVerifier,

@@ -1,6 +1,6 @@
 //! The node authorizer: a kubelet may read what the Pods on its node refer to, and write about itself.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -365,6 +365,19 @@ pub(crate) fn is_same_pod(before: &[u8], after: &[u8]) -> bool {
         return false;
     };
     before.spec.map(RawValue::get) == after.spec.map(RawValue::get) && before.status == after.status
+}
+
+/// The resources, as `secrets`, of which a Pod makes an object readable for its node. A node that could create such a
+/// Pod could read whatever it likes.
+pub fn referenced_resources(pod: &Value) -> BTreeSet<&'static str> {
+    let resource = |(kind, _, _)| match kind {
+        Kind::Secret => "secrets",
+        Kind::ConfigMap => "configmaps",
+        Kind::Claim => "persistentvolumeclaims",
+        Kind::ResourceClaim => "resourceclaims",
+        Kind::ServiceAccount => "serviceaccounts",
+    };
+    references("", pod).into_iter().map(resource).collect()
 }
 
 /// Everything in a Pod that its kubelet must read.
