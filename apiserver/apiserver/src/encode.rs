@@ -48,6 +48,11 @@ impl Encoder {
         Ok(Encoder { kind, format: call.format()?, include, now: call.now })
     }
 
+    /// The same form, with ages as of `now`.
+    pub(crate) fn at(self, now: Timestamp) -> Encoder {
+        Encoder { now, ..self }
+    }
+
     /// Whether the stored bytes can be copied.
     fn splices(&self) -> bool {
         self.format == Format::JSON && self.kind.gvk == self.kind.storage

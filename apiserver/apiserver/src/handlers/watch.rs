@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::{FutureExt, Stream};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
+use jiff::Timestamp;
 use registry::options::{WatchFrom, WatchOptions, parse_resource_version};
 use registry::watch::BOOKMARK_INTERVAL;
 use registry::{ApiWatch, ReadAt};
@@ -111,6 +112,7 @@ impl Lines {
             () = stop.cancelled() => return None,
             next = self.watch.next() => Some(next),
         };
+        let encoder = self.encoder.at(Timestamp::now());
         let mut out = Vec::new();
         while let Some(event) = next.take() {
             match event {
@@ -119,7 +121,7 @@ impl Lines {
                     break;
                 }
                 Some(event) => {
-                    let written = event.and_then(|event| self.encoder.event(&event, self.first, &mut out));
+                    let written = event.and_then(|event| encoder.event(&event, self.first, &mut out));
                     self.first = false;
                     self.running.0.watch_events.fetch_add(1, Ordering::Relaxed);
                     if let Err(error) = written {

@@ -170,7 +170,11 @@ impl Api {
 
     /// Opens a watch and answers its lines one by one.
     pub(crate) async fn watch(&self, path: &str) -> Lines {
-        let response = call(&self.admin, Method::GET, path, &[], "").await;
+        self.watch_with(path, &[]).await
+    }
+
+    pub(crate) async fn watch_with(&self, path: &str, headers: &[(&str, &str)]) -> Lines {
+        let response = call(&self.admin, Method::GET, path, headers, "").await;
         assert_eq!(response.status(), 200);
         Lines { body: response.into_body(), buffer: Vec::new() }
     }

@@ -110,3 +110,16 @@ async fn a_watch_ends_with_its_time_and_with_the_server() {
     api.server.shutdown().await;
     assert_eq!(long.next().await, None);
 }
+
+#[tokio::test]
+async fn ages_in_a_watched_table_go_on() {
+    let api = Api::start().await;
+    create(&api, "a", json!({})).await;
+    let accept = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
+    let mut watch = api.watch_with(&format!("{CONFIG_MAPS}?watch=1"), &accept).await;
+    let mut age = async || watch.next().await.expect("an event")["object"]["rows"][0]["cells"][2].clone();
+    let first = age().await;
+    tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+    label(&api, "a", json!({"x": "y"})).await;
+    assert_ne!(age().await, first);
+}
