@@ -1,7 +1,7 @@
 //! Questions about names outside the cluster, asked of the node's own resolvers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
@@ -28,6 +28,8 @@ pub(crate) enum Transport {
 /// The resolvers behind us.
 pub(crate) struct Forwarder {
     upstreams: Vec<Upstream>,
+    /// Which of them answered last. It is asked first, so that not every question waits for one that is down.
+    answering: AtomicUsize,
     places: Semaphore,
 }
 
@@ -73,6 +75,7 @@ impl Forwarder {
         };
         Forwarder {
             upstreams: upstreams.into_iter().map(probe).collect(),
+            answering: AtomicUsize::new(0),
             places: Semaphore::new(FORWARDED_MAX),
         }
     }
@@ -105,9 +108,19 @@ impl Forwarder {
     /// answers, or they have too much to do.
     pub(crate) async fn forward(&self, question: &[u8], over: Transport) -> Option<Vec<u8>> {
         let _place = self.places.try_acquire().ok()?;
-        for upstream in self.upstreams.iter().filter(|upstream| !upstream.loops.load(Ordering::Relaxed)) {
+        let in_turn = self
+            .upstreams
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(self.answering.load(Ordering::Relaxed))
+            .take(self.upstreams.len());
+        for (index, upstream) in in_turn.filter(|(_, upstream)| !upstream.loops.load(Ordering::Relaxed)) {
             match ask(upstream.address, question, over).await {
-                Ok(answer) => return Some(answer),
+                Ok(answer) => {
+                    self.answering.store(index, Ordering::Relaxed);
+                    return Some(answer);
+                }
                 Err(error) => {
                     tracing::debug!(upstream = %upstream.address, %error, "an upstream DNS does not answer");
                 }

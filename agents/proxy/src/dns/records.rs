@@ -66,7 +66,8 @@ pub(crate) fn service_records(service: &Service, slices: &[&EndpointSlice]) -> S
 
 fn add_service_ports(records: &mut ServiceRecords, spec: &ServiceSpec) {
     for port in spec.ports.iter().flatten() {
-        if let (Some(name), Ok(number)) = (&port.name, u16::try_from(port.port)) {
+        if let Ok(number) = u16::try_from(port.port) {
+            let name = port.name.as_deref().unwrap_or_default();
             let protocol = port.protocol.as_deref().unwrap_or("TCP").to_lowercase();
             records.ports.insert((name.to_lowercase(), protocol), vec![(None, number)]);
         }
@@ -89,10 +90,8 @@ fn add_endpoints(records: &mut ServiceRecords, slices: &[&EndpointSlice], with_p
                     records.reverse.push((address, Some(host.clone())));
                 }
                 for port in slice.ports.iter().flatten().filter(|_| with_ports) {
-                    let number = port.port.and_then(|port| u16::try_from(port).ok());
-                    if let (Some(name), Some(number)) = (&port.name, number)
-                        && !name.is_empty()
-                    {
+                    if let Some(number) = port.port.and_then(|port| u16::try_from(port).ok()) {
+                        let name = port.name.as_deref().unwrap_or_default();
                         let protocol = port.protocol.as_deref().unwrap_or("TCP").to_lowercase();
                         let targets = records.ports.entry((name.to_lowercase(), protocol)).or_default();
                         if !targets.contains(&(Some(host.clone()), number)) {

@@ -223,11 +223,13 @@ impl Dns {
     ) {
         let mut question = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         question.metadata.recursion_desired = true;
+        question.edns.clone_from(&answer.edns);
         question.add_query(Query::query(target.clone(), kind));
         let Ok(raw) = question.to_vec() else { return };
         let Some(raw) = self.forwarder.forward(&raw, over).await else { return };
         if let Ok(theirs) = Message::from_vec(&raw) {
             answer.metadata.response_code = theirs.metadata.response_code;
+            answer.metadata.truncation = theirs.metadata.truncation;
             answer.add_answers(theirs.answers);
         }
     }

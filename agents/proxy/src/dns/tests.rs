@@ -213,3 +213,24 @@ fn we_are_never_our_own_upstream() {
     let other: SocketAddr = "192.0.2.1:53".parse().expect("an address");
     assert_eq!(upstreams(&[(own, 53).into(), other], &[own]), [other]);
 }
+
+#[test]
+fn a_port_without_a_name_is_found_under_its_service() {
+    let mut zone = zone();
+    put(&mut zone, "one", json!({ "clusterIP": "10.96.1.2", "ports": [{ "port": 80 }] }), json!([]));
+    let found = ask(&zone, "one.default.svc.cluster.local.", RecordType::SRV);
+    assert_eq!(found, ["0 100 80 one.default.svc.cluster.local."]);
+}
+
+#[tokio::test]
+async fn an_upstream_that_is_silent_is_waited_for_once() -> std::io::Result<()> {
+    let silent = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    silent.set_nonblocking(true)?;
+    let dns = Dns::new(zone(), Forwarder::new(vec![silent.local_addr()?, upstream().await]));
+    let outside = Name::from_ascii("example.org.").expect("a name");
+    for is_asked in [true, false] {
+        assert_eq!(resolve(&dns, &outside, RecordType::A).await.0, ResponseCode::NoError);
+        assert_eq!(silent.recv(&mut [0; 512]).is_ok(), is_asked);
+    }
+    Ok(())
+}
