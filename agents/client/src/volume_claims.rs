@@ -12,6 +12,8 @@ use crate::{node_selector, quantity};
 
 /// The annotation of a claim with the node that the scheduler chose for its first Pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// The annotation that named the class of a claim or a volume before there was a field for it. It still counts first.
+pub const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 /// The annotation of a claim that was bound once.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// The annotation of what the controller, and not a user, bound.
@@ -63,7 +65,9 @@ pub fn annotation<'a>(claim: &'a PersistentVolumeClaim, key: &str) -> Option<&'a
 
 /// The class that a claim asks for; empty if none.
 pub fn class_of(claim: &PersistentVolumeClaim) -> &str {
-    claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default()
+    annotation(claim, CLASS)
+        .or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref())
+        .unwrap_or_default()
 }
 
 /// The volume that a claim names; empty if none.
@@ -118,9 +122,13 @@ pub fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bo
     let is_selected = wants.selector.as_ref().is_none_or(|selector| {
         Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(&labels))
     });
-    can_serve(volume, claim)
-        && has.storage_class_name.as_deref().unwrap_or_default() == class_of(claim)
-        && is_selected
+    let class = volume
+        .metadata
+        .annotations
+        .as_ref()
+        .and_then(|all| all.get(CLASS))
+        .or(has.storage_class_name.as_ref());
+    can_serve(volume, claim) && class.map_or("", String::as_str) == class_of(claim) && is_selected
 }
 
 /// The volume to bind to a claim: one that is held for it, of whatever class, or else the smallest free one

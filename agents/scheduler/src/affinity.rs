@@ -71,8 +71,13 @@ fn required_affinity(pod: &Pod) -> &[PodAffinityTerm] {
         .unwrap_or_default()
 }
 
-/// The required anti-affinity terms of a Pod.
-pub fn required_anti_affinity(pod: &Pod) -> &[PodAffinityTerm] {
+/// Whether a Pod wants others near, or away.
+pub fn has_terms(pod: &Pod) -> bool {
+    let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
+    affinity.is_some_and(|all| all.pod_affinity.is_some() || all.pod_anti_affinity.is_some())
+}
+
+fn required_anti_affinity(pod: &Pod) -> &[PodAffinityTerm] {
     let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()?.pod_anti_affinity.as_ref());
     affinity
         .and_then(|a| a.required_during_scheduling_ignored_during_execution.as_deref())
@@ -132,7 +137,7 @@ impl<'a> Affinity<'a> {
         }
         let mut avoiding = Domains::new();
         for &node in nodes {
-            for other in &node.with_required_anti_affinity {
+            for other in &node.with_affinity {
                 for term in required_anti_affinity(other) {
                     if let Some(domain) = domain(node, &term.topology_key)
                         && concerns(term, other, pod, view)
@@ -167,19 +172,37 @@ impl<'a> Affinity<'a> {
     }
 }
 
-/// The preferred terms of the Pod, added up for each domain.
+/// What the Pod prefers, and what those that are there would like of it, added up for each domain. As upstream, a
+/// required affinity of theirs weighs 1.
 pub fn preferences<'a>(pod: &'a Pod, nodes: &[&'a NodeView], view: &ClusterView) -> Domains<'a> {
+    let mut domains = Domains::new();
+    for (weight, term) in preferred(pod) {
+        count(&mut domains, weight, term, pod, nodes, view);
+    }
+    for &node in nodes {
+        for other in &node.with_affinity {
+            for (weight, term) in
+                preferred(other).chain(required_affinity(other).iter().map(|term| (1, term)))
+            {
+                if let Some(domain) = domain(node, &term.topology_key)
+                    && concerns(term, other, pod, view)
+                {
+                    *domains.entry(domain).or_insert(0) += weight;
+                }
+            }
+        }
+    }
+    domains
+}
+
+/// The preferred terms of a Pod with their weights; those of anti-affinity are negative.
+fn preferred(pod: &Pod) -> impl Iterator<Item = (i64, &PodAffinityTerm)> {
     let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
     let attract = affinity.and_then(|all| all.pod_affinity.as_ref());
     let attract = attract.and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_deref());
     let repel = affinity.and_then(|all| all.pod_anti_affinity.as_ref());
     let repel = repel.and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_deref());
-    let mut domains = Domains::new();
-    for (sign, terms) in [(1_i64, attract), (-1, repel)] {
-        for preferred in terms.unwrap_or_default() {
-            let weight = sign * i64::from(preferred.weight);
-            count(&mut domains, weight, &preferred.pod_affinity_term, pod, nodes, view);
-        }
-    }
-    domains
+    [(1, attract), (-1, repel)].into_iter().flat_map(|(sign, terms)| {
+        terms.into_iter().flatten().map(move |term| (sign * i64::from(term.weight), &term.pod_affinity_term))
+    })
 }

@@ -213,6 +213,36 @@ mod tests {
     }
 
     #[test]
+    fn a_node_in_no_zone_is_no_empty_place() {
+        let mut outside = node("a", json!({}));
+        Arc::make_mut(&mut outside).metadata.labels.get_or_insert_default().remove("zone");
+        for when in ["DoNotSchedule", "ScheduleAnyway"] {
+            let both = ["zone", "kubernetes.io/hostname"].map(|key| {
+                json!({"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": when, "labelSelector": {}})
+            });
+            let nodes = vec![outside.clone(), node("b", json!({}))];
+            check(
+                nodes,
+                vec![pod("p", "b", json!({}))],
+                json!({"topologySpreadConstraints": both}),
+                Ok(&["b"]),
+            );
+        }
+    }
+
+    #[test]
+    fn what_those_prefer_who_are_there_counts() {
+        let term = json!({"weight": 100, "podAffinityTerm": {"topologyKey": "zone", "labelSelector": {}}});
+        let alone = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}});
+        let there = vec![
+            pod("p", "a", json!({"affinity": alone})),
+            pod("q", "b", json!({})),
+            pod("r", "b", json!({})),
+        ];
+        check(vec![node("a", json!({})), node("b", json!({}))], there, json!({}), Ok(&["b"]));
+    }
+
+    #[test]
     fn taints_and_cordons_are_named() {
         let tainted =
             node("a", json!({"spec": {"taints": [{"key": "k", "value": "v", "effect": "NoSchedule"}]}}));

@@ -38,11 +38,14 @@ pub struct Spread<'a> {
     is_in_group: bool,
 }
 
-/// The constraints of a Pod that have this `whenUnsatisfiable`.
+/// The constraints of a Pod that have this `whenUnsatisfiable`. Only nodes count that have the labels of all of them.
 pub fn constraints<'a>(pod: &'a Pod, when: &str, nodes: &[&'a NodeView]) -> Vec<Spread<'a>> {
     let all = pod.spec.as_ref().and_then(|spec| spec.topology_spread_constraints.as_deref());
     let all = all.unwrap_or_default().iter().filter(|constraint| constraint.when_unsatisfiable == when);
-    all.map(|constraint| Spread::new(constraint, pod, nodes)).collect()
+    let is_labelled =
+        |node: &&NodeView| all.clone().all(|constraint| domain(node, &constraint.topology_key).is_some());
+    let nodes: Vec<&NodeView> = nodes.iter().copied().filter(is_labelled).collect();
+    all.map(|constraint| Spread::new(constraint, pod, &nodes)).collect()
 }
 
 impl<'a> Spread<'a> {
@@ -100,7 +103,9 @@ pub fn misfit(hard: &[Spread<'_>], node: &NodeView) -> Option<Misfit> {
 /// constraints of their own spread over hosts with those of the same owner.
 pub fn crowding(pod: &Pod, soft: &[Spread<'_>], node: &NodeView) -> i64 {
     if pod.spec.as_ref().is_some_and(|spec| spec.topology_spread_constraints.is_some()) {
-        return soft.iter().filter_map(|spread| spread.around(node)).sum();
+        // A node that lacks a label is worse than the most crowded one, or it would seem empty for ever.
+        let worst = || 1 + soft.iter().filter_map(|spread| spread.domains.values().max()).sum::<i64>();
+        return soft.iter().map(|spread| spread.around(node)).sum::<Option<i64>>().unwrap_or_else(worst);
     }
     controller(pod).and_then(|uid| node.controlled.get(uid)).copied().unwrap_or(0)
 }

@@ -7,7 +7,7 @@ use client::k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use client::kube::ResourceExt;
 use client::pod_resources::{Which, add, amounts, container_amounts, own_amounts, subtract, taken};
 
-use crate::affinity::required_anti_affinity;
+use crate::affinity::has_terms;
 use crate::volumes::VolumeView;
 
 pub use client::pod_resources::{Resources, requests};
@@ -25,8 +25,8 @@ pub struct NodeView {
     pub allocatable: Resources,
     /// The Pods bound or about to be bound to it that are not finished, by namespace and name.
     pub pods: Vec<Arc<Pod>>,
-    /// Those of `pods` that must have others kept away from them.
-    pub with_required_anti_affinity: Vec<Arc<Pod>>,
+    /// Those of `pods` that want others near, or away.
+    pub with_affinity: Vec<Arc<Pod>>,
     /// The Pods without a node for which room was made here, by namespace and name.
     pub nominated: Vec<Arc<Pod>>,
     /// What those in `pods` take together.
@@ -68,7 +68,7 @@ impl NodeView {
             allocatable: allocatable(&node),
             node,
             pods: Vec::new(),
-            with_required_anti_affinity: Vec::new(),
+            with_affinity: Vec::new(),
             nominated: Vec::new(),
             requested: Resources::new(),
             nonzero_requested: (0, 0),
@@ -91,8 +91,8 @@ impl NodeView {
         if let Some(controller) = controller(&pod) {
             *self.controlled.entry(controller.to_owned()).or_insert(0) += 1;
         }
-        if !required_anti_affinity(&pod).is_empty() {
-            insert(&mut self.with_required_anti_affinity, pod.clone());
+        if has_terms(&pod) {
+            insert(&mut self.with_affinity, pod.clone());
         }
         insert(&mut self.pods, pod);
     }
@@ -117,7 +117,7 @@ impl NodeView {
         subtract(&mut self.requested, &taken(&pod));
         let (its_cpu, its_memory) = nonzero_requests(&pod);
         self.nonzero_requested = (cpu.saturating_sub(its_cpu), memory.saturating_sub(its_memory));
-        take_out(&mut self.with_required_anti_affinity, &pod);
+        take_out(&mut self.with_affinity, &pod);
         if let Some(controller) = controller(&pod)
             && let Some(count) = self.controlled.get_mut(controller)
         {

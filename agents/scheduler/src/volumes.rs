@@ -106,9 +106,7 @@ impl VolumeView {
         if annotation(claim, SELECTED_NODE).is_some_and(|chosen| chosen != node.node.name_any()) {
             return Some(NONE);
         }
-        let can_be_made =
-            self.classes.get(class_of(claim)).is_some_and(|class| class.provisioner != NO_PROVISIONER);
-        if can_be_made {
+        if self.classes.get(class_of(claim)).is_some_and(|class| provisions_on(class, node)) {
             return None;
         }
         let found = if taken.is_empty() {
@@ -124,6 +122,17 @@ impl VolumeView {
         taken.push(volume);
         None
     }
+}
+
+/// Whether a class makes volumes, and its `allowedTopologies` let it do so on a node.
+fn provisions_on(class: &StorageClass, node: &NodeView) -> bool {
+    let allowed = class.allowed_topologies.as_deref().unwrap_or_default();
+    let is_named = allowed.iter().filter_map(|term| term.match_label_expressions.as_ref()).any(|wanted| {
+        wanted
+            .iter()
+            .all(|label| node.node.labels().get(&label.key).is_some_and(|value| label.values.contains(value)))
+    });
+    class.provisioner != NO_PROVISIONER && (allowed.is_empty() || is_named)
 }
 
 /// The claims of a Pod, by name, that only one Pod may have and that another one has.
@@ -200,8 +209,10 @@ mod tests {
         let classes = [
             ("hand", NO_PROVISIONER, "WaitForFirstConsumer"),
             ("made", "x", "WaitForFirstConsumer"),
+            ("on-b", "x", "WaitForFirstConsumer"),
             ("now", "x", "Immediate"),
         ];
+        let on_b = json!([{"matchLabelExpressions": [{"key": "host", "values": ["b"]}]}]);
         view.volumes = VolumeView {
             claims: BTreeMap::from([(
                 ObjectKey::new("ns", "data"),
@@ -211,7 +222,7 @@ mod tests {
             classes: classes
                 .map(|(name, provisioner, mode)| {
                     let class = json!({"metadata": {"name": name}, "provisioner": provisioner,
-                        "volumeBindingMode": mode});
+                        "volumeBindingMode": mode, "allowedTopologies": (name == "on-b").then_some(&on_b)});
                     (name.to_owned(), Arc::new(serde_json::from_value(class).expect("a class")))
                 })
                 .into(),
@@ -231,6 +242,8 @@ mod tests {
         check("hand", bound.clone(), "v", Ok("b"));
         check("hand", json!({}), "", Ok("b"));
         check("made", json!({}), "", Ok("a"));
+        check("on-b", json!({}), "", Ok("b"));
+        check("", json!({client::volume_claims::CLASS: "hand"}), "", Ok("b"));
         check("made", json!({SELECTED_NODE: "b"}), "", Ok("b"));
         check(
             "now",

@@ -81,7 +81,8 @@ pub fn claim_usage(claim: &PersistentVolumeClaim) -> Resources {
     let given = status.and_then(|status| status.allocated_resources.as_ref()).map(amounts);
     let storage = storage.max(given.and_then(|all| all.get("storage").copied()).unwrap_or(0));
     usage.insert("requests.storage".to_owned(), storage);
-    if let Some(class) = spec.storage_class_name.filter(|class| !class.is_empty()) {
+    let class = client::volume_claims::class_of(claim);
+    if !class.is_empty() {
         usage.insert(format!("{class}.storageclass.storage.k8s.io/persistentvolumeclaims"), 1);
         usage.insert(format!("{class}.storageclass.storage.k8s.io/requests.storage"), storage);
     }

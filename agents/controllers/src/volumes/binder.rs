@@ -7,8 +7,8 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use client::k8s_openapi::api::storage::v1::StorageClass;
 use client::volume_claims::{
-    BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, annotation, best_volume, class_of, is_held_for,
-    satisfies, volume_name,
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, CLASS, SELECTED_NODE, annotation, best_volume, class_of,
+    is_held_for, satisfies, volume_name,
 };
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -21,8 +21,6 @@ use crate::workload::{Queue, keys_of, queue_changed};
 
 /// A claim that waits is looked at again this often, as upstream does.
 const RESYNC: Duration = Duration::from_secs(15);
-/// The annotation that named a claim's class before there was a field for it.
-const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 /// The annotations of the class for claims that name none.
 const IS_DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
