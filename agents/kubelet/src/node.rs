@@ -4,6 +4,7 @@ mod facts;
 mod lease;
 mod local_path;
 mod network;
+mod runtime;
 mod status;
 
 use std::sync::Arc;
@@ -54,6 +55,7 @@ pub(crate) async fn keep_status(node: Arc<Node>, machine: Machine) {
     let mut registered: Option<NodeObject> = None;
     let mut written: Option<(NodeStatus, Instant)> = None;
     let mut asked = Instant::now();
+    let mut runtime = runtime::LastHeard::default();
     loop {
         let known = match registered.take() {
             Some(known) => known,
@@ -70,9 +72,10 @@ pub(crate) async fn keep_status(node: Arc<Node>, machine: Machine) {
             },
         };
         let now = Timestamp::now();
+        let answer = tokio::try_join!(node.cri.ready(), node.cri.images());
         let seen = status::Seen {
-            readiness: node.cri.ready().await.map_err(|error| error.to_string()),
-            images: node.cri.images().await.unwrap_or_default(),
+            readiness: runtime.note(answer, Instant::now()),
+            images: runtime.images().to_vec(),
             pressures: node.eviction.pressures(),
         };
         let old =
