@@ -39,7 +39,7 @@ const CLEAN_AFTER: Duration = Duration::from_secs(10);
 /// How often it is looked for leftovers soon after a start: some come late, with what is given up.
 const CLEANINGS: u32 = 6;
 /// How long it is between two looks from then on: what a pod that has ended keeps is given up with the pod.
-const CLEAN_LATER: Duration = Duration::from_secs(600);
+const CLEAN_LATER: Duration = Duration::from_secs(120);
 /// A log that has grown beyond this starts anew with the next start of containerd.
 const LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// What Debian has runc, shims and mount programs in, for a kubelet started with less.

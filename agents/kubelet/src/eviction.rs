@@ -1,8 +1,8 @@
 //! Pressure on the node: what is short, who has to go for it, and what the Node and new pods are told.
 //!
 //! What is decided is pure (`decide`); this loop looks at each measurement and acts. One pod goes at a
-//! time: the next measurement shows whether that was enough. Before a pod goes for the disk's sake,
-//! images go that nobody uses.
+//! time: the first measurement without it shows whether that was enough. Before a pod goes for the disk's
+//! sake, images go that nobody uses.
 
 mod decide;
 pub(crate) mod thresholds;
@@ -27,6 +27,8 @@ use thresholds::{Pressure, Signal, Threshold};
 
 /// A condition of the Node lasts at least this long after its cause was last seen, as upstream.
 const PRESSURE_LASTS: Duration = Duration::from_secs(300);
+/// So long beyond its grace a victim is waited for before the next one is chosen, as upstream.
+const VICTIM_WAIT: Duration = Duration::from_secs(30);
 
 /// What everybody may know: the pressures there are, and the pods that have to go.
 #[derive(Default)]
@@ -102,6 +104,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) async fn keep(node: Arc<Node>, pods: Informer<Pod>, thresholds: Vec<Threshold>) {
     let mut measured = node.stats.watch();
     let mut lasting = Lasting::default();
+    // The last victim, and until when it is waited for.
+    let mut leaving: Option<(String, Instant)> = None;
     // The sender lives as long as the node.
     while measured.changed().await.is_ok() {
         let snapshot = measured.borrow_and_update().clone();
@@ -136,7 +140,8 @@ pub(crate) async fn keep(node: Arc<Node>, pods: Informer<Pod>, thresholds: Vec<T
             .iter()
             .min_by_key(|(threshold, _)| (threshold.signal != Signal::MemoryAvailable, !threshold.is_hard()));
         let Some((threshold, available)) = first else { continue };
-        if found_some {
+        leaving = leaving.filter(|(uid, until)| snapshot.pods.contains_key(uid) && Instant::now() < *until);
+        if found_some || leaving.is_some() {
             continue;
         }
         let message = format!("Attempting to reclaim {}", threshold.signal.resource());
@@ -145,7 +150,11 @@ pub(crate) async fn keep(node: Arc<Node>, pods: Informer<Pod>, thresholds: Vec<T
             continue;
         }
         match decide::choose(threshold, *available, &listed, &snapshot, &gone) {
-            Some(victim) => node.eviction.add(victim),
+            Some(victim) => {
+                let grace = if victim.is_soft { node.config.eviction_pod_grace_max } else { Duration::ZERO };
+                leaving = Some((victim.uid.clone(), Instant::now() + grace + VICTIM_WAIT));
+                node.eviction.add(victim);
+            }
             None => tracing::warn!(?threshold, "the node runs short and no pod can be evicted for it"),
         }
     }

@@ -34,7 +34,7 @@ async fn pressed(config: &KubeletConfig, _: &Certificates, end: &CancellationTok
         ..config.clone()
     };
     let api = Api::default();
-    let (kubelet, _) = ready_kubelet(&config, &api, end.child_token()).await?;
+    let (kubelet, cri) = ready_kubelet(&config, &api, end.child_token()).await?;
     let status = |name: &str| {
         let pod = api.get(&format!("/api/v1/namespaces/default/pods/{name}"));
         pod.map(|pod| pod["status"].clone()).unwrap_or_default()
@@ -69,7 +69,9 @@ async fn pressed(config: &KubeletConfig, _: &Certificates, end: &CancellationTok
         "{shown}"
     );
     let ended = async || status("asked")["containerStatuses"][0]["state"]["terminated"].is_object();
-    eventually("its container has ended", ended).await?;
+    let removed = async || cri.containers(&[]).await.is_ok_and(|containers| containers.is_empty());
+    eventually("what it wrote is given back", removed).await?;
+    eventually("its container is known to have ended", ended).await?;
 
     // More than the node has is refused whoever bound it here, short of something or not.
     let greedy = pod("greedy", &json!({ "requests": { "cpu": "1000" } }));

@@ -54,6 +54,10 @@ async fn reboots(config: &KubeletConfig, certificates: &Certificates, end: &Canc
     };
     eventually("the pod runs again", again).await?;
     assert_eq!(container()["restartCount"], 1, "{}", container());
+    let granted = std::fs::read_dir(config.cni_data_folder().join("xebec"))?.flatten();
+    let is_address =
+        |file: &std::fs::DirEntry| file.file_name().to_string_lossy().parse::<std::net::Ipv4Addr>().is_ok();
+    assert_eq!(granted.filter(is_address).count(), 1, "the address from before is free again");
     let log = config.pod_folder("u-1").join("volumes/kubernetes.io~empty-dir/kept/log");
     let twice = async || std::fs::read_to_string(&log).is_ok_and(|text| text == "started\nstarted\n");
     eventually("its volume was kept", twice).await?;

@@ -14,6 +14,7 @@ use rustls::{DigitallySignedStruct, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use super::env::expand;
 use crate::cri::Cri;
 
 /// Of an answer's body only this much is read and shown.
@@ -35,7 +36,14 @@ impl Action {
     /// What `probe` of `container` does in a pod with address `ip`.
     pub(crate) fn of_probe(probe: &Probe, container: &Container, ip: &str) -> Result<Action, String> {
         if let Some(exec) = &probe.exec {
-            Ok(Action::Exec { command: exec.command.clone().unwrap_or_default() })
+            // As upstream, of the variables only those values count that stand in the pod itself.
+            let known = |name: &str| {
+                let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
+                Some(variable.value.clone().unwrap_or_default())
+            };
+            Ok(Action::Exec {
+                command: exec.command.iter().flatten().map(|word| expand(word, known)).collect(),
+            })
         } else if let Some(get) = &probe.http_get {
             http(get, container, ip, "kube-probe/1.36")
         } else if let Some(tcp) = &probe.tcp_socket {
@@ -367,6 +375,15 @@ mod tests {
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn a_probes_command_may_name_variables() -> serde_json::Result<()> {
+        let container = serde_json::from_str(r#"{"name": "c", "env": [{"name": "PORT", "value": "80"}]}"#)?;
+        let probe = serde_json::from_str(r#"{"exec": {"command": ["$(PORT)", "$(date)"]}}"#)?;
+        let command = vec!["80".to_owned(), "$(date)".to_owned()];
+        assert_eq!(Action::of_probe(&probe, &container, ""), Ok(Action::Exec { command }));
+        Ok(())
+    }
 
     #[tokio::test]
     async fn a_hook_is_content_with_any_answer() -> std::io::Result<()> {

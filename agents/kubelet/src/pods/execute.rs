@@ -410,7 +410,11 @@ impl Node {
             let path = folder.join("etc-hosts");
             // Only a pod in the node's network has the node's names, too.
             let of_node = fs::read_to_string("/etc/hosts").unwrap_or_default();
-            fs::write(&path, hosts_file(&self.config, pod, ips, &of_node)).map_err(failed)?;
+            let hosts = hosts_file(&self.config, pod, ips, &of_node);
+            // The pod's other containers have this very file, and would find it empty for a moment.
+            if !fs::read_to_string(&path).is_ok_and(|there| there == hosts) {
+                fs::write(&path, hosts).map_err(failed)?;
+            }
             extra.push(bind("/etc/hosts", &path));
         }
         let message_path = config::message_path(spec);

@@ -49,6 +49,8 @@ pub(crate) enum State {
     Created,
     Running,
     Exited(Exit),
+    /// The runtime has lost touch with it. It may still run, and gets an exit code by being stopped.
+    Unknown,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,14 +62,15 @@ pub(crate) struct Exit {
 }
 
 impl Container {
+    /// Whether it runs, or may.
     pub(crate) fn is_running(&self) -> bool {
-        self.state == State::Running
+        matches!(self.state, State::Running | State::Unknown)
     }
 
     pub(crate) fn exit(&self) -> Option<&Exit> {
         match &self.state {
             State::Exited(exit) => Some(exit),
-            State::Created | State::Running => None,
+            State::Created | State::Running | State::Unknown => None,
         }
     }
 }
@@ -151,8 +154,8 @@ fn container(sandbox: String, status: cri::ContainerStatus) -> Container {
     let state = match cri::ContainerState::try_from(status.state) {
         Ok(cri::ContainerState::ContainerCreated) => State::Created,
         Ok(cri::ContainerState::ContainerRunning) => State::Running,
-        // Unknown means that its shim is lost: it has to be replaced.
-        _ => State::Exited(Exit {
+        Ok(cri::ContainerState::ContainerUnknown) | Err(_) => State::Unknown,
+        Ok(cri::ContainerState::ContainerExited) => State::Exited(Exit {
             code: status.exit_code,
             at: timestamp(status.finished_at).unwrap_or_default(),
             reason: status.reason,

@@ -183,29 +183,43 @@ impl View<'_> {
         if !plan.ops.is_empty() {
             return plan;
         }
-        let sandboxes = &self.observed.sandboxes;
-        plan.ops.extend(
-            sandboxes.iter().filter(|sandbox| sandbox.ready).map(|s| Op::StopSandbox { id: s.id.clone() }),
-        );
-        plan.ops.extend(self.observed.containers.iter().map(|c| Op::RemoveContainer { id: c.id.clone() }));
-        plan.ops.extend(sandboxes.iter().map(|sandbox| Op::RemoveSandbox { id: sandbox.id.clone() }));
+        plan.ops.extend(self.sandbox_stops().chain(self.removals()));
         plan.ops.push(Op::Finish);
         plan
     }
 
-    /// Ends what is left of a pod that is over, but keeps its containers: their logs are still asked for.
+    /// Ends what is left of a pod that is over. Its containers are kept, since their logs are still asked for; those
+    /// of an evicted one only until the API knows how they ended, since the node needs what they have written back.
     fn wind_down(&self) -> Plan {
-        let mut plan = Plan::default();
-        let own = self.spec.termination_grace_period_seconds.and_then(|s| u64::try_from(s).ok());
         let given = self.memory.failed.as_ref().and_then(|failure| failure.grace);
-        let grace = given.unwrap_or(Duration::from_secs(own.unwrap_or(30)));
-        plan.ops = self.stops(grace);
+        let mut plan = Plan { ops: self.stops(given.unwrap_or(self.grace())), ..Plan::default() };
         if plan.ops.is_empty() {
-            let ready = self.observed.sandboxes.iter().filter(|sandbox| sandbox.ready);
-            plan.ops.extend(ready.map(|sandbox| Op::StopSandbox { id: sandbox.id.clone() }));
+            plan.is_over = self.observed.sandboxes.iter().all(|sandbox| !sandbox.ready);
+            plan.ops.extend(self.sandbox_stops());
+            if self.pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted")) {
+                plan.ops.extend(self.removals());
+            }
         }
-        plan.is_over = plan.ops.is_empty();
         plan
+    }
+
+    /// How long the pod says that its containers may take to end.
+    fn grace(&self) -> Duration {
+        let own = self.spec.termination_grace_period_seconds.and_then(|s| u64::try_from(s).ok());
+        Duration::from_secs(own.unwrap_or(30))
+    }
+
+    /// Stops the sandboxes that may still have an address.
+    fn sandbox_stops(&self) -> impl Iterator<Item = Op> {
+        let all = self.observed.sandboxes.iter();
+        all.filter(|sandbox| sandbox.ready || !self.memory.stopped_sandboxes.contains(&sandbox.id))
+            .map(|sandbox| Op::StopSandbox { id: sandbox.id.clone() })
+    }
+
+    /// Has the runtime forget all of the pod.
+    fn removals(&self) -> impl Iterator<Item = Op> {
+        let containers = self.observed.containers.iter().map(|c| Op::RemoveContainer { id: c.id.clone() });
+        containers.chain(self.observed.sandboxes.iter().map(|s| Op::RemoveSandbox { id: s.id.clone() }))
     }
 
     /// Asks everything that runs to end. Sidecars do so after the main containers, and one after another:
@@ -252,18 +266,14 @@ impl View<'_> {
     fn advance(&self) -> Plan {
         let mut plan = Plan::default();
         let Some(sandbox) = self.observed.ready_sandbox() else {
-            let stale: Vec<Op> = self.stops(Duration::from_secs(2));
+            let stale: Vec<Op> = self.stops(self.grace());
             if !stale.is_empty() {
                 plan.ops = stale;
                 return plan;
             }
-            match self.memory.sandbox_blocked {
-                Some(until) if until > self.now => plan.look_at(until),
-                _ => {
-                    let last = self.observed.sandboxes.iter().map(|sandbox| sandbox.attempt).max();
-                    plan.ops.push(Op::CreateSandbox { attempt: last.map_or(0, |attempt| attempt + 1) });
-                }
-            }
+            plan.ops.extend(self.sandbox_stops());
+            let last = self.observed.sandboxes.iter().map(|sandbox| sandbox.attempt).max();
+            plan.ops.push(Op::CreateSandbox { attempt: last.map_or(0, |attempt| attempt + 1) });
             return plan;
         };
         if self.begin_anew(&sandbox.id, &mut plan) || self.resize(&sandbox.id, &mut plan) {
@@ -292,8 +302,7 @@ impl View<'_> {
         if self.backs_off(spec, asking, exit, plan) {
             return true;
         }
-        let grace = self.spec.termination_grace_period_seconds.and_then(|s| u64::try_from(s).ok());
-        plan.ops = self.stops(Duration::from_secs(grace.unwrap_or(30)));
+        plan.ops = self.stops(self.grace());
         if plan.ops.is_empty() {
             let others = self.observed.containers.iter().filter(|container| container.id != asking.id);
             let all = others.chain([asking]);
@@ -393,6 +402,11 @@ impl View<'_> {
                 false
             }
             State::Running => self.judge(spec, kind, container, plan),
+            State::Unknown => {
+                let why = format!("Container {} is in an unknown state, and is stopped", spec.name);
+                plan.ops.push(self.stop(spec, container, why, None));
+                false
+            }
             State::Exited(exit) => {
                 // An init container that succeeded is not asked about here. Another image may be better.
                 let may_wait = !is_outdated(container, spec);

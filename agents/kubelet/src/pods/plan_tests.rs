@@ -103,8 +103,26 @@ fn a_new_pod_gets_a_sandbox_then_its_containers() {
     check(&pod, &Observed::default(), &memory, 0, "sandbox 0");
     check(&pod, &observed(true, vec![]), &memory, 0, "start c 0");
     check(&pod, &observed(true, vec![container("c", 0, State::Running)]), &memory, 0, "");
-    check(&pod, &observed(false, vec![container("c", 0, exited(137))]), &memory, 0, "sandbox 1");
-    check(&pod, &observed(false, vec![container("c", 0, State::Running)]), &memory, 0, "stop c0 2");
+}
+
+#[test]
+fn a_sandbox_that_died_gives_its_address_back() {
+    let (always, never, mut memory) = (pod("Always", &[]), pod("Never", &[]), Memory::default());
+    check(&always, &observed(false, vec![container("c", 0, State::Running)]), &memory, 0, "stop c0 30");
+    let dead = observed(false, vec![container("c", 0, exited(137))]);
+    check(&always, &dead, &memory, 0, "stop-sandbox s0, sandbox 1");
+    check(&never, &dead, &memory, 0, "stop-sandbox s0");
+    memory.stopped_sandboxes.insert("s0".to_owned());
+    check(&always, &dead, &memory, 0, "sandbox 1");
+    check(&never, &dead, &memory, 0, "");
+}
+
+#[test]
+fn a_container_in_an_unknown_state_is_stopped_before_anything_is_concluded() {
+    let lost = observed(true, vec![container("c", 0, State::Unknown)]);
+    for policy in ["Always", "Never"] {
+        check(&pod(policy, &[]), &lost, &Memory::default(), 0, "stop c0 30");
+    }
 }
 
 #[test]

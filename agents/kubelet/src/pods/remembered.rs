@@ -21,8 +21,8 @@ pub(crate) struct Memory {
     pub(crate) pull_failures: BTreeMap<String, PullFailure>,
     /// What kept a container from starting, by name, and until when it is left alone.
     pub(crate) blocked: BTreeMap<String, (Waiting, Timestamp)>,
-    /// What kept a sandbox from being made, and until when that is left alone.
-    pub(crate) sandbox_blocked: Option<Timestamp>,
+    /// Sandboxes, by id, that were stopped. One that died by itself looks the same, but still has its address.
+    pub(crate) stopped_sandboxes: BTreeSet<String>,
     /// Containers, by id, that have to go: why, and which probe says so; without one it was a hook.
     pub(crate) condemned: BTreeMap<String, (String, Option<ProbeKind>)>,
     /// Why postStart hooks failed, by the container's id. Such a container never counts as started.
@@ -49,7 +49,7 @@ impl Default for Memory {
             pulls: backoff(),
             pull_failures: BTreeMap::new(),
             blocked: BTreeMap::new(),
-            sandbox_blocked: None,
+            stopped_sandboxes: BTreeSet::new(),
             condemned: BTreeMap::new(),
             failed_hooks: BTreeMap::new(),
             started: BTreeSet::new(),

@@ -270,11 +270,12 @@ fn container_status(facts: &Facts, spec: &Spec, init: bool, old: &[ContainerStat
             terminated(old).filter(|_| is_another).or_else(|| last_terminated(old)).cloned()
         });
     match &container.state {
-        State::Running => {
+        State::Running | State::Unknown => {
             let started_at = container.started_at.map(Time);
             let running = Some(ContainerStateRunning { started_at });
             status.state = Some(ContainerState { running, ..ContainerState::default() });
-            let started = !facts.memory.failed_hooks.contains_key(&container.id)
+            let started = container.state == State::Running
+                && !facts.memory.failed_hooks.contains_key(&container.id)
                 && (facts.memory.started.contains(&container.id) || (init && !is_sidecar(spec)));
             status.started = Some(started);
             // Also while the pod ends: whoever has nobody else may still ask it.
@@ -302,7 +303,7 @@ fn container_status(facts: &Facts, spec: &Spec, init: bool, old: &[ContainerStat
                 }
             }
             // An init container that succeeded counts as ready.
-            status.ready = init && exit.code == 0;
+            status.ready = init && !is_sidecar(spec) && exit.code == 0;
         }
     }
     status

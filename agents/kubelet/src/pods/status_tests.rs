@@ -191,3 +191,12 @@ fn a_resize_shows_until_the_cgroups_know_it() {
         json!([["PodResizeInProgress", "Error", "in use"]]),
     );
 }
+
+#[test]
+fn what_is_not_known_to_run_is_not_ready() {
+    let all = vec![container("c", 0, State::Unknown), container("s", 0, exited(0))];
+    let status = json!(told(&pod("Never", &[sidecar("s")]), &observed(true, all), false));
+    assert_eq!(status["phase"], "Running");
+    assert_eq!(status["containerStatuses"][0]["ready"], false);
+    assert_eq!(status["initContainerStatuses"][0]["ready"], false);
+}

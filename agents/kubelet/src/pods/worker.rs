@@ -67,6 +67,8 @@ pub(crate) struct Worker {
     findings: mpsc::Receiver<Finding>,
     ending_since: Option<Timestamp>,
     reporter: Reporter,
+    /// Why containers are shown to wait, by name.
+    waiting: BTreeMap<String, Waiting>,
     /// Failures that have no back-off of their own.
     trouble: Backoff,
     volumes_at: Instant,
@@ -96,6 +98,7 @@ impl Worker {
             findings,
             ending_since: None,
             reporter: Reporter::default(),
+            waiting: BTreeMap::new(),
             trouble: Backoff::new(Duration::from_secs(1), Duration::from_secs(20)),
             volumes_at: Instant::now(),
             adopted: false,
@@ -105,7 +108,6 @@ impl Worker {
 
     pub(crate) async fn run(mut self) {
         let mut last_waiting = Plan::default().waiting;
-        let mut shown = last_waiting.clone();
         loop {
             let now = Timestamp::now();
             let mut wanted = self.wanted.borrow_and_update().clone();
@@ -127,11 +129,11 @@ impl Worker {
             let plan = plan::plan(&wanted.pod, ending.as_ref(), &observed, &self.memory, now);
             self.tell_back_offs(&wanted.pod, &last_waiting, &plan);
             last_waiting.clone_from(&plan.waiting);
-            shown = shown_waiting(&shown, &plan);
+            self.waiting = shown_waiting(&self.waiting, &plan);
             let told_later = if ending.is_none() { told_later(&observed, &plan.ops) } else { None };
             let mut told = match told_later {
                 Some(_) => Told::Yes,
-                None => self.report(&wanted, &observed, &shown, now).await,
+                None => self.report(&wanted, &observed, now).await,
             };
             if ending.is_none() && !plan.is_over && self.volumes_at.elapsed() >= VOLUMES_REFRESH {
                 let ips = self.node.pod_ips(&wanted.pod, &observed);
@@ -147,7 +149,7 @@ impl Worker {
             }
             if !plan.ops.is_empty() {
                 let executed = match told_later {
-                    Some(patience) => self.begin(&wanted, &observed, &shown, &plan.ops, now, patience).await,
+                    Some(patience) => self.begin(&wanted, &observed, &plan.ops, now, patience).await,
                     None => self.execute(&wanted, &observed, &plan.ops, ending.is_some()).await,
                 };
                 match executed {
@@ -155,7 +157,7 @@ impl Worker {
                     Executed::Progress => continue,
                     Executed::Trouble => {
                         if told_later.is_some() {
-                            told = self.report(&wanted, &observed, &shown, now).await;
+                            told = self.report(&wanted, &observed, now).await;
                         }
                         let now = Timestamp::now();
                         self.trouble.next("", now);
@@ -334,12 +336,11 @@ impl Worker {
         &mut self,
         wanted: &Wanted,
         observed: &Observed,
-        waiting: &BTreeMap<String, Waiting>,
         ops: &[Op],
         now: Timestamp,
         patience: Duration,
     ) -> Executed {
-        let news = self.news(wanted, observed, waiting, now);
+        let news = self.news(wanted, observed, now);
         let node = self.node.clone();
         let overdue = async {
             tokio::time::sleep(patience).await;
@@ -366,14 +367,8 @@ impl Worker {
     }
 
     /// Reports the status.
-    async fn report(
-        &mut self,
-        wanted: &Wanted,
-        observed: &Observed,
-        waiting: &BTreeMap<String, Waiting>,
-        now: Timestamp,
-    ) -> Told {
-        match self.news(wanted, observed, waiting, now) {
+    async fn report(&mut self, wanted: &Wanted, observed: &Observed, now: Timestamp) -> Told {
+        match self.news(wanted, observed, now) {
             Some((shown, status)) => self.reporter.report(&self.node.client, shown, status).await,
             None => Told::Yes,
         }
@@ -384,7 +379,6 @@ impl Worker {
         &self,
         wanted: &'w Wanted,
         observed: &Observed,
-        waiting: &BTreeMap<String, Waiting>,
         now: Timestamp,
     ) -> Option<(&'w Pod, PodStatus)> {
         if wanted.gone {
@@ -405,7 +399,7 @@ impl Worker {
             told: &told,
             observed,
             memory: &self.memory,
-            waiting,
+            waiting: &self.waiting,
             node_ip: self.node.config.node_ip,
             ending,
             now,
@@ -470,9 +464,14 @@ impl Worker {
                 self.done(self.node.cri.remove_container(id).await)
             }
             Op::StopSandbox { id } => {
-                self.done(self.node.turns.counting(self.node.cri.stop_sandbox(id)).await)
+                let stopped = self.node.turns.counting(self.node.cri.stop_sandbox(id)).await;
+                self.memory.stopped_sandboxes.extend(stopped.is_ok().then(|| id.clone()));
+                self.done(stopped)
             }
-            Op::RemoveSandbox { id } => self.done(self.node.cri.remove_sandbox(id).await),
+            Op::RemoveSandbox { id } => {
+                self.memory.stopped_sandboxes.remove(id);
+                self.done(self.node.cri.remove_sandbox(id).await)
+            }
             Op::Finish => self.finish(wanted).await,
         }
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
@@ -26,12 +26,8 @@ pub(crate) type Files = BTreeMap<String, FileContent>;
 
 /// Makes `folder` show exactly `files`. True: something changed.
 pub(crate) fn write(folder: &Path, files: &Files, group: Option<u32>, now: Timestamp) -> io::Result<bool> {
-    for path in files.keys() {
-        let relative = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-        if !relative || path.is_empty() || path.starts_with("..") {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid path {path:?}")));
-        }
-    }
+    let cleaned = files.iter().map(|(path, content)| Ok((clean(path)?, content.clone())));
+    let files = &cleaned.collect::<io::Result<Files>>()?;
     // A container that an earlier kubelet let write here may have made the link lead anywhere.
     let old = fs::read_link(folder.join(DATA)).ok().filter(|old| old.file_name() == Some(old.as_os_str()));
     if let Some(old) = &old
@@ -58,6 +54,18 @@ pub(crate) fn write(folder: &Path, files: &Files, group: Option<u32>, now: Times
         fs::remove_dir_all(folder.join(old))?;
     }
     Ok(true)
+}
+
+/// A path within the volume in its shortest form: `./a//b` is `a/b`.
+fn clean(path: &str) -> io::Result<String> {
+    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+    if path.starts_with('/')
+        || parts.contains(&"..")
+        || parts.first().is_none_or(|first| first.starts_with(".."))
+    {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid path {path:?}")));
+    }
+    Ok(parts.join("/"))
 }
 
 fn fill(folder: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
@@ -135,7 +143,7 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let at = |second| Timestamp::from_second(second).expect("a time");
         let path = folder.path();
-        assert!(write(path, &files(&[("a", "1"), ("d/b", "2")]), None, at(1))?);
+        assert!(write(path, &files(&[("./a", "1"), ("d//b", "2")]), None, at(1))?);
         assert!(!write(path, &files(&[("a", "1"), ("d/b", "2")]), None, at(2))?, "nothing changed");
         assert_eq!(fs::read_to_string(path.join("d/b"))?, "2");
         let data = fs::read_link(path.join(DATA))?;
@@ -143,7 +151,9 @@ mod tests {
         assert_eq!(fs::read_to_string(path.join("a"))?, "3");
         assert!(!path.join("d").exists());
         assert!(!path.join(data).exists(), "the old version is removed");
-        assert!(write(path, &files(&[("../a", "3")]), None, at(4)).is_err());
+        for outside in ["../a", "d/../../a", "/a", "./..data", "."] {
+            assert!(write(path, &files(&[(outside, "3")]), None, at(4)).is_err(), "{outside}");
+        }
         Ok(())
     }
 

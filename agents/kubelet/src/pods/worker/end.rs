@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::{Executed, Wanted, Worker, uid};
 use crate::pods::identity::PodIdentity;
 use crate::pods::observe::{Observed, observe};
-use crate::pods::plan::{Ending, Op, Plan};
+use crate::pods::plan::{Ending, Op};
 
 impl Worker {
     pub(super) fn ending(&mut self, wanted: &Wanted, now: Timestamp) -> Option<Ending> {
@@ -65,21 +65,24 @@ impl Worker {
                 std::future::pending::<()>().await;
             }
         };
-        let ending = self.ending_since.is_some();
+        // A container that makes way for another, whatever the restart policy, must not be told to have ended.
+        let is_condemned =
+            |op: &Op| matches!(op, Op::StopContainer { id, .. } if self.memory.condemned.contains_key(id));
+        let may_tell = self.ending_since.is_some() || stops.iter().all(is_condemned);
         tokio::select! {
             stopped = join_all(all) => stopped.into_iter().all(|stopped| stopped),
             () = changed, if !wanted.gone => true,
-            () = self.keep_telling(wanted), if ending => true,
+            () = self.keep_telling(wanted), if may_tell => true,
         }
     }
 
-    /// Reports what probes find, for as long as it is asked: a pod that ends may serve for a while.
+    /// Reports what probes find, for as long as it is asked: what ends may serve for a while, or hang.
     async fn keep_telling(&mut self, wanted: &Wanted) {
         while let Some(finding) = self.findings.recv().await {
             self.learn(finding);
             if let Ok(observed) = observe(&self.node.cri, uid(&wanted.pod)).await {
                 self.hear_last_words(&observed);
-                self.report(wanted, &observed, &Plan::default().waiting, Timestamp::now()).await;
+                self.report(wanted, &observed, Timestamp::now()).await;
             }
         }
         // Without probes there is nothing to tell.
