@@ -16,6 +16,7 @@ use crate::walk::in_namespace;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "containers::a_deleted_pod_comes_to_an_end", run: a_deleted_pod_comes_to_an_end },
+    Scenario { name: "containers::one_that_hangs_is_not_ready", run: one_that_hangs_is_not_ready },
     Scenario { name: "containers::they_begin_and_end_in_order", run: they_begin_and_end_in_order },
     Scenario { name: "containers::hooks_probes_and_last_words", run: hooks_probes_and_last_words },
     Scenario {
@@ -100,7 +101,8 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
     kubectl.ok(&["exec", "serving", "--", "rm", "/tmp/ready"])?;
     let no_longer = json!({"ready": false, "serving": false, "terminating": true});
     conditions("it does so until its probe says otherwise", &no_longer)?;
-    kubectl.ok(&["exec", "serving", "--", "touch", "/tmp/end"])?;
+    // The command may not outlive the container that it ends.
+    kubectl.run(&["exec", "serving", "--", "touch", "/tmp/end"])?;
 
     let first = eventually("the job's first pod runs", PATIENCE, || {
         let pods = kubectl.json(&["get", "pods", "-l", "job-name=replaced"])?;
@@ -118,6 +120,29 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
     kubectl.ok(&["patch", "pod", "homeless", "-p", r#"{"metadata":{"finalizers":null}}"#])?;
     kubectl.ok(&["delete", "namespace", "ending", "--wait=false"])?;
     Ok(())
+}
+
+/// A container that has failed its liveness probe does not hear that it is to end, and has an hour for it.
+fn one_that_hangs_is_not_ready() -> Result<()> {
+    let cluster = shared()?;
+    let image = cluster.registry()?;
+    let kubectl = in_namespace(&cluster.kubectl()?, "hanging")?;
+    let unless = |file: &str| json!({"exec": {"command": ["test", "!", "-e", file]}, "periodSeconds": 1, "timeoutSeconds": 30});
+    let spec = json!({
+        "terminationGracePeriodSeconds": 3600,
+        "containers": [{
+            "name": "c", "image": image, "command": ["sleep", "3600"],
+            "env": [{"name": "SIGN", "value": "/tmp/dead"}],
+            "livenessProbe": unless("$(SIGN)"), "readinessProbe": unless("/tmp/asked"),
+            "lifecycle": {"preStop": {"exec": {"command": ["touch", "/tmp/asked"]}}},
+        }],
+    });
+    kubectl.apply(&pod("hangs", &image, &["true"], &spec))?;
+    becomes(&kubectl, &["pod", "hangs"], ".status.containerStatuses[0].ready", "true")?;
+    kubectl.ok(&["exec", "hangs", "--", "touch", "/tmp/dead"])?;
+    becomes(&kubectl, &["pod", "hangs"], ".status.containerStatuses[0].ready", "false")?;
+    kubectl.ok(&["delete", "pod", "hangs", "--now", "--timeout=90s"])?;
+    kubectl.ok(&["delete", "namespace", "hanging", "--wait=false"]).map(drop)
 }
 
 fn they_begin_and_end_in_order() -> Result<()> {
@@ -223,11 +248,16 @@ fn hooks_probes_and_last_words() -> Result<()> {
     let container = || -> Result<Value> {
         Ok(kubectl.json(&["get", "pod", "hooked"])?["status"]["containerStatuses"][0].clone())
     };
-    let status = container()?;
+    let status = eventually("it is told to run", PATIENCE, || {
+        let status = container()?;
+        ensure!(status["state"]["running"].is_object(), "{status}");
+        Ok(status)
+    })?;
     ensure!(status["started"] == false && status["ready"] == false, "{status}");
     inside(&["touch", "/s/up"])?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/hooked", "--timeout=90s"])?;
-    inside(&["touch", "/s/sick"])?;
+    // The command may not outlive the container that it ends.
+    kubectl.run(&["exec", "hooked", "--", "touch", "/s/sick"])?;
     eventually("what does not live any more is restarted", PATIENCE, || {
         let status = container()?;
         ensure!(status["restartCount"] == 1 && status["ready"] == true, "{status}");
@@ -337,7 +367,8 @@ fn what_they_are_allowed_is_as_asked() -> Result<()> {
         }],
     });
     kubectl.apply(&pod("open", &image, &["true"], &open))?;
-    let limit = "cat /sys/fs/cgroup/memory/memory.limit_in_bytes || cat /sys/fs/cgroup/memory.max";
+    let limit =
+        "cat /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || cat /sys/fs/cgroup/memory.max";
     let whole = json!({
         "restartPolicy": "Never", "resources": {"limits": {"cpu": "200m", "memory": "64Mi"}},
     });

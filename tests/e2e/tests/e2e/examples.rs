@@ -75,10 +75,11 @@ fn guestbook() -> Result<()> {
     let sign = |text: &str| curl(&["--data", &format!("text={text}"), &url]);
     let page = eventually("the frontend takes an entry", PATIENCE, || sign("Ann+was+here+%3C3"))?;
     ensure!(page.contains("<li>Ann was here &lt;3\n"), "{page}");
-    sign("Bob")?;
+    // The next request may pass a node that has not heard of the Services yet.
+    eventually("it takes another", PATIENCE, || sign("Bob"))?;
     // Whichever frontend and backend are asked, the entries are the store's.
     for _ in 0..5 {
-        let page = curl(&[&url])?;
+        let page = eventually("it shows them", PATIENCE, || curl(&[&url]))?;
         let entries: Vec<&str> = page.lines().filter(|line| line.contains("<li>")).collect();
         ensure!(entries.len() >= 2 && entries[0].ends_with("<li>Bob"), "{page}");
     }
@@ -165,9 +166,10 @@ fn blue_green() -> Result<()> {
         Ok(())
     })?;
     let stop = AtomicBool::new(false);
+    let before = curl(&[&url])?.trim().to_owned();
     let answers = std::thread::scope(|scope| -> Result<Vec<String>> {
         let asking = scope.spawn(|| -> Result<Vec<String>> {
-            let mut answers = Vec::new();
+            let mut answers = vec![before];
             while !stop.load(Ordering::Relaxed) {
                 answers.push(curl(&[&url])?.trim().to_owned());
             }

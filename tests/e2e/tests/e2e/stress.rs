@@ -140,7 +140,9 @@ fn containerd_is_killed() -> Result<()> {
     })?;
     untouched(&running, &now)?;
     for pod in now.keys() {
-        let said = kubectl.ok(&["exec", pod, "--", "cat", "/etc/release"])?;
+        let said = eventually("the new containerd serves", PATIENCE, || {
+            kubectl.ok(&["exec", pod, "--", "cat", "/etc/release"])
+        })?;
         ensure!(said == "busybox:1\n", "{pod}: {said}");
     }
     delete_namespace(&kubectl, "stress-containerd")?;

@@ -354,7 +354,8 @@ fn probes_restart_and_gate() -> Result<()> {
     })?;
     kubectl.ok(&["exec", "probed", "--container=door", "--", "touch", "/tmp/open"])?;
     is("{.status.containerStatuses[1].ready}", "true")?;
-    kubectl.ok(&["exec", "probed", "--", "rm", "/tmp/alive"])?;
+    // The command may not outlive the container that it ends.
+    kubectl.run(&["exec", "probed", "--", "rm", "/tmp/alive"])?;
     is("{.status.containerStatuses[0].restartCount}", "1")?;
     kubectl.ok(&["delete", "pod", "probed", "--timeout=60s"])?;
     Ok(())
