@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use store_api::{Event, EventKind, KeyRange, Revision, WatchItem, WatchRequest};
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::auth::Caller;
@@ -16,68 +17,106 @@ use crate::facade::{Facade, number};
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
-use crate::proto::mvccpb::KeyValue;
 use crate::proto::v3electionpb::*;
 use crate::proto::v3lockpb::*;
 
 /// The lease of a contestant that brings none, in seconds.
 const OWN_LEASE_SECONDS: i64 = 60;
 
-/// A contestant's key.
+/// A contestant's place in the queue.
 struct Entry {
-    key: Bytes,
-    /// The revision in which it came into being.
-    created: i64,
-    /// What it holds, if it was there already.
-    found: Option<Bytes>,
-    header: Option<ResponseHeader>,
+    own: LeaderKey,
+    /// The revision in which this call wrote the key.
+    written: i64,
 }
 
 impl Facade {
-    /// Puts the contestant's key, unless it is there.
-    async fn enter(&self, caller: &Caller, name: &[u8], lease: i64, value: &Bytes) -> Result<Entry, Status> {
-        let mut key = prefix(name).to_vec();
-        key.extend_from_slice(format!("{lease:x}").as_bytes());
-        let key = Bytes::from(key);
-        let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
-        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let request = TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![op(Request::RequestPut(put))],
-            failure: vec![op(Request::RequestRange(get))],
-        };
-        let answer = self.txn(caller.clone(), request).await?;
-        let header = answer.header;
-        if answer.succeeded {
-            let created = header.map_or(0, |header| header.revision);
-            return Ok(Entry { key, created, found: None, header });
-        }
-        let kv = first_kv(answer).ok_or_else(|| Status::aborted("etcdserver: the key is gone again"))?;
-        Ok(Entry { key, created: kv.create_revision, found: Some(kv.value), header })
+    /// Enters a contest and waits until it is won. Whoever fails or gives up leaves the queue, or it would win later
+    /// without knowing.
+    pub(crate) async fn campaign(
+        self: Arc<Self>,
+        caller: Caller,
+        request: CampaignRequest,
+    ) -> Result<CampaignResponse, Status> {
+        let given_up = CancellationToken::new();
+        let _call = given_up.clone().drop_guard();
+        // On a task of its own, which ends soon after the call: a call that is cancelled is not polled again.
+        let contending = tokio::spawn(async move {
+            let entry = self.enter(&caller, request).await?;
+            let won = self.wait_turn(&caller, &entry.own, &given_up).await;
+            if won.is_err() {
+                self.leave(caller, &entry).await?;
+            }
+            Ok(CampaignResponse { header: won?, leader: Some(entry.own) })
+        });
+        contending.await.map_err(|_| status(errors::STOPPED))?
     }
 
-    /// Waits until no key of the contest is older than `created`, keeping the contestant's lease alive.
-    async fn wait_turn(&self, caller: &Caller, name: &[u8], lease: i64, created: i64) -> Result<(), Status> {
+    /// Puts the contestant's key. One that is there keeps its place.
+    async fn enter(&self, caller: &Caller, request: CampaignRequest) -> Result<Entry, Status> {
+        let CampaignRequest { name, mut lease, value } = request;
+        if lease == 0 {
+            let own = LeaseGrantRequest { ttl: OWN_LEASE_SECONDS, id: 0 };
+            lease = self.lease_grant(caller.clone(), own).await?.id;
+        }
+        let mut key = prefix(&name).to_vec();
+        key.extend_from_slice(format!("{lease:x}").as_bytes());
+        let key = Bytes::from(key);
+        let put = PutRequest { key: key.clone(), value, lease, prev_kv: true, ..PutRequest::default() };
+        let answer = self.put(caller.clone(), put).await?;
+        let written = answer.header.map_or(0, |header| header.revision);
+        let rev = answer.prev_kv.map_or(written, |before| before.create_revision);
+        Ok(Entry { own: LeaderKey { name, key, rev, lease }, written })
+    }
+
+    /// Deletes the contestant's key, unless a later call with the same lease has taken it over.
+    async fn leave(&self, caller: Caller, entry: &Entry) -> Result<(), Status> {
+        let untouched = Compare {
+            key: entry.own.key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(entry.written)),
+            ..Compare::default()
+        };
+        let delete = DeleteRangeRequest { key: entry.own.key.clone(), ..DeleteRangeRequest::default() };
+        let success = vec![op(Request::RequestDeleteRange(delete))];
+        self.txn(caller, TxnRequest { compare: vec![untouched], success, failure: Vec::new() })
+            .await
+            .map(drop)
+    }
+
+    /// Waits until a key is the oldest of its contest, keeping its lease alive; the header says when it was.
+    async fn wait_turn(
+        &self,
+        caller: &Caller,
+        own: &LeaderKey,
+        given_up: &CancellationToken,
+    ) -> Result<Option<ResponseHeader>, Status> {
         let turn = async {
             loop {
-                let request =
-                    RangeRequest { max_create_revision: created - 1, ..oldest(name, SortOrder::Descend) };
+                let request = RangeRequest {
+                    max_create_revision: own.rev,
+                    limit: 2,
+                    ..oldest(&own.name, SortOrder::Descend)
+                };
                 let answer = self.range(caller.clone(), request).await?;
-                let Some(before) = answer.kvs.first() else { return Ok(()) };
+                if answer.kvs.first().is_none_or(|newest| newest.key != own.key) {
+                    return Err(Status::new(Code::Unknown, "mutex: session is expired"));
+                }
+                let Some(before) = answer.kvs.get(1) else { return Ok(answer.header) };
                 let from = answer.header.map_or(0, |header| header.revision) + 1;
-                self.wait_gone(&before.key, from).await?;
+                let gone = given_up.run_until_cancelled(self.wait_gone(&before.key, from)).await;
+                gone.ok_or_else(|| Status::cancelled("context canceled"))??;
             }
         };
         let kept = async {
             loop {
-                let life = self.keep_alive(caller, LeaseKeepAliveRequest { id: lease }).await?;
+                let life = self.keep_alive(caller, LeaseKeepAliveRequest { id: own.lease }).await?;
                 if life.ttl <= 0 {
-                    return Err::<(), Status>(status(errors::LEASE_NOT_FOUND));
+                    return Err(status(errors::LEASE_NOT_FOUND));
                 }
                 tokio::time::sleep(Duration::from_secs(life.ttl.unsigned_abs()) / 3).await;
             }
@@ -115,22 +154,6 @@ impl Facade {
     /// The key that leads.
     async fn leading(&self, caller: &Caller, name: &[u8]) -> Result<RangeResponse, Status> {
         self.range(caller.clone(), oldest(name, SortOrder::Ascend)).await
-    }
-
-    pub(crate) async fn campaign(
-        &self,
-        caller: Caller,
-        request: CampaignRequest,
-    ) -> Result<CampaignResponse, Status> {
-        let CampaignRequest { name, lease, value } = request;
-        let entry = self.enter(&caller, &name, lease, &value).await?;
-        let leader = LeaderKey { name: name.clone(), key: entry.key.clone(), rev: entry.created, lease };
-        if entry.found.as_ref().is_some_and(|found| *found != value) {
-            let request = ProclaimRequest { leader: Some(leader.clone()), value };
-            self.proclaim(caller.clone(), request).await?;
-        }
-        self.wait_turn(&caller, &name, lease, entry.created).await?;
-        Ok(CampaignResponse { header: entry.header, leader: Some(leader) })
     }
 
     pub(crate) async fn proclaim(
@@ -216,25 +239,14 @@ impl Facade {
         }
     }
 
-    pub(crate) async fn lock(&self, caller: Caller, request: LockRequest) -> Result<LockResponse, Status> {
-        let LockRequest { name, mut lease } = request;
-        if lease == 0 {
-            let own = LeaseGrantRequest { ttl: OWN_LEASE_SECONDS, id: 0 };
-            lease = self.lease_grant(caller.clone(), own).await?.id;
-        }
-        let entry = self.enter(&caller, &name, lease, &Bytes::new()).await?;
-        if let Err(refused) = self.wait_turn(&caller, &name, lease, entry.created).await {
-            // Whoever gives up leaves the queue.
-            let delete = DeleteRangeRequest { key: entry.key, ..DeleteRangeRequest::default() };
-            self.delete_range(caller, delete).await?;
-            return Err(refused);
-        }
-        let own = RangeRequest { key: entry.key.clone(), ..RangeRequest::default() };
-        let answer = self.range(caller, own).await?;
-        if answer.kvs.is_empty() {
-            return Err(Status::new(Code::Unknown, "mutex: session is expired"));
-        }
-        Ok(LockResponse { header: answer.header, key: entry.key })
+    pub(crate) async fn lock(
+        self: Arc<Self>,
+        caller: Caller,
+        request: LockRequest,
+    ) -> Result<LockResponse, Status> {
+        let LockRequest { name, lease } = request;
+        let won = self.campaign(caller, CampaignRequest { name, lease, value: Bytes::new() }).await?;
+        Ok(LockResponse { header: won.header, key: won.leader.unwrap_or_default().key })
     }
 
     pub(crate) async fn unlock(
@@ -302,13 +314,6 @@ fn created_at(key: &Bytes, revision: i64) -> Compare {
         target: CompareTarget::Create.into(),
         target_union: Some(TargetUnion::CreateRevision(revision)),
         ..Compare::default()
-    }
-}
-
-fn first_kv(answer: TxnResponse) -> Option<KeyValue> {
-    match answer.responses.into_iter().next()?.response? {
-        Response::ResponseRange(range) => range.kvs.into_iter().next(),
-        _ => None,
     }
 }
 

@@ -1,6 +1,7 @@
 //! What every service shares: the store, the limits, and the header of every answer.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use store_api::{
@@ -75,6 +76,9 @@ pub(crate) struct Facade {
     pub(crate) peer_scheme: &'static str,
     pub(crate) limits: Limits,
     pub(crate) auth: Auth,
+    /// Whether this member was up to date at any time since its start. Until then it may not know who may do what, nor
+    /// that authentication is on at all.
+    pub(crate) has_caught_up: AtomicBool,
     pub(crate) alarms: Alarms,
     pub(crate) counters: Counters,
 }
@@ -92,6 +96,7 @@ impl Facade {
             member_id,
             limits,
             auth,
+            has_caught_up: AtomicBool::new(false),
             alarms,
             peer_scheme,
             counters: Counters::default(),

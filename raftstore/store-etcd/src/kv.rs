@@ -1,5 +1,6 @@
 //! The KV service.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use store_api::{
@@ -33,9 +34,6 @@ impl Facade {
     ) -> Result<CommandOutcome, Status> {
         let mut permit = self.auth.permit(caller, &check)?;
         for _ in 0..ATTEMPTS_MAX {
-            if !permit.is_guarded() {
-                return self.propose(command, &permit.user).await.map_err(errors::of_write);
-            }
             match self.propose(permit.guard(command.clone()), &permit.user).await {
                 Err(WriteError::SettingChanged { .. }) => permit = self.auth.permit(caller, &check)?,
                 outcome => return outcome.map_err(errors::of_write),
@@ -124,7 +122,9 @@ impl Facade {
     /// Makes what is applied here as new as anything acknowledged before.
     pub(crate) async fn linearize(&self) -> Result<(), Status> {
         let barrier = self.store.barrier(Consistency::Linearizable, self.limits.request_timeout).await;
-        barrier.map(drop).map_err(errors::of_read)
+        barrier.map_err(errors::of_read)?;
+        self.has_caught_up.store(true, Ordering::Release);
+        Ok(())
     }
 
     pub(crate) async fn compact(

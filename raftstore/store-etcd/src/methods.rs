@@ -193,6 +193,34 @@ where
     respond(answer)
 }
 
+/// Holds a call back until a member that has just started knows users and roles as they are now. Only how it is itself
+/// is told at once.
+pub(crate) fn once_caught_up(
+    facade: Arc<Facade>,
+    caller: Caller,
+    path: &str,
+    answering: Answering,
+) -> Answering {
+    if matches!(path, "/etcdserverpb.Maintenance/Status" | "/v3/maintenance/status")
+        || path.starts_with("/grpc.health.")
+    {
+        return answering;
+    }
+    let is_json = path.starts_with("/v3/");
+    async move {
+        let caught_up = async {
+            check_leader(&facade, &caller)?;
+            facade.linearize().await
+        };
+        match caught_up.await {
+            Ok(()) => answering.await,
+            Err(refused) if is_json => json_answer::<()>(Err(refused)),
+            Err(refused) => grpc::refusal(&refused),
+        }
+    }
+    .boxed()
+}
+
 /// Who wants a leader is refused while there is none.
 fn check_leader(facade: &Facade, caller: &Caller) -> Result<(), Status> {
     if caller.wants_leader() && facade.operations.standing().leader.is_none() {

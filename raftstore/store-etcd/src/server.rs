@@ -44,6 +44,8 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 const KEEPALIVE: Duration = Duration::from_secs(20);
 /// How often the leader looks after members that are to vote.
 const PROMOTE_EVERY: Duration = Duration::from_secs(1);
+/// How long a member waits that has not learned how far the others are, before it asks again.
+const CATCH_UP_RETRY: Duration = Duration::from_millis(100);
 
 /// Where to listen, and as whom.
 #[derive(Clone)]
@@ -88,6 +90,14 @@ impl EtcdServer {
             let door = Door { facade: facade.clone(), acceptor: tls.map(TlsAcceptor::from), metrics_only };
             tasks.spawn(accept(door, listener, stop.clone()));
         }
+        // Without anybody asking: a member that loses its quorum before its first call still serves what needs none.
+        let behind = facade.clone();
+        let catching_up = async move {
+            while behind.linearize().await.is_err() {
+                tokio::time::sleep(CATCH_UP_RETRY).await;
+            }
+        };
+        tasks.spawn(stop.clone().run_until_cancelled_owned(catching_up).map(drop));
         let stopped = stop.clone();
         tasks.spawn(async move {
             while stopped.run_until_cancelled(tokio::time::sleep(PROMOTE_EVERY)).await.is_some() {
@@ -201,6 +211,7 @@ fn answer(
     let (parts, body) = request.into_parts();
     let caller = Caller { headers: parts.headers, certificate_user };
     let path = parts.uri.path();
+    let early = (!facade.has_caught_up.load(Ordering::Acquire)).then(|| caller.clone());
     let mut call = Some(Call { caller, body });
     let answering = match &parts.method {
         method if method != Method::POST || metrics_only => None,
@@ -208,8 +219,11 @@ fn answer(
             .or_else(|| methods::json_streaming(facade, path, &mut call)),
         _ => methods::unary(facade, path, &mut call).or_else(|| methods::streaming(facade, path, &mut call)),
     };
-    let answering =
-        answering.unwrap_or_else(|| answer_otherwise(facade.clone(), parts.method, parts.uri, call).boxed());
+    let answering = match (answering, early) {
+        (Some(answering), None) => answering,
+        (Some(answering), Some(caller)) => methods::once_caught_up(facade.clone(), caller, path, answering),
+        (None, _) => answer_otherwise(facade.clone(), parts.method, parts.uri, call).boxed(),
+    };
     answering.map(Ok)
 }
 

@@ -349,8 +349,11 @@ impl<S> Watches<S> {
 
     /// Tells the watches that asked for it, and had no events lately, how far they have come.
     fn notify(&mut self) {
+        // One that begins in the future has not come anywhere yet.
+        let newest = self.facade.store.revision();
         for (id, watching) in &mut self.watches {
-            if watching.notify && !std::mem::replace(&mut watching.sent, false) {
+            if watching.reported <= newest && watching.notify && !std::mem::replace(&mut watching.sent, false)
+            {
                 let header = Some(self.facade.header_at(watching.reported));
                 self.ready.push_back(WatchResponse { header, watch_id: *id, ..Default::default() });
             }

@@ -63,12 +63,6 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// Whether a command must carry what the permit rests on. Before anything was ever set there is
-    /// nothing to guard: enabling authentication takes several changes.
-    pub(crate) fn is_guarded(&self) -> bool {
-        self.state.version > 0
-    }
-
     /// The command, to be refused if the permit no longer counts when it is applied.
     pub(crate) fn guard(&self, command: Command) -> Command {
         let (name, version) = (AUTH_SETTING.to_owned(), self.state.version);

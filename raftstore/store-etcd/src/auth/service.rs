@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use tonic::Status;
 
 use super::state::{AuthState, ROOT, has_role};
@@ -10,7 +12,7 @@ use crate::errors::{self, EtcdError, status};
 use crate::facade::Facade;
 use crate::proto::authpb::User;
 use crate::proto::etcdserverpb::*;
-use store_api::{AUTH_SETTING, Command, Consistency, WriteError};
+use store_api::{AUTH_SETTING, Command, WriteError};
 
 /// How often a change is tried again that another change overtook.
 const ATTEMPTS_MAX: usize = 16;
@@ -55,6 +57,8 @@ impl Facade {
         caller: &Caller,
         change: impl Fn(&mut AuthState) -> Result<(), EtcdError>,
     ) -> Result<(), Status> {
+        // That it is refused, or changes nothing, is decided here alone.
+        self.linearize().await?;
         for _ in 0..ATTEMPTS_MAX {
             let permit = self.auth.permit_admin(caller)?;
             let before = permit.state.clone();
@@ -93,12 +97,6 @@ impl Facade {
             self.replace_auth(&state, &after, "").await?;
         }
         Err(status(errors::TIMEOUT))
-    }
-
-    /// The newest state that any member has acknowledged.
-    async fn fresh_auth(&self) -> Result<(), Status> {
-        let barrier = self.store.barrier(Consistency::Linearizable, self.limits.request_timeout).await;
-        barrier.map(drop).map_err(errors::of_read)
     }
 
     pub(crate) async fn auth_enable(
@@ -141,7 +139,7 @@ impl Facade {
         _: Caller,
         request: AuthenticateRequest,
     ) -> Result<AuthenticateResponse, Status> {
-        self.fresh_auth().await?;
+        self.linearize().await?;
         let state = self.auth_with_key().await?;
         if !state.enabled {
             return Err(status(errors::AUTH_NOT_ENABLED));
@@ -178,7 +176,13 @@ impl Facade {
         caller: Caller,
         request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordResponse, Status> {
-        let password = hash_password(request.password).await?;
+        // As with etcd, no password matches where neither is given.
+        let password = if request.password.is_empty() {
+            let not_base64 = |_| Status::invalid_argument("etcdserver: hashedPassword is not in base64");
+            STANDARD.decode(&request.hashed_password).map_err(not_base64)?.into()
+        } else {
+            hash_password(request.password).await?
+        };
         self.change_auth(&caller, |state| state.set_password(&request.name, password.clone())).await?;
         Ok(AuthUserChangePasswordResponse { header: Some(self.header()) })
     }
@@ -188,7 +192,7 @@ impl Facade {
         caller: Caller,
         request: AuthUserGetRequest,
     ) -> Result<AuthUserGetResponse, Status> {
-        self.fresh_auth().await?;
+        self.linearize().await?;
         // Everybody may see themselves.
         let permit = self.auth.permit(&caller, |state, user| match state.check_admin(user) {
             Err(errors::PERMISSION_DENIED) if user == request.name => Ok(()),
@@ -203,7 +207,7 @@ impl Facade {
         caller: Caller,
         _: AuthUserListRequest,
     ) -> Result<AuthUserListResponse, Status> {
-        self.fresh_auth().await?;
+        self.linearize().await?;
         let permit = self.auth.permit_admin(&caller)?;
         Ok(AuthUserListResponse { header: Some(self.header()), users: permit.state.user_names() })
     }
@@ -213,7 +217,7 @@ impl Facade {
         caller: Caller,
         request: AuthRoleGetRequest,
     ) -> Result<AuthRoleGetResponse, Status> {
-        self.fresh_auth().await?;
+        self.linearize().await?;
         // Everybody may see the roles that they have.
         let permit = self.auth.permit(&caller, |state, user| match state.check_admin(user) {
             Err(errors::PERMISSION_DENIED)
@@ -237,7 +241,7 @@ impl Facade {
         caller: Caller,
         _: AuthRoleListRequest,
     ) -> Result<AuthRoleListResponse, Status> {
-        self.fresh_auth().await?;
+        self.linearize().await?;
         let permit = self.auth.permit_admin(&caller)?;
         Ok(AuthRoleListResponse { header: Some(self.header()), roles: permit.state.role_names() })
     }

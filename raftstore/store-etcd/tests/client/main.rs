@@ -1,6 +1,7 @@
 //! A client of etcd's, not ours, against members of the store: what it does with etcd it does here.
 
 mod members;
+mod unusual;
 
 use std::error::Error;
 use std::time::Duration;
@@ -508,6 +509,10 @@ async fn a_member_without_a_quorum_is_alive_but_has_no_leader() -> Checked {
         Checked::Ok(())
     };
     tokio::time::timeout(Duration::from_secs(30), leaderless).await??;
+    // For all it knows, authentication was switched on while it was away.
+    let mut client = one.client(None).await?;
+    assert!(client.get("a", Some(GetOptions::new().with_serializable())).await.is_err());
+    client.status().await?;
     let well = one.http("GET /health", "").await?;
     assert!(well.starts_with("HTTP/1.1 503 ") && well.contains("RAFT NO LEADER"), "{well}");
     let alive = one.http("GET /health?serializable=true", "").await?;

@@ -1,0 +1,52 @@
+//! Callers that give up, or leave out what most of them send.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use etcd_client::{EventType, WatchOptions};
+
+use crate::{Checked, with_client};
+
+#[tokio::test]
+async fn who_gives_up_leaves_the_queue() -> Checked {
+    with_client(async |_, mut client| {
+        let won = client.campaign("election", "first", 0).await?;
+        assert_ne!(won.leader().ok_or("no key")?.lease(), 0, "who brings no lease gets one");
+        let lease = client.lease_grant(600, None).await?.id();
+        let mut changes = client
+            .watch(format!("election/{lease:x}"), Some(WatchOptions::new().with_start_revision(1)))
+            .await?;
+        let mut next = async || loop {
+            let told =
+                tokio::time::timeout(Duration::from_secs(30), changes.message()).await.ok()?.ok()??;
+            if let Some(event) = told.events().first() {
+                return Some(event.event_type());
+            }
+        };
+        tokio::select! {
+            won = client.campaign("election", "second", lease) => panic!("two lead: {won:?}"),
+            change = next() => assert_eq!(change, Some(EventType::Put)),
+        }
+        assert_eq!(next().await, Some(EventType::Delete));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_password_that_comes_hashed_is_not_the_empty_one() -> Checked {
+    with_client(async |one, mut client| {
+        client.user_add("root", "old", None).await?;
+        client.user_grant_role("root", "root").await?;
+        let hashed = STANDARD.encode(bcrypt::hash("new", 4).expect("a hash"));
+        one.http("POST /v3/auth/user/changepw", &format!(r#"{{"name":"root","hashedPassword":"{hashed}"}}"#))
+            .await?;
+        client.auth_enable().await?;
+        for (password, opens) in [("", false), ("old", false), ("new", true)] {
+            assert_eq!(one.client(Some(("root", password))).await.is_ok(), opens, "{password:?}");
+        }
+        Ok(())
+    })
+    .await
+}
