@@ -84,11 +84,9 @@ impl Authorities {
         // The chain brings the CA itself: a worker that joins knows only its hash.
         serving.cert += &self.ca.cert;
         pki::write_pair(dir, "apiserver", &serving)?;
-        let kubelet_client = Subject {
-            common_name: "system:kube-apiserver".to_owned(),
-            organization: Some("system:masters".to_owned()),
-            ..Subject::default()
-        };
+        // In no group: a Node says where it is dialled, and may name the API server itself.
+        let kubelet_client =
+            Subject { common_name: "system:kube-apiserver".to_owned(), ..Subject::default() };
         pki::write_pair(dir, "kubelet-client", &self.ca.issue(&kubelet_client, AUTHORITY_LIFE, now)?)?;
         let etcd = Subject {
             common_name: master.name.to_owned(),

@@ -13,7 +13,7 @@ use rcgen::{
 };
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use time::{Duration, OffsetDateTime};
 use x509_parser::certificate::X509Certificate;
@@ -125,12 +125,12 @@ impl Authority {
     /// Signs a certificate request with the names that it asks for, for usages in the API's words.
     pub(crate) fn sign_as_asked(
         &self,
-        request_pem: &str,
+        request: &CertificateSigningRequestDer<'_>,
         usages: &[String],
         now: OffsetDateTime,
         not_after: OffsetDateTime,
     ) -> Result<String> {
-        let mut request = CertificateSigningRequestParams::from_pem(request_pem)
+        let mut request = CertificateSigningRequestParams::from_der(request)
             .context("the certificate request cannot be read")?;
         let params = &mut request.params;
         // What a certificate may do is the approver's word, not the request's.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use controllers::certificates::{CertificateSigner, Requested};
 use jiff::Timestamp;
 use rustls::pki_types::CertificateSigningRequestDer;
@@ -35,15 +35,21 @@ impl CertificateSigner for AuthoritySigner {
                 bail!("a subject with more than one organization cannot be signed");
             }
             let now = OffsetDateTime::from_unix_timestamp(now.as_second())?;
-            self.0.sign_as_asked(request_pem, usages, now, now + time::Duration::seconds(seconds))
+            self.0.sign_as_asked(&decode(request_pem)?, usages, now, now + time::Duration::seconds(seconds))
         };
         sign().map_err(|error| format!("{error:#}"))
     }
 }
 
+/// For who judges a request and who signs it alike: two readers of PEM can be made to find different ones in a text.
+fn decode(request_pem: &str) -> Result<CertificateSigningRequestDer<'static>> {
+    ensure!(request_pem.matches("-----BEGIN").count() <= 1, "there is more than one certificate request");
+    CertificateSigningRequestDer::from_pem_slice(request_pem.as_bytes())
+        .context("the certificate request is not PEM")
+}
+
 fn read(request_pem: &str) -> Result<Requested> {
-    let der = CertificateSigningRequestDer::from_pem_slice(request_pem.as_bytes())
-        .context("the certificate request is not PEM")?;
+    let der = decode(request_pem)?;
     let (_, request) =
         X509CertificationRequest::from_der(&der).context("the certificate request cannot be read")?;
     let subject = &request.certification_request_info.subject;
@@ -105,6 +111,8 @@ mod tests {
         assert!(certificate.starts_with("-----BEGIN CERTIFICATE-----"));
         assert!(signer.sign(&request, &["any".to_owned()], 3600, Timestamp::UNIX_EPOCH).is_err());
         assert!(signer.read("not PEM").is_err());
+        let hidden = format!("{}\n{request}", request.replace('\n', ""));
+        assert!(signer.sign(&hidden, &usages, 3600, Timestamp::UNIX_EPOCH).is_err());
         let pair = Pair { cert: certificate, key: String::new() };
         let (_, pem) = x509_parser::pem::parse_x509_pem(pair.cert.as_bytes()).expect("PEM");
         let parsed = pem.parse_x509().expect("a certificate");

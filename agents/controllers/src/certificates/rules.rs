@@ -36,10 +36,11 @@ impl Signer {
     }
 }
 
-/// Whether pods know the API server by this name. A node that could serve under it could read the
+/// Whether clients know the API server by this name. A node that could serve under it could read the
 /// credentials of all who ask for it.
 pub fn is_name_of_the_api(name: &str) -> bool {
-    matches!(name, "kubernetes" | "kubernetes.default") || name.starts_with("kubernetes.default.")
+    matches!(name, "localhost" | "kubernetes" | "kubernetes.default")
+        || name.starts_with("kubernetes.default.")
 }
 
 /// Whether a request may be approved without anybody being asked; the message says why.

@@ -116,6 +116,9 @@ fn signing_request(spec: &Place<'_>, errors: &mut FieldErrors) {
         }
     }
     spec.get("signerName").require_named(errors, names::domain_prefixed_path);
+    if spec.get("signerName").text() == "kubernetes.io/legacy-unknown" {
+        spec.get("signerName").invalid(errors, "the legacy signerName is not allowed via this API version");
+    }
     let usages = spec.get("usages");
     if usages.len() == 0 {
         usages.missing(errors, "");
@@ -146,6 +149,9 @@ pub(super) fn approval(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldError
     let mut seen = Vec::new();
     for condition in new.items() {
         let name = condition.get("type");
+        if matches!(name.text(), "Approved" | "Denied" | "Failed") {
+            condition.get("status").one_of(errors, &["True"]);
+        }
         let excluded = match name.text() {
             "Approved" => Some("Denied"),
             "Denied" => Some("Approved"),
