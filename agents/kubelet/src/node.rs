@@ -55,7 +55,7 @@ pub(crate) async fn keep_status(node: Arc<Node>, machine: Machine) {
     let mut registered: Option<NodeObject> = None;
     let mut written: Option<(NodeStatus, Instant)> = None;
     let mut asked = Instant::now();
-    let mut runtime = runtime::LastHeard::default();
+    let (mut runtime, mut images) = (runtime::LastHeard::default(), Vec::new());
     loop {
         let known = match registered.take() {
             Some(known) => known,
@@ -72,10 +72,10 @@ pub(crate) async fn keep_status(node: Arc<Node>, machine: Machine) {
             },
         };
         let now = Timestamp::now();
-        let answer = tokio::try_join!(node.cri.ready(), node.cri.images());
+        images = node.cri.images().await.unwrap_or(images);
         let seen = status::Seen {
-            readiness: runtime.note(answer, Instant::now()),
-            images: runtime.images().to_vec(),
+            readiness: runtime.note(node.cri.ready().await, Instant::now()),
+            images: images.clone(),
             pressures: node.eviction.pressures(),
         };
         let old =

@@ -88,6 +88,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: Informer<Pod>, stop: Cancellation
                 _ = manager.statics.wait_for(Option::is_some) => {}
                 () = stop.cancelled() => return,
             }
+            manager.end_replaced_statics().await;
             manager.update_statics();
         }
         None => {
@@ -170,8 +171,7 @@ impl Manager {
     fn hear_api(&mut self) {
         self.api_was_heard = true;
         // A static pod takes its own, not its mirror.
-        let counts =
-            |pod: &Pod| room::has_begun(pod) && pod.metadata.uid.as_deref() == Some(runtime_uid(pod));
+        let counts = |pod: &Pod| room::has_begun(pod) && identity::mirrored(pod).is_none();
         for pod in self.pods.list().iter().filter(|pod| counts(pod)) {
             self.node.admitted.insert(pod);
         }
@@ -181,10 +181,9 @@ impl Manager {
     /// Tells a pod's worker what is wanted now, and starts one if there is none.
     fn update(&mut self, uid: &str, key: &ObjectKey) {
         let pod = self.pods.get(key).filter(|pod| pod.metadata.uid.as_deref() == Some(uid));
-        let shown = pod.as_ref().map(|pod| runtime_uid(pod).to_owned()).filter(|shown| shown != uid);
-        if let (Some(shown), Some(pod)) = (shown, &pod) {
+        if let Some(pod) = pod.as_ref().filter(|pod| identity::mirrored(pod).is_some()) {
             // A mirror pod is not run: it is where its static pod's status goes.
-            if let Some(handle) = self.workers.get(&shown) {
+            if let Some(handle) = self.workers.get(runtime_uid(pod)) {
                 handle.wanted.send_modify(|wanted| wanted.mirror = Some(pod.clone()));
             }
             return;
@@ -218,6 +217,17 @@ impl Manager {
             if !self.workers.contains_key(uid) && !self.workers.values().any(taken) {
                 let mirror = self.pods.get(&key).filter(|mirror| runtime_uid(mirror) == uid);
                 self.start(uid.clone(), Wanted { pod: pod.clone(), mirror, gone: false });
+            }
+        }
+    }
+
+    /// Ends what an earlier kubelet began of files that have changed since, so that no static pod runs twice.
+    async fn end_replaced_statics(&mut self) {
+        let statics = self.statics.borrow().clone().unwrap_or_default();
+        for (uid, old) in self.list().await.unwrap_or_default().owners {
+            let has_successor = statics.values().any(|new| ObjectKey::of(&**new) == ObjectKey::of(&old));
+            if has_successor && !statics.contains_key(&uid) {
+                self.start(uid, Wanted { pod: Arc::new(old), mirror: None, gone: true });
             }
         }
     }

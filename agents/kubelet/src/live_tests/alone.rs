@@ -57,10 +57,22 @@ async fn alone(config: &KubeletConfig, _: &Certificates, end: &CancellationToken
     let folder = config.static_pods_folder.clone().ok_or("a folder of static pods")?;
     std::fs::create_dir_all(&folder)?;
     std::fs::write(folder.join("own.json"), pod("own").to_string())?;
-    let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), end.child_token()));
+    let stop = end.child_token();
+    let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), stop.clone()));
     eventually("the static pod runs", async || runs(&cri, "own-worker-1").await).await?;
     let meanwhile = [running(&cri, "kept").await?, running(&cri, "deleted").await?];
     assert_eq!(meanwhile, before, "nobody has said yet what is wanted");
+
+    let first = running(&cri, "own-worker-1").await?;
+    stop.cancel();
+    kubelet.await??;
+    std::fs::write(folder.join("own.json"), format!("{:#}", pod("own")))?;
+    let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), end.child_token()));
+    let is_replaced = async || {
+        let all = cri.containers(&[(POD_NAME, "own-worker-1")]).await.unwrap_or_default();
+        matches!(&all[..], [only] if Some(&only.id) != first.as_ref())
+    };
+    eventually("the pod of the changed file is the only one", is_replaced).await?;
 
     api.be_away(false);
     eventually("what was deleted ends", async || !runs(&cri, "deleted").await).await?;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use k8s_cri::v1::Image;
 use tokio::time::Instant;
 
 use crate::cri::{CriError, Readiness};
@@ -11,33 +10,22 @@ use crate::cri::{CriError, Readiness};
 /// not ready is tainted.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// What the runtime said last.
+/// What the runtime said last, and when.
 #[derive(Default)]
-pub(super) struct LastHeard {
-    readiness: Option<(Readiness, Instant)>,
-    images: Vec<Image>,
-}
+pub(super) struct LastHeard(Option<(Readiness, Instant)>);
 
 impl LastHeard {
     /// Takes in what came of asking, and returns how ready the runtime is, or why it counts as down.
     pub(super) fn note(
         &mut self,
-        answer: Result<(Readiness, Vec<Image>), CriError>,
+        answer: Result<Readiness, CriError>,
         now: Instant,
     ) -> Result<Readiness, String> {
-        match (answer, &self.readiness) {
-            (Ok((readiness, images)), _) => {
-                *self = LastHeard { readiness: Some((readiness.clone(), now)), images };
-                Ok(readiness)
-            }
+        match (answer, &self.0) {
+            (Ok(readiness), _) => Ok(self.0.insert((readiness, now)).0.clone()),
             (Err(_), Some((last, at))) if now < *at + SILENCE_MAX => Ok(last.clone()),
             (Err(error), _) => Err(error.to_string()),
         }
-    }
-
-    /// The images that it had.
-    pub(super) fn images(&self) -> &[Image] {
-        &self.images
     }
 }
 
@@ -50,9 +38,8 @@ mod tests {
         let (mut heard, begun) = (LastHeard::default(), Instant::now());
         let silence = || Err(tonic::Status::unavailable("gone").into());
         assert!(heard.note(silence(), begun).is_err());
-        assert!(heard.note(Ok((Readiness::default(), vec![Image::default()])), begun).is_ok());
+        assert!(heard.note(Ok(Readiness::default()), begun).is_ok());
         assert!(heard.note(silence(), begun + SILENCE_MAX / 2).is_ok());
-        assert_eq!(heard.images().len(), 1);
         assert!(heard.note(silence(), begun + SILENCE_MAX).is_err());
     }
 }

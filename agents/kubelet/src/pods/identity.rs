@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use client::k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest, Sha256};
 
 use super::ephemeral;
@@ -27,16 +28,39 @@ pub(crate) const CONFIG_SEEN: &str = "kubernetes.io/config.seen";
 /// Of a mirror pod: the UID of the static pod that it shows.
 pub(crate) const CONFIG_MIRROR: &str = "kubernetes.io/config.mirror";
 
+/// The UID of a static pod: a hash of its namespace and name, then one of its file. Anybody may write annotations; by the
+/// first part, a pod that says it is a mirror cannot stand for a pod of another name, and be a way into it.
+pub(crate) fn static_uid(meta: &ObjectMeta, file: &[u8]) -> String {
+    name_hash(meta) + &hash(file)[..8]
+}
+
+fn name_hash(meta: &ObjectMeta) -> String {
+    let [namespace, name] = [&meta.namespace, &meta.name].map(|part| part.as_deref().unwrap_or_default());
+    hash(format!("{namespace}/{name}").as_bytes())
+}
+
+fn hash(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().take(12).map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn is_static_uid(uid: &str, pod: &Pod) -> bool {
+    uid.bytes().all(|byte| byte.is_ascii_hexdigit()) && uid.starts_with(&name_hash(&pod.metadata))
+}
+
+/// The UID of the static pod that a pod says it is the mirror of.
+pub(crate) fn mirrored(pod: &Pod) -> Option<&str> {
+    pod.metadata.annotations.as_ref()?.get(CONFIG_MIRROR).map(String::as_str)
+}
+
 /// The UID that the runtime knows a pod by: a mirror pod's is that of its static pod.
 pub(crate) fn runtime_uid(pod: &Pod) -> &str {
-    let shown = pod.metadata.annotations.as_ref().and_then(|all| all.get(CONFIG_MIRROR));
-    shown.or(pod.metadata.uid.as_ref()).map(String::as_str).unwrap_or_default()
+    mirrored(pod).filter(|uid| is_static_uid(uid, pod)).or(pod.metadata.uid.as_deref()).unwrap_or_default()
 }
 
 /// Whether a pod is the node's own, and not its mirror.
 pub(crate) fn is_static(pod: &Pod) -> bool {
-    let annotations = pod.metadata.annotations.as_ref();
-    annotations.is_some_and(|all| all.contains_key(CONFIG_SOURCE) && !all.contains_key(CONFIG_MIRROR))
+    let has_source = pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(CONFIG_SOURCE));
+    has_source && pod.metadata.uid.as_deref().is_some_and(|uid| is_static_uid(uid, pod))
 }
 
 /// Namespace, name and UID of a pod.

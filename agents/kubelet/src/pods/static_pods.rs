@@ -1,7 +1,7 @@
 //! Static pods: the node's own, from a folder of JSON or YAML files, and the mirror pods that show them
 //! in the API.
 //!
-//! A static pod's UID is a hash of its file and node: a changed file is another pod. The mirror pod has
+//! A static pod's UID is a hash of its name and file: a changed file is another pod. The mirror pod has
 //! a UID of its own, and says in an annotation which static pod it shows.
 
 use std::collections::BTreeMap;
@@ -16,11 +16,12 @@ use client::kube::api::{DeleteParams, PostParams, Preconditions};
 use client::kube::{self, Api};
 use client::{Informer, ObjectKey};
 use jiff::Timestamp;
-use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
 use super::execute::Node;
-use super::identity::{CONFIG_HASH, CONFIG_MIRROR, CONFIG_SEEN, CONFIG_SOURCE, PodIdentity};
+use super::identity::{
+    CONFIG_HASH, CONFIG_MIRROR, CONFIG_SEEN, CONFIG_SOURCE, PodIdentity, mirrored, runtime_uid, static_uid,
+};
 
 /// How often the folder and the mirror pods are looked at.
 const LOOK: Duration = Duration::from_secs(2);
@@ -105,8 +106,7 @@ fn parse(text: &str, path: &str, node_name: &str, now: Timestamp) -> Result<Pod,
     meta.name = Some(format!("{}-{}", name, node_name.to_lowercase()));
     meta.namespace =
         meta.namespace.take().filter(|own| !own.is_empty()).or_else(|| Some("default".to_owned()));
-    let digest = Sha256::digest(format!("{text}\nhost:{node_name}\nfile:{path}"));
-    let uid: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+    let uid = static_uid(meta, format!("{text}\nhost:{node_name}\nfile:{path}").as_bytes());
     meta.uid = Some(uid.clone());
     let annotations = meta.annotations.get_or_insert_default();
     annotations.insert(CONFIG_HASH.to_owned(), uid);
@@ -149,10 +149,9 @@ fn mirror(pod: &Pod, node: &NodeObject) -> Pod {
 /// deleted: the static pod stays, and so does its mirror.
 async fn keep_mirrors(node: &Node, pods: &Informer<Pod>, statics: &StaticPods) -> Result<(), kube::Error> {
     for shown in pods.list() {
-        let Some(of) = shown.metadata.annotations.as_ref().and_then(|all| all.get(CONFIG_MIRROR)) else {
-            continue;
-        };
-        if statics.contains_key(of) && shown.metadata.deletion_timestamp.is_none() {
+        let is_wanted =
+            statics.contains_key(runtime_uid(&shown)) && shown.metadata.deletion_timestamp.is_none();
+        if mirrored(&shown).is_none() || is_wanted {
             continue;
         }
         let identity = PodIdentity::of(&shown);
@@ -217,6 +216,10 @@ mod tests {
         let node = NodeObject::default();
         let mirror = mirror(&pod, &node);
         assert_eq!(mirror.metadata.uid, None);
+        assert_eq!(runtime_uid(&mirror), runtime_uid(&pod));
+        let mut forged = mirror.clone();
+        forged.metadata.namespace = Some("of-somebody-else".to_owned());
+        assert_ne!(runtime_uid(&forged), runtime_uid(&pod));
         let annotations = mirror.metadata.annotations.unwrap_or_default();
         assert_eq!(annotations.get(CONFIG_MIRROR), pod.metadata.uid.as_ref());
         assert_eq!(mirror.metadata.owner_references.map(|owners| owners.len()), Some(1));

@@ -301,12 +301,6 @@ fn a_worker_comes_back(
     let before = status()?["containerStatuses"][0]["containerID"].clone();
     let [folder, run_folder] = WORKER_FOLDERS.map(Path::new);
     let socket = run_folder.join("worker-1/containerd.sock").display().to_string();
-    let only_the_first_image = || {
-        let images = ctr(&socket, &["images", "list", "--quiet"]);
-        let is_there = |name: &str| images.iter().any(|image| image.ends_with(name));
-        ensure!(is_there("busybox:1") && !is_there("busybox:2"), "{images:?}");
-        Ok(())
-    };
     cut_power(folder, run_folder, "/xebec-default-worker-1")?;
     let any_disk = "--image-gc-high-threshold 0 --image-gc-low-threshold 0";
     let running = start(&format!("{ENOUGH_MEMORY} {ANY_AGE} {any_disk}"))?;
@@ -317,7 +311,12 @@ fn a_worker_comes_back(
         Ok(container)
     })?;
     ensure!(again["restartCount"] == 1, "{again}");
-    eventually("an image that nobody uses is gone", READY, only_the_first_image)?;
+    eventually("an image that nobody uses is gone", READY, || {
+        let images = ctr(&socket, &["images", "list", "--quiet"]);
+        let is_there = |name: &str| images.iter().any(|image| image.ends_with(name));
+        ensure!(is_there("busybox:1") && !is_there("busybox:2"), "{images:?}");
+        Ok(())
+    })?;
     kubectl.ok(&["run", "another", "--image", other, "--restart=Never", "--", "true"])?;
     eventually("another pod has brought it back", READY, || {
         let phase = kubectl.ok(&["get", "pod", "another", "-o", "jsonpath={.status.phase}"])?;
@@ -325,6 +324,12 @@ fn a_worker_comes_back(
         Ok(())
     })?;
     kubectl.ok(&["delete", "pod", "another", "--timeout=60s"])?;
+    // The object of a pod that has ended goes at once, and its container, which holds the image, a moment later.
+    eventually("the image is not in use", READY, || {
+        let containers = ctr(&socket, &["containers", "list"]);
+        ensure!(containers.iter().all(|line| !line.contains("busybox:2")), "{containers:?}");
+        Ok(())
+    })?;
     drop(running);
 
     // No disk has that much room.
@@ -339,7 +344,8 @@ fn a_worker_comes_back(
     ensure!(evicted["reason"] == "Evicted" && short, "{evicted}");
     let container = &evicted["containerStatuses"][0];
     ensure!(container["containerID"] == again["containerID"], "{again} became {container}");
-    only_the_first_image()?;
+    let images = ctr(&socket, &["images", "list", "--quiet"]);
+    ensure!(!images.contains(other), "the pod went before an image that nobody uses: {images:?}");
     eventually("the Node is tainted for it", READY, || {
         let taints = kubectl.ok(&["get", "node", "worker-1", "-o", "jsonpath={.spec.taints[*].key}"])?;
         ensure!(taints.contains("node.kubernetes.io/disk-pressure"), "{taints:?}");
