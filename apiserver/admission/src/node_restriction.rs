@@ -226,6 +226,13 @@ async fn token(request: &AdmissionRequest, node: &str, view: &dyn View) -> Resul
     if text(&pod["spec"]["nodeName"]) != node {
         return Err(request.forbidden("node requested token bound to a pod scheduled on a different node"));
     }
+    let sources =
+        items(&pod["spec"]["volumes"]).iter().flat_map(|volume| items(&volume["projected"]["sources"]));
+    for audience in items(&asked["spec"]["audiences"]) {
+        if !sources.clone().any(|source| source["serviceAccountToken"]["audience"] == *audience) {
+            return Err(request.forbidden(format_args!("audience {audience} not found in pod spec volume")));
+        }
+    }
     Ok(())
 }
 

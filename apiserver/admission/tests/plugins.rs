@@ -364,6 +364,11 @@ async fn a_kubelet_writes_only_its_own_node_and_tokens() {
         as_node(request(Operation::Create, "", "serviceaccounts/token", object), None)
     };
     check(token(json!({"kind": "Pod", "name": "mine", "uid": "u"})), Ok(())).await;
+    let mut for_others = token(json!({"kind": "Pod", "name": "mine", "uid": "u"}));
+    for_others.object.get_or_insert_default()["spec"]["audiences"] = json!(["vault"]);
+    let refused =
+        "403 serviceaccounts \"default\" is forbidden: audience \"vault\" not found in pod spec volume";
+    check(for_others, Err(refused)).await;
     check(
         token(Value::Null),
         Err("403 serviceaccounts \"default\" is forbidden: node requested token not bound to a pod"),

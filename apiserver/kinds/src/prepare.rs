@@ -107,12 +107,15 @@ pub fn for_status_update(kind: &Kind, new: &mut Value, old: &Value) {
         "Deployment" => bring_back_metadata(new, old, "labels"),
         "Pod" => pod_status(new, old),
         "CertificateSigningRequest" => keep_decisions(new, old),
-        "CustomResourceDefinition" => {
-            for name in ["labels", "annotations", "finalizers", "ownerReferences"] {
-                bring_back_metadata(new, old, name);
-            }
-        }
+        "CustomResourceDefinition" => keep_metadata(new, old),
         _ => {}
+    }
+}
+
+/// Who may write only a part of an object does not decide who selects it, owns it or holds up its end.
+fn keep_metadata(new: &mut Value, old: &Value) {
+    for name in ["labels", "annotations", "finalizers", "ownerReferences"] {
+        bring_back_metadata(new, old, name);
     }
 }
 
@@ -146,6 +149,7 @@ pub fn for_subresource_update(kind: &Kind, subresource: &str, new: &mut Value, o
             }
         }
         "ephemeralcontainers" => {
+            keep_metadata(new, old);
             let containers = at(new, &["spec", "ephemeralContainers"]).clone();
             keep_all_but(new, old, &["metadata"]);
             if let Some(spec) = new.as_object_mut().and_then(|fields| ensure(fields, &["spec"])) {
@@ -154,6 +158,7 @@ pub fn for_subresource_update(kind: &Kind, subresource: &str, new: &mut Value, o
             count_generation(kind, new, old);
         }
         "resize" => {
+            keep_metadata(new, old);
             resize(new, old);
             count_generation(kind, new, old);
         }

@@ -337,3 +337,22 @@ async fn a_volume_says_since_when_it_is_in_its_phase() {
     let bound = api.merge(path, &json!({"status": {"phase": "Bound"}})).await;
     assert_ne!(bound["status"][since], told);
 }
+
+#[tokio::test]
+async fn a_part_of_a_pod_is_no_way_to_its_labels_and_it_never_becomes_a_mirror() {
+    let api = Api::start().await;
+    api.post("/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "a"}}))
+        .await
+        .expect(201);
+    let pods = "/api/v1/namespaces/default/pods";
+    let spec = json!({"serviceAccountName": "a", "containers": [{"name": "c", "image": "i"}]});
+    api.post(pods, &json!({"metadata": {"name": "p"}, "spec": spec})).await.expect(201);
+    for part in ["resize", "ephemeralcontainers"] {
+        let pod = api.merge(&format!("{pods}/p/{part}"), &json!({"metadata": {"labels": {"a": "b"}}})).await;
+        assert!(pod["metadata"]["labels"].is_null(), "{part}");
+    }
+    let mirror = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}}});
+    for path in ["p", "p/status"] {
+        api.patch(&format!("{pods}/{path}"), "application/merge-patch+json", &mirror).await.expect(422);
+    }
+}

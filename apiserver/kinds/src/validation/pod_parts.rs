@@ -87,6 +87,18 @@ pub(super) fn resize(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors)
 
 const ONLY_CPU_AND_MEMORY: &str = "only cpu and memory resources are mutable";
 
+/// A Pod is the mirror of the same static pod all its life, or of none: the kubelet neither runs nor evicts a mirror.
+pub(super) fn same_mirror(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+    let (now, before) = (new.get2("metadata", "annotations"), old.get2("metadata", "annotations"));
+    if now.get(MIRROR).value != before.get(MIRROR).value {
+        let change = if is_mirror(old) { "remove or update" } else { "add" };
+        errors.push(FieldError::forbidden(
+            &now.path.key(MIRROR),
+            format!("may not {change} mirror pod annotation"),
+        ));
+    }
+}
+
 fn is_mirror(pod: &Place<'_>) -> bool {
     !pod.get2("metadata", "annotations").get(MIRROR).is_absent()
 }

@@ -10,6 +10,7 @@ use crate::json::same;
 const CHANGEABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub(super) fn pod(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+    super::pod_parts::same_mirror(new, old, errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
     for list in ["containers", "initContainers"] {
         let (now, before) = (now.get(list), before.get(list));
@@ -122,6 +123,7 @@ fn differences(now: &Value, before: &Value) -> Vec<String> {
 
 /// What a status may not do.
 pub(super) fn status(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+    super::pod_parts::same_mirror(new, old, errors);
     let node = new.get2("spec", "nodeName");
     let nominated = new.get2("status", "nominatedNodeName");
     if !nominated.is_zero() && node.is_zero() {

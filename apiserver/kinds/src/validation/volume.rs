@@ -210,7 +210,12 @@ pub(super) fn persistent_spec(spec: &Place<'_>, claim: bool, errors: &mut FieldE
 }
 
 pub(super) fn claim_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
-    let named = old.get("metadata").get2("annotations", "volume.beta.kubernetes.io/storage-class");
+    let [now_named, named] = [new, old]
+        .map(|claim| claim.get("metadata").get2("annotations", "volume.beta.kubernetes.io/storage-class"));
+    // Quotas count by it. It may go once the field says the same.
+    if !(now_named.is_absent() && named.value == new.get2("spec", "storageClassName").value) {
+        now_named.unchanged(&named, errors);
+    }
     // A claim that was made before there was a default class gets it later.
     let gets_class = old.get2("spec", "storageClassName").is_absent()
         && (named.is_absent() || named.value == new.get2("spec", "storageClassName").value);
