@@ -1,8 +1,9 @@
 //! Questions about names outside the cluster, asked of the node's own resolvers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -12,6 +13,8 @@ use tokio::sync::Semaphore;
 
 /// How long one resolver may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// For so long one that did not answer is asked last, so that not every question waits for it.
+const SILENT_FOR: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 65_535;
 /// As resolv.conf(5): further ones are ignored.
 const UPSTREAMS_MAX: usize = 3;
@@ -28,8 +31,6 @@ pub(crate) enum Transport {
 /// The resolvers behind us.
 pub(crate) struct Forwarder {
     upstreams: Vec<Upstream>,
-    /// Which of them answered last. It is asked first, so that not every question waits for one that is down.
-    answering: AtomicUsize,
     places: Semaphore,
 }
 
@@ -38,6 +39,17 @@ struct Upstream {
     /// A name that nobody else asks for. If it is asked of us, this upstream asks us in its turn.
     probe: Name,
     loops: AtomicBool,
+    /// When it last failed to answer, if it has not answered since.
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl Upstream {
+    fn is_silent(&self) -> bool {
+        self.failed_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some_and(|at| at.elapsed() < SILENT_FOR)
+    }
 }
 
 /// Who to forward to: what is configured, or what the node's resolv.conf says, but never ourselves.
@@ -71,11 +83,10 @@ impl Forwarder {
         let probe = |address| {
             let label = format!("probe-{:016x}", rand::random::<u64>());
             let probe = Name::from_labels([label.as_bytes(), b"xebec-dns-loop"]).unwrap_or_default();
-            Upstream { address, probe, loops: AtomicBool::new(false) }
+            Upstream { address, probe, loops: AtomicBool::new(false), failed_at: Mutex::default() }
         };
         Forwarder {
             upstreams: upstreams.into_iter().map(probe).collect(),
-            answering: AtomicUsize::new(0),
             places: Semaphore::new(FORWARDED_MAX),
         }
     }
@@ -108,19 +119,14 @@ impl Forwarder {
     /// answers, or they have too much to do.
     pub(crate) async fn forward(&self, question: &[u8], over: Transport) -> Option<Vec<u8>> {
         let _place = self.places.try_acquire().ok()?;
-        let in_turn = self
-            .upstreams
-            .iter()
-            .enumerate()
-            .cycle()
-            .skip(self.answering.load(Ordering::Relaxed))
-            .take(self.upstreams.len());
-        for (index, upstream) in in_turn.filter(|(_, upstream)| !upstream.loops.load(Ordering::Relaxed)) {
-            match ask(upstream.address, question, over).await {
-                Ok(answer) => {
-                    self.answering.store(index, Ordering::Relaxed);
-                    return Some(answer);
-                }
+        let usable = self.upstreams.iter().filter(|upstream| !upstream.loops.load(Ordering::Relaxed));
+        let (silent, others): (Vec<_>, Vec<_>) = usable.partition(|upstream| upstream.is_silent());
+        for upstream in others.into_iter().chain(silent) {
+            let asked = ask(upstream.address, question, over).await;
+            *upstream.failed_at.lock().unwrap_or_else(PoisonError::into_inner) =
+                asked.is_err().then(Instant::now);
+            match asked {
+                Ok(answer) => return Some(answer),
                 Err(error) => {
                     tracing::debug!(upstream = %upstream.address, %error, "an upstream DNS does not answer");
                 }
