@@ -15,10 +15,6 @@ use crate::path::Path;
 use crate::state::{Draft, RevisionRecord, State, StoreLease};
 use crate::view::{Newest, Reader, View};
 
-/// How many compacted revisions each applied command frees: enough to outrun the writer that makes one
-/// revision a command, few enough to cost it microseconds. The owner frees the rest when it has time.
-const RECLAIM_PER_APPLY: usize = 2;
-
 /// The longest life of a store lease, as etcd has it.
 const TTL_SECONDS_MAX: u64 = 9_000_000_000;
 
@@ -67,6 +63,10 @@ impl Default for Mvcc {
 }
 
 impl Mvcc {
+    /// How many compacted revisions each applied command frees: enough to outrun the writer that makes one
+    /// revision a command, few enough to cost it microseconds. The owner frees the rest when it has time.
+    pub const RECLAIM_PER_APPLY: usize = 2;
+
     /// The empty store at revision 1, with its past in memory.
     pub fn new() -> Mvcc {
         Mvcc::with_archive(Arc::new(Archive::in_memory()))
@@ -205,7 +205,7 @@ impl Entry<'_> {
             _ => applying.execute(command),
         };
         let effect = applying.effect;
-        self.state.reclaim(RECLAIM_PER_APPLY);
+        self.state.reclaim(Mvcc::RECLAIM_PER_APPLY);
         Applied { outcome, effect }
     }
 }

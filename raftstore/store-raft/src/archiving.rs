@@ -12,7 +12,7 @@ use futures::future::{Either, select};
 use openraft::AsyncRuntime;
 use store_api::{LogIndex, Revision};
 use store_env::{BootInstant, Env};
-use store_mvcc::{HistoryError, WatchHub};
+use store_mvcc::{HistoryError, Mvcc, WatchHub};
 
 use crate::log_store::LogStore;
 use crate::node::{Node, Shared, lock};
@@ -33,7 +33,7 @@ const SCRUB_TURNS: usize = 100;
 
 /// Minds the past until the replica stops.
 pub(crate) async fn keep<E: Env>(node: Arc<Node<E>>) {
-    let mut keeper = Keeper { complained: None, scrubbed: Revision(0), next_look: BootInstant::default() };
+    let mut keeper = Keeper::default();
     loop {
         let pause = keeper.turn(&node.shared).await;
         let sleep = std::pin::pin!(E::Runtime::sleep(pause));
@@ -43,6 +43,7 @@ pub(crate) async fn keep<E: Env>(node: Arc<Node<E>>) {
     }
 }
 
+#[derive(Default)]
 struct Keeper {
     /// The last failure that was logged: each is logged once.
     complained: Option<HistoryError>,
@@ -50,13 +51,33 @@ struct Keeper {
     scrubbed: Revision,
     /// When history has its next turn.
     next_look: BootInstant,
+    pace: Pace,
+}
+
+/// Has what writes free by themselves count towards the rate of freeing, so that a busy member adds nothing to it.
+#[derive(Default)]
+struct Pace {
+    /// Proposals applied at the last turn.
+    proposals: u64,
+    /// Revisions that they have freed beyond the rate. Writes come in rounds, so that it lasts for a few turns.
+    ahead: usize,
+}
+
+impl Pace {
+    /// How many revisions to free in this turn, when so many proposals were ever applied.
+    fn due(&mut self, proposals: u64) -> usize {
+        let new = proposals.saturating_sub(std::mem::replace(&mut self.proposals, proposals));
+        let freed = (self.ahead + new as usize * Mvcc::RECLAIM_PER_APPLY).min(4 * FREED_AT_ONCE);
+        self.ahead = freed.saturating_sub(FREED_AT_ONCE);
+        FREED_AT_ONCE.saturating_sub(freed)
+    }
 }
 
 impl Keeper {
     /// One piece of work, and how long to wait before the next.
     async fn turn<E: Env>(&mut self, shared: &Shared<E>) -> Duration {
         // Freeing a million revisions takes half a minute, in which history has its turns as ever.
-        let is_freeing = free(shared);
+        let is_freeing = free(shared, self.pace.due(shared.progress.proposals_applied()));
         if is_freeing && shared.env.now() < self.next_look {
             return BREATH;
         }
@@ -124,13 +145,13 @@ impl Keeper {
     }
 }
 
-/// Frees a few compacted revisions; whether more are left.
-fn free<E: Env>(shared: &Shared<E>) -> bool {
+/// Frees so many compacted revisions; whether more are left.
+fn free<E: Env>(shared: &Shared<E>, count: usize) -> bool {
     let mut mvcc = lock(&shared.mvcc);
     if !mvcc.has_garbage() {
         return false;
     }
-    mvcc.reclaim(FREED_AT_ONCE)
+    mvcc.reclaim(count)
 }
 
 /// Fills an empty history from the newest snapshot and the log behind it: whether it is whole again.
@@ -171,7 +192,7 @@ async fn refill<E: Env>(shared: &Shared<E>) -> io::Result<bool> {
 
 /// A second state machine, which nobody reads from.
 fn replay_from<E: Env>(shared: &Shared<E>, found: Option<(SnapshotFile, Restored)>) -> StateMachine<E> {
-    let outside = |mvcc: &store_mvcc::Mvcc| Outside {
+    let outside = |mvcc: &Mvcc| Outside {
         boot: 0,
         feature_level: shared.config.feature_level,
         levels: Arc::default(),
@@ -181,4 +202,14 @@ fn replay_from<E: Env>(shared: &Shared<E>, found: Option<(SnapshotFile, Restored
     let frame_bytes = shared.config.snapshots.frame_bytes;
     let (archive, snapshots) = (shared.archive.clone(), shared.snapshots.clone());
     StateMachine::new(found, archive, outside, snapshots, Current::default(), frame_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn what_writes_have_freed_counts_for_a_few_turns() {
+        let mut pace = super::Pace::default();
+        let due = [0, 10, 1000, 1000, 1000, 1000, 1000].map(|proposals| pace.due(proposals));
+        assert_eq!(due, [64, 44, 0, 0, 0, 0, 64]);
+    }
 }
