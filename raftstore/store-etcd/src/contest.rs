@@ -48,7 +48,8 @@ impl Facade {
         let contending = tokio::spawn(async move {
             let entry = self.enter(&caller, request).await?;
             let won = self.wait_turn(&caller, &entry.own, &given_up).await;
-            if won.is_err() {
+            let is_new = entry.own.rev == entry.written;
+            if won.is_err() || (is_new && given_up.is_cancelled()) {
                 self.leave(caller, &entry).await?;
             }
             Ok(CampaignResponse { header: won?, leader: Some(entry.own) })

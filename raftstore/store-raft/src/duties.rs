@@ -126,16 +126,18 @@ pub(crate) async fn upkeep<E: Env>(node: Arc<Node<E>>) {
         // Until the term's first entry is applied, the leases known here may be out of date.
         let held = held.filter(|term| *term == applied_in);
         let (expired, compact_to) = {
+            let mut expiries = lock(&node.shared.progress.expiries);
             let view = node.shared.reader.view();
-            let expired = lock(&node.expiries).update(held, &view.leases(), now);
+            let expired = expiries.update(held, &view.leases(), now);
             (expired, retention.as_mut().and_then(|keeper| keeper.update(now, Newest::of(&view))))
         };
         let Some(term) = held else { continue };
         for id in expired {
-            let revoked = node.propose_as_leader(term, Command::LeaseRevoke { id }, "lease-expire").await;
-            if matches!(revoked, Ok(_) | Err(WriteError::LeaseNotFound(_))) {
-                lock(&node.expiries).forget(id);
+            // Its client may have revoked it while others had their turn.
+            if lock(&node.shared.progress.expiries).left(id, now) != Some(Duration::ZERO) {
+                continue;
             }
+            let revoked = node.propose_as_leader(term, Command::LeaseRevoke { id }, "lease-expire").await;
             report("a store lease was not revoked", revoked);
         }
         if let Some(revision) = compact_to.filter(|revision| *revision > node.shared.reader.compacted()) {

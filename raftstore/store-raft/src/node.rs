@@ -282,7 +282,6 @@ pub(crate) struct Node<E: Env> {
     pub(crate) reads: crate::read::ReadQueue,
     /// Held by the one change of the membership that this member makes at a time.
     pub(crate) changing: tokio::sync::Mutex<()>,
-    pub(crate) expiries: Mutex<crate::duties::Expiries>,
 }
 
 /// The leader that this member knows.

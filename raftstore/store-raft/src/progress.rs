@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use store_api::{LogIndex, Revision, Term};
 use tokio::sync::oneshot;
 
+use crate::duties::Expiries;
 use crate::window::Seen;
 
 /// The most waiters kept before those that gave up are swept out.
@@ -36,6 +37,8 @@ pub(crate) struct Progress {
     inner: Mutex<Inner>,
     /// How often applying a batch took longer than etcd warns of.
     pub(crate) slow_applies: AtomicU64,
+    /// When store leases are due. Apply takes out those that come or go: an id may be granted again at once.
+    pub(crate) expiries: Mutex<Expiries>,
 }
 
 #[derive(Debug, Default)]

@@ -25,7 +25,7 @@ use crate::backup::Backups;
 use crate::config::ReplicaConfig;
 use crate::disk_health;
 use crate::divergence;
-use crate::duties::{self, Expiries};
+use crate::duties;
 use crate::folder::{LOG_DIR, check_identity, check_quarantine};
 use crate::lead;
 use crate::levels::{self, Levels};
@@ -218,13 +218,7 @@ impl<E: Env> Replica<E> {
             .await
             .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
         let (reads, requests) = read::queue();
-        let node = Arc::new(Node {
-            shared,
-            raft,
-            reads,
-            changing: tokio::sync::Mutex::new(()),
-            expiries: Mutex::new(Expiries::default()),
-        });
+        let node = Arc::new(Node { shared, raft, reads, changing: tokio::sync::Mutex::new(()) });
         node.shared.env.net().serve(Arc::new(Service::new(&node)));
 
         if let Some(members) = bootstrap {

@@ -10,7 +10,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, Instant, OptionalSend, RaftSnapshotBuilder};
 use store_api::{LogIndex, Revision, Term, WriteError, WrittenAt};
 use store_env::Env;
-use store_mvcc::{Archive, Effect, Mvcc, Pin, View, WatchHub, Written};
+use store_mvcc::{Archive, Effect, LeaseChange, Mvcc, Pin, StoreLease, View, WatchHub, Written};
 
 use crate::envelope::{Envelope, GATHERED_LEVEL, STAMPED_LEVEL};
 use crate::levels::Levels;
@@ -208,6 +208,10 @@ impl<E: Env> StateMachine<E> {
     /// Makes what was applied, and readers see already, known: to watchers, then to those who wait for it.
     fn publish(&self, batch: Vec<Applied<E>>) {
         self.outside.hub.publish(batch.iter().flat_map(|(done, _)| done).map(|done| &done.effect));
+        for change in batch.iter().flat_map(|(done, _)| done).filter_map(|done| done.effect.lease) {
+            let (LeaseChange::Granted(StoreLease { id, .. }) | LeaseChange::Revoked(id)) = change;
+            lock(&self.outside.progress.expiries).forget(id);
+        }
         self.advance(batch.iter().map(|(done, _)| done.len() as u64).sum());
         let (done, responders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         self.outside.progress.answer(done.into_iter().flatten().filter_map(|done| done.answer));

@@ -68,7 +68,7 @@ impl<E: Env> Node<E> {
             Counted::NotFound => return KeepAliveAnswer::NotFound,
             Counted::NotLeader => return KeepAliveAnswer::NotLeader,
         };
-        if lock(&self.expiries).renew(term, &lease, self.shared.env.now()) {
+        if lock(&self.shared.progress.expiries).renew(term, &lease, self.shared.env.now()) {
             KeepAliveAnswer::Alive(lease.ttl_seconds)
         } else {
             // Whoever asks again until there is an answer waits, as with etcd, for the end of a revocation.
@@ -152,7 +152,7 @@ impl<E: Env> Node<E> {
         };
         // One that was granted a moment ago is not counted yet, and has its full time.
         let granted = Duration::from_secs(lease.ttl_seconds);
-        let left = lock(&self.expiries).left(id, self.shared.env.now()).unwrap_or(granted);
+        let left = lock(&self.shared.progress.expiries).left(id, self.shared.env.now()).unwrap_or(granted);
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         LeaseLifeAnswer::Alive { granted_ms: ms(granted), left_ms: ms(left) }
     }

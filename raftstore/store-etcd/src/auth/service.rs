@@ -164,8 +164,11 @@ impl Facade {
         request: AuthUserAddRequest,
     ) -> Result<AuthUserAddResponse, Status> {
         let no_password = request.options.as_ref().is_some_and(|options| options.no_password);
-        let password =
-            if no_password { bytes::Bytes::new() } else { hash_password(request.password).await? };
+        let password = if no_password {
+            bytes::Bytes::new()
+        } else {
+            to_keep(request.password, &request.hashed_password).await?
+        };
         let user = User { name: request.name.into(), password, roles: Vec::new(), options: request.options };
         self.change_auth(&caller, |state| state.add_user(user.clone())).await?;
         Ok(AuthUserAddResponse { header: Some(self.header()) })
@@ -177,11 +180,11 @@ impl Facade {
         request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordResponse, Status> {
         // As with etcd, no password matches where neither is given.
-        let password = if request.password.is_empty() {
-            let not_base64 = |_| Status::invalid_argument("etcdserver: hashedPassword is not in base64");
-            STANDARD.decode(&request.hashed_password).map_err(not_base64)?.into()
+        let is_none = request.password.is_empty() && request.hashed_password.is_empty();
+        let password = if is_none {
+            bytes::Bytes::new()
         } else {
-            hash_password(request.password).await?
+            to_keep(request.password, &request.hashed_password).await?
         };
         self.change_auth(&caller, |state| state.set_password(&request.name, password.clone())).await?;
         Ok(AuthUserChangePasswordResponse { header: Some(self.header()) })
@@ -247,7 +250,12 @@ impl Facade {
     }
 }
 
-async fn hash_password(password: String) -> Result<bytes::Bytes, Status> {
+/// What is kept of a password, which may come hashed already.
+async fn to_keep(password: String, hashed: &str) -> Result<bytes::Bytes, Status> {
+    if password.is_empty() && !hashed.is_empty() {
+        let not_base64 = |_| Status::invalid_argument("etcdserver: hashedPassword is not in base64");
+        return Ok(STANDARD.decode(hashed).map_err(not_base64)?.into());
+    }
     let hashing = tokio::task::spawn_blocking(move || token::hash_password(&password));
     hashing.await.map_err(|_| status(errors::STOPPED))?.map_err(status)
 }

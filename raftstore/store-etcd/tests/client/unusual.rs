@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use etcd_client::{EventType, WatchOptions};
+use etcd_client::{EventType, LeaseGrantOptions, WatchOptions};
 
 use crate::{Checked, with_client};
 
@@ -46,6 +46,20 @@ async fn a_password_that_comes_hashed_is_not_the_empty_one() -> Checked {
         for (password, opens) in [("", false), ("old", false), ("new", true)] {
             assert_eq!(one.client(Some(("root", password))).await.is_ok(), opens, "{password:?}");
         }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_lease_under_an_old_id_has_its_own_time() -> Checked {
+    with_client(async |_, mut client| {
+        let seven = || Some(LeaseGrantOptions::new().with_id(7));
+        client.lease_grant(60, seven()).await?;
+        client.lease_keep_alive(7).await?;
+        client.lease_revoke(7).await?;
+        client.lease_grant(3600, seven()).await?;
+        assert!(client.lease_time_to_live(7, None).await?.ttl() > 3000);
         Ok(())
     })
     .await
