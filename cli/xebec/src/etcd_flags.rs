@@ -45,6 +45,29 @@ const WITHOUT_EFFECT: &[&str] = &[
     "strict-reconfig-check",
 ];
 
+/// Variables that keep somebody out of etcd, or say where its data or the rest of its configuration is.
+const REFUSED_VARIABLES: &[&str] = &[
+    "ETCD_CLIENT_CERT_ALLOWED_HOSTNAME",
+    "ETCD_CLIENT_CRL_FILE",
+    "ETCD_CONFIG_FILE",
+    "ETCD_DISCOVERY",
+    "ETCD_DISCOVERY_SRV",
+    "ETCD_PEER_CERT_ALLOWED_CN",
+    "ETCD_PEER_CERT_ALLOWED_HOSTNAME",
+    "ETCD_PEER_CRL_FILE",
+    "ETCD_WAL_DIR",
+];
+
+/// Refuses what is refused as a flag also where it comes from the environment.
+pub(crate) fn refuse_variables(is_set: impl Fn(&str) -> bool) -> Result<()> {
+    match REFUSED_VARIABLES.iter().find(|name| is_set(name)) {
+        Some(name) => {
+            bail!("{name} is set, and `xebec store` cannot do what it says: unset it if you can do without")
+        }
+        None => Ok(()),
+    }
+}
+
 /// A URL of a flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Url {

@@ -20,7 +20,8 @@ pub(crate) fn write_secret(path: &Path, content: &[u8]) -> Result<()> {
 }
 
 fn write_with_mode(path: &Path, content: &[u8], mode: u32) -> Result<()> {
-    let parent = path.parent().context("a file in a folder")?;
+    let whole = std::path::absolute(path)?;
+    let parent = whole.parent().context("a file in a folder")?;
     fs::create_dir_all(parent).with_context(|| format!("the folder {} cannot be made", parent.display()))?;
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");

@@ -91,7 +91,8 @@ pub(crate) struct Restore {
     /// reaches back as far as the store's history did.
     #[arg(long, value_parser = moment::from_option, value_name = "REVISION|TIME|AGO")]
     at: Option<Moment>,
-    /// By how much the revision is raised: by more than was written since the backup.
+    /// By how much the revision is raised: by more than was written since the backup. Without --dir, that
+    /// includes what an earlier restore has raised it by.
     #[arg(long, default_value_t = REVISION_BUMP)]
     bump_revision: u64,
     /// Take a copy of an etcd's `db` file, which has no digest behind it.
@@ -159,9 +160,12 @@ impl Save {
         let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         let extension = if self.format() == Format::Etcd { "db" } else { "snapshot" };
         let name = format!("{time:012}-{}.{extension}", backup.content.revision);
-        backup.write(&self.file.join(name))?;
+        let newest = self.file.join(name);
+        backup.write(&newest)?;
         let mut backups = backups_in(&self.file)?;
-        backups.truncate(backups.len().saturating_sub(self.keep));
+        // The newest stays also if the clock was set back.
+        backups.retain(|file| is_scheduled(file) && *file != newest);
+        backups.truncate(backups.len().saturating_sub(self.keep - 1));
         for old in backups {
             fs::remove_file(&old).with_context(|| format!("{} cannot be removed", old.display()))?;
         }
@@ -194,8 +198,7 @@ impl Save {
     /// The state to keep.
     async fn state(&self) -> Result<Mvcc> {
         if let Some(data) = &self.data_dir {
-            let env = world(data).with_context(|| format!("the data folder {}", data.display()))?;
-            return Ok(backup::read_folder(&env).await?);
+            return of_stopped(data).await.with_context(|| format!("the data folder {}", data.display()));
         }
         let folder = Folder::new(&self.dir)?;
         let of_one = separate::data_folder(folder.path());
@@ -210,10 +213,9 @@ impl Save {
         let mut newest: Option<Mvcc> = None;
         for master in &cluster.masters {
             let data = folder.master(&master.name).join("data");
-            match world(&data) {
+            match of_stopped(&data).await {
                 // Stopped: the one that has the most counts.
-                Ok(env) => {
-                    let state = backup::read_folder(&env).await?;
+                Ok(state) => {
                     if newest.as_ref().is_none_or(|newest| newest.applied() < state.applied()) {
                         newest = Some(state);
                     }
@@ -221,10 +223,12 @@ impl Save {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                     return of_running(&folder, &cluster, master, &data).await;
                 }
-                Err(error) => return Err(error).with_context(|| format!("{}", data.display())),
+                Err(error) => {
+                    tracing::warn!(master = master.name, %error, "what this one had may be missing")
+                }
             }
         }
-        newest.context("the cluster has no masters")
+        newest.context("no master of the cluster has data that can be read")
     }
 }
 
@@ -252,6 +256,26 @@ impl Backup {
         );
         Ok(writeln!(io::stdout(), "{line}")?)
     }
+}
+
+/// What a member has that does not run.
+async fn of_stopped(data: &Path) -> io::Result<Mvcc> {
+    // Opening it would make it.
+    fs::metadata(data)?;
+    backup::read_folder(&world(data)?).await
+}
+
+/// The newest revision that the masters in a folder still know of.
+async fn newest_revision_in(dir: &Path) -> Result<Revision> {
+    let folder = Folder::new(dir)?;
+    let masters = Cluster::read(&folder).map(|cluster| cluster.masters).unwrap_or_default();
+    let all = masters.iter().map(|master| folder.master(&master.name).join("data"));
+    let mut newest = Revision(0);
+    for data in all.chain([separate::data_folder(folder.path())]) {
+        // That it cannot be read may be why a backup is restored.
+        newest = of_stopped(&data).await.map_or(newest, |state| state.revision().max(newest));
+    }
+    Ok(newest)
 }
 
 /// Has a running master write a snapshot, and reads that.
@@ -324,21 +348,22 @@ async fn past(file: &Path, moment: Moment) -> Result<(Revision, Content)> {
 
 impl Restore {
     async fn run(&self) -> Result<()> {
-        let (taken_at, content) = match self.at {
+        let (taken_at, mut content) = match self.at {
             Some(moment) => past(&self.file, moment).await?,
             None => {
                 let (_, content) = load_file(&self.file, !self.skip_hash_check)?;
                 (content.revision, content)
             }
         };
+        if let Some(dir) = &self.dir {
+            // They may have been restored from this backup before.
+            content.revision = content.revision.max(newest_revision_in(dir).await?);
+        }
         let state = content.begin(self.bump_revision, backup::PLANTED_AT)?;
         match &self.dir {
             Some(dir) if Folder::new(dir)?.cluster().exists() => begin_cluster_again(&state, dir).await?,
             Some(dir) => begin_master_again(&state, dir, &self.member.name).await?,
-            None => {
-                let (data, members) = store::folder_and_members(&self.member)?;
-                plant(&data, &state, &members).await?;
-            }
+            None => store::begin_with(&self.member, &state).await?,
         }
         let line = format!(
             "restored {} keys of revision {taken_at}; the cluster begins at revision {}",
@@ -364,14 +389,17 @@ pub(crate) async fn begin_cluster_again(state: &Mvcc, dir: &Path) -> Result<()> 
         found.push((own, config, data, lock));
     }
     // A master that was not restored must not take part under the old name.
-    let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+    let mut time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+    while found.iter().any(|(own, ..)| own.join(format!("data.before-{time}")).exists()) {
+        time += 1;
+    }
     let id = format!("{}-restored-{time:x}", cluster.id.split("-restored-").next().unwrap_or_default());
     for (own, config, data, lock) in found {
         let fresh = own.join("data.restored");
         if fresh.exists() {
             fs::remove_dir_all(&fresh)?;
         }
-        plant(&fresh, state, &config.members).await?;
+        plant(&fresh, state, &config.members, &id, config.member.id).await?;
         part::allow_to_begin(&own)?;
         let aside = own.join(format!("data.before-{time}"));
         fs::rename(&data, &aside)?;
@@ -412,9 +440,20 @@ async fn begin_master_again(state: &Mvcc, dir: &Path, name: &str) -> Result<()> 
     Ok(writeln!(io::stdout(), "{} begins cluster {cluster} alone: start it as before\n{next}", master.name)?)
 }
 
-async fn plant(data: &Path, state: &Mvcc, members: &[Member]) -> Result<()> {
-    let env = world(data).with_context(|| format!("the data folder {}", data.display()))?;
-    backup::plant(&env, state, members).await.with_context(|| format!("the data folder {}", data.display()))
+/// Makes an empty data folder that of the member `me` of a cluster that begins with a state.
+pub(crate) async fn plant(
+    data: &Path,
+    state: &Mvcc,
+    members: &[Member],
+    cluster: &str,
+    me: MemberId,
+) -> Result<()> {
+    let planted = async {
+        let env = world(data)?;
+        backup::plant(&env, state, members).await?;
+        store_raft::claim(&env, cluster, me).await
+    };
+    planted.await.with_context(|| format!("the data folder {}", data.display()))
 }
 
 impl Status {
@@ -461,6 +500,17 @@ impl Ls {
         }
         Ok(())
     }
+}
+
+/// Whether a file is named as `--every` names them, `TIME-REVISION`: others were put there by somebody, and stay.
+fn is_scheduled(file: &Path) -> bool {
+    let parts = file.file_stem().and_then(|stem| stem.to_str()?.split_once('-'));
+    parts.is_some_and(|(time, revision)| {
+        time.len() == 12
+            && time.starts_with('0')
+            && time.parse::<u64>().is_ok()
+            && revision.parse::<u64>().is_ok()
+    })
 }
 
 /// The backups of a folder, oldest first by name.

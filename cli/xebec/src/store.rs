@@ -17,6 +17,7 @@ use rustls::{RootCertStore, ServerConfig};
 use store_api::{Consistency, Member, Operations, StoreHandle};
 use store_env::real::{RealDisk, RealEnv};
 use store_etcd::{EtcdServer, Limits, Listen, Parts};
+use store_mvcc::Mvcc;
 use store_raft::net_tonic::{self, PeerListener, PeerProof, PeerTls, TonicNet};
 use store_raft::{Introduction, Replica, ReplicaConfig};
 use tokio::signal::unix::{SignalKind, signal};
@@ -161,9 +162,13 @@ fn data_folder(args: &StoreArgs) -> PathBuf {
     args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.xebec", args.name)))
 }
 
-/// The data folder that flags mean, and the members of the cluster that begins on it.
-pub(crate) fn folder_and_members(args: &StoreArgs) -> Result<(PathBuf, Vec<Member>)> {
-    Ok((data_folder(args), Identity::of_flags(args)?.members))
+/// Puts a restored state into the data folder that flags mean. The cluster's id follows from the state, too: members
+/// that are given the same agree on it, and one that was not restored is a stranger to them.
+pub(crate) async fn begin_with(args: &StoreArgs, state: &Mvcc) -> Result<()> {
+    let Identity { cluster, me, members } = Identity::of_flags(args)?;
+    let parts = [cluster, state.revision().0, state.state_hash()].map(u64::to_le_bytes);
+    let cluster = format!("{:016x}", identity::hash(&[b"restored", parts.as_flattened()]));
+    crate::snapshot::plant(&data_folder(args), state, &members, &cluster, me.id).await
 }
 
 /// Runs `xebec store`.
@@ -182,6 +187,7 @@ pub(crate) fn run(args: &StoreArgs) -> Result<()> {
 async fn serve(args: &StoreArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    etcd_flags::refuse_variables(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))?;
     args.without_effect.report();
     let (member, identity) = start_member(args).await?;
     let operations = member.replica.operations();
@@ -255,7 +261,9 @@ async fn start_member(args: &StoreArgs) -> Result<(RunningMember, Identity)> {
         None => {
             let flags = Identity::of_flags(args)?;
             let introduction = introduce(&flags, &proof).await?;
-            flags.of_introduction(&introduction)?
+            let added = flags.of_introduction(&introduction)?;
+            refuse_second_beginning(&added, &proof).await?;
+            added
         }
     };
     let cluster = format!("{:016x}", identity.cluster);

@@ -1,5 +1,6 @@
 //! What a backup holds that a restore goes on with.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -9,6 +10,8 @@ use store_mvcc::{Mvcc, SnapshotError, SnapshotReader, StoreLease, View};
 /// By how much a restore raises the revision: more than any store can have given out since the backup.
 /// What `etcdutl snapshot restore --bump-revision` recommends.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
+/// The life of a lease of which only the id is still known.
+const ENDED_LEASE_SECONDS: u64 = 60;
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -55,10 +58,21 @@ impl Content {
     }
 
     /// The keys that a state held at one of its revisions that are not compacted. All else is as it is now: the
-    /// revision too, for what the store has given out since must not come again.
+    /// revision too, for what the store has given out since must not come again. Leases of these keys that have
+    /// ended since are there again, and soon run out: without them the keys would stay for ever.
     pub async fn of_past(view: &View, revision: Revision) -> Result<Content, ReadError> {
         let everything = Range { revision: Some(revision), ..Range::now(KeyRange::all()) };
-        Ok(Content::with(view, &view.read(&everything).await?.kvs))
+        let mut content = Content::with(view, &view.read(&everything).await?.kvs);
+        let ended: BTreeSet<_> = content
+            .kvs
+            .iter()
+            .map(|kv| kv.lease)
+            .filter(|id| id.0 != 0 && view.lease(*id).is_none())
+            .collect();
+        content
+            .leases
+            .extend(ended.into_iter().map(|id| StoreLease { id, ttl_seconds: ENDED_LEASE_SECONDS }));
+        Ok(content)
     }
 
     fn with(view: &View, kvs: &[Arc<KeyValue>]) -> Content {

@@ -13,7 +13,7 @@ use store_log::{Log, LogConfig, LogState};
 use store_mvcc::{Archive, Mvcc, Pin, View, WatchHub};
 
 use crate::envelope::FEATURE_LEVEL;
-use crate::folder::LOG_DIR;
+use crate::folder::{self, LOG_DIR};
 use crate::log_store::LogStore;
 use crate::progress::{Progress, TermStart};
 use crate::replica::{Door, StartError};
@@ -56,8 +56,12 @@ impl<E: Env> Backups for Door<E> {
 
 /// The state of a member that is stopped: its newest snapshot and all of its log. So it has all that was
 /// acknowledged with this member's help, and perhaps a little that was not acknowledged to anybody.
-/// Whoever holds the folder's lock may ask.
+/// Whoever holds the folder's lock may ask. Fails for a folder that is no member's, or is quarantined.
 pub async fn read_folder<E: Env>(env: &E) -> io::Result<Mvcc> {
+    if folder::owner(env.disk()).await.map_err(io::Error::other)?.is_none() {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "no member has ever run on it"));
+    }
+    folder::check_quarantine(env).await.map_err(io::Error::other)?;
     Ok(read(env).await.map_err(io::Error::other)?.state)
 }
 

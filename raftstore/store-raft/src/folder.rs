@@ -95,7 +95,7 @@ pub(crate) async fn check_identity<E: Env>(
 }
 
 /// Makes the folder a member's.
-pub(crate) async fn claim<E: Env>(env: &E, cluster_id: &str, member: MemberId) -> io::Result<()> {
+pub async fn claim<E: Env>(env: &E, cluster_id: &str, member: MemberId) -> io::Result<()> {
     write(env, &Identity { cluster_id: cluster_id.to_owned(), member }, None).await
 }
 

@@ -62,7 +62,7 @@ mod window;
 mod wire;
 
 pub use config::{ReplicaConfig, Retention, SnapshotConfig, Timings};
-pub use folder::owner;
+pub use folder::{claim, owner};
 pub use replica::{Replica, StartError, TransferError};
 pub use wire::Introduction;
 

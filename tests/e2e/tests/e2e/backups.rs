@@ -135,9 +135,15 @@ fn any_moment() -> Result<()> {
         ensure!(newest.is_some_and(|newest| newest["time"].is_string()), "{history}");
         Ok(())
     })?;
-    let good = put(&stores, "b", "1")?;
+    let lease = format!("{:x}", stores.json(&["lease", "grant", "600"])?["ID"].as_i64().context("a lease")?);
+    let good = stores.json(&["put", "b", "1", "--lease", &lease])?["header"]["revision"]
+        .as_u64()
+        .context("a revision")?;
+    let cluster_id =
+        |stores: &Stores| anyhow::Ok(stores.json(&["get", "a"])?["header"]["cluster_id"].clone());
+    let first_cluster = cluster_id(&stores)?;
     put(&stores, "a", "spoilt")?;
-    stores.ok(&["del", "b"])?;
+    stores.ok(&["lease", "revoke", &lease])?;
     let running = dir.path().join("running.db").display().to_string();
     let said = xebec(&["snapshot", "save", &running, "--endpoints", &endpoint])?.ok()?;
     ensure!(said.contains(&format!("revision {}, 1 keys", good + 2)), "{said}");
@@ -146,14 +152,24 @@ fn any_moment() -> Result<()> {
     xebec(&["snapshot", "save", &file, "--endpoints", &endpoint, "--format", "xebec"])?.ok()?;
     stores.kill("m1")?;
 
-    let backups = dir.path().join("backups");
+    let backups = folder(dir.path(), "backups")?;
+    let by_hand = backups.join("by-hand.db");
+    fs::copy(&running, &by_hand)?;
+    let refused =
+        xebec(&["snapshot", "save", &file, "--data-dir", &backups.display().to_string()])?.refused()?;
+    ensure!(refused.contains("no member has ever run on it"), "{refused}");
     let data = stores.data("m1").display().to_string();
     let mut command = Command::new(binary()?);
     command.args(["snapshot", "save", "--data-dir", &data, "--every", "1", "--keep", "2"]).arg(&backups);
     let saving = Ending(command.stdout(Stdio::null()).spawn()?);
     let names = || -> Result<Vec<String>> {
         let listed = xebec(&["snapshot", "ls", &backups.display().to_string()])?.ok()?;
-        Ok(listed.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect())
+        Ok(listed
+            .lines()
+            .filter_map(|line| line.split(' ').next())
+            .filter(|name| *name != "by-hand.db")
+            .map(str::to_owned)
+            .collect())
     };
     let first = eventually("a backup is taken", PATIENCE, || names()?.first().cloned().context("none yet"))?;
     let newest = eventually("the oldest makes room", PATIENCE, || {
@@ -162,6 +178,7 @@ fn any_moment() -> Result<()> {
         Ok(names[1].clone())
     })?;
     drop(saving);
+    ensure!(by_hand.exists(), "a backup that was put there is gone");
 
     let newest = backups.join(newest);
     // What the store gave while it ran reaches back as far.
@@ -169,6 +186,8 @@ fn any_moment() -> Result<()> {
         let said = restore(&mut stores, backup, &["--at", &good.to_string()])?;
         ensure!(said.starts_with(&format!("restored 2 keys of revision {good};")), "{said}");
         ensure!(stores.ok(&["get", "", "--from-key"])? == "a\n1\nb\n1\n");
+        ensure!(stores.json(&["get", "b"])?["kvs"][0]["lease"].is_number(), "b would stay for ever");
+        ensure!(cluster_id(&stores)? != first_cluster, "a member that was not restored could take part");
     }
     restore(&mut stores, &newest, &["--at", "0s"])?;
     ensure!(stores.ok(&["get", "", "--from-key"])? == "a\nspoilt\n");
@@ -191,9 +210,14 @@ fn of_a_control_plane() -> Result<()> {
         (cluster.dir().display().to_string(), cluster.dir().join("backup").display().to_string());
     xebec(&["snapshot", "save", &file, "--dir", &dir])?.ok()?;
     kubectl.ok(&["create", "configmap", "later"])?;
-    cluster.stop()?;
-    xebec(&["snapshot", "restore", &file, "--dir", &dir])?.ok()?;
-    cluster.start(&flags)?;
+    let restore = || {
+        cluster.stop()?;
+        let said = xebec(&["snapshot", "restore", &file, "--dir", &dir])?.ok()?;
+        cluster.start(&flags)?;
+        anyhow::Ok(said.trim().rsplit(' ').next().unwrap_or_default().parse::<u64>()?)
+    };
+    let (first, second) = (restore()?, restore()?);
+    ensure!(second > first, "revisions from {first} on are given out again");
     let names = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(names.contains("configmap/kept") && !names.contains("configmap/later"), "{names}");
     Ok(())

@@ -62,6 +62,9 @@ fn quorum_is_kept() -> Result<()> {
     stores.restart("m3")?;
     let said = stores.ended("m3")?;
     ensure!(said.contains("member remove") && said.contains("--initial-cluster-state existing"), "{said}");
+    stores.join("m3")?;
+    let again = stores.ended("m3")?;
+    ensure!(again.matches("has been a member already").count() == 2, "{again}");
     stores.remove(&through, &third)?;
     stores.grow("m3")?;
     stores.wait_ready()?;
