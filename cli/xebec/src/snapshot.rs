@@ -211,11 +211,13 @@ impl Save {
         );
         let cluster = Cluster::read(&folder)?;
         let mut newest: Option<Mvcc> = None;
+        let mut readable = 0;
         for master in &cluster.masters {
             let data = folder.master(&master.name).join("data");
             match of_stopped(&data).await {
                 // Stopped: the one that has the most counts.
                 Ok(state) => {
+                    readable += 1;
                     if newest.as_ref().is_none_or(|newest| newest.applied() < state.applied()) {
                         newest = Some(state);
                     }
@@ -224,11 +226,14 @@ impl Save {
                     return of_running(&folder, &cluster, master, &data).await;
                 }
                 Err(error) => {
-                    tracing::warn!(master = master.name, %error, "what this one had may be missing")
+                    tracing::warn!(master = master.name, %error, "its data cannot be read")
                 }
             }
         }
-        newest.context("no master of the cluster has data that can be read")
+        newest.filter(|_| readable > cluster.masters.len() / 2).context(
+            "no majority of the masters can be read, so that acknowledged writes may be missing: say --data-dir \
+             to save what one of them has",
+        )
     }
 }
 
