@@ -321,7 +321,7 @@ async fn every_kind_has_all_its_verbs_and_upstreams_columns() {
         std::fs::write(path, &tables).expect("writes");
         return;
     }
-    let expected = include_str!("tables.txt");
+    let expected = include_str!("every_kind/tables.txt");
     for (found, expected) in tables.lines().zip(expected.lines()) {
         assert_eq!(found, expected);
     }
