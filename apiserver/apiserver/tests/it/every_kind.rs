@@ -21,7 +21,7 @@ const MERGE: &str = "application/merge-patch+json";
 /// The kinds, each with the object that `kinds` checks its rules with.
 fn examples() -> Vec<(&'static Kind, Value)> {
     let objects: Vec<Value> =
-        yaml_serde::from_str(include_str!("../../../../kinds/tests/objects.yaml")).expect("YAML");
+        yaml_serde::from_str(include_str!("../../../kinds/tests/objects.yaml")).expect("YAML");
     let key = |object: &Value| format!("{} {}", object["apiVersion"], object["kind"]);
     let mut objects: BTreeMap<String, Value> =
         objects.into_iter().map(|object| (key(&object), object)).collect();
