@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use client::Connection;
 use client::k8s_openapi::api::core::v1::ConfigMap;
 use client::kube::Api;
-use client::kube::runtime::{WatchStreamExt, watcher};
+use kube_runtime::{WatchStreamExt, watcher};
 use futures::StreamExt;
 use http::Method;
 use serde_json::{Value, json};
