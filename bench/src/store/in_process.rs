@@ -16,7 +16,7 @@ use rcgen::{
 use store_api::{Member, MemberId, MemberRole, Op, StoreHandle, StoreLeaseId, Txn, WriteContext};
 use store_env::real::RealDisk;
 use store_raft::ReplicaConfig;
-use store_raft::net_tonic::{PeerListener, PeerTls, TonicNet, peer_name};
+use store_raft::transport::grpc::{PeerListener, PeerTls, TonicNet, peer_name};
 use tokio::task::JoinSet;
 
 use super::figures::{Counted, Figures, Recorder};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use store_api::MemberId;
-use store_raft::net_tonic::peer_name;
+use store_raft::transport::grpc::peer_name;
 use time::OffsetDateTime;
 
 use crate::node_certificates::is_due;

@@ -131,7 +131,8 @@ pub(crate) fn retention(mode: CompactionMode, text: &str) -> Result<Option<Reten
             let revisions = number
                 .with_context(|| format!("--auto-compaction-retention {text} is no number of revisions"))?;
             let bytes = rules.bytes_hard;
-            let kept = Retention { whole: Duration::ZERO, age: Duration::MAX, bytes, revisions, ..rules };
+            let kept =
+                Retention { min_age: Duration::ZERO, max_age: Duration::MAX, bytes, revisions, ..rules };
             (revisions > 0).then_some(kept)
         }
         CompactionMode::Periodic => {
@@ -139,7 +140,7 @@ pub(crate) fn retention(mode: CompactionMode, text: &str) -> Result<Option<Reten
                 Ok(hours) => HOUR.saturating_mul(u32::try_from(hours).unwrap_or(u32::MAX)),
                 Err(_) => duration(text).with_context(|| format!("--auto-compaction-retention {text}"))?,
             };
-            let kept = Retention { whole, age: rules.age.max(whole), ..rules };
+            let kept = Retention { min_age: whole, max_age: rules.max_age.max(whole), ..rules };
             (!whole.is_zero()).then_some(kept)
         }
     })
@@ -201,14 +202,14 @@ mod tests {
     fn retention_is_in_hours_unless_it_has_a_unit_or_counts_revisions() {
         let whole = |text: &str| {
             let kept = retention(CompactionMode::Periodic, text).expect("a time");
-            kept.map(|kept| (kept.whole, kept.age))
+            kept.map(|kept| (kept.min_age, kept.max_age))
         };
         assert_eq!((whole("0"), whole("0s")), (None, None));
         assert_eq!(whole("8"), Some((8 * HOUR, 8 * HOUR)));
         assert_eq!(whole("5m"), Some((Duration::from_secs(300), HOUR)));
         assert_eq!(whole("1h30m"), Some((HOUR * 3 / 2, HOUR * 3 / 2)));
         let kept = retention(CompactionMode::Revision, "1000").expect("a number");
-        assert_eq!(kept.map(|kept| (kept.whole, kept.revisions)), Some((Duration::ZERO, 1000)));
+        assert_eq!(kept.map(|kept| (kept.min_age, kept.revisions)), Some((Duration::ZERO, 1000)));
         assert_eq!(retention(CompactionMode::Revision, "0").expect("a number"), None);
         assert!(retention(CompactionMode::Revision, "5m").is_err());
         assert!(retention(CompactionMode::Periodic, "soon").is_err());

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use store_api::{Member, StoreHandle};
 use store_env::real::{RealDisk, RealEnv};
 use store_raft::backup::Backups;
-use store_raft::net_tonic::{ListenError, PeerListener, PeerTls, TonicNet};
+use store_raft::transport::grpc::{ListenError, PeerListener, PeerTls, TonicNet};
 use store_raft::{Replica, ReplicaConfig};
 use time::OffsetDateTime;
 use tokio::runtime::{Builder, Runtime};
@@ -199,7 +199,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, threads: &Threads) -> R
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(false),
         _ = interrupt.recv() => Ok(false),
-        () = store.replica.restart_wanted() => Ok(true),
+        () = store.replica.restart_requested() => Ok(true),
         why = store.replica.stopped() => Err(why),
     };
     agents.stop().await;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
-use store_raft::Introduction;
-use store_raft::net_tonic::{self, PeerProof};
+use store_raft::ClusterInfo;
+use store_raft::transport::grpc::{self, PeerAuth};
 
 use crate::separate::{SharedPlan, shared_folder};
 use crate::{asking, part, table};
@@ -61,14 +61,14 @@ pub(crate) fn run(command: &MemberCommand) -> Result<()> {
 }
 
 /// What the first master that answers says of all, and what it was asked with.
-async fn introduce(dir: &Path) -> Result<(PeerProof, Introduction)> {
+async fn introduce(dir: &Path) -> Result<(PeerAuth, ClusterInfo)> {
     let shared = shared_folder(dir);
     let plan =
         SharedPlan::read(&shared).with_context(|| format!("{} is no master's folder", dir.display()))?;
     let proof = part::nobody(&shared)?;
     let mut refusals = Vec::new();
     for address in plan.peer_addresses() {
-        match net_tonic::introduce(proof.clone(), &address).await {
+        match grpc::fetch_cluster_info(proof.clone(), &address).await {
             Ok(introduction) if introduction.members.is_empty() => {
                 refusals.push(format!("{address} knows no masters yet"));
             }
@@ -79,7 +79,7 @@ async fn introduce(dir: &Path) -> Result<(PeerProof, Introduction)> {
     bail!("no master told who the masters are: {}", refusals.join("; "))
 }
 
-fn rows(introduction: &Introduction) -> Vec<Vec<String>> {
+fn rows(introduction: &ClusterInfo) -> Vec<Vec<String>> {
     let head = ["NAME", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
     let members = introduction.members.iter().map(|member| {
         let state = if member.client_url.is_empty() { "joins" } else { "takes part" };
@@ -93,6 +93,6 @@ async fn remove(name: &str, dir: &Path) -> Result<()> {
     let found = introduction.members.iter().find(|member| member.name == name);
     let member = found.with_context(|| format!("there is no master {name}"))?;
     ensure!(introduction.members.len() > 1, "{name} is the only master");
-    let removed = net_tonic::remove(proof, &introduction, member.id).await;
+    let removed = grpc::remove_member(proof, &introduction, member.id).await;
     removed.map_err(|why| anyhow!("{name} is not removed: {why}"))
 }

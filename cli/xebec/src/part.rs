@@ -20,8 +20,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use store_api::status::MemberKind;
 use store_api::{Member, MemberId, Operations, StoreHandle};
 use store_env::real::RealDisk;
-use store_raft::Introduction;
-use store_raft::net_tonic::{self, NOBODY, PeerProof, PeerTls};
+use store_raft::ClusterInfo;
+use store_raft::transport::grpc::{self, ANONYMOUS, PeerAuth, PeerTls};
 use time::OffsetDateTime;
 
 use crate::authorities::admit_member;
@@ -73,14 +73,14 @@ pub(crate) async fn find_id(config: &MasterConfig, disk: &RealDisk) -> Result<Me
     loop {
         let (mut stranger, mut told) = (None, Vec::new());
         for other in &others {
-            match net_tonic::introduce(proof.clone(), &other.peer_address).await {
+            match grpc::fetch_cluster_info(proof.clone(), &other.peer_address).await {
                 Ok(introduction) if introduction.cluster_id != config.cluster_id => stranger = Some(other),
                 Ok(introduction) if introduction.members.is_empty() => {}
                 Ok(introduction) => told.push(introduction),
                 Err(why) => tracing::debug!(why, "a master did not tell who the members are"),
             }
         }
-        let remembers = |told: &&Introduction| matches!(known(me, told), Known::Forgetful(_));
+        let remembers = |told: &&ClusterInfo| matches!(known(me, told), Known::Forgetful(_));
         if let Some(introduction) = told.iter().find(remembers).or(told.first()) {
             return join(config, proof, introduction).await;
         }
@@ -98,11 +98,11 @@ pub(crate) async fn find_id(config: &MasterConfig, disk: &RealDisk) -> Result<Me
 }
 
 /// What one without an id proves itself to masters with: it holds the key of their authority, in `pki`.
-pub(crate) fn nobody(pki: &Path) -> Result<PeerProof> {
+pub(crate) fn nobody(pki: &Path) -> Result<PeerAuth> {
     // Nobody is called: the address is nowhere looked at.
-    let pair = admit_member(pki, NOBODY, Ipv4Addr::LOCALHOST.into(), OffsetDateTime::now_utc())?;
+    let pair = admit_member(pki, ANONYMOUS, Ipv4Addr::LOCALHOST.into(), OffsetDateTime::now_utc())?;
     let ca = files::read_to_string(&pki.join("peer-ca.crt"))?;
-    Ok(PeerProof::Authority(PeerTls::from_pem(ca.as_bytes(), pair.cert.as_bytes(), pair.key.as_bytes())?))
+    Ok(PeerAuth::Ca(PeerTls::from_pem(ca.as_bytes(), pair.cert.as_bytes(), pair.key.as_bytes())?))
 }
 
 /// Where the others reach this master.
@@ -124,7 +124,7 @@ enum Known {
     Namesake(String),
 }
 
-fn known(me: &Member, introduction: &Introduction) -> Known {
+fn known(me: &Member, introduction: &ClusterInfo) -> Known {
     match introduction.members.iter().find(|member| member.shares_address(me)) {
         Some(member) if member.client_url.is_empty() => Known::Awaited(member.id),
         Some(member) => Known::Forgetful(member.id),
@@ -135,7 +135,7 @@ fn known(me: &Member, introduction: &Introduction) -> Known {
     }
 }
 
-async fn join(config: &MasterConfig, proof: PeerProof, introduction: &Introduction) -> Result<MemberId> {
+async fn join(config: &MasterConfig, proof: PeerAuth, introduction: &ClusterInfo) -> Result<MemberId> {
     let me = &config.member;
     let old = match known(me, introduction) {
         Known::Awaited(id) => return Ok(id),
@@ -149,7 +149,7 @@ async fn join(config: &MasterConfig, proof: PeerProof, introduction: &Introducti
     };
     let id = MemberId(rand::random_range(1..u64::MAX));
     let new = Member { id, client_url: String::new(), ..me.clone() };
-    let taken = net_tonic::take_in(proof, introduction, old, &new).await;
+    let taken = grpc::add_learner(proof, introduction, old, &new).await;
     taken.map_err(|why| anyhow!("{} has no data and cannot join: {why}", me.name))?;
     match old {
         Some(old) => tracing::warn!(
@@ -194,7 +194,7 @@ mod tests {
         };
         let members =
             vec![member(1, "https://10.0.0.1:6443"), member(2, ""), member(3, "https://10.0.0.3:6443")];
-        let introduction = Introduction { cluster_id: "c".to_owned(), members };
+        let introduction = ClusterInfo { cluster_id: "c".to_owned(), members };
         let check =
             |id, expected| assert_eq!(known(&member(id, "configured"), &introduction), expected, "{id}");
         check(2, Known::Awaited(MemberId(2)));

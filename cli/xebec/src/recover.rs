@@ -20,8 +20,8 @@ use store_backup::content::REVISION_BUMP;
 use store_env::real::{RealDisk, RealEnv};
 use store_mvcc::Mvcc;
 use store_raft::backup;
-use store_raft::net_tonic::{PeerProof, TonicNet};
 use store_raft::recovery::{self, Plan, Survivor};
+use store_raft::transport::grpc::{PeerAuth, TonicNet};
 
 use crate::master::MasterConfig;
 use crate::plan::{Cluster, Folder};
@@ -106,9 +106,9 @@ impl Recover {
         }
         write_table(&mut out, &survivors)?;
         let answering = probe(&survivors).await;
-        let plan = recovery::decide(&survivors, &answering)?;
+        let plan = recovery::plan(&survivors, &answering)?;
         let best = &survivors[plan.best];
-        writeln!(out, "best: {}, because {}", best.name(), plan.why)?;
+        writeln!(out, "best: {}, because {}", best.name(), plan.reason)?;
         for warning in &plan.warnings {
             writeln!(out, "note: {warning}")?;
         }
@@ -129,7 +129,7 @@ impl Recover {
             best.name()
         );
         let chosen = local.swap_remove(plan.best);
-        let state = Content::of_state(&chosen.state).begin(self.bump_revision, backup::PLANTED_AT)?;
+        let state = Content::of_state(&chosen.state).begin(self.bump_revision, backup::RESTORED_AT)?;
         match &self.dir {
             Some(dir) if Folder::new(dir)?.cluster().exists() => {
                 // Its own locks are taken again, on every folder.
@@ -186,7 +186,7 @@ fn is_locked(error: &anyhow::Error) -> bool {
 }
 
 fn world(data: &Path) -> io::Result<RealEnv<TonicNet>> {
-    Ok(RealEnv::new(RealDisk::open(data)?, TonicNet::new(MemberId(0), PeerProof::Plain)))
+    Ok(RealEnv::new(RealDisk::open(data)?, TonicNet::new(MemberId(0), PeerAuth::Plain)))
 }
 
 async fn read(folder: &Path) -> Result<Local> {
@@ -197,7 +197,7 @@ async fn read(folder: &Path) -> Result<Local> {
         let error = anyhow::Error::new(error);
         if busy { error.context("a member runs on it: stop the survivors first") } else { error }
     })?;
-    let (survivor, state) = recovery::examine(&env).await?;
+    let (survivor, state) = recovery::inspect(&env).await?;
     Ok(Local { folder: folder.to_owned(), survivor, state, env })
 }
 
@@ -289,7 +289,7 @@ pub(crate) async fn begin_alone(folder: &Path, known: &Member, state: &Mvcc) -> 
     if fresh.exists() {
         fs::remove_dir_all(&fresh).with_context(|| format!("{} cannot be removed", fresh.display()))?;
     }
-    recovery::begin_again(&world(&fresh)?, state, &cluster_id, &member)
+    recovery::force_new_cluster(&world(&fresh)?, state, &cluster_id, &member)
         .await
         .with_context(|| format!("{} cannot be written", fresh.display()))?;
     if let Some(dir) = separate::dir_of(folder) {

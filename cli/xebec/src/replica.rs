@@ -7,7 +7,7 @@ use bench::store::Started;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use store_env::real::{RealDisk, RealEnv};
-use store_raft::net_tonic::TonicNet;
+use store_raft::transport::grpc::TonicNet;
 use store_raft::{Replica, ReplicaConfig};
 use store_sled::{SledConfig, SledHistory};
 

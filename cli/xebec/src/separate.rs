@@ -17,7 +17,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use store_api::status::MemberKind;
 use store_api::{Member, MemberId, StoreHandle};
-use store_raft::net_tonic::NOBODY;
+use store_raft::transport::grpc::ANONYMOUS;
 use time::OffsetDateTime;
 
 use crate::authorities::{ADMIN_LOOK, Authorities, MasterNames, renew_admin};
@@ -145,7 +145,7 @@ impl SharedPlan {
             numbered.map(|((name, address), id)| member(MemberId(id), name, *address)).collect();
         for (name, address) in &self.present {
             if self.masters.get(name) != Some(address) {
-                members.push(member(NOBODY, name, *address));
+                members.push(member(ANONYMOUS, name, *address));
             }
         }
         members
@@ -261,7 +261,7 @@ pub(crate) fn masters_of(dir: &Path, name: &str) -> Result<(BTreeMap<String, Ipv
         )
     })?;
     let (peer_address, client_url) = (format!("{address}:{PEER_PORT}"), url(address));
-    Ok((masters, Member { id: NOBODY, name, peer_address, client_url }))
+    Ok((masters, Member { id: ANONYMOUS, name, peer_address, client_url }))
 }
 
 /// Has the cluster go on under another id with `survivor` alone.

@@ -19,7 +19,7 @@ use store_backup::{Content, etcd};
 use store_env::real::{RealDisk, RealEnv};
 use store_mvcc::{Mvcc, Search, SnapshotReader};
 use store_raft::backup;
-use store_raft::net_tonic::{PeerProof, TonicNet};
+use store_raft::transport::grpc::{PeerAuth, TonicNet};
 
 use crate::api::Admin;
 use crate::master::MasterConfig;
@@ -134,7 +134,7 @@ pub(crate) fn run(command: &SnapshotCommand) -> Result<()> {
 
 /// A disk as one member's whole world; nobody is called.
 fn world(data: &Path) -> io::Result<RealEnv<TonicNet>> {
-    Ok(RealEnv::new(RealDisk::open(data)?, TonicNet::new(MemberId(0), PeerProof::Plain)))
+    Ok(RealEnv::new(RealDisk::open(data)?, TonicNet::new(MemberId(0), PeerAuth::Plain)))
 }
 
 impl Save {
@@ -267,7 +267,7 @@ impl Backup {
 async fn of_stopped(data: &Path) -> io::Result<Mvcc> {
     // Opening it would make it.
     fs::metadata(data)?;
-    backup::read_folder(&world(data)?).await
+    backup::read_data_dir(&world(data)?).await
 }
 
 /// The newest revision that the masters in a folder still know of.
@@ -364,7 +364,7 @@ impl Restore {
             // They may have been restored from this backup before.
             content.revision = content.revision.max(newest_revision_in(dir).await?);
         }
-        let state = content.begin(self.bump_revision, backup::PLANTED_AT)?;
+        let state = content.begin(self.bump_revision, backup::RESTORED_AT)?;
         match &self.dir {
             Some(dir) if Folder::new(dir)?.cluster().exists() => begin_cluster_again(&state, dir).await?,
             Some(dir) => begin_master_again(&state, dir, &self.member.name).await?,
@@ -455,7 +455,7 @@ pub(crate) async fn plant(
 ) -> Result<()> {
     let planted = async {
         let env = world(data)?;
-        backup::plant(&env, state, members).await?;
+        backup::restore(&env, state, members).await?;
         store_raft::claim(&env, cluster, me).await
     };
     planted.await.with_context(|| format!("the data folder {}", data.display()))

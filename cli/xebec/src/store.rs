@@ -18,8 +18,8 @@ use store_api::{Consistency, Member, Operations, StoreHandle};
 use store_env::real::{RealDisk, RealEnv};
 use store_etcd::{EtcdServer, Limits, Listen, Parts};
 use store_mvcc::Mvcc;
-use store_raft::net_tonic::{self, PeerListener, PeerProof, PeerTls, TonicNet};
-use store_raft::{Introduction, Replica, ReplicaConfig};
+use store_raft::transport::grpc::{self, PeerAuth, PeerListener, PeerTls, TonicNet};
+use store_raft::{ClusterInfo, Replica, ReplicaConfig};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::identity::Identity;
@@ -204,7 +204,7 @@ async fn serve(args: &StoreArgs) -> Result<()> {
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(false),
         _ = interrupt.recv() => Ok(false),
-        () = member.replica.restart_wanted() => Ok(true),
+        () = member.replica.restart_requested() => Ok(true),
         why = member.replica.stopped() => Err(why),
     };
     publishing.abort();
@@ -243,7 +243,7 @@ async fn start_member(args: &StoreArgs) -> Result<(RunningMember, Identity)> {
     let urls = Url::parse_all(&args.listen_peer_urls)?;
     let url = urls.first().context("this member listens for no others")?;
     ensure!(urls.iter().all(|other| other.tls == url.tls), "--listen-peer-urls has both http and https");
-    let proof = if url.tls { PeerProof::Authority(peer_tls(args)?) } else { PeerProof::Plain };
+    let proof = if url.tls { PeerAuth::Ca(peer_tls(args)?) } else { PeerAuth::Plain };
     let data = data_folder(args);
     let disk = RealDisk::open(&data).with_context(|| format!("the data folder {}", data.display()))?;
     let owner = store_raft::owner(&disk).await?;
@@ -274,7 +274,7 @@ async fn start_member(args: &StoreArgs) -> Result<(RunningMember, Identity)> {
     }
     let mut config = ReplicaConfig::new(cluster, identity.me.clone(), identity.members.clone());
     config.bootstrap = args.initial_cluster_state == ClusterState::New;
-    config.members_move = true;
+    config.updatable_addresses = true;
     if args.quota_backend_bytes > 0 {
         config.quota_bytes = args.quota_backend_bytes;
     }
@@ -304,10 +304,10 @@ async fn start_member(args: &StoreArgs) -> Result<(RunningMember, Identity)> {
 
 /// A member that has been at work and comes without its data must not begin again under its old id: it
 /// has forgotten what it promised, and would vote twice.
-async fn refuse_second_beginning(flags: &Identity, proof: &PeerProof) -> Result<()> {
+async fn refuse_second_beginning(flags: &Identity, proof: &PeerAuth) -> Result<()> {
     for member in flags.members.iter().filter(|member| member.id != flags.me.id) {
         // Who does not answer has not begun either, or is no worse off for it.
-        let Ok(introduction) = net_tonic::introduce(proof.clone(), &member.peer_address).await else {
+        let Ok(introduction) = grpc::fetch_cluster_info(proof.clone(), &member.peer_address).await else {
             continue;
         };
         let known = introduction.members.iter().find(|known| known.id == flags.me.id);
@@ -323,10 +323,10 @@ async fn refuse_second_beginning(flags: &Identity, proof: &PeerProof) -> Result<
 }
 
 /// Asks the members that are there, one after the other, who they are.
-async fn introduce(flags: &Identity, proof: &PeerProof) -> Result<Introduction> {
+async fn introduce(flags: &Identity, proof: &PeerAuth) -> Result<ClusterInfo> {
     let mut refusals = Vec::new();
     for member in flags.members.iter().filter(|member| member.id != flags.me.id) {
-        match net_tonic::introduce(proof.clone(), &member.peer_address).await {
+        match grpc::fetch_cluster_info(proof.clone(), &member.peer_address).await {
             Ok(introduction) if introduction.members.is_empty() => {
                 refusals.push(format!("{} knows no members yet", member.peer_address));
             }

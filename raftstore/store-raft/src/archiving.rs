@@ -95,7 +95,7 @@ impl Keeper {
             Ok(false) => {
                 self.complained = None;
                 self.scrub(shared).await;
-                shared.config.archive_pause
+                shared.config.archive_interval
             }
             Err(HistoryError::Damaged(why)) => {
                 tracing::error!(why, "the history tells of another past than the state");
@@ -118,7 +118,7 @@ impl Keeper {
     async fn repair<E: Env>(&mut self, shared: &Shared<E>) -> Duration {
         match refill(shared).await {
             Ok(true) => BREATH,
-            Ok(false) => shared.config.archive_pause,
+            Ok(false) => shared.config.archive_interval,
             Err(error) => self.failed(HistoryError::Io(error.to_string())),
         }
     }

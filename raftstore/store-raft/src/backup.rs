@@ -25,7 +25,7 @@ use crate::window::Window;
 use crate::wire::{MembershipWire, PositionWire};
 
 /// Where a state that is planted stands in the log of its new cluster.
-pub const PLANTED_AT: (LogIndex, Term) = (LogIndex(1), Term(1));
+pub const RESTORED_AT: (LogIndex, Term) = (LogIndex(1), Term(1));
 /// About how many bytes a frame of a planted snapshot has.
 const FRAME_BYTES: usize = 64 << 10;
 /// How many entries are replayed at a time.
@@ -57,7 +57,7 @@ impl<E: Env> Backups for Door<E> {
 /// The state of a member that is stopped: its newest snapshot and all of its log. So it has all that was
 /// acknowledged with this member's help, and perhaps a little that was not acknowledged to anybody.
 /// Whoever holds the folder's lock may ask. Fails for a folder that is no member's, or is quarantined.
-pub async fn read_folder<E: Env>(env: &E) -> io::Result<Mvcc> {
+pub async fn read_data_dir<E: Env>(env: &E) -> io::Result<Mvcc> {
     if folder::owner(env.disk()).await.map_err(io::Error::other)?.is_none() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "no member has ever run on it"));
     }
@@ -142,9 +142,9 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<Read, StartError> {
     })
 }
 
-/// Puts a state, which stands at [`PLANTED_AT`], into an empty data folder, for a new cluster of
+/// Puts a state, which stands at [`RESTORED_AT`], into an empty data folder, for a new cluster of
 /// `members`: each of them gets the same.
-pub async fn plant<E: Env>(env: &E, state: &Mvcc, members: &[Member]) -> io::Result<()> {
+pub async fn restore<E: Env>(env: &E, state: &Mvcc, members: &[Member]) -> io::Result<()> {
     let names = env.disk().list(Path::new("")).await?;
     if !names.is_empty() {
         return Err(io::Error::new(

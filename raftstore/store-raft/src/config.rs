@@ -21,7 +21,7 @@ pub struct ReplicaConfig {
     pub initial_members: Vec<Member>,
     /// Whether, once there is a membership, members are where it says, and move when that is changed
     /// ([`store_api::Operations::update`]). Then the addresses in `initial_members` are for the beginning only.
-    pub members_move: bool,
+    pub updatable_addresses: bool,
     /// Whether a member with an empty data folder begins the cluster together with the other initial
     /// members, which are told the same. Without it an empty member waits to be added.
     ///
@@ -54,7 +54,7 @@ pub struct ReplicaConfig {
     /// How many old values stay in memory.
     pub archive: ArchiveConfig,
     /// How often it is looked whether old values are to leave memory, while there was nothing to do.
-    pub archive_pause: Duration,
+    pub archive_interval: Duration,
 }
 
 impl ReplicaConfig {
@@ -64,7 +64,7 @@ impl ReplicaConfig {
             cluster_id: cluster_id.into(),
             member,
             initial_members,
-            members_move: false,
+            updatable_addresses: false,
             bootstrap: true,
             feature_level: FEATURE_LEVEL,
             timings: Timings::default(),
@@ -75,7 +75,7 @@ impl ReplicaConfig {
             command_bytes_max: 8 << 20,
             retention: Some(Retention::default()),
             archive: ArchiveConfig::default(),
-            archive_pause: Duration::from_millis(500),
+            archive_interval: Duration::from_millis(500),
         }
     }
 }
@@ -86,7 +86,7 @@ impl ReplicaConfig {
         let configured = self.initial_members.iter().find(|member| member.id == id);
         // Who was told only where it is keeps what it has said of itself since.
         let named = configured.filter(|member| !member.client_url.is_empty()).unwrap_or(recorded);
-        let placed = configured.filter(|_| !self.members_move).unwrap_or(recorded);
+        let placed = configured.filter(|_| !self.updatable_addresses).unwrap_or(recorded);
         Member {
             id,
             name: named.name.clone(),
@@ -155,23 +155,23 @@ impl Timings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// All revisions younger than this are kept, unless [`Retention::bytes_hard`] is reached.
-    pub whole: Duration,
+    pub min_age: Duration,
     /// Those older than this go.
-    pub age: Duration,
+    pub max_age: Duration,
     /// Between the two, they are kept while the values that they ended have no more bytes than this.
     pub bytes: u64,
     /// Whatever their age, they are not kept beyond so many bytes: or one burst of writes would fill the
     /// store, and refuse all others until it is old enough.
     pub bytes_hard: u64,
-    /// No more than so many revisions are kept beyond [`Retention::whole`].
+    /// No more than so many revisions are kept beyond [`Retention::min_age`].
     pub revisions: u64,
 }
 
 impl Default for Retention {
     fn default() -> Retention {
         Retention {
-            whole: Duration::from_secs(600),
-            age: Duration::from_secs(3600),
+            min_age: Duration::from_secs(600),
+            max_age: Duration::from_secs(3600),
             bytes: 512 << 20,
             bytes_hard: 1 << 30,
             revisions: 4_000_000,
@@ -186,7 +186,7 @@ pub struct SnapshotConfig {
     /// one if that is more; from an eighth of it on, if the snapshot would be far smaller than that.
     pub log_bytes: u64,
     /// One is taken when so many entries, or writes in them, came since the last one, or one for each
-    /// [`SnapshotConfig::BYTES_AN_ENTRY`] of the last one if that is more.
+    /// [`SnapshotConfig::BYTES_PER_ENTRY`] of the last one if that is more.
     pub log_entries: u64,
     /// How many entries that a snapshot covers stay in the log, for members that are a little behind.
     pub entries_kept: u64,
@@ -198,12 +198,12 @@ pub struct SnapshotConfig {
 
 impl SnapshotConfig {
     /// Writing so many bytes of a snapshot is taken to be worth replaying one entry less.
-    pub const BYTES_AN_ENTRY: u64 = 1024;
+    pub const BYTES_PER_ENTRY: u64 = 1024;
 
     /// Whether it is time for the next one: the log grew by `bytes` and `entries` since the last one, which
     /// has `size` bytes. A store that is large takes them rarely, or it would write little else.
     pub(crate) fn is_due(&self, bytes: u64, entries: u64, size: u64) -> bool {
-        bytes > self.log_bytes.max(size) || entries > self.log_entries.max(size / Self::BYTES_AN_ENTRY)
+        bytes > self.log_bytes.max(size) || entries > self.log_entries.max(size / Self::BYTES_PER_ENTRY)
     }
 
     /// Whether one pays before it is due: it would have `stored` bytes, and take the place of far more `bytes` of the
@@ -253,7 +253,7 @@ mod tests {
             let told = member("told:1", client_url);
             let mut config = ReplicaConfig::new("c", told.clone(), vec![told]);
             assert_eq!(config.where_is(MemberId(1), &recorded), member("told:1", expected));
-            config.members_move = true;
+            config.updatable_addresses = true;
             assert_eq!(config.where_is(MemberId(1), &recorded), member("recorded:1", expected));
         }
     }
@@ -271,7 +271,7 @@ mod tests {
         let config = SnapshotConfig { log_bytes: 1000, log_entries: 10, ..SnapshotConfig::default() };
         assert!(!config.is_due(1000, 10, 0));
         assert!(config.is_due(1001, 0, 0) && config.is_due(0, 11, 0));
-        let large = 64 * SnapshotConfig::BYTES_AN_ENTRY;
+        let large = 64 * SnapshotConfig::BYTES_PER_ENTRY;
         assert!(!config.is_due(large, 64, large));
         assert!(config.is_due(large + 1, 0, large) && config.is_due(0, 65, large));
     }

@@ -83,7 +83,7 @@ pub(crate) async fn check_identity<E: Env>(
         return claimed.await.map(|()| None).map_err(failed("claiming it"));
     };
     if identity.cluster_id != config.cluster_id || identity.member != config.member.id {
-        return Err(StartError::NotOurs {
+        return Err(StartError::IdentityMismatch {
             found_cluster: identity.cluster_id,
             found_member: identity.member,
             cluster: config.cluster_id.clone(),

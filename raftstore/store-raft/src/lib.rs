@@ -23,7 +23,7 @@
 //! `propose`, `lead`, `forwarded`, `read`, `membership`, `quorum`, `operations`, `progress`, `lease`, `levels`,
 //! `duties`, `disk_health`, `profile`, `divergence`, `retention`, `archiving`, `scrub`; openraft's side of it:
 //! `types`, `envelope`, `window`, `log_store`, `state_machine`, `snapshots`, `network`, `peer_service`; `wire` and
-//! `codec`; and [`net_tonic`], the real way to the other members; beside it [`backup`] and [`recovery`].
+//! `codec`; and [`transport::grpc`], the real way to the other members; beside it [`backup`] and [`recovery`].
 
 mod archiving;
 pub mod backup;
@@ -40,7 +40,6 @@ mod lease;
 mod levels;
 mod log_store;
 mod membership;
-pub mod net_tonic;
 mod network;
 mod node;
 mod operations;
@@ -57,6 +56,7 @@ mod scrub;
 mod snapshots;
 mod state_machine;
 mod store_leases;
+pub mod transport;
 mod types;
 mod window;
 mod wire;
@@ -64,7 +64,7 @@ mod wire;
 pub use config::{ReplicaConfig, Retention, SnapshotConfig, Timings};
 pub use folder::{claim, owner};
 pub use replica::{Replica, StartError, TransferError};
-pub use wire::Introduction;
+pub use wire::ClusterInfo;
 
 #[cfg(test)]
 mod tests;

@@ -350,7 +350,7 @@ mod tests {
     use store_env::real::RealEnv;
 
     use super::*;
-    use crate::net_tonic::TonicNet;
+    use crate::transport::grpc::TonicNet;
     use crate::types::Entry;
 
     type World = RealEnv<TonicNet>;

@@ -22,7 +22,7 @@ use crate::propose::Deadline;
 use crate::snapshots::Arriving;
 use crate::types::{Proposal, Snapshot};
 use crate::wire::{
-    self, Append, AppendAnswer, EntryWire, Forward, ForwardAnswer, Introduction, MembershipAnswer,
+    self, Append, AppendAnswer, ClusterInfo, EntryWire, Forward, ForwardAnswer, MembershipAnswer,
     MembershipCall, PositionWire, SnapshotAnswer, SnapshotChunk, StatusAnswer, Transfer, TransferAnswer,
     VoteAnswer, VoteCall, VoteWire, log_id_of_stored,
 };
@@ -203,7 +203,7 @@ impl<E: Env> PeerService for Service<E> {
                 });
                 let members = known.collect();
                 let cluster_id = node.shared.config.cluster_id.clone();
-                Ok(wire::encode(&Introduction { cluster_id, members }))
+                Ok(wire::encode(&ClusterInfo { cluster_id, members }))
             }
             PeerMethod::Membership => {
                 let call: MembershipCall = wire::decode_call(&body)?;

@@ -1,5 +1,5 @@
 //! After a lost quorum: what the survivors have, which of them is the best to go on from, and what
-//! forbids it. [`examine`] reads one data folder, [`decide`] judges what was read, [`begin_again`] puts
+//! forbids it. [`inspect`] reads one data folder, [`plan`] judges what was read, [`force_new_cluster`] puts
 //! the state of the best into a fresh folder.
 //!
 //! # What it can know, and what not
@@ -82,7 +82,7 @@ impl Survivor {
 
 /// Reads the data folder of a member that is stopped; whoever holds the folder's lock may ask. As a start
 /// does, it cuts a torn tail off the log.
-pub async fn examine<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
+pub async fn inspect<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
     let Some((cluster_id, member)) = folder::owner(env.disk()).await? else {
         return Err(StartError::Config("it is not the data folder of a member".to_owned()));
     };
@@ -129,7 +129,7 @@ pub struct Plan {
     /// Its place among the survivors.
     pub best: usize,
     /// Why it and no other.
-    pub why: String,
+    pub reason: String,
     /// The voters that are not among the survivors.
     pub lost: Vec<Member>,
     /// What whoever goes on should know.
@@ -138,7 +138,7 @@ pub struct Plan {
 
 /// Why there is nothing to go on from, or nobody may.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RecoveryError {
     /// There is no usable folder.
     #[error("no data folder of a member can be used: give the folder of at least one survivor")]
     NoSurvivor,
@@ -159,13 +159,13 @@ pub enum Refusal {
     },
     /// One of the two is a copy.
     #[error("there are two folders of {0}: one of them is a copy, leave out the older")]
-    Twice(String),
+    Duplicate(String),
     /// A member runs.
     #[error(
         "{name} answers at {address}: stop it if it is one of the survivors; if it was thought lost, it is \
          not: start the others again"
     )]
-    Answers {
+    StillRunning {
         /// Its name.
         name: String,
         /// Where it answers.
@@ -199,14 +199,14 @@ pub enum Refusal {
 
 /// Judges the survivors. `answering` are the members, of whichever survivor knows them, that something
 /// answers for at their address.
-pub fn decide(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<Plan, Refusal> {
+pub fn plan(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<Plan, RecoveryError> {
     let (best, chosen) = survivors
         .iter()
         .enumerate()
         .max_by_key(|(_, one)| (one.last.1, one.last.0))
-        .ok_or(Refusal::NoSurvivor)?;
+        .ok_or(RecoveryError::NoSurvivor)?;
     if let Some(other) = survivors.iter().find(|other| other.cluster_id != chosen.cluster_id) {
-        return Err(Refusal::OtherCluster {
+        return Err(RecoveryError::OtherCluster {
             one: chosen.name(),
             one_cluster: chosen.cluster_id.clone(),
             other: other.name(),
@@ -215,12 +215,12 @@ pub fn decide(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<
     }
     let mut here = BTreeSet::new();
     if let Some(twice) = survivors.iter().find(|one| !here.insert(one.member)) {
-        return Err(Refusal::Twice(twice.name()));
+        return Err(RecoveryError::Duplicate(twice.name()));
     }
     let known = survivors.iter().flat_map(|one| &one.members);
     if let Some(member) = known.clone().find(|member| answering.contains(&member.id)) {
         let (name, address) = (chosen.name_of(member.id), member.peer_address.clone());
-        return Err(Refusal::Answers { name, address });
+        return Err(RecoveryError::StillRunning { name, address });
     }
     let all: BTreeSet<MemberId> = chosen.voters.iter().flatten().copied().collect();
     // One that cut a tail off its log votes only once all the others have answered it.
@@ -228,12 +228,12 @@ pub fn decide(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<
     let votes: BTreeSet<MemberId> = votes.map(|one| one.member).collect();
     if chosen.voters.iter().all(|set| set.intersection(&votes).count() > set.len() / 2) {
         let survivors = all.intersection(&here).count();
-        return Err(Refusal::Majority { survivors, voters: all.len() });
+        return Err(RecoveryError::Majority { survivors, voters: all.len() });
     }
     for (n, one) in survivors.iter().enumerate() {
         for other in &survivors[..n] {
             if let Some(place) = divergence(one, other) {
-                return Err(Refusal::Diverged { one: one.name(), other: other.name(), place });
+                return Err(RecoveryError::Diverged { one: one.name(), other: other.name(), place });
             }
         }
     }
@@ -247,7 +247,7 @@ pub fn decide(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<
         })
     });
     let equals = survivors.iter().filter(|one| one.last == chosen.last).count();
-    let why = match (survivors.len(), equals) {
+    let reason = match (survivors.len(), equals) {
         (1, _) => "it is the only one".to_owned(),
         (all, equals) if all == equals => "its log goes as far as that of every other".to_owned(),
         _ => format!("its log goes furthest: to entry {} of term {}", chosen.last.0, chosen.last.1),
@@ -271,7 +271,7 @@ pub fn decide(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<
     if !all.contains(&chosen.member) {
         warnings.push(format!("{} was a learner: it may lack what the voters had", chosen.name()));
     }
-    Ok(Plan { best, why, lost, warnings })
+    Ok(Plan { best, reason, lost, warnings })
 }
 
 /// Where two survivors differ in what at least one of them, for entries, or both, for revisions, knew to be
@@ -297,11 +297,16 @@ fn divergence(one: &Survivor, other: &Survivor) -> Option<String> {
     one.hashes.iter().find(differs).map(|(revision, _)| format!("revision {revision}"))
 }
 
-/// Puts `state`, which stands at [`backup::PLANTED_AT`], into an empty data folder that belongs to `member`
+/// Puts `state`, which stands at [`backup::RESTORED_AT`], into an empty data folder that belongs to `member`
 /// alone, in the cluster `cluster_id`. Neither id was ever used: members of the cluster before have nothing
 /// to do with it.
-pub async fn begin_again<E: Env>(env: &E, state: &Mvcc, cluster_id: &str, member: &Member) -> io::Result<()> {
-    backup::plant(env, state, std::slice::from_ref(member)).await?;
+pub async fn force_new_cluster<E: Env>(
+    env: &E,
+    state: &Mvcc,
+    cluster_id: &str,
+    member: &Member,
+) -> io::Result<()> {
+    backup::restore(env, state, std::slice::from_ref(member)).await?;
     folder::claim(env, cluster_id, member.id).await
 }
 
@@ -337,8 +342,8 @@ mod tests {
         }
     }
 
-    fn judge(survivors: &[Survivor]) -> Result<Plan, Refusal> {
-        decide(survivors, &BTreeSet::new())
+    fn judge(survivors: &[Survivor]) -> Result<Plan, RecoveryError> {
+        plan(survivors, &BTreeSet::new())
     }
 
     #[track_caller]
@@ -352,7 +357,7 @@ mod tests {
         // The later term counts for more than the longer log.
         let plan = judge(&[survivor(1, 5, 100, 2), survivor(2, 5, 80, 3)]).expect("a plan");
         assert_eq!(plan.best, 1);
-        assert!(plan.why.contains("entry 80 of term 3"), "{}", plan.why);
+        assert!(plan.reason.contains("entry 80 of term 3"), "{}", plan.reason);
         let lost: Vec<u64> = plan.lost.iter().map(|member| member.id.0).collect();
         assert_eq!(lost, [3, 4, 5]);
         assert_eq!(judge(&[survivor(2, 3, 80, 3)]).map(|plan| plan.best), Ok(0));
@@ -366,7 +371,7 @@ mod tests {
         check_refused(&[survivor(1, 5, 70, 2), survivor(1, 5, 71, 2)], "two folders of m1");
         let stranger = Survivor { cluster_id: "d".into(), ..survivor(2, 5, 70, 2) };
         check_refused(&[survivor(1, 5, 71, 2), stranger], "m2 to cluster d");
-        let alive = decide(&[survivor(1, 3, 70, 2)], &[MemberId(3)].into());
+        let alive = plan(&[survivor(1, 3, 70, 2)], &[MemberId(3)].into());
         let said = alive.expect_err("refused").to_string();
         assert!(said.contains("m3 answers at host-3:2380"), "{said}");
     }

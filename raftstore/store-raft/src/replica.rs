@@ -62,7 +62,7 @@ pub enum StartError {
         "the data folder belongs to member {found_member} of cluster {found_cluster:?}, not to member \
          {member} of cluster {cluster:?}: give this member a folder of its own"
     )]
-    NotOurs {
+    IdentityMismatch {
         /// The cluster it belongs to.
         found_cluster: String,
         /// The member it belongs to.
@@ -269,7 +269,7 @@ impl<E: Env> Replica<E> {
 
     /// Ready when the cluster has another election time for this member, which it runs after its next start:
     /// it is to be shut down and started on the same folder. Until then it goes on as it is.
-    pub async fn restart_wanted(&self) {
+    pub async fn restart_requested(&self) {
         self.node.shared.restart.notified().await;
     }
 

@@ -50,9 +50,13 @@ impl Keeper {
     /// The revision below which nothing need be kept, if there is one.
     pub(crate) fn update(&mut self, now: BootInstant, newest: Newest) -> Option<Revision> {
         self.sample(now, newest);
-        let Retention { whole, age, bytes, bytes_hard, revisions } = self.retention.clone();
-        let older_than = |age| {
-            self.samples.iter().rev().find(|sample| now.since(sample.at) >= age).map(|s| s.newest.revision)
+        let Retention { min_age, max_age, bytes, bytes_hard, revisions } = self.retention.clone();
+        let older_than = |max_age| {
+            self.samples
+                .iter()
+                .rev()
+                .find(|sample| now.since(sample.at) >= max_age)
+                .map(|s| s.newest.revision)
         };
         let held = |sample: &Sample| newest.ended_bytes - sample.newest.ended_bytes;
         // The oldest at which the rest is within a limit; nothing, if all of it is.
@@ -63,8 +67,8 @@ impl Keeper {
             let all = self.samples.front().is_none_or(|first| fits(&first));
             if all { None } else { self.samples.iter().find(fits).map(|s| s.newest.revision) }
         };
-        let crowded_out = within(bytes, revisions).zip(older_than(whole)).map(|(fits, old)| fits.min(old));
-        let target = older_than(age).max(crowded_out).max(within(bytes_hard, u64::MAX))?;
+        let crowded_out = within(bytes, revisions).zip(older_than(min_age)).map(|(fits, old)| fits.min(old));
+        let target = older_than(max_age).max(crowded_out).max(within(bytes_hard, u64::MAX))?;
         // What lies before it says nothing more.
         while self.samples.get(1).is_some_and(|second| second.newest.revision <= target) {
             self.samples.pop_front();
@@ -86,8 +90,8 @@ impl Keeper {
             return;
         };
         let steps = u64::from(STEPS);
-        let Retention { whole, bytes, bytes_hard, revisions, .. } = &self.retention;
-        let due = now.since(last.at) >= *whole / STEPS
+        let Retention { min_age, bytes, bytes_hard, revisions, .. } = &self.retention;
+        let due = now.since(last.at) >= *min_age / STEPS
             || newest.ended_bytes - last.newest.ended_bytes >= bytes.min(bytes_hard) / steps
             || newest.revision.0 - last.newest.revision.0 >= (revisions / steps).max(1);
         if due && last.newest != newest {
@@ -115,8 +119,8 @@ mod tests {
 
     fn retention() -> Retention {
         Retention {
-            whole: Duration::from_secs(100),
-            age: Duration::from_secs(1000),
+            min_age: Duration::from_secs(100),
+            max_age: Duration::from_secs(1000),
             bytes: 50_000,
             bytes_hard: 500_000,
             revisions: 1_000_000,

@@ -344,7 +344,7 @@ pub(crate) struct StatusAnswer {
 
 /// Who the members are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct ClusterInfo {
     /// The cluster that they make.
     pub cluster_id: String,
     /// All of them, voters and learners. One without an address for clients has not taken part yet.

@@ -240,8 +240,8 @@ fn state(cluster: &Cluster) -> String {
 
 /// What is kept where the store forgets by itself: long enough for a watcher that is quick, at however bad a time.
 const RETENTION: Retention = Retention {
-    whole: Duration::from_millis(1500),
-    age: Duration::from_secs(3),
+    min_age: Duration::from_millis(1500),
+    max_age: Duration::from_secs(3),
     bytes: 500,
     bytes_hard: 1 << 30,
     revisions: 100,
@@ -296,7 +296,7 @@ impl Shape {
             },
             retention: self.forgets.then_some(RETENTION),
             archive: ArchiveConfig { resident_bytes: self.resident_bytes, block_bytes: self.block_bytes },
-            archive_pause: Duration::from_millis(30),
+            archive_interval: Duration::from_millis(30),
             // What is lost on the way must be tried again within the run.
             timings: Timings { install_timeout: Duration::from_secs(3), ..config.timings },
             ..config

@@ -96,8 +96,8 @@ async fn back_up_and_restore(world: World) {
     for member in &members {
         let (content, all) = (content.clone(), members.clone());
         let planted = world.start(member.id, move |env| async move {
-            let state = content.begin(BUMP, backup::PLANTED_AT).expect("a state");
-            backup::plant(&env, &state, &all).await
+            let state = content.begin(BUMP, backup::RESTORED_AT).expect("a state");
+            backup::restore(&env, &state, &all).await
         });
         planted.await.expect("nobody kills it").expect("planted");
         // It is durable once it says so.

@@ -41,7 +41,7 @@ impl Cluster {
         drop(self.world.start(id, move |env| async move {
             let replica = Replica::start(env, config).await.expect("the replica starts");
             started.send(replica.handle()).ok();
-            replica.restart_wanted().await;
+            replica.restart_requested().await;
             replica.shutdown().await;
             shut_down.send(()).ok();
         }));

@@ -10,7 +10,7 @@ use store_api::{
     WriteContext,
 };
 use store_mvcc::Mvcc;
-use store_raft::recovery::{self, Refusal, Survivor};
+use store_raft::recovery::{self, RecoveryError, Survivor};
 use store_raft::{Replica, ReplicaConfig, backup};
 
 const MEMBERS: u64 = 5;
@@ -53,7 +53,7 @@ async fn write(world: &World, store: &StoreHandle, id: MemberId, number: u64) ->
 }
 
 async fn examine(world: &World, id: MemberId) -> (Survivor, Mvcc) {
-    let examined = world.start(id, |env| async move { recovery::examine(&env).await });
+    let examined = world.start(id, |env| async move { recovery::inspect(&env).await });
     examined.await.expect("nobody kills it").expect("the folder can be read")
 }
 
@@ -100,14 +100,14 @@ async fn lose_a_quorum(world: World) {
     }
     // A majority has everything that was acknowledged, and is refused.
     let majority: Vec<Survivor> = all[..3].iter().map(|(survivor, _)| survivor.clone()).collect();
-    let refused = recovery::decide(&majority, &BTreeSet::new());
-    assert_eq!(refused, Err(Refusal::Majority { survivors: 3, voters: 5 }));
+    let refused = recovery::plan(&majority, &BTreeSet::new());
+    assert_eq!(refused, Err(RecoveryError::Majority { survivors: 3, voters: 5 }));
     let furthest = majority.iter().enumerate().max_by_key(|(_, one)| (one.last.1, one.last.0));
     let (furthest, _) = furthest.expect("three");
     assert!(number(&all[furthest].1) >= acknowledged, "a majority lost what was acknowledged");
 
     let survivors: Vec<Survivor> = all[3..].iter().map(|(survivor, _)| survivor.clone()).collect();
-    let plan = recovery::decide(&survivors, &BTreeSet::new()).expect("two of five");
+    let plan = recovery::plan(&survivors, &BTreeSet::new()).expect("two of five");
     let (_, state) = &all[3 + plan.best];
     let kept = number(state);
     assert!(kept <= writes);
@@ -116,14 +116,15 @@ async fn lose_a_quorum(world: World) {
     let kvs = view.range(&Range::now(KeyRange::all())).expect("now").kvs;
     let kvs = kvs.iter().map(|kv| store_api::KeyValue::clone(kv));
     let fresh =
-        Mvcc::beginning_with(bumped, backup::PLANTED_AT, kvs, view.leases().into_iter(), view.settings())
+        Mvcc::beginning_with(bumped, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
             .expect("a state");
 
     // It is durable once it says so.
     let me = MemberId(11);
     let member = world.member(me);
-    let planted = world
-        .start(me, move |env| async move { recovery::begin_again(&env, &fresh, "after", &member).await });
+    let planted = world.start(me, move |env| async move {
+        recovery::force_new_cluster(&env, &fresh, "after", &member).await
+    });
     planted.await.expect("nobody kills it").expect("begun");
     world.kill(me, Death::Power);
     let store = start(&world, "after", me, vec![world.member(me)]).get().await;

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use sha2::{Digest, Sha256};
 use store_api::{Member, MemberId};
-use store_raft::Introduction;
+use store_raft::ClusterInfo;
 
 use super::StoreArgs;
 use crate::etcd_flags::Url;
@@ -75,7 +75,7 @@ impl Identity {
     }
 
     /// This member as the others have added it, found by its address.
-    pub(super) fn of_introduction(mut self, introduction: &Introduction) -> Result<Identity> {
+    pub(super) fn of_introduction(mut self, introduction: &ClusterInfo) -> Result<Identity> {
         self.cluster = cluster_number(&introduction.cluster_id)?;
         let found = introduction.members.iter().find(|member| member.shares_address(&self.me));
         let found = found.with_context(|| {
@@ -146,10 +146,10 @@ mod tests {
         let flags = ["--name", "c", "--initial-advertise-peer-urls", "http://127.0.0.1:3"];
         let flags = identity(&[&flags[..], &["--initial-cluster", CLUSTER]].concat()).expect("good flags");
         let given = Member { id: MemberId(77), name: String::new(), ..flags.me.clone() };
-        let introduction = Introduction { cluster_id: "00000000000000ab".into(), members: vec![given] };
+        let introduction = ClusterInfo { cluster_id: "00000000000000ab".into(), members: vec![given] };
         let joined = flags.clone().of_introduction(&introduction).expect("added");
         assert_eq!((joined.cluster, joined.me.id, joined.me.name.as_str()), (0xab, MemberId(77), "c"));
-        let strangers = Introduction { members: Vec::new(), ..introduction };
+        let strangers = ClusterInfo { members: Vec::new(), ..introduction };
         let refused = flags.of_introduction(&strangers).expect_err("not added");
         assert!(refused.to_string().contains("member add"), "{refused}");
     }

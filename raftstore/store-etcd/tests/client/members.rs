@@ -15,7 +15,7 @@ use store_backup::etcd;
 use store_env::real::{RealDisk, RealEnv};
 use store_etcd::{EtcdServer, Limits, Listen, Parts, SnapshotBlob, SnapshotForm, SnapshotSource};
 use store_raft::backup::Backups;
-use store_raft::net_tonic::{PeerListener, PeerProof, TonicNet};
+use store_raft::transport::grpc::{PeerAuth, PeerListener, TonicNet};
 use store_raft::{Replica, ReplicaConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -45,7 +45,7 @@ pub(crate) struct Place {
 
 impl Place {
     pub(crate) async fn open(id: MemberId, name: &str) -> Result<Place, Box<dyn Error>> {
-        let net = TonicNet::new(id, PeerProof::Plain);
+        let net = TonicNet::new(id, PeerAuth::Plain);
         let door = net.listen(anywhere()).await?;
         let (peer_address, client_url) = (door.address().to_string(), "http://127.0.0.1:1".into());
         let member = Member { id, name: name.into(), peer_address, client_url };

@@ -6,7 +6,7 @@ use store_api::{Consistency, KeyRange, Range, ReadError, Revision, WatchError, W
 use store_mvcc::{Mvcc, SnapshotReader};
 
 use super::cluster::{Cluster, WAIT, get, member, put};
-use crate::recovery::{self, Refusal};
+use crate::recovery::{self, RecoveryError};
 use crate::{Replica, ReplicaConfig, StartError, backup};
 
 /// The same state in a store that begins a thousand revisions later.
@@ -15,7 +15,7 @@ fn later(state: &Mvcc) -> Mvcc {
     let live = view.range(&Range::now(KeyRange::all())).expect("now").kvs;
     let revision = Revision(view.revision().0 + 1000);
     let kvs = live.iter().map(|kv| store_api::KeyValue::clone(kv));
-    Mvcc::beginning_with(revision, backup::PLANTED_AT, kvs, view.leases().into_iter(), view.settings())
+    Mvcc::beginning_with(revision, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
         .expect("a state")
 }
 
@@ -29,7 +29,7 @@ async fn a_stopped_member_has_everything_that_it_acknowledged() {
     let running = backup::frames(&view).await.expect("frames");
     drop(pin);
     cluster.kill(1).await;
-    let stopped = backup::read_folder(&cluster.env(1).await).await.expect("a state");
+    let stopped = backup::read_data_dir(&cluster.env(1).await).await.expect("a state");
     assert_eq!(stopped.view().state_hash(), view.state_hash());
     let mut reader = SnapshotReader::new();
     reader.push(&running).expect("whole");
@@ -42,7 +42,7 @@ async fn a_planted_cluster_goes_on_where_nobody_was() {
     put(&before.handle(1), "a", "1").await.expect("written");
     let old = put(&before.handle(1), "b", "2").await.expect("written").revision;
     before.kill(1).await;
-    let state = later(&backup::read_folder(&before.env(1).await).await.expect("a state"));
+    let state = later(&backup::read_data_dir(&before.env(1).await).await.expect("a state"));
 
     let mut cluster = Cluster::start_planted(3, &state).await;
     let member = cluster.follower().await;
@@ -83,22 +83,22 @@ async fn one_survivor_of_three_begins_again_and_two_need_not() {
     }
     let mut survivors = Vec::new();
     for id in [2, 3] {
-        survivors.push(recovery::examine(&before.env(id).await).await.expect("a survivor"));
+        survivors.push(recovery::inspect(&before.env(id).await).await.expect("a survivor"));
     }
     let both: Vec<_> = survivors.iter().map(|(survivor, _)| survivor.clone()).collect();
-    let refused = recovery::decide(&both, &BTreeSet::new());
-    assert_eq!(refused, Err(Refusal::Majority { survivors: 2, voters: 3 }));
+    let refused = recovery::plan(&both, &BTreeSet::new());
+    assert_eq!(refused, Err(RecoveryError::Majority { survivors: 2, voters: 3 }));
     assert_eq!((both[0].revision, both[0].state_hash), (agreed, both[1].state_hash));
 
     let (survivor, state) = survivors.pop().expect("two");
-    let plan = recovery::decide(std::slice::from_ref(&survivor), &BTreeSet::new()).expect("a plan");
+    let plan = recovery::plan(std::slice::from_ref(&survivor), &BTreeSet::new()).expect("a plan");
     assert_eq!(plan.lost.iter().map(|member| member.id.0).collect::<Vec<_>>(), [1, 2]);
     let mut after = Cluster::start(1).await;
     after.kill(1).await;
     let me = member(17);
-    recovery::begin_again(&after.env(17).await, &later(&state), "again", &me).await.expect("begun");
+    recovery::force_new_cluster(&after.env(17).await, &later(&state), "again", &me).await.expect("begun");
     let stranger = Replica::start(after.env(17).await, after.config(17)).await.map(drop);
-    assert!(matches!(stranger, Err(StartError::NotOurs { .. })), "{stranger:?}");
+    assert!(matches!(stranger, Err(StartError::IdentityMismatch { .. })), "{stranger:?}");
     let config = ReplicaConfig {
         cluster_id: "again".into(),
         initial_members: vec![me.clone()],

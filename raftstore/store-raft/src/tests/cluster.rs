@@ -111,7 +111,7 @@ impl Cluster {
         let cluster = Cluster::empty(count, SnapshotConfig::default());
         for id in 1..=count {
             let env = cluster.env(id).await;
-            crate::backup::plant(&env, state, &cluster.members).await.expect("planted");
+            crate::backup::restore(&env, state, &cluster.members).await.expect("planted");
         }
         cluster.begin().await
     }

@@ -161,5 +161,5 @@ async fn a_folder_of_another_cluster_or_member_is_refused() {
     cluster.kill(1).await;
     let other = ReplicaConfig { cluster_id: "other".into(), ..cluster.config(1) };
     let refused = Replica::start(cluster.env(1).await, other).await;
-    assert!(matches!(refused, Err(StartError::NotOurs { .. })));
+    assert!(matches!(refused, Err(StartError::IdentityMismatch { .. })));
 }

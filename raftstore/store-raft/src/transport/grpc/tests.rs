@@ -139,7 +139,7 @@ async fn members_call_each_other_and_a_lost_connection_is_made_anew() {
 async fn a_connection_that_takes_no_more_calls_is_left_to_those_that_are_open() {
     let listener = tokio::net::TcpListener::bind(any_port()).await.expect("a listener");
     let to = at(2, listener.local_addr().expect("an address"));
-    let one = TonicNet::new(MemberId(1), PeerProof::Plain);
+    let one = TonicNet::new(MemberId(1), PeerAuth::Plain);
     let open = answer_within(&one, &to, PeerMethod::Append, Bytes::new(), ANSWER_WAIT);
     let says_goodbye = async {
         let (stream, _) = listener.accept().await.expect("a connection");
@@ -179,7 +179,7 @@ async fn what_its_caller_gives_up_ends() {
 /// Members of earlier releases call through tonic's client.
 #[tokio::test]
 async fn what_speaks_grpc_is_answered() {
-    let two = TonicNet::new(MemberId(2), PeerProof::Plain);
+    let two = TonicNet::new(MemberId(2), PeerAuth::Plain);
     two.serve(Arc::new(Echo));
     let listener = two.listen(any_port()).await.expect("a listener");
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", listener.address()));

@@ -2,7 +2,7 @@
 //! and one for what is large, so that no heartbeat waits behind a megabyte of entries.
 //!
 //! Both ends prove who they are, in a control plane with a certificate of the peer CA, whose only name is
-//! [`tls::peer_name`] of the member's id; [`PeerProof`] has the other ways. A caller is who its certificate says; a call that claims
+//! [`tls::peer_name`] of the member's id; [`PeerAuth`] has the other ways. A caller is who its certificate says; a call that claims
 //! another is refused. What a member calls at an address must be the member it meant.
 //!
 //! A call that never left this member is `Unreachable`; any other failure leaves open whether the peer
@@ -33,9 +33,9 @@ use tokio::time::Instant;
 use self::connection::Connection;
 pub use self::listener::{ListenError, PeerListener};
 use self::message::Call;
-pub use self::tls::{PeerProof, PeerTls, TlsError, peer_name};
+pub use self::tls::{PeerAuth, PeerTls, TlsError, peer_name};
 use self::traffic::Traffic;
-use crate::wire::{self, Introduction, MembershipAnswer, MembershipCall};
+use crate::wire::{self, ClusterInfo, MembershipAnswer, MembershipCall};
 
 /// How long asking for the members may take.
 const INTRODUCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long they are left alone after all have been asked.
 const CHANGE_RETRY: Duration = Duration::from_millis(200);
 /// Who has no id, or does not know it.
-pub const NOBODY: MemberId = MemberId(0);
+pub const ANONYMOUS: MemberId = MemberId(0);
 /// So many calls in a row without an answer, and the connection is made anew: a path that was cut and
 /// came back would otherwise wait for TCP's retransmission.
 const TIMEOUTS_MAX: u32 = 4;
@@ -62,7 +62,7 @@ struct Inner {
     me: MemberId,
     /// Empty if it was not told.
     cluster: String,
-    proof: PeerProof,
+    proof: PeerAuth,
     connections: Mutex<BTreeMap<(MemberId, Lane), Slot>>,
     service: Mutex<Option<Arc<dyn PeerService>>>,
     /// Why members cannot be reached now, as it was said last: each reason is said once.
@@ -94,13 +94,13 @@ struct Slot {
 
 impl TonicNet {
     /// The network of member `me`, which `proof` identifies.
-    pub fn new(me: MemberId, proof: impl Into<PeerProof>) -> TonicNet {
+    pub fn new(me: MemberId, proof: impl Into<PeerAuth>) -> TonicNet {
         TonicNet::in_cluster("", me, proof)
     }
 
     /// The network of a member of a cluster: it takes no calls of members of another, though they may have
     /// the same ids and certificates.
-    pub fn in_cluster(cluster: impl Into<String>, me: MemberId, proof: impl Into<PeerProof>) -> TonicNet {
+    pub fn in_cluster(cluster: impl Into<String>, me: MemberId, proof: impl Into<PeerAuth>) -> TonicNet {
         let proof = proof.into();
         let inner = Inner {
             me,
@@ -186,7 +186,7 @@ impl TonicNet {
 }
 
 /// Connects to a member at whichever of its addresses answers first.
-async fn connect(proof: PeerProof, to: MemberId, addresses: &str) -> Result<Connection, String> {
+async fn connect(proof: PeerAuth, to: MemberId, addresses: &str) -> Result<Connection, String> {
     let attempts = addresses.split(',').map(|address| Connection::open(proof.clone(), to, address).boxed());
     let (connection, _) = select_ok(attempts).await?;
     Ok(connection)
@@ -201,25 +201,25 @@ fn is_usable(connecting: &Connecting) -> bool {
 }
 
 /// Asks the member at `address` who the members are, in the name of one that does not know its own id.
-/// Where members prove themselves by a certificate with their name, `proof` has that of [`NOBODY`], and is for
-/// [`PeerProof::Authority`], since who answers is not known either.
-pub async fn introduce(proof: PeerProof, address: &str) -> Result<Introduction, String> {
-    let connection = connect(proof, NOBODY, address).await?;
-    let call = Call::new(NOBODY, NOBODY, PeerMethod::Introduce, Bytes::new());
+/// Where members prove themselves by a certificate with their name, `proof` has that of [`ANONYMOUS`], and is for
+/// [`PeerAuth::Ca`], since who answers is not known either.
+pub async fn fetch_cluster_info(proof: PeerAuth, address: &str) -> Result<ClusterInfo, String> {
+    let connection = connect(proof, ANONYMOUS, address).await?;
+    let call = Call::new(ANONYMOUS, ANONYMOUS, PeerMethod::Introduce, Bytes::new());
     let answer = tokio::time::timeout(INTRODUCE_TIMEOUT, connection.call(call)).await;
     let answer = answer.map_err(|_| format!("{address} did not answer in time"))?;
     answer.and_then(|bytes| wire::decode_answer(&bytes)).map_err(|error| format!("{address}: {error}"))
 }
 
 /// Has the members take in `new`, which learns at first, in place of the member `old`, if there is one: as
-/// that it has lost its data. `proof` is the one of [`introduce`], which told of them.
-pub async fn take_in(
-    proof: PeerProof,
-    introduction: &Introduction,
+/// that it has lost its data. `proof` is the one of [`fetch_cluster_info`], which told of them.
+pub async fn add_learner(
+    proof: PeerAuth,
+    introduction: &ClusterInfo,
     old: Option<MemberId>,
     new: &Member,
 ) -> Result<(), String> {
-    let net = TonicNet::in_cluster(introduction.cluster_id.clone(), NOBODY, proof);
+    let net = TonicNet::in_cluster(introduction.cluster_id.clone(), ANONYMOUS, proof);
     let others: Vec<&Member> = introduction.members.iter().filter(|member| Some(member.id) != old).collect();
     // The address belongs to the old one until it is removed.
     let calls = old.map(MembershipCall::Remove).into_iter().chain([MembershipCall::AddLearner(new.clone())]);
@@ -229,9 +229,13 @@ pub async fn take_in(
     Ok(())
 }
 
-/// Has the members remove one of them, which may itself be the leader. `proof` is the one of [`introduce`].
-pub async fn remove(proof: PeerProof, introduction: &Introduction, member: MemberId) -> Result<(), String> {
-    let net = TonicNet::in_cluster(introduction.cluster_id.clone(), NOBODY, proof);
+/// Has the members remove one of them, which may itself be the leader. `proof` is the one of [`fetch_cluster_info`].
+pub async fn remove_member(
+    proof: PeerAuth,
+    introduction: &ClusterInfo,
+    member: MemberId,
+) -> Result<(), String> {
+    let net = TonicNet::in_cluster(introduction.cluster_id.clone(), ANONYMOUS, proof);
     let members: Vec<&Member> = introduction.members.iter().collect();
     change(&net, &members, &MembershipCall::Remove(member)).await
 }

@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::connection::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, STREAM_WINDOW_BYTES, silence};
 use super::message::{Answer, Call, PATH, framed, method, received};
-use super::tls::{PeerProof, member_of};
+use super::tls::{PeerAuth, member_of};
 use super::{TonicNet, lock};
 
 /// How long a TLS handshake may take.
@@ -110,9 +110,9 @@ async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr) {
         return;
     }
     let (tls, named) = match &net.inner.proof {
-        PeerProof::Plain => return serve_calls(net, None, stream).await,
-        PeerProof::Member(tls) => (tls.server.clone(), true),
-        PeerProof::Authority(tls) => (tls.server.clone(), false),
+        PeerAuth::Plain => return serve_calls(net, None, stream).await,
+        PeerAuth::Member(tls) => (tls.server.clone(), true),
+        PeerAuth::Ca(tls) => (tls.server.clone(), false),
     };
     let handshake = TlsAcceptor::from(tls).accept(stream);
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {

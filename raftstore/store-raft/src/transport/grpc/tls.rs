@@ -25,19 +25,19 @@ pub struct PeerTls {
 
 /// How members prove to each other who they are.
 #[derive(Clone)]
-pub enum PeerProof {
+pub enum PeerAuth {
     /// By a certificate of the peer CA that carries [`peer_name`].
     Member(PeerTls),
     /// By any certificate of the peer CA: whoever has one is taken for the member it says it is, and a
     /// member that is called must carry the host it is called at. It is what etcd does.
-    Authority(PeerTls),
+    Ca(PeerTls),
     /// Not at all, over plain TCP: for members on one machine.
     Plain,
 }
 
-impl From<PeerTls> for PeerProof {
-    fn from(tls: PeerTls) -> PeerProof {
-        PeerProof::Member(tls)
+impl From<PeerTls> for PeerAuth {
+    fn from(tls: PeerTls) -> PeerAuth {
+        PeerAuth::Member(tls)
     }
 }
 

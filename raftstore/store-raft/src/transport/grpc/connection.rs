@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use tonic::Status;
 
 use super::message::{Answer, Call, PATH, framed, received};
-use super::tls::{PeerProof, host_name, peer_name, server_name};
+use super::tls::{PeerAuth, host_name, peer_name, server_name};
 
 /// How long connecting may take, TLS included.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -54,14 +54,14 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(proof: PeerProof, to: MemberId, address: &str) -> Result<Connection, String> {
+    pub(crate) async fn open(proof: PeerAuth, to: MemberId, address: &str) -> Result<Connection, String> {
         let open = async {
             let stream = TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
             stream.set_nodelay(true).map_err(|error| error.to_string())?;
             let (tls, name) = match proof {
-                PeerProof::Plain => return Ok(Box::new(stream) as Box<dyn PeerStream>),
-                PeerProof::Member(tls) => (tls, server_name(to)),
-                PeerProof::Authority(tls) => (tls, host_name(address)?),
+                PeerAuth::Plain => return Ok(Box::new(stream) as Box<dyn PeerStream>),
+                PeerAuth::Member(tls) => (tls, server_name(to)),
+                PeerAuth::Ca(tls) => (tls, host_name(address)?),
             };
             let secured = TlsConnector::from(tls.client).connect(name, stream).await;
             secured.map(|stream| Box::new(stream) as Box<dyn PeerStream>).map_err(|error| {

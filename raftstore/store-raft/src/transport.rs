@@ -1,0 +1,3 @@
+//! Peer transport.
+
+pub mod grpc;
