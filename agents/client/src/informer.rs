@@ -21,7 +21,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+#[path = "informer/standby.rs"]
 mod feed;
+#[path = "informer/reflector.rs"]
 mod follow;
 #[cfg(test)]
 mod tests;
@@ -180,12 +182,12 @@ impl<K: Kind> Informer<K> {
     }
 
     /// The resourceVersion up to which the cache is complete; 0 before the first list.
-    pub fn reached(&self) -> u64 {
+    pub fn synced_version(&self) -> u64 {
         *self.shared.reached.borrow()
     }
 
     /// Waits until the cache is complete up to `resource_version`, at least once listed.
-    pub async fn wait_reached(&self, resource_version: u64) {
+    pub async fn wait_for_version(&self, resource_version: u64) {
         let wanted = resource_version.max(1);
         // The sender lives in `shared`, which `self` holds: waiting cannot fail.
         let _ = self.shared.reached.subscribe().wait_for(|reached| *reached >= wanted).await;
@@ -437,7 +439,7 @@ impl Informers {
 
     /// Says whether anybody needs the caches; at first they are needed. Those that are not only note what changes, and
     /// read it when they are needed again: until then they show what was, and do not claim to be any further.
-    pub async fn attend(&self, are_needed: bool) {
+    pub async fn set_active(&self, are_needed: bool) {
         let feeds = {
             let mut running = self.lock();
             running.rest = !are_needed;

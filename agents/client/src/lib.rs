@@ -17,28 +17,27 @@
 //! [`pod_resources`], [`node_selector`], [`node_fit`], [`volume_claims`] (what several agents must read
 //! alike).
 
-pub mod events;
+pub mod event_queue;
+pub mod event_recorder;
 pub mod in_process;
 pub mod informer;
-pub mod leader;
-pub mod leading;
+pub mod leader_election;
 pub mod node_fit;
 pub mod node_selector;
 pub mod pod_resources;
 pub mod quantity;
-pub mod recorder;
 pub mod tls;
 pub mod transport;
 pub mod volume_claims;
 pub mod workqueue;
 
-pub use events::Events;
+pub use event_queue::EventQueue;
+pub use event_recorder::Recorder;
 pub use informer::{Change, Informer, Informers, ObjectKey};
 pub use k8s_openapi;
 pub use kube;
-pub use leader::{HeldLease, Leader};
-pub use leading::while_held;
-pub use recorder::Recorder;
+pub use leader_election::runner::while_held;
+pub use leader_election::{HeldLease, Leader};
 pub use tls::{ClientTls, Trust};
 pub use transport::{ConnectConfig, ConnectError, Connection};
-pub use workqueue::{InWork, Workqueue, survives};
+pub use workqueue::{WorkItem, Workqueue, catch_panic};

@@ -13,7 +13,7 @@ pub const NOT_SELECTED: &str = "node(s) didn't match Pod's node affinity/selecto
 /// A node that [`has_free_ports`] is false of.
 pub const NO_FREE_PORTS: &str = "node(s) didn't have free ports for the requested pod ports";
 /// A node of another name than the Pod names.
-pub const OTHER_NAME: &str = "node(s) didn't match the requested node name";
+pub const NODE_NAME_MISMATCH: &str = "node(s) didn't match the requested node name";
 
 /// Whether the Pod's node selector and required node affinity choose the node.
 pub fn is_selected(spec: &PodSpec, node: &Node) -> bool {

@@ -12,7 +12,7 @@ pub type Resources = BTreeMap<String, i64>;
 
 /// Which amounts of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum Section {
     /// What it is promised.
     Requests,
     /// What it may not exceed.
@@ -20,21 +20,21 @@ pub enum Which {
 }
 
 /// The amounts of one container.
-pub fn container_amounts(container: &Container, which: Which) -> Resources {
+pub fn container_amounts(container: &Container, which: Section) -> Resources {
     chosen(container.resources.as_ref(), which)
 }
 
 /// What a Pod says for itself as a whole, over the heads of its containers.
-pub fn own_amounts(spec: &PodSpec, which: Which) -> Resources {
+pub fn pod_level_amounts(spec: &PodSpec, which: Section) -> Resources {
     let mut own = chosen(spec.resources.as_ref(), which);
     own.retain(|name, _| matches!(name.as_str(), "cpu" | "memory") || name.starts_with("hugepages-"));
     own
 }
 
-fn chosen(resources: Option<&ResourceRequirements>, which: Which) -> Resources {
+fn chosen(resources: Option<&ResourceRequirements>, which: Section) -> Resources {
     let chosen = resources.and_then(|resources| match which {
-        Which::Requests => resources.requests.as_ref(),
-        Which::Limits => resources.limits.as_ref(),
+        Section::Requests => resources.requests.as_ref(),
+        Section::Limits => resources.limits.as_ref(),
     });
     chosen.map(amounts).unwrap_or_default()
 }
@@ -77,13 +77,18 @@ fn max(total: &mut Resources, other: &Resources) {
 /// is more, or what it says for itself; and its overhead. As upstream's `PodRequests` and `PodLimits`.
 ///
 /// Example: containers of 100m and 200m and an init container of 500m ask for 500m.
-pub fn total(pod: &Pod, which: Which) -> Resources {
+pub fn total(pod: &Pod, which: Section) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::new() };
-    total_of(spec, which, own_amounts(spec, which), |container| container_amounts(container, which))
+    total_of(spec, which, pod_level_amounts(spec, which), |container| container_amounts(container, which))
 }
 
 /// The total of a Pod that says `own` for itself, and whose containers count as `of` says.
-fn total_of(spec: &PodSpec, which: Which, own: Resources, of: impl Fn(&Container) -> Resources) -> Resources {
+fn total_of(
+    spec: &PodSpec,
+    which: Section,
+    own: Resources,
+    of: impl Fn(&Container) -> Resources,
+) -> Resources {
     let mut total = Resources::new();
     for container in &spec.containers {
         add(&mut total, &of(container));
@@ -106,9 +111,9 @@ fn total_of(spec: &PodSpec, which: Which, own: Resources, of: impl Fn(&Container
     total.extend(own);
     if let Some(overhead) = &spec.overhead {
         match which {
-            Which::Requests => add(&mut total, &amounts(overhead)),
+            Section::Requests => add(&mut total, &amounts(overhead)),
             // Where nothing is limited, the overhead does not limit it either.
-            Which::Limits => {
+            Section::Limits => {
                 let mut limited = amounts(overhead);
                 limited.retain(|name, _| total.contains_key(name));
                 add(&mut total, &limited);
@@ -120,14 +125,14 @@ fn total_of(spec: &PodSpec, which: Which, own: Resources, of: impl Fn(&Container
 
 /// What a Pod asks for, and its place on a node (`pods`).
 pub fn requests(pod: &Pod) -> Resources {
-    let mut total = total(pod, Which::Requests);
+    let mut total = total(pod, Section::Requests);
     total.insert("pods".to_owned(), 1);
     total
 }
 
 /// What a Pod takes of the node that it is on. While its resources change, that is the most of what it asks for,
 /// what the node has allocated to it and what its containers have; what the node can never give does not count.
-pub fn taken(pod: &Pod) -> Resources {
+pub fn effective_requests(pod: &Pod) -> Resources {
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return requests(pod) };
     let conditions = status.conditions.iter().flatten();
     let resizes = conditions.filter(|condition| condition.type_.starts_with("PodResize"));
@@ -141,16 +146,16 @@ pub fn taken(pod: &Pod) -> Resources {
             return asked;
         }
         let mut most = if is_infeasible { Resources::new() } else { asked };
-        max(&mut most, &chosen(actual, Which::Requests));
+        max(&mut most, &chosen(actual, Section::Requests));
         max(&mut most, &allocated.unwrap_or_default());
         most
     };
-    let own = match own_amounts(spec, Which::Requests) {
+    let own = match pod_level_amounts(spec, Section::Requests) {
         own if own.is_empty() => own,
         own => most(own, status.resources.as_ref(), status.allocated_resources.as_ref().map(amounts)),
     };
-    let mut total = total_of(spec, Which::Requests, own, |container| {
-        let asked = container_amounts(container, Which::Requests);
+    let mut total = total_of(spec, Section::Requests, own, |container| {
+        let asked = container_amounts(container, Section::Requests);
         let mut told = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
         match told.find(|told| told.name == container.name) {
             Some(told) => {
@@ -180,8 +185,8 @@ mod tests {
                 "overhead": {"cpu": "1m"},
             }}))
             .expect("a Pod");
-            assert_eq!(total(&pod, Which::Requests), Resources::from([("cpu".to_owned(), expected)]));
-            assert_eq!(total(&pod, Which::Limits), Resources::new());
+            assert_eq!(total(&pod, Section::Requests), Resources::from([("cpu".to_owned(), expected)]));
+            assert_eq!(total(&pod, Section::Limits), Resources::new());
         };
         check(json!([]), 301);
         check(json!([with("500m")]), 501);
@@ -200,8 +205,8 @@ mod tests {
         let amounts = |list: &[(&str, i64)]| -> Resources {
             list.iter().map(|(name, amount)| ((*name).to_owned(), *amount)).collect()
         };
-        assert_eq!(total(&pod, Which::Requests), amounts(&[("cpu", 1000), ("memory", 6)]));
-        assert_eq!(total(&pod, Which::Limits), amounts(&[("memory", 1025)]));
+        assert_eq!(total(&pod, Section::Requests), amounts(&[("cpu", 1000), ("memory", 6)]));
+        assert_eq!(total(&pod, Section::Limits), amounts(&[("memory", 1025)]));
     }
 
     #[test]
@@ -217,7 +222,7 @@ mod tests {
                 }]},
             }))
             .expect("a Pod");
-            assert_eq!(taken(&pod)["cpu"], expected, "{asked} {condition}");
+            assert_eq!(effective_requests(&pod)["cpu"], expected, "{asked} {condition}");
         };
         let resize = |kind: &str, reason: &str| json!([{"type": kind, "status": "True", "reason": reason}]);
         check("1", json!([]), 1000);

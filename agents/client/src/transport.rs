@@ -27,7 +27,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 use tower::{BoxError, Service};
 
-use crate::leader::{LEADER_PATH, Leader, choose};
+use crate::leader_election::{LEADER_PATH, Leader, choose};
 use crate::tls::{ClientTls, TlsError};
 
 /// A dead path is noticed within this time, by the connection's own pings or because none can be opened.
@@ -67,7 +67,7 @@ pub enum ConnectError {
     Tls(#[from] TlsError),
     /// Nobody answered.
     #[error("no master answered within {waited:?}: {answers}")]
-    NoAnswer {
+    Unreachable {
         /// How long it was tried.
         waited: Duration,
         /// What each server said last.
@@ -96,20 +96,20 @@ impl Connection {
     }
 
     /// Waits until a holder is known and returns it.
-    pub async fn leader_known(&mut self, wait: Duration) -> Option<Leader> {
+    pub async fn wait_for_leader(&mut self, wait: Duration) -> Option<Leader> {
         let mut target = self.target.subscribe();
         let known = target.wait_for(|target| target.leader.is_some());
         tokio::time::timeout(wait, known).await.ok()?.ok()?.leader.clone()
     }
 
     /// Looks for the holder among these masters from now on.
-    pub fn know(&self, servers: Vec<Uri>) {
+    pub fn set_servers(&self, servers: Vec<Uri>) {
         self.target.send_modify(|target| target.servers = servers.into());
     }
 
     /// Comes as somebody else from now on, or with a newer certificate: requests that run end as they began,
     /// watches resume. A master refuses a certificate that has expired even where it was shown before that.
-    pub fn renew(&self, tls: &ClientTls) -> Result<(), TlsError> {
+    pub fn set_tls(&self, tls: &ClientTls) -> Result<(), TlsError> {
         let http = http_client(tls, Some(PATH_TIMEOUT))?;
         self.target.send_modify(|target| {
             target.http = http;
@@ -141,7 +141,7 @@ pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection
                 .iter()
                 .map(|(server, answer)| format!("{server} {}", describe(answer)))
                 .collect::<Vec<_>>();
-            return Err(ConnectError::NoAnswer { waited: wait, answers: answers.join("; ") });
+            return Err(ConnectError::Unreachable { waited: wait, answers: answers.join("; ") });
         }
         tokio::time::sleep(LEADER_POLL).await;
     }
@@ -149,7 +149,7 @@ pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection
 }
 
 /// Connects as soon as a master answers. Until then requests fail.
-pub fn connect_later(config: ConnectConfig) -> Result<Connection, ConnectError> {
+pub fn connect_lazy(config: ConnectConfig) -> Result<Connection, ConnectError> {
     let target = Target::first(&config)?;
     Ok(begin(config, target))
 }
@@ -375,7 +375,7 @@ struct Transport {
 }
 
 impl Service<Request<Body>> for Transport {
-    type Response = Response<AnswerBody>;
+    type Response = Response<ResponseBody>;
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 
@@ -404,7 +404,7 @@ impl Service<Request<Body>> for Transport {
             };
             let answer = answer.map_err(with_sources)?;
             let moved = streams.then(|| Box::pin(moved.cancelled_owned()));
-            Ok(answer.map(|body| AnswerBody { body, moved }))
+            Ok(answer.map(|body| ResponseBody { body, moved }))
         })
     }
 }
@@ -416,12 +416,12 @@ fn is_stream(uri: &Uri) -> bool {
 }
 
 /// An answer's body; that of a watch ends when requests go elsewhere.
-pub struct AnswerBody {
+pub struct ResponseBody {
     body: Incoming,
     moved: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
-impl http_body::Body for AnswerBody {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = BoxError;
 

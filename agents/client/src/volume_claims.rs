@@ -26,14 +26,14 @@ pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The embedded provisioner: its volumes are folders, which the kubelet of their node makes.
 pub const LOCAL_PATH: &str = "xebec.io/local-path";
 /// The annotation of a Node with the folder that local-path volumes on it are made in.
-pub const LOCAL_PATH_FOLDER: &str = "xebec.io/local-path";
+pub const LOCAL_PATH_DIR: &str = "xebec.io/local-path";
 /// The annotation of a Node with the folders of volumes that are to be removed there, separated by
 /// commas. The controller adds names, the node's kubelet takes them out when they are gone.
-pub const REMOVE_FOLDERS: &str = "xebec.io/remove-local-path";
+pub const REMOVE_DIRS: &str = "xebec.io/remove-local-path";
 
 /// The folders that are to be removed on a node.
-pub fn folders_to_remove(node: &Node) -> Vec<&str> {
-    let listed = node.metadata.annotations.as_ref().and_then(|all| all.get(REMOVE_FOLDERS));
+pub fn dirs_to_remove(node: &Node) -> Vec<&str> {
+    let listed = node.metadata.annotations.as_ref().and_then(|all| all.get(REMOVE_DIRS));
     listed.into_iter().flat_map(|names| names.split(',')).filter(|name| !name.is_empty()).collect()
 }
 
@@ -53,7 +53,7 @@ pub fn claim_names(pod: &Pod) -> Vec<String> {
 }
 
 /// Whether a claim was made for an ephemeral volume of this very Pod, not for an earlier one of its name.
-pub fn is_made_for(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
+pub fn is_owned_by_pod(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
@@ -87,7 +87,7 @@ pub fn is_reachable(volume: &PersistentVolume, node: &Node) -> bool {
 }
 
 /// Whether a volume is held for a claim, by name or, once it is certain, by UID.
-pub fn is_held_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+pub fn is_reserved_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(holder) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
     let uid = holder.uid.as_ref().filter(|uid| !uid.is_empty());
     holder.namespace == claim.metadata.namespace
@@ -141,7 +141,7 @@ pub fn best_volume(
 ) -> Option<Arc<PersistentVolume>> {
     let is_near = |volume: &PersistentVolume| node.is_none_or(|node| is_reachable(volume, node));
     let alive = || volumes.iter().filter(|volume| volume.metadata.deletion_timestamp.is_none());
-    if let Some(held) = alive().find(|volume| is_held_for(volume, claim) && can_serve(volume, claim)) {
+    if let Some(held) = alive().find(|volume| is_reserved_for(volume, claim) && can_serve(volume, claim)) {
         return is_near(held).then(|| Arc::clone(held));
     }
     if held_only {

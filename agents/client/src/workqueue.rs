@@ -127,7 +127,7 @@ impl<T: Clone + Ord> Workqueue<T> {
 
     /// Holds `key` back, whatever changes meanwhile, for a time that doubles with each failure in a row from `min`
     /// to `max`: who cannot be helped must not keep the others waiting.
-    pub fn hold_back(&self, key: &T, min: Duration, max: Duration) {
+    pub fn back_off(&self, key: &T, min: Duration, max: Duration) {
         let mut state = self.state();
         let failures = state.failures.entry(key.clone()).or_insert(0);
         let delay = min.saturating_mul(1 << (*failures).min(20)).min(max);
@@ -143,8 +143,8 @@ impl<T: Clone + Ord> Workqueue<T> {
     }
 
     /// Takes the next key for work. Cancel-safe.
-    pub async fn take(&self) -> InWork<'_, T> {
-        InWork { key: self.next().await, queue: self, finished: false }
+    pub async fn take(&self) -> WorkItem<'_, T> {
+        WorkItem { key: self.next().await, queue: self, finished: false }
     }
 
     async fn next(&self) -> T {
@@ -191,8 +191,8 @@ impl<T: Clone + Ord> Workqueue<T> {
 
 /// Whether `work` comes to its end. One that panics ends alone: whoever works on one key after the other goes on with
 /// the next. What `work` shares must be whole at each of its steps.
-pub fn survives<F: Future<Output = ()>>(work: F) -> impl Future<Output = bool> {
-    AssertUnwindSafe(work).catch_unwind().map(|ended| ended.is_ok())
+pub fn catch_panic<F: Future>(work: F) -> impl Future<Output = std::thread::Result<F::Output>> {
+    AssertUnwindSafe(work).catch_unwind()
 }
 
 /// An open queue.
@@ -205,15 +205,15 @@ impl<T: Clone + Ord> Drop for Open<'_, T> {
     }
 }
 
-/// A key that is being worked on. Dropped without [`InWork::finish`], as when the worker's task is
+/// A key that is being worked on. Dropped without [`WorkItem::finish`], as when the worker's task is
 /// cancelled, it goes back into the queue.
-pub struct InWork<'a, T: Clone + Ord> {
+pub struct WorkItem<'a, T: Clone + Ord> {
     key: T,
     queue: &'a Workqueue<T>,
     finished: bool,
 }
 
-impl<T: Clone + Ord> InWork<'_, T> {
+impl<T: Clone + Ord> WorkItem<'_, T> {
     /// The key.
     pub fn key(&self) -> &T {
         &self.key
@@ -225,7 +225,7 @@ impl<T: Clone + Ord> InWork<'_, T> {
     }
 }
 
-impl<T: Clone + Ord> Drop for InWork<'_, T> {
+impl<T: Clone + Ord> Drop for WorkItem<'_, T> {
     fn drop(&mut self) {
         if !self.finished {
             self.queue.add(self.key.clone());
@@ -309,7 +309,7 @@ mod tests {
         let queue = Workqueue::default();
         let (started, second) = (Instant::now(), Duration::from_secs(1));
         for seconds in [1, 3, 5] {
-            queue.hold_back(&"a", second, 2 * second);
+            queue.back_off(&"a", second, 2 * second);
             queue.add_after("a", Duration::from_millis(100));
             queue.take().await.finish();
             assert_eq!(started.elapsed().as_secs(), seconds);
@@ -337,7 +337,7 @@ mod tests {
         let mut done = Vec::new();
         for _ in 0..2 {
             let work = queue.take().await;
-            if survives(async { assert_ne!(*work.key(), "bad") }).await {
+            if catch_panic(async { assert_ne!(*work.key(), "bad") }).await.is_ok() {
                 done.push(*work.key());
             }
             work.finish();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use client::informer::Kind;
 use client::kube::Client;
-use client::{HeldLease, Informer, ObjectKey, Recorder, Workqueue, survives, while_held};
+use client::{HeldLease, Informer, ObjectKey, Recorder, Workqueue, catch_panic, while_held};
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -68,13 +68,13 @@ pub trait Controller: Send + Sync + 'static {
 /// The cache of one kind, as far as the loop needs to know it.
 pub trait Cache: Send + Sync {
     /// The resourceVersion up to which it is complete.
-    fn reached(&self) -> u64;
+    fn synced_version(&self) -> u64;
     /// Whether it shows this very object, not yet marked for deletion.
     fn shows_alive(&self, key: &ObjectKey, uid: &str) -> bool;
 }
 
 impl<K: Kind> Cache for Informer<K> {
-    fn reached(&self) -> u64 {
+    fn synced_version(&self) -> u64 {
         Informer::reached(self)
     }
 
@@ -105,8 +105,8 @@ impl Cached {
     }
 
     /// The resourceVersion up to which it is complete.
-    pub(crate) fn reached(&self) -> u64 {
-        self.cache.reached()
+    pub(crate) fn synced_version(&self) -> u64 {
+        self.cache.synced_version()
     }
 }
 
@@ -152,7 +152,7 @@ async fn lead(
     held: HeldLease,
 ) {
     let caches = controller.caches();
-    while !caches.iter().all(|cached| cached.cache.reached() >= held.since_resource_version.max(1)) {
+    while !caches.iter().all(|cached| cached.cache.synced_version() >= held.since_resource_version.max(1)) {
         tokio::time::sleep(CACHE_POLL).await;
     }
     controller.take_over();
@@ -170,7 +170,7 @@ async fn lead(
         workers.spawn(async move {
             loop {
                 let taken = term.queue.take().await;
-                if !survives(term.work(taken.key())).await {
+                if catch_panic(term.work(taken.key())).await.is_err() {
                     let (controller, key) = (term.controller.name(), taken.key());
                     tracing::error!(controller, %key, "working on it panicked, will try again");
                     term.queue.retry(key.clone());
@@ -283,7 +283,9 @@ fn decide(controller: &dyn Controller, key: &ObjectKey, now: Timestamp) -> Optio
 fn is_seen(caches: &[Cached], unseen: &Unseen) -> bool {
     unseen.since.elapsed() > UNSEEN_MAX
         || unseen.writes.iter().all(|write| match write {
-            Write::Version { cache, resource_version } => caches[*cache].cache.reached() >= *resource_version,
+            Write::Version { cache, resource_version } => {
+                caches[*cache].cache.synced_version() >= *resource_version
+            }
             Write::Deletion { cache, key, uid } => !caches[*cache].cache.shows_alive(key, uid),
         })
 }
@@ -321,7 +323,7 @@ mod tests {
     }
 
     impl Cache for FakeCache {
-        fn reached(&self) -> u64 {
+        fn synced_version(&self) -> u64 {
             self.reached
         }
         fn shows_alive(&self, _: &ObjectKey, _: &str) -> bool {

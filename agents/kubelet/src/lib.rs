@@ -126,7 +126,7 @@ async fn serve(
     let heartbeats = informers.client();
     let client = few_at_once(heartbeats.clone());
     let recorder = Recorder::new(client.clone(), "kubelet", &config.node_name);
-    let (events, writer) = client::events::queue(recorder);
+    let (events, writer) = client::event_queue::channel(recorder);
     let node = Arc::new(Node {
         cri,
         heartbeats,

@@ -104,7 +104,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: Informer<Pod>, stop: Cancellation
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            () = manager.pods.wait_reached(1), if !manager.api_was_heard => manager.hear_api(),
+            () = manager.pods.wait_for_version(1), if !manager.api_was_heard => manager.hear_api(),
             () = dirty.notify.notified(), if manager.api_was_heard => {
                 for (uid, key) in dirty.take() {
                     manager.update(&uid, &key);

@@ -133,7 +133,11 @@ impl Syncer {
 
     async fn run(mut self) {
         // The rules of an earlier run serve until everything is known again.
-        tokio::join!(self.services.wait_reached(1), self.slices.wait_reached(1), self.pods.wait_reached(1),);
+        tokio::join!(
+            self.services.wait_for_version(1),
+            self.slices.wait_for_version(1),
+            self.pods.wait_for_version(1),
+        );
         self.observe();
         let mut around = self.surroundings().await;
         let base = base(&around);
@@ -258,8 +262,8 @@ impl Syncer {
     async fn own_pod_cidr(&self) -> Subnet {
         let mut reached = 0;
         loop {
-            self.nodes.wait_reached(reached + 1).await;
-            reached = self.nodes.reached();
+            self.nodes.wait_for_version(reached + 1).await;
+            reached = self.nodes.synced_version();
             let node = self.nodes.get(&ObjectKey::new("", self.config.node_name.as_str()));
             let cidr = node.as_ref().and_then(|node| node.spec.as_ref()).and_then(|s| s.pod_cidr.as_deref());
             if let Some(cidr) = cidr.and_then(|text| text.parse().ok()) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use client::kube::ResourceExt;
-use client::pod_resources::taken;
+use client::pod_resources::effective_requests;
 use client::{Change, ObjectKey, Workqueue};
 
 use crate::cluster::Cluster;
@@ -160,8 +160,8 @@ fn minds_others(pod: &Pod) -> bool {
 
 /// Whether a Pod takes less than before, as after a resize.
 fn shrank(old: &Pod, new: &Pod) -> bool {
-    let now = taken(new);
-    taken(old).iter().any(|(name, before)| now.get(name).is_none_or(|now| now < before))
+    let now = effective_requests(new);
+    effective_requests(old).iter().any(|(name, before)| now.get(name).is_none_or(|now| now < before))
 }
 
 #[cfg(test)]

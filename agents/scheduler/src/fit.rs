@@ -54,7 +54,7 @@ fn unschedulable(spec: &PodSpec, node: &NodeView) -> Option<Misfit> {
 
 fn node_name(spec: &PodSpec, node: &NodeView) -> Option<Misfit> {
     let wanted = spec.node_name.as_deref().filter(|name| !name.is_empty())?;
-    (wanted != node.node.name_any()).then(|| Misfit::lasting(node_fit::OTHER_NAME))
+    (wanted != node.node.name_any()).then(|| Misfit::lasting(node_fit::NODE_NAME_MISMATCH))
 }
 
 fn taints(spec: &PodSpec, node: &NodeView) -> Option<Misfit> {

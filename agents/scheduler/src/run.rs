@@ -14,8 +14,8 @@ use client::kube::api::{Api, DeleteParams, Patch, PatchParams};
 use client::kube::{self, Client, ResourceExt};
 use client::volume_claims::{SELECTED_NODE, annotation, claim_names, is_bound, volume_name};
 use client::{
-    Change, Events, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, events, survives,
-    while_held,
+    Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, catch_panic,
+    event_queue, while_held,
 };
 use http::Request;
 use jiff::Timestamp;
@@ -135,13 +135,13 @@ async fn take_in<K: Kind>(leading: &Mutex<Leading>, cache: &Informer<K>, tell: f
 async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     let reached = |caches: &Caches| {
         let since = held.since_resource_version.max(1);
-        caches.nodes.reached() >= since
-            && caches.pods.reached() >= since
-            && caches.namespaces.reached() >= since
-            && caches.claims.reached() >= since
-            && caches.volumes.reached() >= since
-            && caches.classes.reached() >= since
-            && caches.budgets.reached() >= since
+        caches.nodes.synced_version() >= since
+            && caches.pods.synced_version() >= since
+            && caches.namespaces.synced_version() >= since
+            && caches.claims.synced_version() >= since
+            && caches.volumes.synced_version() >= since
+            && caches.classes.synced_version() >= since
+            && caches.budgets.synced_version() >= since
     };
     while !reached(&caches) {
         tokio::time::sleep(CACHE_POLL).await;
@@ -149,7 +149,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     let queue = Arc::new(Workqueue::<Queued>::by_priority(UNSCHEDULABLE_AGAIN, |queued| queued.priority));
     let leading = caches.follow(&slot, queue.clone()).await;
     // Nobody waits for a node because an event about another Pod is being written.
-    let (events, writer) = events::queue(Recorder::new(client.clone(), NAME, ""));
+    let (events, writer) = event_queue::channel(Recorder::new(client.clone(), NAME, ""));
     let mut beside = JoinSet::new();
     beside.spawn(writer.run());
     let mut turn = Turn {
@@ -163,9 +163,9 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     };
     loop {
         let taken = queue.take().await;
-        if !survives(turn.schedule_one(taken.key())).await {
+        if catch_panic(turn.schedule_one(taken.key())).await.is_err() {
             tracing::error!(pod = %taken.key().key, "scheduling panicked, will try again");
-            queue.hold_back(taken.key(), HELD_BACK_MIN, HELD_BACK_MAX);
+            queue.back_off(taken.key(), HELD_BACK_MIN, HELD_BACK_MAX);
             queue.add_after(taken.key().clone(), UNSCHEDULABLE_AGAIN);
         }
         taken.finish();
@@ -177,7 +177,7 @@ struct Turn {
     leading: Arc<Mutex<Leading>>,
     queue: Queue,
     client: Client,
-    events: Events,
+    events: EventQueue,
     said: Said,
     count: u64,
 }
@@ -234,7 +234,7 @@ impl Turn {
             Err(why) => {
                 self.assume(&pod, None);
                 self.refuse(&pod, &view, &why).await;
-                self.queue.hold_back(queued, HELD_BACK_MIN, HELD_BACK_MAX);
+                self.queue.back_off(queued, HELD_BACK_MIN, HELD_BACK_MAX);
                 self.queue.add_after(queued.clone(), UNSCHEDULABLE_AGAIN);
             }
         }
@@ -370,7 +370,7 @@ impl Turn {
             // The next Pod must not take the room: the cache has to show first whose it is.
             Ok(written) if nominated.is_some() => {
                 let version = written.resource_version().and_then(|version| version.parse().ok());
-                self.caches.pods.wait_reached(version.unwrap_or(0)).await;
+                self.caches.pods.wait_for_version(version.unwrap_or(0)).await;
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(pod = pod.name_any(), %error, "the reason was not noted"),

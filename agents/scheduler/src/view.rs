@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use client::kube::ResourceExt;
-use client::pod_resources::{Which, add, amounts, container_amounts, own_amounts, subtract, taken};
+use client::pod_resources::{
+    Section, add, amounts, container_amounts, effective_requests, pod_level_amounts, subtract,
+};
 
 use crate::affinity::has_terms;
 use crate::volumes::VolumeView;
@@ -84,7 +86,7 @@ impl NodeView {
 
     /// Counts a Pod on the node.
     pub fn place(&mut self, pod: Arc<Pod>) {
-        add(&mut self.requested, &taken(&pod));
+        add(&mut self.requested, &effective_requests(&pod));
         let (cpu, memory) = nonzero_requests(&pod);
         self.nonzero_requested.0 = self.nonzero_requested.0.saturating_add(cpu);
         self.nonzero_requested.1 = self.nonzero_requested.1.saturating_add(memory);
@@ -114,7 +116,7 @@ impl NodeView {
             pods.into_iter().for_each(|pod| self.place(pod));
             return;
         }
-        subtract(&mut self.requested, &taken(&pod));
+        subtract(&mut self.requested, &effective_requests(&pod));
         let (its_cpu, its_memory) = nonzero_requests(&pod);
         self.nonzero_requested = (cpu.saturating_sub(its_cpu), memory.saturating_sub(its_memory));
         take_out(&mut self.with_affinity, &pod);
@@ -210,11 +212,11 @@ pub fn is_finished(pod: &Pod) -> bool {
 /// that they spread too (upstream: 100m CPU, 200 MB memory each).
 pub fn nonzero_requests(pod: &Pod) -> (i64, i64) {
     let spec = pod.spec.as_ref();
-    let own = spec.map(|spec| own_amounts(spec, Which::Requests)).unwrap_or_default();
+    let own = spec.map(|spec| pod_level_amounts(spec, Section::Requests)).unwrap_or_default();
     let containers = spec.map(|spec| spec.containers.as_slice()).unwrap_or_default();
     let (cpu, memory) = containers
         .iter()
-        .map(|container| container_amounts(container, Which::Requests))
+        .map(|container| container_amounts(container, Section::Requests))
         .fold((0_i64, 0_i64), |(cpu, memory), own| {
             let of =
                 |name: &str, default| own.get(name).copied().filter(|&amount| amount > 0).unwrap_or(default);

@@ -10,7 +10,7 @@ use client::k8s_openapi::api::storage::v1::StorageClass;
 use client::kube::ResourceExt;
 use client::volume_claims::{
     NO_PROVISIONER, SELECTED_NODE, annotation, best_volume, claim_name, claim_names, class_of, is_bound,
-    is_made_for, is_reachable, volume_name,
+    is_owned_by_pod, is_reachable, volume_name,
 };
 
 use crate::fit::Misfit;
@@ -54,7 +54,7 @@ impl VolumeView {
                     format!("persistentvolumeclaim {name:?} not found")
                 });
             };
-            if is_ephemeral && !is_made_for(claim, pod) {
+            if is_ephemeral && !is_owned_by_pod(claim, pod) {
                 let (namespace, pod) = (pod.namespace().unwrap_or_default(), pod.name_any());
                 return Some(format!(
                     "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"

@@ -6,7 +6,7 @@ use apimachinery::ApiError;
 use auth::{Attributes, Decision};
 use serde_json::Value;
 
-use crate::remarks::Remarks;
+use crate::remarks::Diagnostics;
 use crate::request::AdmissionRequest;
 use crate::view::View;
 use crate::{
@@ -48,7 +48,7 @@ impl Admission {
         &self,
         request: &AdmissionRequest,
         view: &dyn View,
-        remarks: &mut Remarks,
+        remarks: &mut Diagnostics,
     ) -> Result<(), ApiError> {
         limit_ranger::validate(request, view).await?;
         service_account::validate(request, view).await?;
@@ -71,7 +71,7 @@ impl Admission {
     }
 
     /// Whether the request can use up a ResourceQuota, so that [`Admission::charge`] must be asked.
-    pub fn concerns_quota(&self, request: &AdmissionRequest) -> bool {
+    pub fn affects_quota(&self, request: &AdmissionRequest) -> bool {
         resource_quota::concerns(request)
     }
 

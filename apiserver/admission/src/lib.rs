@@ -36,6 +36,6 @@ mod view;
 
 pub use chain::Admission;
 pub use priority::system_priority_classes;
-pub use remarks::Remarks;
+pub use remarks::Diagnostics;
 pub use request::{AdmissionRequest, Operation};
 pub use view::View;

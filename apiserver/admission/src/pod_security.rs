@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use apimachinery::{ApiError, GroupKind, object};
 use serde_json::Value;
 
-use crate::remarks::Remarks;
+use crate::remarks::Diagnostics;
 use crate::request::{AdmissionRequest, Operation, items, text};
 use crate::view::View;
 use checks::{details, reasons, violations};
@@ -28,7 +28,7 @@ const IGNORED: [&str; 8] = ["exec", "attach", "binding", "eviction", "log", "por
 pub(crate) async fn validate(
     request: &AdmissionRequest,
     view: &dyn View,
-    remarks: &mut Remarks,
+    remarks: &mut Diagnostics,
 ) -> Result<(), ApiError> {
     if !matches!(request.operation, Operation::Create | Operation::Update) {
         return Ok(());
@@ -113,7 +113,7 @@ async fn namespace(
     request: &AdmissionRequest,
     object: &Value,
     view: &dyn View,
-    remarks: &mut Remarks,
+    remarks: &mut Diagnostics,
 ) -> Result<(), ApiError> {
     let (new, errors) = policy(object);
     let before = request.old_object.as_deref().map(policy);
@@ -136,7 +136,7 @@ fn warn_of_pods<'a>(
     namespace: &str,
     standard: Standard,
     pods: impl ExactSizeIterator<Item = &'a Value>,
-    remarks: &mut Remarks,
+    remarks: &mut Diagnostics,
 ) {
     let total = pods.len();
     let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();

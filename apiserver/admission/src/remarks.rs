@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 /// Warnings for the client and notes for the audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remarks {
+pub struct Diagnostics {
     /// In the order of the plugins.
     pub warnings: Vec<String>,
     /// Annotations of the audit event.
     pub audit: BTreeMap<String, String>,
 }
 
-impl Remarks {
+impl Diagnostics {
     pub(crate) fn warn(&mut self, text: String) {
         self.warnings.push(text);
     }

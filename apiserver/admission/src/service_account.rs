@@ -72,7 +72,7 @@ async fn account_of(request: &AdmissionRequest, view: &dyn View) -> Result<std::
     let namespace = request.namespace.as_str();
     let found = match name {
         // Manifests make a namespace and at once a Pod in it.
-        DEFAULT => view.get_soon("", "serviceaccounts", namespace, name).await?,
+        DEFAULT => view.get_or_wait("", "serviceaccounts", namespace, name).await?,
         _ => view.get("", "serviceaccounts", namespace, name).await?,
     };
     found.ok_or_else(|| {

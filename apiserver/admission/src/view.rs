@@ -21,7 +21,7 @@ pub trait View: Send + Sync {
 
     /// One object that a controller is about to make, such as what every new namespace gets: whoever can wait does
     /// so for a moment before it answers that there is none.
-    async fn get_soon(
+    async fn get_or_wait(
         &self,
         group: &str,
         resource: &str,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use admission::{Admission, AdmissionRequest, Operation, Remarks, View};
+use admission::{Admission, AdmissionRequest, Diagnostics, Operation, View};
 use apimachinery::{ApiError, GroupVersionKind, GroupVersionResource};
 use async_trait::async_trait;
 use auth::UserInfo;
@@ -90,7 +90,7 @@ async fn run(mut request: AdmissionRequest, view: &Cluster) -> Result<Value, Str
     let chain = Admission::new();
     let result = async {
         chain.mutate(&mut request, view).await?;
-        chain.validate(&request, view, &mut Remarks::default()).await?;
+        chain.validate(&request, view, &mut Diagnostics::default()).await?;
         Ok::<_, ApiError>(request.object.take().unwrap_or_default())
     };
     result.await.map_err(|e| format!("{} {}", e.code, e.message))
@@ -438,9 +438,9 @@ async fn a_limit_range_fills_in_and_bounds() {
     );
 }
 
-async fn remarks(mut request: AdmissionRequest, view: &Cluster) -> Remarks {
+async fn remarks(mut request: AdmissionRequest, view: &Cluster) -> Diagnostics {
     let chain = Admission::new();
-    let mut remarks = Remarks::default();
+    let mut remarks = Diagnostics::default();
     chain.mutate(&mut request, view).await.expect("mutated");
     chain.validate(&request, view, &mut remarks).await.expect("admitted");
     remarks

@@ -7,7 +7,7 @@ use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visit
 use serde_json::map::Entry;
 use serde_json::{Map, Number, Value};
 
-use crate::field_error::Trail;
+use crate::field_error::LazyPath;
 use crate::gvk::GroupVersionKind;
 use crate::schema::{DecodeIssue, IssueKind, Schema};
 use crate::status::{ApiError, quote};
@@ -53,7 +53,7 @@ const ALIASED_MAX: usize = 100_000;
 pub fn from_slice(body: &[u8]) -> Result<(Value, Vec<DecodeIssue>), serde_json::Error> {
     let (mut duplicates, mut room) = (BTreeSet::new(), usize::MAX);
     let mut deserializer = serde_json::Deserializer::from_slice(body);
-    let seed = Strict { trail: &Trail::Root, duplicates: &mut duplicates, room: &mut room };
+    let seed = Strict { trail: &LazyPath::Root, duplicates: &mut duplicates, room: &mut room };
     let value = seed.deserialize(&mut deserializer)?;
     deserializer.end()?;
     let issue = |path| DecodeIssue { path, kind: IssueKind::DuplicateField };
@@ -66,7 +66,7 @@ pub fn from_aliased<'de, D: Deserializer<'de>>(deserializer: D, length: usize) -
     let mut duplicates = BTreeSet::new();
     // Escapes make a text longer, but not twice as long.
     let mut room = length.saturating_mul(2).saturating_add(ALIASED_MAX);
-    Strict { trail: &Trail::Root, duplicates: &mut duplicates, room: &mut room }.deserialize(deserializer)
+    Strict { trail: &LazyPath::Root, duplicates: &mut duplicates, room: &mut room }.deserialize(deserializer)
 }
 
 /// Why a value could be stored and then not be read again as it was, if there is a reason.
@@ -130,7 +130,7 @@ pub fn cannot_be_handled(kind: &GroupVersionKind, why: impl fmt::Display) -> Api
 const DUPLICATES_MAX: usize = 64;
 
 struct Strict<'a> {
-    trail: &'a Trail<'a>,
+    trail: &'a LazyPath<'a>,
     duplicates: &'a mut BTreeSet<String>,
     /// How many values and bytes of text may still come.
     room: &'a mut usize,
@@ -189,7 +189,7 @@ impl<'de> Visitor<'de> for Strict<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
         loop {
-            let trail = Trail::Item(self.trail, list.len());
+            let trail = LazyPath::Item(self.trail, list.len());
             let seed = Strict { trail: &trail, duplicates: &mut *self.duplicates, room: &mut *self.room };
             let Some(item) = items.next_element_seed(seed)? else { return Ok(Value::Array(list)) };
             take_room::<A::Error>(self.room, "", &item)?;
@@ -200,7 +200,7 @@ impl<'de> Visitor<'de> for Strict<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         while let Some(key) = fields.next_key::<String>()? {
-            let trail = Trail::Field(self.trail, &key);
+            let trail = LazyPath::Field(self.trail, &key);
             let seed = Strict { trail: &trail, duplicates: &mut *self.duplicates, room: &mut *self.room };
             let value = fields.next_value_seed(seed)?;
             take_room::<A::Error>(self.room, &key, &value)?;
@@ -210,7 +210,7 @@ impl<'de> Visitor<'de> for Strict<'_> {
                 }
                 Entry::Occupied(mut place) => {
                     if self.duplicates.len() < DUPLICATES_MAX {
-                        let path = Trail::Field(self.trail, place.key()).path();
+                        let path = LazyPath::Field(self.trail, place.key()).path();
                         self.duplicates.insert(path.to_string());
                     }
                     place.insert(value);

@@ -56,18 +56,18 @@ impl fmt::Display for Path {
 
 /// A path while a value is walked: it costs nothing until somebody wants it as text.
 #[derive(Clone, Copy, Debug)]
-pub enum Trail<'a> {
+pub enum LazyPath<'a> {
     /// The value itself.
     Root,
     /// A field of what the trail before leads to.
-    Field(&'a Trail<'a>, &'a str),
+    Field(&'a LazyPath<'a>, &'a str),
     /// An item of what the trail before leads to.
-    Item(&'a Trail<'a>, usize),
+    Item(&'a LazyPath<'a>, usize),
     /// A value of the map that the trail before leads to.
-    Key(&'a Trail<'a>, &'a str),
+    Key(&'a LazyPath<'a>, &'a str),
 }
 
-impl Trail<'_> {
+impl LazyPath<'_> {
     /// The path as text.
     pub fn path(&self) -> Path {
         match self {
@@ -361,10 +361,10 @@ mod tests {
 
     #[test]
     fn a_trail_becomes_a_path() {
-        let containers = Trail::Field(&Trail::Root, "containers");
-        let first = Trail::Item(&containers, 0);
-        let limits = Trail::Field(&first, "limits");
-        assert_eq!(Trail::Key(&limits, "cpu").path().as_str(), "containers[0].limits[cpu]");
+        let containers = LazyPath::Field(&LazyPath::Root, "containers");
+        let first = LazyPath::Item(&containers, 0);
+        let limits = LazyPath::Field(&first, "limits");
+        assert_eq!(LazyPath::Key(&limits, "cpu").path().as_str(), "containers[0].limits[cpu]");
     }
 
     #[test]

@@ -121,7 +121,7 @@ impl admission::View for RegistryLookup {
         self.find(group, resource, namespace, name).await
     }
 
-    async fn get_soon(
+    async fn get_or_wait(
         &self,
         group: &str,
         resource: &str,

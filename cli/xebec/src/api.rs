@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use auth::JoinToken;
 use bytes::Bytes;
-use client::leader::{LEADER_PATH, Leader};
+use client::leader_election::{LEADER_PATH, Leader};
 use client::tls::{ClientTls, Trust};
 use client::transport::{get, request_once};
 use http::{Method, Request, StatusCode, Uri};

@@ -435,7 +435,7 @@ async fn follow_lease(
 async fn attend(informers: Arc<Informers>, mut lease: watch::Receiver<Option<HeldLease>>) {
     loop {
         let is_held = lease.borrow_and_update().is_some();
-        informers.attend(is_held).await;
+        informers.set_active(is_held).await;
         if lease.changed().await.is_err() {
             return;
         }

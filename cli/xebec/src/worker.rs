@@ -12,7 +12,7 @@ use client::Informers;
 use client::k8s_openapi::api::core::v1::Endpoints;
 use client::kube::Api;
 use client::tls::{ClientTls, Trust};
-use client::transport::{ConnectConfig, ConnectError, Connection, connect, connect_later};
+use client::transport::{ConnectConfig, ConnectError, Connection, connect, connect_lazy};
 use http::Uri;
 use kubelet::{Containerd, KubeletConfig, ManagedContainerd, ServerConfig};
 use network::Namespace;
@@ -152,9 +152,9 @@ async fn work(args: &WorkerArgs) -> Result<()> {
         request_timeout: REQUEST_TIMEOUT,
     };
     let connection = match connect(config.clone(), CONNECT_WAIT).await {
-        Err(error @ ConnectError::NoAnswer { .. }) => {
+        Err(error @ ConnectError::Unreachable { .. }) => {
             tracing::warn!(%error, "until a master answers, only static pods are begun");
-            connect_later(config)?
+            connect_lazy(config)?
         }
         connected => connected?,
     };
@@ -172,7 +172,7 @@ async fn work(args: &WorkerArgs) -> Result<()> {
     roles.spawn(async move { kubelet.await.context("the kubelet") });
     roles.spawn(async move { proxy.await.context("the proxy") });
     let owner = Owner { dir: &args.dir, name: &name, client: connection.client() };
-    let as_client = owner.keep(Purpose::Client, own.client, |pem| Ok(connection.renew(&tls(pem))?));
+    let as_client = owner.keep(Purpose::Client, own.client, |pem| Ok(connection.set_tls(&tls(pem))?));
     let as_server = owner.keep(Purpose::Serving, own.serving, |pem| {
         serving.send_replace(pem.to_owned());
         Ok(())
@@ -219,7 +219,7 @@ async fn learn_masters(args: &WorkerArgs, mut answer: JoinAnswer, connection: &C
         let Some(known) = with_new(live, &answer.servers) else { continue };
         answer.servers = known;
         let learnt = servers(args, &answer).and_then(|servers| {
-            connection.know(servers);
+            connection.set_servers(servers);
             files::write_json(&args.dir.join("cluster.json"), &answer)
         });
         if let Err(error) = learnt {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use client::kube::client::Body;
-use client::leader::{LEADER_PATH, Leader};
+use client::leader_election::{LEADER_PATH, Leader};
 use client::{ClientTls, ConnectConfig, Connection};
 use futures::future::join_all;
 use http::{Method, Request, Uri};

@@ -83,7 +83,7 @@ async fn pages_of_a_list_and_the_events_after_it_make_the_cache() {
         );
     let informers = script.informers();
     let maps = informers.of::<ConfigMap>();
-    maps.wait_reached(11).await;
+    maps.wait_for_version(11).await;
     let names: Vec<String> = maps.list().iter().map(|map| map.name_any()).collect();
     assert_eq!(names, ["a", "c", "d"]);
     let a = maps.get(&ObjectKey::new("ns", "a")).expect("a is there");
@@ -127,7 +127,7 @@ async fn a_watch_that_ends_goes_on_where_it_was_and_an_expired_one_lists_again()
         let name = change.latest().map(|map| map.name_any()).unwrap_or_default();
         note.lock().expect("a lock").push((name, change.new.is_some()));
     });
-    tokio::time::timeout(Duration::from_secs(30), maps.wait_reached(9)).await.expect("listed again");
+    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(9)).await.expect("listed again");
     let asked = script.asked();
     assert!(asked[2].contains("resourceVersion=6"), "the watch went on: {asked:?}");
     assert!(!asked[3].contains("watch=true"), "then it was listed: {asked:?}");
@@ -150,9 +150,9 @@ async fn a_cache_that_nobody_needs_reads_what_it_missed_when_it_is_needed_again(
     let script =
         Script::default().then(200, list(5, None, &[map("a", 1), map("b", 2)])).then(200, events.concat());
     let informers = script.informers();
-    informers.attend(false).await;
+    informers.set_active(false).await;
     let maps = informers.of::<ConfigMap>();
-    maps.wait_reached(5).await;
+    maps.wait_for_version(5).await;
     let seen = Arc::new(Mutex::new(Vec::new()));
     let note = seen.clone();
     maps.on_change(move |change| {
@@ -164,9 +164,9 @@ async fn a_cache_that_nobody_needs_reads_what_it_missed_when_it_is_needed_again(
     while script.asked().len() < 3 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!((maps.reached(), maps.list().len()), (5, 2), "nothing was read");
-    informers.attend(true).await;
-    assert_eq!((maps.reached(), maps.list().len()), (12, 1));
+    assert_eq!((maps.synced_version(), maps.list().len()), (5, 2), "nothing was read");
+    informers.set_active(true).await;
+    assert_eq!((maps.synced_version(), maps.list().len()), (12, 1));
     let expected = [("a", Some("1")), ("b", Some("2")), ("a", Some("7")), ("b", None)];
     let expected = expected.map(|(name, version)| (name.to_owned(), version.map(str::to_owned)));
     assert_eq!(*seen.lock().expect("a lock"), expected);
@@ -196,7 +196,7 @@ async fn an_object_that_cannot_be_read_does_not_hold_up_the_others() {
         );
     let informers = script.informers();
     let services = informers.of::<Service>();
-    tokio::time::timeout(Duration::from_secs(30), services.wait_reached(10)).await.expect("it goes on");
+    tokio::time::timeout(Duration::from_secs(30), services.wait_for_version(10)).await.expect("it goes on");
     let names: Vec<String> = services.list().iter().map(|service| service.name_any()).collect();
     assert_eq!(names, ["a", "b"]);
     let a = services.get(&ObjectKey::new("ns", "a")).expect("a is there");
@@ -216,7 +216,7 @@ async fn who_panics_over_an_object_does_not_end_the_cache() {
         let name = change.latest().map(|map| map.name_any());
         assert_ne!(name.as_deref(), Some("odd"));
     });
-    tokio::time::timeout(Duration::from_secs(30), maps.wait_reached(7)).await.expect("it goes on");
+    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(7)).await.expect("it goes on");
     assert_eq!(maps.list().len(), 2);
     informers.stop().await;
 }
@@ -226,7 +226,7 @@ async fn kinds_of_which_only_metadata_is_kept_do_not_mix() {
     let script = Script::default().then(200, list(5, None, &[map("a", 1)]));
     let informers = script.informers();
     let maps = informers.metadata::<ConfigMap>();
-    maps.wait_reached(5).await;
+    maps.wait_for_version(5).await;
     let nodes = informers.metadata::<CSINode>();
     assert_eq!((maps.list().len(), nodes.list().len()), (1, 0));
     assert_eq!(informers.metadata::<ConfigMap>().list()[0].name_any(), "a");

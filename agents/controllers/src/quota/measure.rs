@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::pod_resources::{Resources, Which, amounts, container_amounts, total};
+use client::pod_resources::{Resources, Section, amounts, container_amounts, total};
 use jiff::Timestamp;
 
 use crate::pods::is_finished;
@@ -33,7 +33,7 @@ pub fn pod_usage(pod: &Pod, now: Timestamp) -> Resources {
         return usage;
     }
     usage.insert("pods".to_owned(), 1);
-    for (name, amount) in total(pod, Which::Requests) {
+    for (name, amount) in total(pod, Section::Requests) {
         let counted = matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage");
         if counted || name.starts_with("hugepages-") {
             usage.insert(name.clone(), amount);
@@ -42,7 +42,7 @@ pub fn pod_usage(pod: &Pod, now: Timestamp) -> Resources {
             usage.insert(format!("requests.{name}"), amount);
         }
     }
-    for (name, amount) in total(pod, Which::Limits) {
+    for (name, amount) in total(pod, Section::Limits) {
         if matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage") {
             usage.insert(format!("limits.{name}"), amount);
         }
@@ -133,7 +133,7 @@ fn is_best_effort(pod: &Pod) -> bool {
     let all =
         spec.into_iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
     let mut all = all.flat_map(|container| {
-        [Which::Requests, Which::Limits].map(|which| container_amounts(container, which))
+        [Section::Requests, Section::Limits].map(|which| container_amounts(container, which))
     });
     all.all(|amounts| {
         amounts.iter().all(|(name, amount)| !matches!(name.as_str(), "cpu" | "memory") || *amount == 0)

@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolum
 use client::k8s_openapi::api::storage::v1::StorageClass;
 use client::volume_claims::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, CLASS, SELECTED_NODE, annotation, best_volume, class_of,
-    is_held_for, satisfies, volume_name,
+    is_reserved_for, satisfies, volume_name,
 };
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -167,7 +167,7 @@ pub fn plan(view: &View<'_>) -> Planned {
     }
     // A user has chosen the volume.
     match by_name(named) {
-        Some(volume) if is_held_for(volume, claim) => bind(volume, claim).into(),
+        Some(volume) if is_reserved_for(volume, claim) => bind(volume, claim).into(),
         Some(volume) if volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none()) => {
             if satisfies(volume, claim) {
                 return bind(volume, claim).into();
@@ -305,7 +305,7 @@ fn check_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>)
         Some(volume) if volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none()) => {
             bind(volume, claim)
         }
-        Some(volume) if is_held_for(volume, claim) => bind(volume, claim),
+        Some(volume) if is_reserved_for(volume, claim) => bind(volume, claim),
         Some(_) => {
             lost("ClaimMisbound", "Two claims are bound to the same volume, this one is bound incorrectly")
         }
@@ -314,7 +314,7 @@ fn check_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>)
 
 #[cfg(test)]
 mod tests {
-    use client::volume_claims::{LOCAL_PATH, LOCAL_PATH_FOLDER};
+    use client::volume_claims::{LOCAL_PATH, LOCAL_PATH_DIR};
 
     use super::*;
 
@@ -384,7 +384,7 @@ mod tests {
     ) {
         let node = node.map(|name| {
             let labels = json!({"kubernetes.io/hostname": name});
-            let folder = json!({LOCAL_PATH_FOLDER: "/data"});
+            let folder = json!({LOCAL_PATH_DIR: "/data"});
             let node = json!({"metadata": {"name": name, "labels": labels, "annotations": folder}});
             (name != "gone").then(|| Arc::new(serde_json::from_value(node).expect("a Node")))
         });

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use client::kube::Resource;
-use client::volume_claims::{claim_name, claim_names, is_made_for};
+use client::volume_claims::{claim_name, claim_names, is_owned_by_pod};
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
@@ -113,7 +113,7 @@ pub fn is_used(claim: &PersistentVolumeClaim, in_namespace: &[Arc<Pod>]) -> bool
         let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         volumes.any(|volume| {
             // A pod that is over may itself wait for the claims that were made for it to go.
-            let is_its_own = || is_made_for(claim, pod) && !is_shut_down(pod);
+            let is_its_own = || is_owned_by_pod(claim, pod) && !is_shut_down(pod);
             claim_name(pod, volume) == claim.metadata.name && (volume.ephemeral.is_none() || is_its_own())
         })
     })

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use client::k8s_openapi::api::storage::v1::StorageClass;
 use client::volume_claims::{
-    LOCAL_PATH, LOCAL_PATH_FOLDER, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE, annotation,
+    LOCAL_PATH, LOCAL_PATH_DIR, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE, annotation,
 };
 use serde_json::{Value, json};
 
@@ -121,7 +121,7 @@ fn local_path(
         Some(Some(node)) => node,
     };
     let node_name = node.metadata.name.as_deref().unwrap_or_default();
-    let folder = node.metadata.annotations.as_ref().and_then(|all| all.get(LOCAL_PATH_FOLDER));
+    let folder = node.metadata.annotations.as_ref().and_then(|all| all.get(LOCAL_PATH_DIR));
     let folder = folder.ok_or_else(|| Refusal::NoFolder(node_name.to_owned()))?;
     let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME));
     let hostname = label.map_or(node_name, String::as_str);
@@ -169,7 +169,7 @@ mod tests {
         }))
         .expect("a class");
         let node = serde_json::from_value(json!({"metadata": {
-            "name": "n", "labels": {HOSTNAME: "host-n"}, "annotations": {LOCAL_PATH_FOLDER: "/data/local-path"},
+            "name": "n", "labels": {HOSTNAME: "host-n"}, "annotations": {LOCAL_PATH_DIR: "/data/local-path"},
         }}));
         let volume =
             local_path(&claim, &class, &Some(Some(Arc::new(node.expect("a Node"))))).expect("a volume");

@@ -2,7 +2,7 @@
 
 use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use client::volume_claims::{
-    BOUND_BY_CONTROLLER, LOCAL_PATH, PROVISIONED_BY, REMOVE_FOLDERS, folders_to_remove, volume_name,
+    BOUND_BY_CONTROLLER, LOCAL_PATH, PROVISIONED_BY, REMOVE_DIRS, dirs_to_remove, volume_name,
 };
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -56,7 +56,7 @@ impl Controller for VolumeReclaimer {
         self.nodes.on_change(move |change| {
             let Some(before) = &change.old else { return };
             let is_same =
-                change.new.as_ref().is_some_and(|now| folders_to_remove(now) == folders_to_remove(before));
+                change.new.as_ref().is_some_and(|now| dirs_to_remove(now) == dirs_to_remove(before));
             let name = before.metadata.name.as_deref();
             for volume in volumes.list().iter().filter(|_| !is_same) {
                 if place(volume).map(|(node, _)| node) == name {
@@ -193,7 +193,7 @@ fn remove(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
         return vec![Action::delete(volume, "")];
     };
     let is_asked = annotation(volume, REMOVAL_ASKED).is_some();
-    match (is_asked, folders_to_remove(node).contains(&folder)) {
+    match (is_asked, dirs_to_remove(node).contains(&folder)) {
         (true, true) => Vec::new(),
         (true, false) => vec![Action::delete(volume, "")],
         (false, _) => {
@@ -207,7 +207,7 @@ fn remove(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
 /// Has a node remove a folder. `None`: it is asked for too many already; when it has removed one, its volumes
 /// are looked at again.
 fn ask(node: &Node, folder: &str) -> Option<Vec<Action>> {
-    let mut listed = folders_to_remove(node);
+    let mut listed = dirs_to_remove(node);
     if listed.contains(&folder) {
         return Some(Vec::new());
     }
@@ -215,7 +215,7 @@ fn ask(node: &Node, folder: &str) -> Option<Vec<Action>> {
         return None;
     }
     listed.push(folder);
-    let names = json!({REMOVE_FOLDERS: listed.join(",")});
+    let names = json!({REMOVE_DIRS: listed.join(",")});
     Some(vec![patch(node, json!({"metadata": {"annotations": names}}))])
 }
 
@@ -295,13 +295,13 @@ mod tests {
             }
             let volume = serde_json::from_value(volume).expect("a volume");
             let node = listed.map(|listed| {
-                let annotations = json!({REMOVE_FOLDERS: listed});
+                let annotations = json!({REMOVE_DIRS: listed});
                 let node = json!({"metadata": {"name": "n", "annotations": annotations}});
                 serde_json::from_value::<Node>(node).expect("a Node")
             });
             let word = |action: &Action| match action {
                 Action::Patch { at, patch, .. } if at.plural == "nodes" => {
-                    patch["metadata"]["annotations"][REMOVE_FOLDERS].as_str().unwrap_or_default().to_owned()
+                    patch["metadata"]["annotations"][REMOVE_DIRS].as_str().unwrap_or_default().to_owned()
                 }
                 Action::Patch { .. } => "asked".to_owned(),
                 Action::Delete { .. } => "deleted".to_owned(),
@@ -333,7 +333,7 @@ mod tests {
             let word = |action: &Action| match action {
                 Action::VerifyAbsent { .. } => "verified".to_owned(),
                 Action::Patch { at, patch, .. } if at.plural == "nodes" => {
-                    patch["metadata"]["annotations"][REMOVE_FOLDERS].as_str().unwrap_or_default().to_owned()
+                    patch["metadata"]["annotations"][REMOVE_DIRS].as_str().unwrap_or_default().to_owned()
                 }
                 Action::Patch { patch, .. } => {
                     patch["status"]["phase"].as_str().unwrap_or_default().to_owned()

@@ -10,7 +10,7 @@ use std::time::Duration;
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Node as NodeObject;
 use client::kube::api::{Api, Patch, PatchParams};
-use client::volume_claims::{REMOVE_FOLDERS, folders_to_remove};
+use client::volume_claims::{REMOVE_DIRS, dirs_to_remove};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
@@ -28,7 +28,7 @@ pub(crate) async fn keep(node: Arc<Node>, nodes: Informer<NodeObject>) {
     let api: Api<NodeObject> = Api::all(node.client.clone());
     loop {
         let me = nodes.get(&key);
-        let listed: Vec<String> = me.iter().flat_map(|me| folders_to_remove(me)).map(str::to_owned).collect();
+        let listed: Vec<String> = me.iter().flat_map(|me| dirs_to_remove(me)).map(str::to_owned).collect();
         if let Some(me) = me.filter(|_| !listed.is_empty()) {
             let root = node.config.local_path_folder();
             let asked = listed.clone();
@@ -37,7 +37,7 @@ pub(crate) async fn keep(node: Arc<Node>, nodes: Informer<NodeObject>) {
             let left = removing.unwrap_or(asked);
             let value = if left.is_empty() { Value::Null } else { json!(left.join(",")) };
             let patch = json!({"metadata": {
-                "resourceVersion": me.metadata.resource_version, "annotations": {REMOVE_FOLDERS: value},
+                "resourceVersion": me.metadata.resource_version, "annotations": {REMOVE_DIRS: value},
             }});
             let written = api.patch(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await;
             if let Err(error) = &written {

@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use client::volume_claims::LOCAL_PATH_FOLDER;
+use client::volume_claims::LOCAL_PATH_DIR;
 use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ pub(crate) fn object(
             name: Some(config.node_name.clone()),
             labels: Some(labels),
             annotations: Some(BTreeMap::from([(
-                LOCAL_PATH_FOLDER.to_owned(),
+                LOCAL_PATH_DIR.to_owned(),
                 config.local_path_folder().display().to_string(),
             )])),
             ..ObjectMeta::default()

@@ -11,7 +11,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::{Container as Spec, Node as NodeObject, Pod, PodSpec, Service};
 use client::k8s_openapi::api::node::v1::RuntimeClass;
 use client::kube::{Api, Client};
-use client::{Events, Informer};
+use client::{EventQueue, Informer};
 use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 use tokio::sync::Semaphore;
@@ -52,7 +52,7 @@ pub(crate) struct Node {
     pub(crate) client: Client,
     /// For what must not wait behind what pods ask.
     pub(crate) heartbeats: Client,
-    pub(crate) events: Events,
+    pub(crate) events: EventQueue,
     pub(crate) sources: Sources,
     pub(crate) volumes: Volumes,
     pub(crate) services: Informer<Service>,
@@ -296,7 +296,7 @@ impl Node {
         let (config_maps, secrets) = env::references(spec);
         // Without its Services a container would never learn where the API server is.
         if !identity::is_static(pod)
-            && tokio::time::timeout(SERVICES_WAIT, self.services.wait_reached(1)).await.is_err()
+            && tokio::time::timeout(SERVICES_WAIT, self.services.wait_for_version(1)).await.is_err()
         {
             return Err("services have not yet been read at least once, cannot construct envvars".to_owned());
         }

@@ -119,7 +119,7 @@ impl Node {
         // The node's own pods run before any API server was reached.
         if !is_static(pod) {
             // On a timeout what was registered has to do.
-            let _ = tokio::time::timeout(NODES_WAIT, self.nodes.wait_reached(1)).await;
+            let _ = tokio::time::timeout(NODES_WAIT, self.nodes.wait_for_version(1)).await;
         }
         let name = &self.config.node_name;
         let cached = self.nodes.get(&ObjectKey::new("", name));
@@ -243,7 +243,7 @@ fn failed_predicate(
         .as_deref()
         .is_some_and(|name| !name.is_empty() && Some(name) != node.metadata.name.as_deref())
     {
-        return Some(("NodeName", node_fit::OTHER_NAME));
+        return Some(("NodeName", node_fit::NODE_NAME_MISMATCH));
     }
     if !node_fit::has_free_ports(spec, others.iter().filter_map(|other| other.spec.as_ref())) {
         return Some(("NodePorts", node_fit::NO_FREE_PORTS));

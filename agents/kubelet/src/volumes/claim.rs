@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use client::k8s_openapi::api::core::v1::{
     HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };
-use client::volume_claims::{LOCAL_PATH, PROVISIONED_BY, is_made_for};
+use client::volume_claims::{LOCAL_PATH, PROVISIONED_BY, is_owned_by_pod};
 
 use super::FOLDER_MODE;
 
@@ -25,7 +25,7 @@ pub(crate) enum Backing {
 /// The name of the volume that a claim is bound to.
 pub(crate) fn bound_to(claim: &PersistentVolumeClaim, pod: &Pod, volume: &Volume) -> Result<String, String> {
     let meta = &claim.metadata;
-    if volume.ephemeral.is_some() && !is_made_for(claim, pod) {
+    if volume.ephemeral.is_some() && !is_owned_by_pod(claim, pod) {
         return Err(format!(
             "PVC {}/{} was not created for pod {} (pod is not owner)",
             meta.namespace.as_deref().unwrap_or_default(),

@@ -6,7 +6,7 @@ use std::fmt;
 use serde_json::{Map, Value};
 
 use super::{Field, Format, ObjectSchema, ScalarSchema, ScalarType, Schema, SchemaNode};
-use crate::field_error::Trail;
+use crate::field_error::LazyPath;
 use crate::quantity::Quantity;
 use crate::time;
 
@@ -76,7 +76,7 @@ impl<'a> Schema<'a> {
 
     fn check(self, value: &Value, types: bool, unknown: bool) -> Vec<DecodeIssue> {
         let mut check = Check { types, unknown, issues: Vec::new() };
-        check.visit(self, value, &Trail::Root, "");
+        check.visit(self, value, &LazyPath::Root, "");
         check.issues
     }
 
@@ -177,7 +177,7 @@ struct Check {
 }
 
 impl Check {
-    fn visit(&mut self, schema: Schema<'_>, value: &Value, path: &Trail<'_>, owner: &str) {
+    fn visit(&mut self, schema: Schema<'_>, value: &Value, path: &LazyPath<'_>, owner: &str) {
         if self.issues.len() >= ISSUES_MAX {
             return;
         }
@@ -185,7 +185,7 @@ impl Check {
             (_, Value::Null) | (SchemaNode::Any, _) => {}
             (SchemaNode::Object(object), Value::Object(fields)) => {
                 for (name, value) in fields {
-                    let path = Trail::Field(path, name);
+                    let path = LazyPath::Field(path, name);
                     match object.field(name) {
                         Some(Field { schema: id, .. }) => {
                             self.visit(schema.at(*id), value, &path, &object.name);
@@ -206,12 +206,12 @@ impl Check {
             }
             (SchemaNode::Map(map), Value::Object(fields)) => {
                 for (name, value) in fields {
-                    self.visit(schema.at(map.value), value, &Trail::Field(path, name), owner);
+                    self.visit(schema.at(map.value), value, &LazyPath::Field(path, name), owner);
                 }
             }
             (SchemaNode::List(list), Value::Array(items)) => {
                 for (index, item) in items.iter().enumerate() {
-                    self.visit(schema.at(list.item), item, &Trail::Item(path, index), owner);
+                    self.visit(schema.at(list.item), item, &LazyPath::Item(path, index), owner);
                 }
             }
             (SchemaNode::Scalar(scalar), value) => self.scalar(scalar, value, path, owner),
@@ -231,7 +231,7 @@ impl Check {
         }
     }
 
-    fn scalar(&mut self, scalar: &ScalarSchema, value: &Value, path: &Trail<'_>, owner: &str) {
+    fn scalar(&mut self, scalar: &ScalarSchema, value: &Value, path: &LazyPath<'_>, owner: &str) {
         let fits = match (scalar.scalar_type, value) {
             (ScalarType::String, Value::String(_))
             | (ScalarType::Boolean, Value::Bool(_))
@@ -254,7 +254,7 @@ impl Check {
         }
     }
 
-    fn wrong_type(&mut self, path: &Trail<'_>, value: &Value, owner: &str, wanted: &'static str) {
+    fn wrong_type(&mut self, path: &LazyPath<'_>, value: &Value, owner: &str, wanted: &'static str) {
         let found = match value {
             Value::Null => "null".to_owned(),
             Value::Bool(_) => "bool".to_owned(),
@@ -269,13 +269,13 @@ impl Check {
         }
     }
 
-    fn malformed(&mut self, path: &Trail<'_>, why: String) {
+    fn malformed(&mut self, path: &LazyPath<'_>, why: String) {
         if self.types {
             self.push(path, IssueKind::Malformed(why));
         }
     }
 
-    fn push(&mut self, path: &Trail<'_>, kind: IssueKind) {
+    fn push(&mut self, path: &LazyPath<'_>, kind: IssueKind) {
         self.issues.push(DecodeIssue { path: path.path().to_string(), kind });
     }
 }

@@ -1,6 +1,6 @@
 //! Admission as the registry calls it.
 
-use admission::{AdmissionRequest, Operation, Remarks};
+use admission::{AdmissionRequest, Diagnostics, Operation};
 use apimachinery::{ApiError, GroupResource, object, time};
 use async_trait::async_trait;
 use auth::rbac;
@@ -140,7 +140,7 @@ impl AdmissionGate<'_> {
         request: &admission::AdmissionRequest,
     ) -> Result<(), ApiError> {
         let server = self.resource.server;
-        if !server.admission.concerns_quota(request) {
+        if !server.admission.affects_quota(request) {
             return Ok(());
         }
         let quotas = |at| server.lookup.list_at(QUOTAS.0, QUOTAS.1, &request.namespace, at);
@@ -181,7 +181,7 @@ impl Gate for AdmissionGate<'_> {
         let object = change.object.take();
         let mut request = self.request(change, object);
         let server = self.resource.server;
-        let mut remarks = Remarks::default();
+        let mut remarks = Diagnostics::default();
         let validated = server.admission.validate(&request, server.lookup.as_ref(), &mut remarks).await;
         let call = self.resource.call;
         call.notes.add(remarks.audit);

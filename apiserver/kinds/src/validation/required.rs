@@ -1,6 +1,6 @@
 //! Fields that the schema requires.
 
-use apimachinery::field_error::Trail;
+use apimachinery::field_error::LazyPath;
 use apimachinery::schema::{Schema, SchemaNode};
 use apimachinery::{FieldError, FieldErrors, Path};
 use serde_json::Value;
@@ -34,7 +34,7 @@ const OPTIONAL: &[(&str, &str)] = &[
 /// said something about it. Numbers and truths are left to the rules: absent is zero to upstream.
 pub(super) fn check(kind: &Kind, object: &Value, errors: &mut FieldErrors) {
     let mut missing = Vec::new();
-    walk(kind.schema(), object, &Trail::Root, &mut missing);
+    walk(kind.schema(), object, &LazyPath::Root, &mut missing);
     let known: Vec<String> = errors.iter().map(|error| error.field.clone()).collect();
     let covered = |path: &Path| {
         known.iter().any(|field| field == path.as_str() || field.starts_with(&format!("{path}.")))
@@ -43,7 +43,7 @@ pub(super) fn check(kind: &Kind, object: &Value, errors: &mut FieldErrors) {
     errors.extend(new.map(|path| FieldError::required(&path, "")));
 }
 
-fn walk(schema: Schema<'_>, value: &Value, path: &Trail<'_>, missing: &mut Vec<Path>) {
+fn walk(schema: Schema<'_>, value: &Value, path: &LazyPath<'_>, missing: &mut Vec<Path>) {
     match (schema.node(), value) {
         (SchemaNode::Object(object), Value::Object(fields)) => {
             for field in &object.fields {
@@ -51,7 +51,7 @@ fn walk(schema: Schema<'_>, value: &Value, path: &Trail<'_>, missing: &mut Vec<P
                 if matches!(field.name.as_ref(), "status" | "metadata" | "managedFields") {
                     continue;
                 }
-                let path = Trail::Field(path, &field.name);
+                let path = LazyPath::Field(path, &field.name);
                 match fields.get(field.name.as_ref()) {
                     Some(value) if !value.is_null() => walk(schema.at(field.schema), value, &path, missing),
                     _ if field.required && counts(schema.at(field.schema)) => {
@@ -66,12 +66,12 @@ fn walk(schema: Schema<'_>, value: &Value, path: &Trail<'_>, missing: &mut Vec<P
         }
         (SchemaNode::Map(map), Value::Object(fields)) => {
             for (key, value) in fields {
-                walk(schema.at(map.value), value, &Trail::Key(path, key), missing);
+                walk(schema.at(map.value), value, &LazyPath::Key(path, key), missing);
             }
         }
         (SchemaNode::List(list), Value::Array(items)) => {
             for (index, item) in items.iter().enumerate() {
-                walk(schema.at(list.item), item, &Trail::Item(path, index), missing);
+                walk(schema.at(list.item), item, &LazyPath::Item(path, index), missing);
             }
         }
         _ => {}

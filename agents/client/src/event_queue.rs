@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-use crate::recorder::Recorder;
+use crate::event_recorder::Recorder;
 
 /// Events waiting to be written. When the API server is slower than that, the newest are dropped: an
 /// event is worth less than the work.
@@ -24,7 +24,7 @@ type Reason = Cow<'static, str>;
 
 /// Takes events, and makes nobody wait for them.
 #[derive(Clone)]
-pub struct Events {
+pub struct EventQueue {
     sender: mpsc::Sender<Item>,
     dropped: Arc<AtomicUsize>,
 }
@@ -38,18 +38,18 @@ struct Item {
 }
 
 /// The end of the queue that writes, in the order in which the events came.
-pub struct Writer {
+pub struct EventWriter {
     recorder: Recorder,
     receiver: mpsc::Receiver<Item>,
 }
 
 /// A queue of events for `recorder`.
-pub fn queue(recorder: Recorder) -> (Events, Writer) {
+pub fn channel(recorder: Recorder) -> (EventQueue, EventWriter) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-    (Events { sender, dropped: Arc::default() }, Writer { recorder, receiver })
+    (EventQueue { sender, dropped: Arc::default() }, EventWriter { recorder, receiver })
 }
 
-impl Events {
+impl EventQueue {
     /// Something happened to `about`, as it should.
     pub fn normal(&self, about: ObjectReference, reason: impl Into<Reason>, message: impl Into<String>) {
         self.send(about, "Normal", reason.into(), message.into());
@@ -73,7 +73,7 @@ impl Events {
     }
 }
 
-impl Writer {
+impl EventWriter {
     /// Writes until every sender is gone.
     pub async fn run(mut self) {
         while let Some(Item { about, event_type, reason, message, at }) = self.receiver.recv().await {

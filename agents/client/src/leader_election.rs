@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+pub mod runner;
+
 /// The path every master answers, to anybody.
 pub const LEADER_PATH: &str = "/xebec/v1/leader";
 

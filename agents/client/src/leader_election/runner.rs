@@ -5,7 +5,7 @@ use std::future::Future;
 use futures::FutureExt;
 use tokio::sync::watch;
 
-use crate::leader::HeldLease;
+use crate::leader_election::HeldLease;
 
 /// Runs `work` once for every term in which the leader lease is held here, and drops it, wherever
 /// it stands, when the lease is lost. What was already on its way is refused by the store through
