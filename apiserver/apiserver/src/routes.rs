@@ -311,7 +311,7 @@ async fn status(State(server): Shared) -> Response<Body> {
         "keys": status.keys,
         "leaderChanges": status.counters.leader_changes,
         "electionMilliseconds": status.election_millis,
-        "recommendedElectionMilliseconds": store_api::election::recommended(&status.counters),
+        "recommendedElectionMilliseconds": store_api::election_timeout::recommended(&status.counters),
         "fsyncs": status.counters.log_syncs.count,
         "fsyncMicroseconds": u64::try_from(status.counters.log_syncs.total.as_micros()).unwrap_or(u64::MAX),
         "pid": std::process::id(),

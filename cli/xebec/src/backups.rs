@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use serde_json::{Value, json};
-use store_etcd::{SnapshotBlob, SnapshotForm, SnapshotSource};
+use store_etcd::{SnapshotBlob, SnapshotFormat, SnapshotSource};
 use store_raft::backup::{self, Backups};
 
 /// The path of a master's endpoint: a POST has a snapshot written to its data folder.
@@ -40,16 +40,16 @@ pub(crate) struct EtcdSnapshots {
 
 #[async_trait]
 impl SnapshotSource for EtcdSnapshots {
-    async fn take(&self, form: SnapshotForm) -> Result<SnapshotBlob, String> {
+    async fn take(&self, form: SnapshotFormat) -> Result<SnapshotBlob, String> {
         let (view, _pin) = self.backups.view();
         let revision = view.revision().0;
         let file = unnamed(&self.folder).map_err(|error| error.to_string())?;
         let mut written = &file;
         let bytes = match form {
-            SnapshotForm::Etcd => {
+            SnapshotFormat::Etcd => {
                 store_backup::etcd::export(&view, written).await.map_err(|error| error.to_string())
             }
-            SnapshotForm::Own => {
+            SnapshotFormat::Native => {
                 backup::write_frames(&view, &mut written).await.map_err(|error| error.to_string())
             }
         };

@@ -129,7 +129,7 @@ impl Recover {
             best.name()
         );
         let chosen = local.swap_remove(plan.best);
-        let state = Content::of_state(&chosen.state).begin(self.bump_revision, backup::RESTORED_AT)?;
+        let state = Content::from_state(&chosen.state).restore(self.bump_revision, backup::RESTORED_AT)?;
         match &self.dir {
             Some(dir) if Folder::new(dir)?.cluster().exists() => {
                 // Its own locks are taken again, on every folder.

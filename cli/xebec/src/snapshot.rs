@@ -320,7 +320,7 @@ fn load(bytes: &[u8], digest_required: bool) -> Result<Content> {
     Ok(if etcd::is_snapshot(bytes) {
         etcd::import(bytes, digest_required)?
     } else {
-        Content::of_snapshot(bytes)?
+        Content::from_snapshot(bytes)?
     })
 }
 
@@ -347,7 +347,7 @@ async fn past(file: &Path, moment: Moment) -> Result<(Revision, Content)> {
             Search::Found(revision) | Search::Before(revision) => revision,
         },
     };
-    let content = Content::of_past(&view, revision).await;
+    let content = Content::at_revision(&view, revision).await;
     Ok((revision, content.with_context(|| format!("{} has nothing of revision {revision}", file.display()))?))
 }
 
@@ -364,7 +364,7 @@ impl Restore {
             // They may have been restored from this backup before.
             content.revision = content.revision.max(newest_revision_in(dir).await?);
         }
-        let state = content.begin(self.bump_revision, backup::RESTORED_AT)?;
+        let state = content.restore(self.bump_revision, backup::RESTORED_AT)?;
         match &self.dir {
             Some(dir) if Folder::new(dir)?.cluster().exists() => begin_cluster_again(&state, dir).await?,
             Some(dir) => begin_master_again(&state, dir, &self.member.name).await?,

@@ -359,7 +359,7 @@ async fn start_server(
     let limits = Limits {
         request_bytes_max: args.max_request_bytes,
         txn_ops_max: args.max_txn_ops,
-        token_life: Duration::from_secs(args.auth_token_ttl),
+        token_ttl: Duration::from_secs(args.auth_token_ttl),
         progress_interval: args.watch_progress_notify_interval.max(Duration::from_millis(100)),
         ..Limits::default()
     };

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::errors::{ReadError, WatchError, WriteError};
 use crate::ids::Revision;
 use crate::kv::Key;
-use crate::past::{KeyHistory, TimeError};
+use crate::key_history::{KeyHistory, TimeError};
 use crate::status::{LeaderLease, StoreStatus};
 use crate::txn::{Command, CommandOutcome, Consistency, Range, RangeResult, Txn, TxnResult, WriteContext};
 use crate::watch::{Watch, WatchRequest};
@@ -39,7 +39,7 @@ pub trait Store: Send + Sync + 'static {
     async fn read(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError>;
 
     /// What a transaction that changes nothing answers, by what this member has applied; see
-    /// [`Txn::only_reads`]. It is not proposed. Waits as [`Store::read`] does.
+    /// [`Txn::is_read_only`]. It is not proposed. Waits as [`Store::read`] does.
     async fn read_txn(&self, txn: &Txn, timeout: Duration) -> Result<TxnResult, ReadError>;
 
     /// What became of a key, as far as it is not compacted here: the newest `limit` changes, 0 is no limit.

@@ -11,17 +11,17 @@
 //! No Raft, no disk, no Kubernetes: [`StoreHandle`] hides an implementation behind one object-safe
 //! trait, [`Store`], so that nothing above the store names the crates that make it.
 //!
-//! Reading order: [`ids`], [`kv`], [`txn`], [`errors`], [`watch`], [`past`], [`status`], [`metrics`], [`handle`],
-//! [`operations`], [`election`].
+//! Reading order: [`ids`], [`kv`], [`txn`], [`errors`], [`watch`], [`key_history`], [`status`], [`metrics`], [`handle`],
+//! [`operations`], [`election_timeout`].
 
-pub mod election;
+pub mod election_timeout;
 pub mod errors;
 pub mod handle;
 pub mod ids;
 pub mod kv;
 pub mod metrics;
 pub mod operations;
-pub mod past;
+pub mod key_history;
 pub mod status;
 pub mod txn;
 pub mod watch;
@@ -30,11 +30,11 @@ pub use errors::{ReadError, WatchError, WriteError};
 pub use handle::{Store, StoreHandle};
 pub use ids::{LogIndex, MemberId, Revision, StoreLeaseId, Term};
 pub use kv::{Event, EventKind, Key, KeyRange, KeyValue, Value};
-pub use operations::{ChangeError, HistoryHash, LeaseLife, Operations, Standing};
-pub use past::{KeyHistory, KeyVersion, TimeError, WrittenAt};
+pub use operations::{ChangeError, HistoryHash, LeaseTtl, Operations, MemberStatus};
+pub use key_history::{KeyHistory, KeyVersion, TimeError, WrittenAt};
 pub use status::{LeaderLease, Member, MemberRole, StoreStatus};
 pub use txn::{
     AUTH_SETTING, Author, Command, CommandOutcome, Compare, CompareTarget, Comparison, Consistency, Op,
-    OpResult, Operand, Range, RangeResult, Relation, Setting, Txn, TxnFault, TxnResult, WriteContext,
+    OpResult, Operand, Range, RangeResult, Relation, Setting, Txn, TxnError, TxnResult, WriteContext,
 };
 pub use watch::{Watch, WatchItem, WatchRequest};

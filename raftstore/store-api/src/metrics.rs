@@ -34,7 +34,7 @@ impl DurationHistogram {
     }
 
     /// Counts one.
-    pub fn note(&self, took: Duration) {
+    pub fn observe(&self, took: Duration) {
         self.count.fetch_add(1, Ordering::Relaxed);
         // Microseconds of less than half a million years fit.
         self.total_micros.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
@@ -44,7 +44,7 @@ impl DurationHistogram {
     }
 
     /// What was counted so far.
-    pub fn read(&self) -> Durations {
+    pub fn snapshot(&self) -> HistogramSnapshot {
         let mut so_far = 0;
         let within = self.bounds().zip(&self.buckets).map(|(bound, bucket)| {
             so_far += bucket.load(Ordering::Relaxed);
@@ -52,7 +52,7 @@ impl DurationHistogram {
         });
         let within = within.collect();
         let total = Duration::from_micros(self.total_micros.load(Ordering::Relaxed));
-        Durations { count: self.count.load(Ordering::Relaxed), total, within }
+        HistogramSnapshot { count: self.count.load(Ordering::Relaxed), total, buckets: within }
     }
 
     fn bounds(&self) -> impl Iterator<Item = Duration> + use<> {
@@ -63,13 +63,13 @@ impl DurationHistogram {
 
 /// What a [`DurationHistogram`] counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Durations {
+pub struct HistogramSnapshot {
     /// How often.
     pub count: u64,
     /// What all of them took together.
     pub total: Duration,
     /// By rising time: so many took no longer than that.
-    pub within: Vec<(Duration, u64)>,
+    pub buckets: Vec<(Duration, u64)>,
 }
 
 /// What went to and came from another member since this one started.
@@ -84,7 +84,7 @@ pub struct PeerTraffic {
     /// Calls that did not reach it, or that it did not answer.
     pub failures: u64,
     /// From a call to its answer.
-    pub round_trips: Durations,
+    pub round_trips: HistogramSnapshot,
 }
 
 /// What was done to keys, as etcd counts it: by operations, of which one may delete many.
@@ -102,7 +102,7 @@ pub struct OpCounts {
 
 impl OpCounts {
     /// Adds the operations of one transaction.
-    pub fn note(&mut self, txn: OpCounts) {
+    pub fn add_txn(&mut self, txn: OpCounts) {
         self.ranges += txn.ranges;
         self.puts += txn.puts;
         self.deletes += txn.deletes;
@@ -126,9 +126,9 @@ pub struct StoreCounters {
     /// What this member did to keys, on behalf of whichever member was asked.
     pub ops: OpCounts,
     /// What making the log durable took.
-    pub log_syncs: Durations,
+    pub log_syncs: HistogramSnapshot,
     /// What making a piece of history durable took.
-    pub history_commits: Durations,
+    pub history_commits: HistogramSnapshot,
     /// The other members, by id.
     pub peers: Vec<PeerTraffic>,
 }
@@ -258,13 +258,13 @@ impl Text {
     }
 
     /// `label` is nothing or `NAME="VALUE"`.
-    fn histogram(&mut self, name: &str, label: &str, durations: &Durations) {
+    fn histogram(&mut self, name: &str, label: &str, durations: &HistogramSnapshot) {
         let (comma, all) = if label.is_empty() { ("", String::new()) } else { (",", format!("{{{label}}}")) };
-        for (bound, count) in &durations.within {
+        for (bound, count) in &durations.buckets {
             let bound = bound.as_secs_f64();
             let _ = writeln!(self.0, "{name}_bucket{{{label}{comma}le=\"{bound}\"}} {count}");
         }
-        let Durations { count, total, .. } = durations;
+        let HistogramSnapshot { count, total, .. } = durations;
         let _ = writeln!(self.0, "{name}_bucket{{{label}{comma}le=\"+Inf\"}} {count}");
         let _ = write!(self.0, "{name}_sum{all} {}\n{name}_count{all} {count}\n", total.as_secs_f64());
     }
@@ -299,13 +299,13 @@ mod tests {
     fn a_time_counts_in_every_bucket_that_holds_it() {
         let times = DurationHistogram::new(Duration::from_millis(1));
         for millis in [1, 3, 60_000] {
-            times.note(Duration::from_millis(millis));
+            times.observe(Duration::from_millis(millis));
         }
-        let read = times.read();
+        let read = times.snapshot();
         assert_eq!((read.count, read.total), (3, Duration::from_millis(60_004)));
         let within = |millis| {
             let bound = Duration::from_millis(millis);
-            read.within.iter().find(|(at, _)| *at == bound).map(|(_, count)| *count)
+            read.buckets.iter().find(|(at, _)| *at == bound).map(|(_, count)| *count)
         };
         assert_eq!((within(1), within(2), within(4), within(8_192)), (Some(1), Some(1), Some(2), Some(2)));
     }
@@ -321,10 +321,10 @@ mod tests {
 
     #[test]
     fn histograms_are_written_with_and_without_a_label() {
-        let durations = Durations {
+        let durations = HistogramSnapshot {
             count: 3,
             total: Duration::from_millis(1500),
-            within: vec![(Duration::from_millis(1), 2)],
+            buckets: vec![(Duration::from_millis(1), 2)],
         };
         let mut text = Text(String::new());
         text.histogram("a", "", &durations);

@@ -12,7 +12,7 @@ use crate::txn::Setting;
 
 /// Where a member stands, at the cost of a few loads: what goes with every answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct MemberStatus {
     /// Its term.
     pub term: Term,
     /// The leader it knows, while it hears of one.
@@ -25,7 +25,7 @@ pub struct Standing {
 
 /// A store lease as its keeper knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseLife {
+pub struct LeaseTtl {
     /// What it was granted.
     pub granted: Duration,
     /// What is left of it.
@@ -48,7 +48,7 @@ pub struct HistoryHash {
 pub enum ChangeError {
     /// There is no such member.
     #[error("there is no member {0}")]
-    NoMember(MemberId),
+    MemberNotFound(MemberId),
     /// Another member has this address.
     #[error("the address {0} belongs to another member")]
     AddressTaken(String),
@@ -72,7 +72,7 @@ pub enum ChangeError {
     NoLeader,
     /// Refused for another reason; nothing was changed.
     #[error("refused: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The answer was lost.
     #[error("the outcome of the change is unknown: {0}")]
     Unknown(String),
@@ -82,7 +82,7 @@ pub enum ChangeError {
 #[async_trait]
 pub trait Operations: Send + Sync + 'static {
     /// Where this member stands.
-    fn standing(&self) -> Standing;
+    fn member_status(&self) -> MemberStatus;
 
     /// A setting as this member has applied it; version 0 if it was never set.
     fn setting(&self, name: &str) -> Setting;
@@ -115,7 +115,7 @@ pub trait Operations: Send + Sync + 'static {
     async fn keep_alive(&self, id: StoreLeaseId, timeout: Duration) -> Result<u64, WriteError>;
 
     /// How long a store lease goes on, as the holder of the leader lease counts.
-    async fn lease_life(&self, id: StoreLeaseId, timeout: Duration) -> Result<LeaseLife, WriteError>;
+    async fn lease_ttl(&self, id: StoreLeaseId, timeout: Duration) -> Result<LeaseTtl, WriteError>;
 
     /// Adds a member that receives the log and does not vote.
     async fn add_learner(&self, member: Member, timeout: Duration) -> Result<(), ChangeError>;
@@ -131,7 +131,7 @@ pub trait Operations: Send + Sync + 'static {
 
     /// Has every watch that has caught up say so now, and not at its next turn within a second. Returns the
     /// revision up to which they will.
-    fn tell_progress(&self) -> Revision;
+    fn request_progress(&self) -> Revision;
 
     /// Hands leadership, which this member must have, to `to`.
     async fn transfer_leader(&self, to: MemberId) -> Result<(), ChangeError>;

@@ -144,7 +144,7 @@ pub struct Txn {
 
 /// What is wrong with the form of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TxnFault {
+pub enum TxnError {
     /// A write names no key.
     #[error("the key is empty")]
     EmptyKey,
@@ -156,23 +156,23 @@ pub enum TxnFault {
 impl Txn {
     /// Refuses what etcd refuses: an empty key, and a key that is written twice, or both written and
     /// deleted, on one way through the transaction. It is what keeps a key to one event a revision.
-    pub fn check(&self) -> Result<(), TxnFault> {
-        check(&self.success)?;
-        check(&self.failure)
+    pub fn validate(&self) -> Result<(), TxnError> {
+        validate(&self.success)?;
+        validate(&self.failure)
     }
 
     /// Whether it changes nothing, whichever way it takes: then it need not be proposed.
-    pub fn only_reads(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match op {
             Op::Get { .. } | Op::Read(_) => true,
-            Op::Txn(inner) => inner.only_reads(),
+            Op::Txn(inner) => inner.is_read_only(),
             Op::Put { .. } | Op::Update { .. } | Op::Delete { .. } => false,
         })
     }
 }
 
 /// Checks one of the lists.
-fn check(ops: &[Op]) -> Result<(), TxnFault> {
+fn validate(ops: &[Op]) -> Result<(), TxnError> {
     match ops {
         // Most transactions: one write meets no other.
         [Op::Put { key, .. }] if !key.is_empty() => Ok(()),
@@ -181,7 +181,7 @@ fn check(ops: &[Op]) -> Result<(), TxnFault> {
 }
 
 /// The keys that a list of operations may write, and the ranges it may delete.
-fn touched(ops: &[Op]) -> Result<(BTreeSet<&[u8]>, Vec<&KeyRange>), TxnFault> {
+fn touched(ops: &[Op]) -> Result<(BTreeSet<&[u8]>, Vec<&KeyRange>), TxnError> {
     let mut written: BTreeSet<&[u8]> = BTreeSet::new();
     let mut deleted: Vec<&KeyRange> = ops
         .iter()
@@ -196,12 +196,12 @@ fn touched(ops: &[Op]) -> Result<(BTreeSet<&[u8]>, Vec<&KeyRange>), TxnFault> {
         let (otherwise, otherwise_deleted) = touched(&inner.failure)?;
         let before = |range: &&KeyRange| written.iter().find(|key| range.contains(key));
         if let Some(key) = then_deleted.iter().chain(&otherwise_deleted).find_map(before) {
-            return Err(TxnFault::DuplicateKey(Key::copy_from_slice(key)));
+            return Err(TxnError::DuplicateKey(Key::copy_from_slice(key)));
         }
         // Only one of the two branches is taken, so they may write the same key.
         for key in then.union(&otherwise) {
             if !written.insert(*key) || deleted.iter().any(|range| range.contains(key)) {
-                return Err(TxnFault::DuplicateKey(Key::copy_from_slice(key)));
+                return Err(TxnError::DuplicateKey(Key::copy_from_slice(key)));
             }
         }
         deleted.extend(then_deleted);
@@ -210,10 +210,10 @@ fn touched(ops: &[Op]) -> Result<(BTreeSet<&[u8]>, Vec<&KeyRange>), TxnFault> {
     for op in ops {
         let (Op::Put { key, .. } | Op::Update { key, .. }) = op else { continue };
         if key.is_empty() {
-            return Err(TxnFault::EmptyKey);
+            return Err(TxnError::EmptyKey);
         }
         if !written.insert(key.as_ref()) || deleted.iter().any(|range| range.contains(key)) {
-            return Err(TxnFault::DuplicateKey(key.clone()));
+            return Err(TxnError::DuplicateKey(key.clone()));
         }
     }
     Ok((written, deleted))
@@ -415,25 +415,25 @@ mod tests {
 
     #[test]
     fn a_key_changes_once_on_every_way_through() {
-        let twice = Err(TxnFault::DuplicateKey(Bytes::from("a")));
-        assert_eq!(txn(vec![put("a"), put("b")], vec![put("a")]).check(), Ok(()));
-        assert_eq!(txn(vec![put("a"), put("a")], vec![]).check(), twice);
-        assert_eq!(txn(vec![put("a"), delete("a")], vec![]).check(), twice);
-        assert_eq!(txn(vec![delete("a"), delete("a")], vec![]).check(), Ok(()));
-        assert_eq!(txn(vec![inner(vec![put("a")], vec![put("a")])], vec![]).check(), Ok(()));
-        assert_eq!(txn(vec![inner(vec![put("a")], vec![]), put("a")], vec![]).check(), twice);
-        assert_eq!(txn(vec![inner(vec![], vec![put("a")]), delete("a")], vec![]).check(), twice);
-        assert_eq!(txn(vec![inner(vec![delete("a")], vec![]), put("a")], vec![]).check(), twice);
+        let twice = Err(TxnError::DuplicateKey(Bytes::from("a")));
+        assert_eq!(txn(vec![put("a"), put("b")], vec![put("a")]).validate(), Ok(()));
+        assert_eq!(txn(vec![put("a"), put("a")], vec![]).validate(), twice);
+        assert_eq!(txn(vec![put("a"), delete("a")], vec![]).validate(), twice);
+        assert_eq!(txn(vec![delete("a"), delete("a")], vec![]).validate(), Ok(()));
+        assert_eq!(txn(vec![inner(vec![put("a")], vec![put("a")])], vec![]).validate(), Ok(()));
+        assert_eq!(txn(vec![inner(vec![put("a")], vec![]), put("a")], vec![]).validate(), twice);
+        assert_eq!(txn(vec![inner(vec![], vec![put("a")]), delete("a")], vec![]).validate(), twice);
+        assert_eq!(txn(vec![inner(vec![delete("a")], vec![]), put("a")], vec![]).validate(), twice);
         let later = inner(vec![], vec![delete("a")]);
-        assert_eq!(txn(vec![inner(vec![put("a")], vec![]), later], vec![]).check(), twice);
-        assert_eq!(txn(vec![put("")], vec![]).check(), Err(TxnFault::EmptyKey));
+        assert_eq!(txn(vec![inner(vec![put("a")], vec![]), later], vec![]).validate(), twice);
+        assert_eq!(txn(vec![put("")], vec![]).validate(), Err(TxnError::EmptyKey));
     }
 
     #[test]
     fn one_that_may_write_on_some_way_does_not_only_read() {
         let get = || Op::Read(Range::now(KeyRange::all()));
-        assert!(txn(vec![get(), inner(vec![get()], vec![])], vec![get()]).only_reads());
-        assert!(!txn(vec![get()], vec![put("a")]).only_reads());
-        assert!(!txn(vec![inner(vec![], vec![delete("a")])], vec![]).only_reads());
+        assert!(txn(vec![get(), inner(vec![get()], vec![])], vec![get()]).is_read_only());
+        assert!(!txn(vec![get()], vec![put("a")]).is_read_only());
+        assert!(!txn(vec![inner(vec![], vec![delete("a")])], vec![]).is_read_only());
     }
 }

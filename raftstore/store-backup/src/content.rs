@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use store_api::{KeyRange, KeyValue, LogIndex, Range, ReadError, Revision, Setting, Term, election};
+use store_api::{KeyRange, KeyValue, LogIndex, Range, ReadError, Revision, Setting, Term, election_timeout};
 use store_mvcc::{Mvcc, SnapshotError, SnapshotReader, StoreLease, View};
 
 /// By how much a restore raises the revision: more than any store can have given out since the backup.
@@ -42,15 +42,15 @@ pub struct Content {
 
 impl Content {
     /// Reads a snapshot of our own.
-    pub fn of_snapshot(bytes: &[u8]) -> Result<Content, BackupError> {
+    pub fn from_snapshot(bytes: &[u8]) -> Result<Content, BackupError> {
         let mut reader = SnapshotReader::new();
         reader.push(bytes)?;
         let (mvcc, _) = reader.finish()?;
-        Ok(Content::of_state(&mvcc))
+        Ok(Content::from_state(&mvcc))
     }
 
     /// What a state holds now.
-    pub fn of_state(mvcc: &Mvcc) -> Content {
+    pub fn from_state(mvcc: &Mvcc) -> Content {
         let view = mvcc.view();
         let everything = Range::now(KeyRange::all());
         let kvs = view.range(&everything).map(|read| read.kvs).unwrap_or_default();
@@ -60,7 +60,7 @@ impl Content {
     /// The keys that a state held at one of its revisions that are not compacted. All else is as it is now: the
     /// revision too, for what the store has given out since must not come again. Leases of these keys that have
     /// ended since are there again, and soon run out: without them the keys would stay for ever.
-    pub async fn of_past(view: &View, revision: Revision) -> Result<Content, ReadError> {
+    pub async fn at_revision(view: &View, revision: Revision) -> Result<Content, ReadError> {
         let everything = Range { revision: Some(revision), ..Range::now(KeyRange::all()) };
         let mut content = Content::with(view, &view.read(&everything).await?.kvs);
         let ended: BTreeSet<_> = content
@@ -81,17 +81,17 @@ impl Content {
             kvs: kvs.iter().map(|kv| KeyValue::clone(kv)).collect(),
             leases: view.leases(),
             // Members that begin anew run the times that they were configured with. What is wanted stays wanted.
-            settings: view.settings().filter(|(name, _)| name != election::PRESENT).collect(),
+            settings: view.settings().filter(|(name, _)| name != election_timeout::CURRENT_SETTING).collect(),
         }
     }
 
     /// A state that begins with this, `bump` revisions later, all before it compacted. Keys keep the
     /// revisions that made them.
-    pub fn begin(&self, bump: u64, applied: (LogIndex, Term)) -> Result<Mvcc, BackupError> {
+    pub fn restore(&self, bump: u64, applied: (LogIndex, Term)) -> Result<Mvcc, BackupError> {
         let revision = Revision(self.revision.0.saturating_add(bump.max(1)));
         let leases = self.leases.iter().copied();
         let settings = self.settings.iter().cloned();
-        Mvcc::beginning_with(revision, applied, self.kvs.iter().cloned(), leases, settings)
+        Mvcc::from_contents(revision, applied, self.kvs.iter().cloned(), leases, settings)
             .map_err(BackupError::Damaged)
     }
 }

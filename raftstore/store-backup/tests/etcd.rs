@@ -53,7 +53,7 @@ fn what_goes_out_comes_in_again() {
     let mvcc = store();
     let file = file(&mvcc);
     assert!(is_snapshot(&file));
-    check_equal(&import(&file, true).expect("whole"), &Content::of_state(&mvcc));
+    check_equal(&import(&file, true).expect("whole"), &Content::from_state(&mvcc));
 }
 
 #[test]
@@ -74,17 +74,17 @@ fn users_and_roles_go_out_and_come_in_again() {
 #[test]
 fn a_restored_store_goes_on_where_nobody_was() {
     let before = store();
-    let content = Content::of_state(&before);
-    let mvcc = content.begin(1000, (LogIndex(1), Term(1))).expect("a state");
+    let content = Content::from_state(&before);
+    let mvcc = content.restore(1000, (LogIndex(1), Term(1))).expect("a state");
     let revision = Revision(before.revision().0 + 1000);
     assert_eq!((mvcc.revision(), mvcc.view().compacted()), (revision, revision));
-    assert_eq!(Content::of_state(&mvcc).kvs, content.kvs);
+    assert_eq!(Content::from_state(&mvcc).kvs, content.kvs);
     assert_eq!(mvcc.view().lease_keys(StoreLeaseId(7)), before.view().lease_keys(StoreLeaseId(7)));
 
     // It can be kept as a snapshot of our own, and as one of etcd.
     let again = kept(&mvcc);
     assert_eq!(again.view().state_hash(), mvcc.view().state_hash());
-    check_equal(&import(&file(&mvcc), true).expect("whole"), &Content::of_state(&mvcc));
+    check_equal(&import(&file(&mvcc), true).expect("whole"), &Content::from_state(&mvcc));
 }
 
 /// What a snapshot of our own gives back.
@@ -108,13 +108,13 @@ fn a_backup_reaches_back_to_what_was_compacted() {
         };
         let change = Command::Txn(Txn { success: vec![change], ..Txn::default() });
         mvcc.apply(LogIndex(index), Term(1), &change, None).outcome.expect("applied");
-        seen.push((mvcc.revision(), Content::of_state(&mvcc).kvs));
+        seen.push((mvcc.revision(), Content::from_state(&mvcc).kvs));
     }
     let compact = Command::Compact { revision: Revision(20) };
     mvcc.apply(LogIndex(61), Term(1), &compact, None).outcome.expect("applied");
     let view = kept(&mvcc).view();
     for (revision, kvs) in seen {
-        let past = block_on(Content::of_past(&view, revision));
+        let past = block_on(Content::at_revision(&view, revision));
         match past {
             Ok(past) => assert_eq!((past.revision, past.kvs), (mvcc.revision(), kvs), "revision {revision}"),
             Err(error) => assert!(revision < Revision(20), "revision {revision}: {error}"),

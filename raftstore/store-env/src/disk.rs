@@ -64,7 +64,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     fn size(&self) -> impl Future<Output = io::Result<u64>> + Send;
     /// Lets the system forget what it has in memory of this file, so that the next reads tell what the disk
     /// holds. What is not synced stays.
-    fn forget_cached(&self) -> impl Future<Output = ()> + Send {
+    fn drop_page_cache(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
 }

@@ -79,5 +79,5 @@ pub trait PeerNet: Clone + Debug + Send + Sync + 'static {
 #[async_trait]
 pub trait PeerService: Send + Sync + 'static {
     /// Answers one call. `from` is the authenticated caller.
-    async fn answer(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError>;
+    async fn handle(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError>;
 }

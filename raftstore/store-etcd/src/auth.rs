@@ -71,8 +71,8 @@ impl Permit {
 }
 
 impl Auth {
-    pub(crate) fn new(operations: Arc<dyn Operations>, token_life: Duration) -> Auth {
-        let tokens = Arc::new(Tokens::new(token_life));
+    pub(crate) fn new(operations: Arc<dyn Operations>, token_ttl: Duration) -> Auth {
+        let tokens = Arc::new(Tokens::new(token_ttl));
         Auth { operations, tokens, cached: RwLock::default() }
     }
 

@@ -190,7 +190,7 @@ impl Facade {
     /// caught up, and forgets those that vote or are gone.
     pub(crate) async fn promote_waiting(&self) {
         let noted = ids(&self.operations.setting(TO_PROMOTE));
-        if noted.is_empty() || self.operations.standing().leader != Some(MemberId(self.member_id)) {
+        if noted.is_empty() || self.operations.member_status().leader != Some(MemberId(self.member_id)) {
             return;
         }
         let members = self.store.status().members;
@@ -243,7 +243,7 @@ fn peer_address(urls: &[String]) -> Result<String, Status> {
 
 fn of_change(error: ChangeError) -> Status {
     match error {
-        ChangeError::NoMember(_) => status(errors::MEMBER_NOT_FOUND),
+        ChangeError::MemberNotFound(_) => status(errors::MEMBER_NOT_FOUND),
         ChangeError::AddressTaken(_) => status(errors::PEER_URL_EXISTS),
         ChangeError::NotLearner(_) => status(errors::MEMBER_NOT_LEARNER),
         ChangeError::NotReady(_) => status(errors::LEARNER_NOT_READY),
@@ -255,7 +255,7 @@ fn of_change(error: ChangeError) -> Status {
         }
         ChangeError::NotLeader => status(errors::NOT_LEADER),
         ChangeError::NoLeader => status(errors::NO_LEADER),
-        ChangeError::Refused(why) => Status::failed_precondition(format!("etcdserver: {why}")),
+        ChangeError::Rejected(why) => Status::failed_precondition(format!("etcdserver: {why}")),
         ChangeError::Unknown(_) => status(errors::TIMEOUT),
     }
 }

@@ -1,6 +1,6 @@
 //! etcd's error codes and texts, which clients compare by text.
 
-use store_api::{ReadError, TxnFault, WriteError};
+use store_api::{ReadError, TxnError, WriteError};
 use tonic::{Code, Status};
 
 /// An error as clients of etcd know it: a code and a text.
@@ -106,9 +106,9 @@ pub(crate) fn of_read(error: ReadError) -> Status {
 }
 
 /// What a client is told of a malformed transaction.
-pub(crate) fn of_fault(fault: &TxnFault) -> Status {
+pub(crate) fn of_fault(fault: &TxnError) -> Status {
     match fault {
-        TxnFault::EmptyKey => status(EMPTY_KEY),
-        TxnFault::DuplicateKey(_) => status(DUPLICATE_KEY),
+        TxnError::EmptyKey => status(EMPTY_KEY),
+        TxnError::DuplicateKey(_) => status(DUPLICATE_KEY),
     }
 }

@@ -29,7 +29,7 @@ pub struct Limits {
     /// The shortest time, in seconds, that a lease is granted.
     pub lease_seconds_min: i64,
     /// How long an unused token of an authenticated user lives (`--auth-token-ttl`).
-    pub token_life: Duration,
+    pub token_ttl: Duration,
 }
 
 impl Default for Limits {
@@ -40,7 +40,7 @@ impl Default for Limits {
             request_timeout: Duration::from_secs(7),
             progress_interval: Duration::from_secs(600),
             lease_seconds_min: 2,
-            token_life: Duration::from_secs(300),
+            token_ttl: Duration::from_secs(300),
         }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) struct Facade {
 impl Facade {
     pub(crate) fn new(parts: Parts) -> Facade {
         let Parts { store, operations, snapshots, cluster_id, member_id, peer_scheme, limits } = parts;
-        let auth = Auth::new(operations.clone(), limits.token_life);
+        let auth = Auth::new(operations.clone(), limits.token_ttl);
         let alarms = Alarms::new(operations.clone());
         Facade {
             store,
@@ -109,13 +109,13 @@ impl Facade {
             cluster_id: self.cluster_id,
             member_id: self.member_id,
             revision: number(revision.0),
-            raft_term: self.operations.standing().term.0,
+            raft_term: self.operations.member_status().term.0,
         }
     }
 
     /// The header of an answer taken now.
     pub(crate) fn header(&self) -> ResponseHeader {
-        let standing = self.operations.standing();
+        let standing = self.operations.member_status();
         ResponseHeader {
             cluster_id: self.cluster_id,
             member_id: self.member_id,

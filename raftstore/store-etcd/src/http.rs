@@ -67,7 +67,7 @@ async fn health(facade: &Facade, serializable: bool, without_space: bool) -> Res
         // Asked by who would start the member again, which brings no quorum back.
         return Ok(());
     }
-    if facade.operations.standing().leader.is_none() {
+    if facade.operations.member_status().leader.is_none() {
         return Err("RAFT NO LEADER".to_owned());
     }
     facade.linearize().await.map_err(|error| format!("RANGE ERROR:{}", error.message()))

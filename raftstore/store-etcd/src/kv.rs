@@ -80,7 +80,7 @@ impl Facade {
         let txn = txn::to_store(&request, self.limits.txn_ops_max)?;
         self.check_bytes(prost::Message::encoded_len(&request))?;
         let check = |state: &AuthState, user: &str| may_txn(self, state, user, &request);
-        let result = if txn.only_reads() {
+        let result = if txn.is_read_only() {
             if !is_serializable(&request) {
                 self.linearize().await?;
             }

@@ -91,7 +91,7 @@ impl Facade {
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         self.auth.permit_anybody(&caller)?;
         let id = lease_id(request.id);
-        let life = match self.operations.lease_life(id, self.limits.request_timeout).await {
+        let life = match self.operations.lease_ttl(id, self.limits.request_timeout).await {
             Ok(life) => life,
             Err(WriteError::LeaseNotFound(_)) => {
                 let header = Some(self.header());

@@ -45,4 +45,4 @@ mod watch;
 pub use facade::{Limits, Parts};
 pub use maintenance::ETCD_VERSION;
 pub use server::{EtcdServer, Listen, ListenError};
-pub use snapshot::{SnapshotBlob, SnapshotForm, SnapshotSource};
+pub use snapshot::{SnapshotBlob, SnapshotFormat, SnapshotSource};

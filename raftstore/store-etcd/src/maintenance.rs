@@ -15,7 +15,7 @@ use crate::proto::etcdserverpb::{
     HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest,
     SnapshotResponse, StatusRequest, StatusResponse,
 };
-use crate::snapshot::SnapshotForm;
+use crate::snapshot::SnapshotFormat;
 
 /// The version of etcd whose API this is: clients look at it to know what they may ask for.
 pub const ETCD_VERSION: &str = "3.5.30";
@@ -98,7 +98,7 @@ impl Facade {
             // Without a header, as etcd.
             Ok(()) => Ok(MoveLeaderResponse::default()),
             Err(ChangeError::NotLeader) => Err(status(errors::NOT_LEADER)),
-            Err(ChangeError::NoMember(_) | ChangeError::Refused(_)) => {
+            Err(ChangeError::MemberNotFound(_) | ChangeError::Rejected(_)) => {
                 Err(status(errors::BAD_LEADER_TRANSFEREE))
             }
             Err(_) => Err(status(errors::TIMEOUT)),
@@ -124,17 +124,17 @@ impl Facade {
 
 /// The stream of a snapshot in etcd's form.
 pub(crate) fn snapshot(facade: Arc<Facade>, caller: Caller, _: SnapshotRequest) -> Pieces {
-    pieces(facade, caller, SnapshotForm::Etcd)
+    pieces(facade, caller, SnapshotFormat::Etcd)
 }
 
 /// The same in the store's own form, which etcd's clients have no word for.
 pub(crate) fn own_snapshot(facade: Arc<Facade>, caller: Caller, _: SnapshotRequest) -> Pieces {
-    pieces(facade, caller, SnapshotForm::Own)
+    pieces(facade, caller, SnapshotFormat::Native)
 }
 
 type Pieces = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
-fn pieces(facade: Arc<Facade>, caller: Caller, form: SnapshotForm) -> Pieces {
+fn pieces(facade: Arc<Facade>, caller: Caller, form: SnapshotFormat) -> Pieces {
     let open = async move {
         facade.auth.permit_admin(&caller)?;
         let source = facade.snapshots.clone();

@@ -223,7 +223,7 @@ pub(crate) fn once_caught_up(
 
 /// Who wants a leader is refused while there is none.
 fn check_leader(facade: &Facade, caller: &Caller) -> Result<(), Status> {
-    if caller.wants_leader() && facade.operations.standing().leader.is_none() {
+    if caller.wants_leader() && facade.operations.member_status().leader.is_none() {
         return Err(status(errors::NO_LEADER));
     }
     Ok(())
@@ -442,7 +442,7 @@ impl Facade {
         if !request.service.is_empty() {
             return Err(Status::not_found("unknown service"));
         }
-        let serves = self.operations.standing().leader.is_some();
+        let serves = self.operations.member_status().leader.is_some();
         let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };
         Ok(HealthCheckResponse { status: status.into() })
     }

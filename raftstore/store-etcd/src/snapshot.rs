@@ -8,11 +8,11 @@ use futures::stream::BoxStream;
 
 /// The form of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotForm {
+pub enum SnapshotFormat {
     /// As etcd has it on disk.
     Etcd,
     /// As members of the store have it, with which one can go back to any moment of its history.
-    Own,
+    Native,
 }
 
 /// A snapshot on its way to a client.
@@ -29,5 +29,5 @@ pub struct SnapshotBlob {
 #[async_trait]
 pub trait SnapshotSource: Send + Sync + 'static {
     /// Takes one now. The error says, for the client, why there is none.
-    async fn take(&self, form: SnapshotForm) -> Result<SnapshotBlob, String>;
+    async fn take(&self, form: SnapshotFormat) -> Result<SnapshotBlob, String>;
 }

@@ -55,7 +55,7 @@ pub(crate) fn lease_id(id: i64) -> StoreLeaseId {
 /// it is what an inner transaction may.
 pub(crate) fn to_store(request: &TxnRequest, ops_max: usize) -> Result<Txn, Status> {
     let txn = convert(request, ops_max)?;
-    txn.check().map_err(|fault| errors::of_fault(&fault))?;
+    txn.validate().map_err(|fault| errors::of_fault(&fault))?;
     Ok(txn)
 }
 

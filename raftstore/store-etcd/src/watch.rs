@@ -158,7 +158,7 @@ impl<S: Stream<Item = Result<WatchRequest, Status>> + Unpin> Stream for Watches<
                 continue;
             }
             if this.leader.as_mut().is_some_and(|leader| leader.poll_tick(context).is_ready()) {
-                let known = this.facade.operations.standing().leader.is_some();
+                let known = this.facade.operations.member_status().leader.is_some();
                 this.leaderless = if known { 0 } else { this.leaderless + 1 };
                 if this.leaderless >= LEADERLESS_MAX {
                     this.over = true;
@@ -178,7 +178,7 @@ impl<S> Watches<S> {
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
                 // Not the store's revision: watches may be told of that only a moment later.
-                self.asked = Some(self.facade.operations.tell_progress());
+                self.asked = Some(self.facade.operations.request_progress());
                 self.answer_progress();
             }
             None => {}

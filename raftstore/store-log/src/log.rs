@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
 use store_api::LogIndex;
-use store_api::metrics::Durations;
+use store_api::metrics::HistogramSnapshot;
 use store_env::{BootInstant, DiskFile, Env};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -106,7 +106,7 @@ impl<E: Env> Log<E> {
     }
 
     /// What making it durable took since it was opened.
-    pub fn syncs(&self) -> Durations {
+    pub fn syncs(&self) -> HistogramSnapshot {
         self.inner.shared.syncs.read()
     }
 
@@ -257,8 +257,8 @@ impl<E: Env> Log<E> {
     }
 
     /// Whether the disk is full and what is queued waits for room.
-    pub fn is_starved(&self) -> bool {
-        self.inner.shared.is_starved()
+    pub fn is_out_of_space(&self) -> bool {
+        self.inner.shared.is_out_of_space()
     }
 
     fn purged(&self, first: LogIndex) -> Option<ReadError> {

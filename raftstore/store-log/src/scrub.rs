@@ -43,7 +43,7 @@ async fn read_through<E: Env>(
 ) -> Result<(), ReadError> {
     let corrupt = |offset| ReadError::Corrupt { file: segment.path.clone(), offset };
     let failed = |source| ReadError::Io { file: segment.path.clone(), source };
-    segment.file.forget_cached().await;
+    segment.file.drop_page_cache().await;
     let mut window = Window::new(&segment.file, segment.length);
     let header = Header::decode(window.get(0, HEADER_BYTES as usize).await.map_err(failed)?);
     if header != Ok(segment.header()) {

@@ -97,7 +97,7 @@ impl<E: Env> Shared<E> {
         self.starved.swap(starved, Ordering::Relaxed)
     }
 
-    pub(crate) fn is_starved(&self) -> bool {
+    pub(crate) fn is_out_of_space(&self) -> bool {
         self.starved.load(Ordering::Relaxed)
     }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use store_api::metrics::{DurationHistogram, Durations};
+use store_api::metrics::{DurationHistogram, HistogramSnapshot};
 use store_env::BootInstant;
 
 /// The bound of the first bucket, as etcd has it.
@@ -33,10 +33,10 @@ impl SyncTimes {
 
     pub(crate) fn note(&self, took: Duration) {
         self.running_since.store(0, Ordering::Relaxed);
-        self.done.note(took);
+        self.done.observe(took);
     }
 
-    pub(crate) fn read(&self) -> Durations {
-        self.done.read()
+    pub(crate) fn read(&self) -> HistogramSnapshot {
+        self.done.snapshot()
     }
 }

@@ -3,7 +3,7 @@
 //! The newest old values stay in memory, up to a budget: watches and reads of the recent past touch no
 //! disk, and a store that changes little never writes history at all. What is beyond the budget leaves
 //! memory once it is in history durably. Nothing is there only: whoever owns the archive can always fill
-//! an empty history again, from a snapshot and the log behind it ([`Archive::begin_again`]).
+//! an empty history again, from a snapshot and the log behind it ([`Archive::begin_rebuild`]).
 //!
 //! A state that arrives from another member has the same past as the one that is there, and goes further. So its
 //! old values go to the same history while it is read, behind those of the present state, which finds them there
@@ -161,25 +161,25 @@ impl Archive {
     /// state, that does not go back.
     ///
     /// After [`HistoryError::Damaged`] the history tells of another past than the state: see
-    /// [`Archive::begin_again`]. After other errors nothing has changed, and it may be tried again.
+    /// [`Archive::begin_rebuild`]. After other errors nothing has changed, and it may be tried again.
     pub async fn advance(&self, view: View) -> Result<bool, HistoryError> {
         self.advance_keeping(Whose::Present, view, self.config.resident_bytes).await
     }
 
     /// Another state begins to arrive, in place of any that did before.
-    pub fn begin_arriving(&self) {
+    pub fn begin_incoming(&self) {
         let mut inner = self.inner();
         inner.arriving.begin_anew();
         inner.lost_arriving = false;
     }
 
     /// As [`Archive::advance`], of the state that arrives.
-    pub async fn advance_arriving(&self, view: View) -> Result<bool, HistoryError> {
+    pub async fn advance_incoming(&self, view: View) -> Result<bool, HistoryError> {
         self.advance_keeping(Whose::Arriving, view, self.config.resident_bytes).await
     }
 
     /// Whether the history still has what the state that arrives no longer has in memory.
-    pub fn has_arriving(&self) -> bool {
+    pub fn is_incoming_intact(&self) -> bool {
         !self.inner().lost_arriving
     }
 
@@ -283,7 +283,7 @@ impl Archive {
                 break;
             }
             left -= 1;
-            bytes += record.ended_bytes();
+            bytes += record.superseded_bytes();
             scanned = Some(revision);
         }
         let mut inner = self.inner();
@@ -309,7 +309,7 @@ impl Archive {
             let before = growing.olds.len();
             growing.olds.extend(record.ended().cloned());
             growing.olds[before..].sort_by(|a, b| a.key().cmp(b.key()));
-            growing.bytes += record.ended_bytes();
+            growing.bytes += record.superseded_bytes();
             if growing.bytes >= self.config.block_bytes {
                 bytes = bytes.saturating_sub(growing.bytes);
                 values += growing.olds.len();
@@ -372,7 +372,7 @@ impl Archive {
             };
             match found {
                 Ok(kv) => return Ok(kv),
-                Err(HistoryError::NoRoom) => return Err(HistoryError::NoRoom),
+                Err(HistoryError::NoSpace) => return Err(HistoryError::NoSpace),
                 // It may have been forgotten or cleared while it was read.
                 Err(error) => match self.mark_of(old.ended) {
                     Err(known) if known != error => {}
@@ -435,7 +435,7 @@ impl Archive {
             Err(error) => Err(error),
         };
         if let Err(error) = read
-            && error != HistoryError::NoRoom
+            && error != HistoryError::NoSpace
             && self.inner().blocks.contains_key(&mark.last)
         {
             self.note_damage(error);
@@ -455,8 +455,8 @@ impl Archive {
 
     /// Removes all that history has, and returns the revision up to which values are missing in memory:
     /// that far, the owner shows the archive, with [`Archive::refill`], views of a second state that it
-    /// builds from a snapshot and the log. Then [`Archive::end_refill`].
-    pub async fn begin_again(&self) -> Result<Revision, HistoryError> {
+    /// builds from a snapshot and the log. Then [`Archive::finish_rebuild`].
+    pub async fn begin_rebuild(&self) -> Result<Revision, HistoryError> {
         let _alone = self.moving.lock().await;
         let missing = {
             let mut inner = self.inner();
@@ -480,7 +480,7 @@ impl Archive {
 
     /// The history has again what the state itself no longer has, which was `missing`. Otherwise it says
     /// no, and the history stays damaged.
-    pub fn end_refill(&self, missing: Revision) -> bool {
+    pub fn finish_rebuild(&self, missing: Revision) -> bool {
         let whole = {
             let mut inner = self.inner();
             let Cursor { moved, scanned, pending_bytes, epoch } = inner.present;
@@ -505,7 +505,7 @@ impl Archive {
     }
 
     /// Forgets what ended below `compacted`, as far as no pin needs it.
-    pub async fn forget_below(&self, compacted: Revision) -> Result<(), HistoryError> {
+    pub async fn prune_below(&self, compacted: Revision) -> Result<(), HistoryError> {
         let bound = {
             let mut inner = self.inner();
             let pinned = inner.pins.keys().next().copied();
@@ -518,7 +518,7 @@ impl Archive {
             inner.cache.retain(|(mark, _)| mark.last >= bound);
             bound
         };
-        self.history.forget_below(bound).await
+        self.history.prune_below(bound).await
     }
 
     /// Keeps what `view` needs until the pin is dropped. Ask while the view's revisions are still there.

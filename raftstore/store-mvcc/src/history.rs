@@ -35,7 +35,7 @@ pub enum HistoryError {
     Io(String),
     /// The disk has no room, and reading needs some. What is there stays there.
     #[error("the history cannot be read while the disk is full")]
-    NoRoom,
+    NoSpace,
     /// It was compacted.
     #[error("the history begins at revision {0}")]
     Gone(Revision),
@@ -71,7 +71,7 @@ pub trait History: Debug + Send + Sync + 'static {
 
     /// Blocks whose last revision is below `revision` are no longer needed, and their place on the disk
     /// is given back sooner or later.
-    async fn forget_below(&self, revision: Revision) -> Result<(), HistoryError>;
+    async fn prune_below(&self, revision: Revision) -> Result<(), HistoryError>;
 
     /// Removes everything.
     async fn clear(&self) -> Result<(), HistoryError>;
@@ -190,7 +190,7 @@ impl History for MemoryHistory {
         self.lock().get(&mark.first).map(|(_, bytes)| bytes.clone()).ok_or_else(missing)
     }
 
-    async fn forget_below(&self, revision: Revision) -> Result<(), HistoryError> {
+    async fn prune_below(&self, revision: Revision) -> Result<(), HistoryError> {
         self.lock().retain(|_, (mark, _)| mark.last >= revision);
         Ok(())
     }

@@ -78,7 +78,7 @@ impl WatchHub {
                 groups.deliver(record);
             }
             if let Some(compacted) = effect.compacted {
-                groups.all().for_each(|group| group.forget_below(compacted));
+                groups.all().for_each(|group| group.prune_below(compacted));
             }
         }
     }
@@ -257,7 +257,7 @@ impl Group {
         });
     }
 
-    fn forget_below(&self, compacted: Revision) {
+    fn prune_below(&self, compacted: Revision) {
         let mut ring = lock(&self.ring);
         while let Some((revision, _)) = ring.items.front()
             && *revision < compacted
@@ -300,33 +300,33 @@ struct Watcher {
 }
 
 /// Where a watch stands towards its group's ring.
-enum Standing {
+enum RingPosition {
     Item(WatchItem),
     Behind,
     CaughtUp,
 }
 
 impl Watcher {
-    fn take_from_ring(&mut self, group: &Group) -> Result<Standing, WatchError> {
+    fn take_from_ring(&mut self, group: &Group) -> Result<RingPosition, WatchError> {
         let ring = lock(&group.ring);
         if let Some(reason) = &ring.stopped {
             return Err(WatchError::Stopped(reason.clone()));
         }
         if self.cursor < ring.floor {
-            return Ok(Standing::Behind);
+            return Ok(RingPosition::Behind);
         }
         let next = ring.items.partition_point(|(revision, _)| *revision <= self.cursor);
         if let Some((revision, events)) = ring.items.get(next) {
             let (revision, events) = (*revision, Arc::clone(events));
             drop(ring);
-            return Ok(Standing::Item(self.deliver(revision, events)));
+            return Ok(RingPosition::Item(self.deliver(revision, events)));
         }
         if ring.progress > self.reported {
             self.reported = ring.progress;
             self.cursor = self.cursor.max(ring.progress);
-            return Ok(Standing::Item(WatchItem::Progress(self.reported)));
+            return Ok(RingPosition::Item(WatchItem::Progress(self.reported)));
         }
-        Ok(Standing::CaughtUp)
+        Ok(RingPosition::CaughtUp)
     }
 
     /// Looks through a piece of the past.
@@ -378,9 +378,9 @@ impl WatchSource for Watcher {
             let mut changed = std::pin::pin!(group.changed.notified());
             changed.as_mut().enable();
             match self.take_from_ring(&group)? {
-                Standing::Item(item) => return Ok(item),
-                Standing::CaughtUp => changed.await,
-                Standing::Behind => match self.take_from_past().await? {
+                RingPosition::Item(item) => return Ok(item),
+                RingPosition::CaughtUp => changed.await,
+                RingPosition::Behind => match self.take_from_past().await? {
                     Some(item) => return Ok(item),
                     None => give_way().await,
                 },

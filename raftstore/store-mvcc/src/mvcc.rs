@@ -84,7 +84,7 @@ impl Mvcc {
 
     /// A store at `revision` that begins with live keys, store leases and settings of another one, all that
     /// was before compacted. The error says why they cannot be the state of a store.
-    pub fn beginning_with(
+    pub fn from_contents(
         revision: Revision,
         applied: (LogIndex, Term),
         kvs: impl Iterator<Item = KeyValue>,
@@ -191,7 +191,7 @@ pub struct Entry<'a> {
 
 impl Entry<'_> {
     /// Says which commands are about to be applied, which then takes less time.
-    pub fn expect<'c>(&self, commands: impl Iterator<Item = &'c Command>) {
+    pub fn prefetch<'c>(&self, commands: impl Iterator<Item = &'c Command>) {
         self.state.prefetch(commands.filter_map(first_put));
     }
 
@@ -247,7 +247,7 @@ impl Applying<'_> {
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResult, WriteError> {
-        txn.check().map_err(|fault| WriteError::Invalid(fault.to_string()))?;
+        txn.validate().map_err(|fault| WriteError::Invalid(fault.to_string()))?;
         let path = Path::choose(self.state, txn);
         self.state.admits(&path)?;
         // Nothing is refused from here on, so that nothing need be undone.

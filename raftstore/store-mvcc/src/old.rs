@@ -174,7 +174,7 @@ impl Record {
     }
 
     /// Bytes of keys and values that it ended.
-    pub(crate) fn ended_bytes(&self) -> u64 {
+    pub(crate) fn superseded_bytes(&self) -> u64 {
         self.ended().map(|old| old.bytes()).sum()
     }
 }

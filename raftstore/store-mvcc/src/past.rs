@@ -95,7 +95,7 @@ impl View {
     }
 
     /// Whether the newest revision's time is known: it was made by an entry that told it.
-    pub fn has_times(&self) -> bool {
+    pub fn has_timestamps(&self) -> bool {
         self.state().records.last().is_some_and(|record| record.made.at != WrittenAt::UNKNOWN)
     }
 

@@ -223,7 +223,7 @@ pub(crate) struct State {
     pub(crate) stored_bytes: u64,
     /// Bytes of keys and values that were ever ended here, since this state was restored: what two times
     /// differ in, is what the history between them holds.
-    pub(crate) ended_bytes: u64,
+    pub(crate) superseded_bytes: u64,
     pub(crate) keys: Index<Versions>,
     /// How many of them have a live value.
     pub(crate) live_count: u64,
@@ -248,7 +248,7 @@ impl State {
             live_hash: 0,
             lease_hash: 0,
             stored_bytes: 0,
-            ended_bytes: 0,
+            superseded_bytes: 0,
             keys: Index::new(),
             live_count: 0,
             records: Records::default(),
@@ -283,8 +283,8 @@ impl State {
         prefetch(made.iter().map(|record| record.changes.len()));
     }
 
-    /// [`crate::View::check_live`].
-    pub(crate) fn check_live(&self, from: &[u8], bytes_max: u64) -> Result<Option<Key>, Key> {
+    /// [`crate::View::verify_live_values`].
+    pub(crate) fn verify_live_values(&self, from: &[u8], bytes_max: u64) -> Result<Option<Key>, Key> {
         let mut bytes = 0;
         for versions in self.keys.range(KeyRange { start: Key::copy_from_slice(from), end: None }) {
             if bytes >= bytes_max {
@@ -389,7 +389,7 @@ impl State {
     /// Closes the revision that `draft` collected; none if nothing changed.
     pub(crate) fn commit(&mut self, draft: Draft) -> Option<RevisionRecord> {
         let Draft { events, changes, made, ops } = draft;
-        self.ops.note(ops);
+        self.ops.add_txn(ops);
         if events.is_empty() {
             return None;
         }
@@ -465,7 +465,7 @@ impl State {
         let kv = live.fields();
         self.live_count -= 1;
         self.live_hash = self.live_hash.wrapping_sub(live.hash());
-        self.ended_bytes += old.bytes();
+        self.superseded_bytes += old.bytes();
         // The revision that made it must not keep its value in memory.
         if let Some(record) = self.records.get_mut(kv.mod_revision) {
             let made =
@@ -530,12 +530,12 @@ mod tests {
             state.put(key.as_bytes(), b"value", StoreLeaseId(0), &mut draft);
         }
         state.commit(draft);
-        assert_eq!(state.check_live(b"", u64::MAX), Ok(None));
-        assert_eq!(state.check_live(b"", 1), Ok(Some(Key::from("b"))));
+        assert_eq!(state.verify_live_values(b"", u64::MAX), Ok(None));
+        assert_eq!(state.verify_live_values(b"", 1), Ok(Some(Key::from("b"))));
         let live = state.keys.get_mut(&b"b"[..]).and_then(|versions| versions.live.as_mut());
         let live = live.expect("it lives");
         *live = live.flipped(0);
-        assert_eq!(state.check_live(b"", u64::MAX), Err(Key::from("b")));
-        assert_eq!(state.check_live(b"c", u64::MAX), Ok(None));
+        assert_eq!(state.verify_live_values(b"", u64::MAX), Err(Key::from("b")));
+        assert_eq!(state.verify_live_values(b"c", u64::MAX), Ok(None));
     }
 }

@@ -118,7 +118,7 @@ impl Reader {
     }
 
     /// Counts a transaction that only reads, so many ranges, of a view.
-    pub fn note_read_txn(&self, ranges: usize) {
+    pub fn record_read_txn(&self, ranges: usize) {
         self.newest.ranges.fetch_add(ranges as u64, Ordering::Relaxed);
         self.newest.txns.fetch_add(u64::from(ranges > 1), Ordering::Relaxed);
     }
@@ -190,8 +190,8 @@ impl View {
 
     /// Compares live values with what they were made as, from a key on, about `bytes_max` of them. Says where to go
     /// on, if there are more. The error names a key whose value the machine's memory has changed.
-    pub fn check_live(&self, from: &[u8], bytes_max: u64) -> Result<Option<Key>, Key> {
-        self.state.check_live(from, bytes_max)
+    pub fn verify_live_values(&self, from: &[u8], bytes_max: u64) -> Result<Option<Key>, Key> {
+        self.state.verify_live_values(from, bytes_max)
     }
 
     /// The live value of one key.
@@ -240,8 +240,8 @@ impl View {
     }
 
     /// Bytes of keys and values that revisions applied here have overwritten or deleted so far.
-    pub fn ended_bytes(&self) -> u64 {
-        self.state.ended_bytes
+    pub fn superseded_bytes(&self) -> u64 {
+        self.state.superseded_bytes
     }
 
     pub(crate) fn record(&self, revision: Revision) -> Option<&Record> {

@@ -106,11 +106,11 @@ impl Keeper {
     }
 
     async fn move_on<E: Env>(&self, shared: &Shared<E>) -> Result<bool, HistoryError> {
-        shared.archive.forget_below(shared.reader.compacted()).await?;
+        shared.archive.prune_below(shared.reader.compacted()).await?;
         let (blocks, begun) = (shared.archive.block_count(), shared.env.now());
         let moved = shared.archive.advance(shared.reader.view()).await;
         if shared.archive.block_count() > blocks {
-            shared.counters.history_commits.note(shared.env.now().since(begun));
+            shared.counters.history_commits.observe(shared.env.now().since(begun));
         }
         moved
     }
@@ -157,7 +157,7 @@ fn free<E: Env>(shared: &Shared<E>, count: usize) -> bool {
 /// Fills an empty history from the newest snapshot and the log behind it: whether it is whole again.
 async fn refill<E: Env>(shared: &Shared<E>) -> io::Result<bool> {
     let failed = |error: HistoryError| io::Error::other(error);
-    let missing = shared.archive.begin_again().await.map_err(failed)?;
+    let missing = shared.archive.begin_rebuild().await.map_err(failed)?;
     tracing::warn!(up_to = missing.0, "filling the history again from the snapshot and the log");
     let archive = &shared.archive;
     let found = match shared.current.get() {
@@ -183,7 +183,7 @@ async fn refill<E: Env>(shared: &Shared<E>) -> io::Result<bool> {
         }
         archive.refill(&replay.view()).await.map_err(failed)?;
     }
-    let whole = archive.end_refill(missing);
+    let whole = archive.finish_rebuild(missing);
     if whole {
         tracing::info!("the history is whole again");
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use store_api::election::DEFAULT_MILLIS;
+use store_api::election_timeout::DEFAULT_MILLIS;
 use store_api::{Member, MemberId};
 use store_log::LogConfig;
 use store_mvcc::ArchiveConfig;
@@ -233,7 +233,7 @@ mod tests {
     fn every_election_time_that_may_be_wanted_leaves_room_for_heartbeats() {
         let timings = Timings::default();
         assert_eq!(timings.with_election(DEFAULT_MILLIS), timings);
-        for millis in store_api::election::MILLIS {
+        for millis in store_api::election_timeout::MILLIS_RANGE {
             let Timings { heartbeat, election_min, election_max, .. } = timings.with_election(millis);
             // openraft counts in milliseconds.
             assert!(heartbeat.as_millis() < election_min.as_millis() && election_min < election_max);

@@ -21,7 +21,7 @@ use futures::future::{Either, select};
 use openraft::AsyncRuntime;
 use serde::{Deserialize, Serialize};
 use store_api::MemberId;
-use store_api::metrics::Durations;
+use store_api::metrics::HistogramSnapshot;
 use store_env::{BootInstant, Env, PeerMethod};
 
 use crate::node::{Node, lock};
@@ -72,7 +72,7 @@ pub(crate) struct Meter {
 impl Meter {
     /// The mean time of the syncs since some looks ago. `running` is how long the one under way takes so
     /// far: a disk that hangs completes none.
-    pub(crate) fn look(&mut self, syncs: &Durations, running: Option<Duration>) -> Option<Duration> {
+    pub(crate) fn look(&mut self, syncs: &HistogramSnapshot, running: Option<Duration>) -> Option<Duration> {
         let (before, total_before) = self.looks.front().copied().unwrap_or((syncs.count, syncs.total));
         self.looks.push_back((syncs.count, syncs.total));
         if self.looks.len() > WINDOW_LOOKS {
@@ -252,7 +252,7 @@ mod tests {
     fn the_mean_is_of_the_last_looks_and_a_sync_that_hangs_counts() {
         let mut meter = Meter::default();
         let syncs =
-            |count, total_ms| Durations { count, total: Duration::from_millis(total_ms), within: Vec::new() };
+            |count, total_ms| HistogramSnapshot { count, total: Duration::from_millis(total_ms), buckets: Vec::new() };
         assert_eq!(meter.look(&syncs(100, 5_000), None), None);
         assert_eq!(meter.look(&syncs(110, 5_020), None), Some(Duration::from_millis(2)));
         assert_eq!(

@@ -200,7 +200,7 @@ async fn look_for_room<E: Env>(node: &Node<E>) {
     let full = {
         let mut disk = lock(&node.shared.disk_health);
         let wanted = if disk.full { reserve + reserve / 4 } else { reserve };
-        disk.full = free < wanted || node.shared.log.is_starved();
+        disk.full = free < wanted || node.shared.log.is_out_of_space();
         disk.full
     };
     let why = if full {

@@ -53,11 +53,11 @@ impl<E: Env> Node<E> {
             };
             match answer {
                 MembershipAnswer::Done => return Ok(()),
-                MembershipAnswer::Failed(why) => return Err(ChangeError::Refused(why)),
+                MembershipAnswer::Failed(why) => return Err(ChangeError::Rejected(why)),
                 MembershipAnswer::NotReady => return Err(ChangeError::NotReady(call.member())),
                 MembershipAnswer::NoVoterLeft => return Err(ChangeError::LastVoter(call.member())),
                 MembershipAnswer::QuorumLost(why) => return Err(ChangeError::QuorumLost(why)),
-                MembershipAnswer::NoMember => return Err(ChangeError::NoMember(call.member())),
+                MembershipAnswer::NoMember => return Err(ChangeError::MemberNotFound(call.member())),
                 MembershipAnswer::NotLearner => return Err(ChangeError::NotLearner(call.member())),
                 MembershipAnswer::AddressTaken(taken) => return Err(ChangeError::AddressTaken(taken)),
                 MembershipAnswer::NotLeader => {}

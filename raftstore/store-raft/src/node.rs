@@ -12,7 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::de::DeserializeOwned;
 use store_api::metrics::{DurationHistogram, StoreCounters};
 use store_api::status::MemberKind;
-use store_api::{LeaderLease, LogIndex, Member, MemberId, MemberRole, StoreStatus, Term, election};
+use store_api::{LeaderLease, LogIndex, Member, MemberId, MemberRole, StoreStatus, Term, election_timeout};
 use store_env::{BootInstant, Env, PeerMethod, PeerNet};
 use store_log::Log;
 use store_mvcc::{Archive, Reader, WatchHub};
@@ -217,7 +217,7 @@ impl<E: Env> Shared<E> {
     /// The term in which this member holds the leader lease now, and until when. Whoever acts on it has seen
     /// before that the term's first entry is applied: so a change of the election time is known here.
     pub(crate) fn lease_held(&self, now: BootInstant) -> Option<(Term, BootInstant)> {
-        let uneven = self.reader.setting(election::PRESENT).version > 0;
+        let uneven = self.reader.setting(election_timeout::CURRENT_SETTING).version > 0;
         self.lease_book().held(now, uneven)
     }
 
@@ -475,7 +475,7 @@ impl<E: Env> Node<E> {
             slow_applies: self.shared.progress.slow_applies.load(Ordering::Relaxed),
             ops: self.shared.reader.op_counts(),
             log_syncs: self.shared.log.syncs(),
-            history_commits: history_commits.read(),
+            history_commits: history_commits.snapshot(),
             peers: self.shared.env.net().traffic(),
         }
     }

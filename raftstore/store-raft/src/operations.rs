@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use store_api::{
-    ChangeError, HistoryHash, Key, LeaseLife, LogIndex, Member, MemberId, Operations, ReadError, Revision,
-    Setting, Standing, StoreLeaseId, Term, WriteError,
+    ChangeError, HistoryHash, Key, LeaseTtl, LogIndex, Member, MemberId, Operations, ReadError, Revision,
+    Setting, MemberStatus, StoreLeaseId, Term, WriteError,
 };
 use store_env::Env;
 
@@ -17,10 +17,10 @@ use crate::wire::MembershipCall;
 
 #[async_trait]
 impl<E: Env> Operations for Door<E> {
-    fn standing(&self) -> Standing {
+    fn member_status(&self) -> MemberStatus {
         let receiver = self.node.raft.server_metrics();
         let metrics = receiver.borrow_watched();
-        Standing {
+        MemberStatus {
             term: Term(metrics.vote.leader_id.term),
             leader: self.node.heard_of(metrics.current_leader),
             revision: self.node.shared.reader.revision(),
@@ -71,8 +71,8 @@ impl<E: Env> Operations for Door<E> {
         self.node.keep_alive(id, timeout).await
     }
 
-    async fn lease_life(&self, id: StoreLeaseId, timeout: Duration) -> Result<LeaseLife, WriteError> {
-        self.node.lease_life(id, timeout).await
+    async fn lease_ttl(&self, id: StoreLeaseId, timeout: Duration) -> Result<LeaseTtl, WriteError> {
+        self.node.lease_ttl(id, timeout).await
     }
 
     async fn add_learner(&self, member: Member, timeout: Duration) -> Result<(), ChangeError> {
@@ -91,14 +91,14 @@ impl<E: Env> Operations for Door<E> {
         self.change(MembershipCall::Update(member), timeout).await
     }
 
-    fn tell_progress(&self) -> Revision {
+    fn request_progress(&self) -> Revision {
         self.node.shared.hub.progress()
     }
 
     async fn transfer_leader(&self, to: MemberId) -> Result<(), ChangeError> {
         replica::transfer(&self.node, to).await.map_err(|error| match error {
             TransferError::NotLeader => ChangeError::NotLeader,
-            TransferError::NotVoter(id) => ChangeError::NoMember(id),
+            TransferError::NotVoter(id) => ChangeError::MemberNotFound(id),
             TransferError::Timeout => ChangeError::Unknown(error.to_string()),
         })
     }

@@ -155,7 +155,7 @@ async fn install<E: Env>(
 
 #[async_trait]
 impl<E: Env> PeerService for Service<E> {
-    async fn answer(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
+    async fn handle(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
         let node = self.node.upgrade().ok_or_else(|| refused("the replica is gone"))?;
         if let Some(reason) = node.shared.stop_reason() {
             return Err(refused(format!("the replica has stopped: {reason}")));

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use openraft::AsyncRuntime;
 use serde::{Deserialize, Serialize};
-use store_api::{Command, LogIndex, MemberId, Term, election};
+use store_api::{Command, LogIndex, MemberId, Term, election_timeout};
 use store_env::{Env, PeerMethod, PeerNet};
 
 use crate::folder;
@@ -106,7 +106,7 @@ async fn attend<E: Env>(node: &Node<E>) {
     if node.shared.profile_turn.swap(false, Ordering::Relaxed) {
         take(node).await;
     }
-    let Some(wanted) = election::decode(&node.shared.reader.setting(election::WANTED)) else { return };
+    let Some(wanted) = election_timeout::decode(&node.shared.reader.setting(election_timeout::DESIRED_SETTING)) else { return };
     let Some((term, present)) = node.present_profile() else { return };
     let Some(running) = versions(node).await else { return };
     match next(node.shared.config.member.id, present, wanted, &running) {
@@ -121,7 +121,7 @@ async fn attend<E: Env>(node: &Node<E>) {
             None => take(node).await,
         },
         Some(Next::Change(millis)) => {
-            let (name, value) = (election::PRESENT.to_owned(), election::encode(millis));
+            let (name, value) = (election_timeout::CURRENT_SETTING.to_owned(), election_timeout::encode(millis));
             let change = Command::Set { name, expected: present.version, value };
             match node.propose_as_leader(term, change, "set-election").await {
                 Ok(_) => tracing::info!(millis, wanted, "the members take another election time"),
@@ -153,10 +153,10 @@ async fn take<E: Env>(node: &Node<E>) {
 
 /// The cluster's profile as far as it was applied here.
 fn present<E: Env>(shared: &Shared<E>) -> Option<Profile> {
-    let setting = shared.reader.setting(election::PRESENT);
+    let setting = shared.reader.setting(election_timeout::CURRENT_SETTING);
     let election_millis = match setting.version {
         0 => shared.config.timings.election_millis(),
-        _ => election::decode(&setting)?,
+        _ => election_timeout::decode(&setting)?,
     };
     Some(Profile { version: setting.version, election_millis })
 }

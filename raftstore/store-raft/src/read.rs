@@ -83,7 +83,7 @@ impl<E: Env> Node<E> {
         let view = self.shared.reader.view();
         let read = Deadline::<E>::after(timeout).limit(view.read_txn(txn)).await;
         if let Some(Ok(result)) = &read {
-            self.shared.reader.note_read_txn(txn.compare.len() + result.results.len());
+            self.shared.reader.record_read_txn(txn.compare.len() + result.results.len());
         }
         read.unwrap_or_else(|| Err(ReadError::Unavailable("what it reads came too late".to_owned())))
     }

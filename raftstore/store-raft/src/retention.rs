@@ -18,12 +18,12 @@ const SAMPLES_MAX: usize = 512;
 pub(crate) struct Newest {
     pub(crate) revision: Revision,
     /// Bytes of values that were ever ended.
-    pub(crate) ended_bytes: u64,
+    pub(crate) superseded_bytes: u64,
 }
 
 impl Newest {
     pub(crate) fn of(view: &View) -> Newest {
-        Newest { revision: view.revision(), ended_bytes: view.ended_bytes() }
+        Newest { revision: view.revision(), superseded_bytes: view.superseded_bytes() }
     }
 }
 
@@ -58,7 +58,7 @@ impl Keeper {
                 .find(|sample| now.since(sample.at) >= max_age)
                 .map(|s| s.newest.revision)
         };
-        let held = |sample: &Sample| newest.ended_bytes - sample.newest.ended_bytes;
+        let held = |sample: &Sample| newest.superseded_bytes - sample.newest.superseded_bytes;
         // The oldest at which the rest is within a limit; nothing, if all of it is.
         let within = |limit: u64, revisions: u64| {
             let fits = |sample: &&Sample| {
@@ -78,7 +78,7 @@ impl Keeper {
 
     fn sample(&mut self, now: BootInstant, newest: Newest) {
         let went_back = |last: &Sample| {
-            newest.ended_bytes < last.newest.ended_bytes || newest.revision < last.newest.revision
+            newest.superseded_bytes < last.newest.superseded_bytes || newest.revision < last.newest.revision
         };
         if self.samples.back().is_some_and(went_back) {
             self.samples.clear();
@@ -92,7 +92,7 @@ impl Keeper {
         let steps = u64::from(STEPS);
         let Retention { min_age, bytes, bytes_hard, revisions, .. } = &self.retention;
         let due = now.since(last.at) >= *min_age / STEPS
-            || newest.ended_bytes - last.newest.ended_bytes >= bytes.min(bytes_hard) / steps
+            || newest.superseded_bytes - last.newest.superseded_bytes >= bytes.min(bytes_hard) / steps
             || newest.revision.0 - last.newest.revision.0 >= (revisions / steps).max(1);
         if due && last.newest != newest {
             self.samples.push_back(Sample { at: now, newest });
@@ -131,7 +131,7 @@ mod tests {
     fn after(retention: Retention, bytes: u64, seconds: u64) -> Option<u64> {
         let mut keeper = Keeper::new(retention);
         let newest =
-            |second: u64| Newest { revision: Revision(second * 10), ended_bytes: second * 10 * bytes };
+            |second: u64| Newest { revision: Revision(second * 10), superseded_bytes: second * 10 * bytes };
         let mut target = None;
         for second in 1..=seconds {
             target = target.max(keeper.update(at(second), newest(second)));
@@ -176,10 +176,10 @@ mod tests {
     fn samples_are_bounded_and_a_new_state_begins_anew() {
         let mut keeper = Keeper::new(retention());
         for second in 0..5_000 {
-            let newest = Newest { revision: Revision(second * 100), ended_bytes: second };
+            let newest = Newest { revision: Revision(second * 100), superseded_bytes: second };
             keeper.update(at(second), newest);
         }
         assert!(keeper.samples.len() <= SAMPLES_MAX);
-        assert_eq!(keeper.update(at(5_001), Newest { revision: Revision(600_000), ended_bytes: 5 }), None);
+        assert_eq!(keeper.update(at(5_001), Newest { revision: Revision(600_000), superseded_bytes: 5 }), None);
     }
 }

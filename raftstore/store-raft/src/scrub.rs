@@ -83,7 +83,7 @@ async fn mind_memory<E: Env>(node: &Node<E>) {
         let begun = node.shared.env.now();
         let mut next = Some(Key::new());
         while let Some(from) = next {
-            let looked = node.shared.reader.view().check_live(&from, LIVE_BYTES);
+            let looked = node.shared.reader.view().verify_live_values(&from, LIVE_BYTES);
             next = match looked {
                 Ok(more) => more,
                 Err(key) => {

@@ -184,8 +184,8 @@ impl<E: Env> SnapshotStore<E> {
             let mut loaded = self.load(&path, archive, Moving::Excess).await;
             if loaded.as_ref().is_err_and(is_damaged_history) {
                 tracing::error!("the history directory tells of another past than the snapshot: built anew");
-                archive.begin_again().await.map_err(io::Error::other)?;
-                archive.end_refill(Revision(0));
+                archive.begin_rebuild().await.map_err(io::Error::other)?;
+                archive.finish_rebuild(Revision(0));
                 loaded = self.load(&path, archive, Moving::Excess).await;
             }
             match loaded {
@@ -261,7 +261,7 @@ impl<E: Env> SnapshotStore<E> {
         let mut written = Sum::default();
         loop {
             let frame = frames.next().await.map_err(|error| match error {
-                HistoryError::NoRoom => io::Error::new(io::ErrorKind::StorageFull, error),
+                HistoryError::NoSpace => io::Error::new(io::ErrorKind::StorageFull, error),
                 error => io::Error::other(error),
             })?;
             batch.extend_from_slice(frame.as_deref().unwrap_or_default());
@@ -284,7 +284,7 @@ impl<E: Env> SnapshotStore<E> {
     pub(crate) async fn arrive(&self, archive: &Arc<Archive>) -> io::Result<Arriving<E>> {
         let temporary = self.temporary("arriving");
         let file = self.env.disk().open(&temporary, OpenMode::CreateNew).await?;
-        archive.begin_arriving();
+        archive.begin_incoming();
         let (reader, archive) = (SnapshotReader::with_archive(archive.clone()), archive.clone());
         Ok(Arriving { file, temporary, reader, archive, is_declined: false, received: Sum::default() })
     }
@@ -327,7 +327,7 @@ impl<E: Env> SnapshotStore<E> {
     /// `pause` after each mebibyte.
     pub(crate) async fn scrub(&self, snapshot: &SnapshotFile, pause: Duration) -> io::Result<()> {
         let file = self.file(&snapshot.path).await?;
-        file.forget_cached().await;
+        file.drop_page_cache().await;
         self.verify(&file, snapshot.sum, pause).await
     }
 
@@ -406,7 +406,7 @@ impl<E: Env> Arriving<E> {
         }
         let (archive, view) = (self.archive.clone(), self.reader.view());
         // On a task of its own, which ends by itself: a caller that gives up must not leave it half done.
-        let moved = E::Runtime::spawn(async move { archive.advance_arriving(view).await }).await;
+        let moved = E::Runtime::spawn(async move { archive.advance_incoming(view).await }).await;
         if !matches!(moved, Ok(Ok(_))) {
             tracing::warn!(
                 "the old values of a snapshot that arrives stay in memory: history takes none now"
@@ -417,7 +417,7 @@ impl<E: Env> Arriving<E> {
 
     /// All pieces are here: checks the whole and makes it durable, still under its temporary name.
     pub(crate) async fn finish(self) -> io::Result<SnapshotData> {
-        if !self.archive.has_arriving() {
+        if !self.archive.is_incoming_intact() {
             return Err(io::Error::other("the history, which had a part of it, was built anew meanwhile"));
         }
         let restored = Restored::of_reader(self.reader)?;

@@ -196,7 +196,7 @@ impl<E: Env> StateMachine<E> {
         }
         let boot = self.outside.boot;
         Ok(lock(&self.mvcc).entry(at, term, |entry| {
-            entry.expect(envelopes.iter().map(|envelope| &envelope.command));
+            entry.prefetch(envelopes.iter().map(|envelope| &envelope.command));
             let keeps_answer = envelopes.len() <= ANSWERED_PROPOSALS_MAX;
             envelopes
                 .iter()
@@ -224,7 +224,7 @@ impl<E: Env> StateMachine<E> {
     fn note_level(&self) {
         if self.extra.window.is_gathered() {
             self.outside.levels.note(GATHERED_LEVEL);
-        } else if self.mvcc().view().has_times() {
+        } else if self.mvcc().view().has_timestamps() {
             self.outside.levels.note(STAMPED_LEVEL);
         }
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
-use store_api::{LeaseLife, StoreLeaseId, Term, WriteError};
+use store_api::{LeaseTtl, StoreLeaseId, Term, WriteError};
 use store_env::{Env, PeerMethod, PeerNet};
 use store_mvcc::StoreLease;
 
@@ -106,11 +106,11 @@ impl<E: Env> Node<E> {
     }
 
     /// How long a store lease goes on, as the holder of the leader lease counts.
-    pub(crate) async fn lease_life(
+    pub(crate) async fn lease_ttl(
         &self,
         id: StoreLeaseId,
         timeout: Duration,
-    ) -> Result<LeaseLife, WriteError> {
+    ) -> Result<LeaseTtl, WriteError> {
         let deadline = Deadline::<E>::after(timeout);
         loop {
             let leader = self.leader();
@@ -129,7 +129,7 @@ impl<E: Env> Node<E> {
             match answer {
                 LeaseLifeAnswer::Alive { granted_ms, left_ms } => {
                     let [granted, left] = [granted_ms, left_ms].map(Duration::from_millis);
-                    return Ok(LeaseLife { granted, left });
+                    return Ok(LeaseTtl { granted, left });
                 }
                 LeaseLifeAnswer::NotFound => return Err(WriteError::LeaseNotFound(id)),
                 LeaseLifeAnswer::NotLeader => {}

@@ -107,7 +107,7 @@ impl Generation {
         guard(|| match self.db() {
             // sled writes when it opens.
             Err(sled::Error::Io(error)) if error.kind() == io::ErrorKind::StorageFull => {
-                Ok(Err(HistoryError::NoRoom))
+                Ok(Err(HistoryError::NoSpace))
             }
             db => Ok(Ok(db?.open_tree(name(shelf))?.get(name(first))?.map(Bytes::from_owner))),
         })?

@@ -194,7 +194,7 @@ impl Shared {
         generation.map_or(Ok(None), |generation| generation.read(mark.first))?.ok_or_else(missing)
     }
 
-    fn forget_below(&self, revision: Revision) -> Result<(), HistoryError> {
+    fn prune_below(&self, revision: Revision) -> Result<(), HistoryError> {
         let mut state = self.lock();
         let state = &mut *state;
         while let Some(oldest) = state.generations.first_entry()
@@ -233,8 +233,8 @@ impl History for SledHistory {
         self.on_thread(move |shared| shared.read(mark)).await
     }
 
-    async fn forget_below(&self, revision: Revision) -> Result<(), HistoryError> {
-        self.on_thread(move |shared| shared.forget_below(revision)).await
+    async fn prune_below(&self, revision: Revision) -> Result<(), HistoryError> {
+        self.on_thread(move |shared| shared.prune_below(revision)).await
     }
 
     async fn clear(&self) -> Result<(), HistoryError> {

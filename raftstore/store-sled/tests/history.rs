@@ -109,12 +109,12 @@ async fn compaction_gives_the_disk_back() {
     for round in 0..10 {
         fill(&mut mvcc, 1 + round * 1000..1 + (round + 1) * 1000);
         advance(&archive, &mvcc).await;
-        archive.forget_below(Revision((round + 1) * 1000 - 100)).await.expect("forgotten");
+        archive.prune_below(Revision((round + 1) * 1000 - 100)).await.expect("forgotten");
         high = high.max(databases(&root).len());
     }
     assert!(high <= 4, "{high} databases for 100 kB that are needed");
     assert!(history.disk_bytes() < 8 << 20, "{} bytes", history.disk_bytes());
-    archive.forget_below(Revision(20_000)).await.expect("forgotten");
+    archive.prune_below(Revision(20_000)).await.expect("forgotten");
     assert_eq!(databases(&root), Vec::<PathBuf>::new());
 }
 

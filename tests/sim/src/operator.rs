@@ -129,7 +129,7 @@ impl Operator {
             let is_made = match &answer {
                 Some(Ok(())) => true,
                 // An earlier attempt got as far as this.
-                Some(Err(ChangeError::NoMember(_))) => change == Change::Remove,
+                Some(Err(ChangeError::MemberNotFound(_))) => change == Change::Remove,
                 Some(Err(ChangeError::NotLearner(_))) => change == Change::Promote,
                 Some(Err(_)) | None => false,
             };

@@ -85,7 +85,7 @@ async fn back_up_and_restore(world: World) {
     });
     // The store goes on meanwhile.
     write(&world, &before[2], writes + 1).await;
-    let content = Content::of_snapshot(&taking.await.expect("it runs")).expect("it is whole");
+    let content = Content::from_snapshot(&taking.await.expect("it runs")).expect("it is whole");
     let kept = content.kvs.first().map_or(0, |kv| number(&kv.value));
     assert!((acknowledged..=writes + 1).contains(&kept), "{kept} is kept, {acknowledged} was acknowledged");
     drop(before);
@@ -96,7 +96,7 @@ async fn back_up_and_restore(world: World) {
     for member in &members {
         let (content, all) = (content.clone(), members.clone());
         let planted = world.start(member.id, move |env| async move {
-            let state = content.begin(BUMP, backup::RESTORED_AT).expect("a state");
+            let state = content.restore(BUMP, backup::RESTORED_AT).expect("a state");
             backup::restore(&env, &state, &all).await
         });
         planted.await.expect("nobody kills it").expect("planted");

@@ -38,7 +38,7 @@ struct Echo {
 
 #[async_trait]
 impl PeerService for Echo {
-    async fn answer(&self, _: MemberId, _: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
+    async fn handle(&self, _: MemberId, _: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
         self.calls.lock().expect("no panic under it").push(body.clone());
         SimRuntime::sleep(millis(1)).await;
         Ok(body)

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use sim::env::{self, Death, SimEnv, World, WorldConfig};
 use store_api::{
     Command, Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Txn, WriteContext,
-    election,
+    election_timeout,
 };
 use store_raft::{Replica, ReplicaConfig};
 use tokio::sync::oneshot;
@@ -95,7 +95,7 @@ async fn change(world: World) {
     let mut cluster = Cluster { world: world.clone(), runs: BTreeMap::new() };
     world.members().into_iter().for_each(|id| cluster.start(id));
     let mut writes = Vec::new();
-    for (expected, wanted) in [(0, 700), (1, election::DEFAULT_MILLIS)] {
+    for (expected, wanted) in [(0, 700), (1, election_timeout::DEFAULT_MILLIS)] {
         let calm = world.now() + TROUBLE;
         let mut strike = world.now() + WAIT;
         for look in 0_u64.. {
@@ -109,7 +109,7 @@ async fn change(world: World) {
             }
             if look.is_multiple_of(200) {
                 // Refused once it is set.
-                let (name, value) = (election::WANTED.to_owned(), election::encode(wanted));
+                let (name, value) = (election_timeout::DESIRED_SETTING.to_owned(), election_timeout::encode(wanted));
                 drop(cluster.propose(any, Command::Set { name, expected, value }));
             }
             if world.now() >= strike {

@@ -116,7 +116,7 @@ async fn lose_a_quorum(world: World) {
     let kvs = view.range(&Range::now(KeyRange::all())).expect("now").kvs;
     let kvs = kvs.iter().map(|kv| store_api::KeyValue::clone(kv));
     let fresh =
-        Mvcc::beginning_with(bumped, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
+        Mvcc::from_contents(bumped, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
             .expect("a state");
 
     // It is durable once it says so.

@@ -112,7 +112,7 @@ impl Store for TestStore {
             keys: self.reader.view().key_count(),
             stored_bytes: self.reader.view().stored_bytes(),
             quota_bytes: 1 << 30,
-            election_millis: store_api::election::DEFAULT_MILLIS,
+            election_millis: store_api::election_timeout::DEFAULT_MILLIS,
             counters: store_api::metrics::StoreCounters::default(),
             matched: Vec::new(),
         }

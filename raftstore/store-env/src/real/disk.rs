@@ -198,7 +198,7 @@ impl DiskFile for RealFile {
         self.with(|file| Ok(file.metadata()?.len())).await
     }
 
-    async fn forget_cached(&self) {
+    async fn drop_page_cache(&self) {
         // A file system that does not take the hint goes on answering from memory.
         self.with(|file| Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)).await.ok();
     }
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(disk.list(dir).await?, vec![PathBuf::from("two")]);
         let again = disk.open(&dir.join("two"), OpenMode::Read).await?;
         assert_eq!(again.size().await?, 14);
-        again.forget_cached().await;
+        again.drop_page_cache().await;
         assert_eq!(again.read_at(0, 100).await?, Bytes::from_static(b"\0\0\0\0xy\0\0longer"));
         assert_eq!(again.read_at(5, 2).await?, Bytes::from_static(b"y\0"));
 

@@ -13,7 +13,7 @@ use futures::{StreamExt, stream};
 use store_api::{Member, MemberId};
 use store_backup::etcd;
 use store_env::real::{RealDisk, RealEnv};
-use store_etcd::{EtcdServer, Limits, Listen, Parts, SnapshotBlob, SnapshotForm, SnapshotSource};
+use store_etcd::{EtcdServer, Limits, Listen, Parts, SnapshotBlob, SnapshotFormat, SnapshotSource};
 use store_raft::backup::Backups;
 use store_raft::transport::grpc::{PeerAuth, PeerListener, TonicNet};
 use store_raft::{Replica, ReplicaConfig};
@@ -25,8 +25,8 @@ struct Snapshots(Arc<dyn Backups>);
 
 #[async_trait]
 impl SnapshotSource for Snapshots {
-    async fn take(&self, form: SnapshotForm) -> Result<SnapshotBlob, String> {
-        assert_eq!(form, SnapshotForm::Etcd, "etcd's clients know no other");
+    async fn take(&self, form: SnapshotFormat) -> Result<SnapshotBlob, String> {
+        assert_eq!(form, SnapshotFormat::Etcd, "etcd's clients know no other");
         let (view, _pin) = self.0.view();
         let mut file = Cursor::new(Vec::new());
         let bytes = etcd::export(&view, &mut file).await.map_err(|error| error.to_string())?;

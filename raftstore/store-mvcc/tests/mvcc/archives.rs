@@ -50,8 +50,8 @@ impl History for Fragile {
         Ok(Bytes::from(damaged))
     }
 
-    async fn forget_below(&self, revision: Revision) -> Result<(), HistoryError> {
-        self.blocks.forget_below(revision).await
+    async fn prune_below(&self, revision: Revision) -> Result<(), HistoryError> {
+        self.blocks.prune_below(revision).await
     }
 
     async fn clear(&self) -> Result<(), HistoryError> {
@@ -128,7 +128,7 @@ fn a_restored_store_takes_up_the_history_that_it_finds() {
     for store in [&mut mvcc, &mut plain] {
         apply(store, &Command::Compact { revision: Revision(30) }).expect("compacted");
     }
-    block_on(archive.forget_below(Revision(30))).expect("forgotten");
+    block_on(archive.prune_below(Revision(30))).expect("forgotten");
     check_same(&mvcc, &plain);
 
     let again = open(history);
@@ -152,11 +152,11 @@ fn a_state_that_arrives_leaves_memory_while_the_present_one_goes_on() {
     let mut leader = Mvcc::new();
     fill(&mut leader);
     fill(&mut leader);
-    archive.begin_arriving();
+    archive.begin_incoming();
     let mut reader = SnapshotReader::with_archive(archive.clone());
     for frame in frames(&leader, "", 100) {
         reader.push(&frame).expect("whole");
-        while block_on(archive.advance_arriving(reader.view())).expect("it moves") {}
+        while block_on(archive.advance_incoming(reader.view())).expect("it moves") {}
         advance(&archive, &mvcc);
     }
     check_same(&mvcc, &plain);
@@ -165,15 +165,15 @@ fn a_state_that_arrives_leaves_memory_while_the_present_one_goes_on() {
         let read = arrived.view().range(&at(revision));
         assert!(matches!(read, Err(ReadError::Unavailable(_))), "{revision} is in memory: {read:?}");
     }
-    assert!(archive.has_arriving());
+    assert!(archive.is_incoming_intact());
     mvcc.install(arrived);
     check_same(&mvcc, &leader);
     advance(&archive, &mvcc);
     check_same(&mvcc, &leader);
 
-    archive.begin_arriving();
-    block_on(archive.begin_again()).expect("cleared");
-    assert!(!archive.has_arriving(), "what it had there is gone");
+    archive.begin_incoming();
+    block_on(archive.begin_rebuild()).expect("cleared");
+    assert!(!archive.is_incoming_intact(), "what it had there is gone");
 }
 
 #[test]
@@ -190,9 +190,9 @@ fn history_of_another_past_is_noticed_and_replaced() {
     }
     let doubt = block_on(other.advance(mvcc.view()));
     assert!(matches!(doubt, Err(HistoryError::Damaged(_))), "{doubt:?}");
-    let missing = block_on(other.begin_again()).expect("cleared");
+    let missing = block_on(other.begin_rebuild()).expect("cleared");
     assert_eq!(missing, Revision(0), "nothing had left memory");
-    assert!(other.end_refill(missing));
+    assert!(other.finish_rebuild(missing));
     advance(&other, &mvcc);
     check_same(&mvcc, &plain);
 }
@@ -209,12 +209,12 @@ fn readers_wait_while_a_damaged_history_is_built_anew() {
     assert_eq!(read.as_mut().now_or_never(), None, "it waits");
     assert!(archive.damaged().is_some());
 
-    let missing = block_on(archive.begin_again()).expect("cleared");
+    let missing = block_on(archive.begin_rebuild()).expect("cleared");
     let mut scratch = Mvcc::with_archive(archive.clone());
-    assert!(!archive.end_refill(missing), "it is not yet whole");
+    assert!(!archive.finish_rebuild(missing), "it is not yet whole");
     fill(&mut scratch);
     block_on(archive.refill(&scratch.view())).expect("refilled");
-    assert!(archive.end_refill(missing));
+    assert!(archive.finish_rebuild(missing));
     assert_eq!(block_on(read), plain.view().range(&range));
     advance(&archive, &mvcc);
     check_same(&mvcc, &plain);
@@ -242,14 +242,14 @@ fn what_a_snapshot_needs_is_not_forgotten() {
     let mut writer = mvcc.view().snapshot(Bytes::new(), 100);
     let early = mvcc.view();
     apply(&mut mvcc, &Command::Compact { revision: Revision(50) }).expect("compacted");
-    block_on(archive.forget_below(Revision(50))).expect("asked");
+    block_on(archive.prune_below(Revision(50))).expect("asked");
     let mut seen = Vec::new();
     while let Some(frame) = block_on(writer.next()).expect("still there") {
         seen.push(frame);
     }
     assert_eq!(seen, frames(&plain, "", 100));
     drop(writer);
-    block_on(archive.forget_below(Revision(50))).expect("asked");
+    block_on(archive.prune_below(Revision(50))).expect("asked");
     let gone = block_on(early.read(&at(20)));
     assert!(matches!(gone, Err(ReadError::Compacted { .. })), "{gone:?}");
 }

@@ -157,7 +157,7 @@ fn a_random_history_is_as_the_model_has_it() {
             }
             // Whoever only reads is answered the same without an entry.
             if let (Command::Txn(txn), Ok(CommandOutcome::Txn(applied))) = (&command, &seen)
-                && txn.only_reads()
+                && txn.is_read_only()
             {
                 let read = block_on(mvcc.view().read_txn(txn));
                 assert_eq!(read.as_ref(), Ok(applied), "seed {seed}, step {step}: {command:?}");

@@ -15,7 +15,7 @@ fn later(state: &Mvcc) -> Mvcc {
     let live = view.range(&Range::now(KeyRange::all())).expect("now").kvs;
     let revision = Revision(view.revision().0 + 1000);
     let kvs = live.iter().map(|kv| store_api::KeyValue::clone(kv));
-    Mvcc::beginning_with(revision, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
+    Mvcc::from_contents(revision, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
         .expect("a state")
 }
 

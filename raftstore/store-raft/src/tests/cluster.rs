@@ -64,7 +64,7 @@ impl PeerNet for LocalNet {
         timeout: Duration,
     ) -> Result<Bytes, PeerCallError> {
         let service = self.service(to.id).ok_or_else(|| PeerCallError::Unreachable("cut".into()))?;
-        let answer = tokio::time::timeout(timeout, service.answer(self.me, method, body))
+        let answer = tokio::time::timeout(timeout, service.handle(self.me, method, body))
             .await
             .map_err(|_| PeerCallError::Timeout)??;
         self.service(to.id).ok_or(PeerCallError::Timeout)?;

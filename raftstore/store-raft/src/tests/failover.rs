@@ -93,7 +93,7 @@ async fn an_isolated_leader_loses_the_lease_before_another_has_it_and_proves_no_
 async fn members_that_are_cut_off_say_that_nobody_leads() {
     let cluster = Cluster::start(3).await;
     let led = |cluster: &Cluster, count: usize| {
-        let leader = |id: &u64| cluster.replica(*id).operations().standing().leader;
+        let leader = |id: &u64| cluster.replica(*id).operations().member_status().leader;
         let led = cluster.ids().iter().filter_map(leader).count();
         (led == count).then_some(())
     };

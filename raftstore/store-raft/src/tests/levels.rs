@@ -86,7 +86,7 @@ async fn members_of_two_levels_run_together_under_load_and_the_way_back_is_open_
     let through = cluster.holder().await;
     let refused = cluster.replica(through).add_learner(member(4), WAIT).await;
     assert!(
-        matches!(&refused, Err(ChangeError::Refused(why)) if why.contains("newer release")),
+        matches!(&refused, Err(ChangeError::Rejected(why)) if why.contains("newer release")),
         "{refused:?}"
     );
     cluster.kill(4).await;

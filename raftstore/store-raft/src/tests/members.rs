@@ -79,7 +79,7 @@ async fn what_would_cost_the_quorum_is_refused_and_the_dead_member_is_replaced()
         assert!(why.contains(&format!("or remove, {dead}")), "{why}");
     }
     let unknown = cluster.remove(one, 9).await;
-    assert_eq!(unknown, Err(ChangeError::NoMember(MemberId(9))));
+    assert_eq!(unknown, Err(ChangeError::MemberNotFound(MemberId(9))));
     assert_eq!(
         cluster.replica(one).promote(MemberId(other), WAIT).await,
         Err(ChangeError::NotLearner(MemberId(other)))

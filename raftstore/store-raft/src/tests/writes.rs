@@ -121,7 +121,7 @@ async fn a_store_lease_expires_unless_it_is_kept_alive() {
     }
     // Whoever leads anew gives every store lease its full time again.
     let expired = async {
-        while replica.node.lease_life(left, WAIT).await.is_ok() {
+        while replica.node.lease_ttl(left, WAIT).await.is_ok() {
             assert_eq!(replica.keep_alive(kept, WAIT).await, Ok(4));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -142,7 +142,7 @@ async fn a_store_lease_is_known_to_the_leader_as_soon_as_a_follower_answers_for_
         let grant = Command::LeaseGrant { id: lease, ttl_seconds: 60 };
         store.propose(grant, WriteContext::default(), WAIT).await.expect("a grant");
         assert_eq!(replica.keep_alive(lease, WAIT).await, Ok(60));
-        assert!(replica.node.lease_life(lease, WAIT).await.is_ok());
+        assert!(replica.node.lease_ttl(lease, WAIT).await.is_ok());
     }
 }
 

@@ -285,7 +285,7 @@ impl PeerNet for TonicNet {
             match &called {
                 Ok(Ok(answer)) => {
                     counts.note(sent, answer.len());
-                    counts.round_trips.note(begun.elapsed());
+                    counts.round_trips.observe(begun.elapsed());
                 }
                 _ => drop(counts.failures.fetch_add(1, Ordering::Relaxed)),
             }

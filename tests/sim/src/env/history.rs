@@ -132,7 +132,7 @@ impl History for SimHistory {
         self.lock().blocks.get(&mark.first).map(|(_, bytes)| bytes.clone()).ok_or_else(missing)
     }
 
-    async fn forget_below(&self, revision: Revision) -> Result<(), HistoryError> {
+    async fn prune_below(&self, revision: Revision) -> Result<(), HistoryError> {
         self.lock().blocks.retain(|_, (mark, _)| mark.last >= revision);
         Ok(())
     }

@@ -175,7 +175,7 @@ impl SimNet {
         let answer = match service {
             None => Err(PeerCallError::Unreachable(format!("member {to} does not run"))),
             Some(service) => {
-                let handler = async move { service.answer(from, method, body).await };
+                let handler = async move { service.handle(from, method, body).await };
                 // A member that is killed over it gives no answer at all.
                 match SimRuntime::spawn_as(Tag::member(to), handler).await {
                     Ok(answer) => answer,

@@ -256,7 +256,7 @@ async fn take(net: TonicNet, named: Option<MemberId>, call: Call) -> Result<Byte
     }
     let service = net.service().ok_or_else(|| PeerCallError::Unreachable("it is starting".to_owned()))?;
     let received = call.body.len();
-    let answer = service.answer(from, method, call.body).await;
+    let answer = service.handle(from, method, call.body).await;
     if let Some(counts) = net.inner.traffic.of(from) {
         counts.note(answer.as_ref().map_or(0, Bytes::len), received);
     }

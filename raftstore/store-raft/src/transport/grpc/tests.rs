@@ -38,7 +38,7 @@ struct Echo;
 
 #[async_trait]
 impl PeerService for Echo {
-    async fn answer(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
+    async fn handle(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
         match method {
             PeerMethod::Status => Err(PeerCallError::Refused("no".into())),
             PeerMethod::Append => std::future::pending().await,
@@ -60,7 +60,7 @@ impl Drop for GivenUp {
 
 #[async_trait]
 impl PeerService for Waiting {
-    async fn answer(&self, _: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
+    async fn handle(&self, _: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
         if method != PeerMethod::Append {
             return Ok(body);
         }

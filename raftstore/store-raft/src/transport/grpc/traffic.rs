@@ -54,7 +54,7 @@ impl Traffic {
             sent_bytes: counts.sent_bytes.load(Ordering::Relaxed),
             received_bytes: counts.received_bytes.load(Ordering::Relaxed),
             failures: counts.failures.load(Ordering::Relaxed),
-            round_trips: counts.round_trips.read(),
+            round_trips: counts.round_trips.snapshot(),
         };
         peers.iter().map(read).collect()
     }

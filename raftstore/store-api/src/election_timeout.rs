@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::metrics::{Durations, StoreCounters};
+use crate::metrics::{HistogramSnapshot, StoreCounters};
 use crate::txn::Setting;
 
 /// The setting that says which election time the members run, or are taking over.
-pub const PRESENT: &str = "raft/election";
+pub const CURRENT_SETTING: &str = "raft/election";
 /// The setting that says which one is wanted.
-pub const WANTED: &str = "raft/election-wanted";
+pub const DESIRED_SETTING: &str = "raft/election-wanted";
 /// What members run that were never told another, in milliseconds.
 pub const DEFAULT_MILLIS: u32 = 330;
 /// What may be wanted, in milliseconds.
-pub const MILLIS: RangeInclusive<u32> = 100..=10_000;
+pub const MILLIS_RANGE: RangeInclusive<u32> = 100..=10_000;
 /// So many round trips should fit into an election time: etcd's rule.
 const ROUND_TRIPS: u32 = 10;
 
@@ -28,7 +28,7 @@ pub fn encode(millis: u32) -> Bytes {
 /// The election time of a setting, if it was ever set.
 pub fn decode(setting: &Setting) -> Option<u32> {
     let bytes = <[u8; 4]>::try_from(&setting.value[..]).ok()?;
-    Some(u32::from_le_bytes(bytes)).filter(|millis| MILLIS.contains(millis))
+    Some(u32::from_le_bytes(bytes)).filter(|millis| MILLIS_RANGE.contains(millis))
 }
 
 /// The election time, in milliseconds, that fits what a member measured: etcd's ten round trips, each with a
@@ -37,14 +37,14 @@ pub fn recommended(counters: &StoreCounters) -> u32 {
     let round_trip = counters.peers.iter().map(|peer| slowest(&peer.round_trips)).max().unwrap_or_default();
     let needed = (round_trip + slowest(&counters.log_syncs)) * ROUND_TRIPS;
     let millis = u32::try_from(needed.as_millis()).unwrap_or(u32::MAX);
-    millis.clamp(DEFAULT_MILLIS, *MILLIS.end())
+    millis.clamp(DEFAULT_MILLIS, *MILLIS_RANGE.end())
 }
 
 /// What 99 of 100 did not exceed, by the bound of their bucket.
-fn slowest(durations: &Durations) -> Duration {
+fn slowest(durations: &HistogramSnapshot) -> Duration {
     let wanted = (durations.count * 99).div_ceil(100);
-    let bucket = durations.within.iter().find(|(_, count)| *count >= wanted);
-    bucket.or(durations.within.last()).map_or(Duration::ZERO, |(bound, _)| *bound)
+    let bucket = durations.buckets.iter().find(|(_, count)| *count >= wanted);
+    bucket.or(durations.buckets.last()).map_or(Duration::ZERO, |(bound, _)| *bound)
 }
 
 #[cfg(test)]
@@ -53,15 +53,15 @@ mod tests {
     use crate::metrics::{DurationHistogram, PeerTraffic};
 
     /// `often` times the first, and once the second.
-    fn times(often: u32, millis: u64, once: u64) -> Durations {
+    fn times(often: u32, millis: u64, once: u64) -> HistogramSnapshot {
         let histogram = DurationHistogram::new(Duration::from_millis(1));
-        (0..often).for_each(|_| histogram.note(Duration::from_millis(millis)));
-        histogram.note(Duration::from_millis(once));
-        histogram.read()
+        (0..often).for_each(|_| histogram.observe(Duration::from_millis(millis)));
+        histogram.observe(Duration::from_millis(once));
+        histogram.snapshot()
     }
 
     #[track_caller]
-    fn check(log_syncs: Durations, round_trips: Vec<Durations>, expected: u32) {
+    fn check(log_syncs: HistogramSnapshot, round_trips: Vec<HistogramSnapshot>, expected: u32) {
         let peer = |round_trips| PeerTraffic { round_trips, ..PeerTraffic::default() };
         let peers = round_trips.into_iter().map(peer).collect();
         assert_eq!(recommended(&StoreCounters { log_syncs, peers, ..StoreCounters::default() }), expected);
@@ -69,10 +69,10 @@ mod tests {
 
     #[test]
     fn the_recommendation_follows_the_slowest_peer_and_the_disk_but_not_an_outlier() {
-        check(Durations::default(), vec![], DEFAULT_MILLIS);
+        check(HistogramSnapshot::default(), vec![], DEFAULT_MILLIS);
         check(times(200, 2, 5000), vec![times(200, 1, 5000)], DEFAULT_MILLIS);
         check(times(200, 30, 5000), vec![times(200, 60, 1), times(200, 3, 1)], 960);
-        check(times(10, 5000, 5000), vec![], *MILLIS.end());
+        check(times(10, 5000, 5000), vec![], *MILLIS_RANGE.end());
     }
 
     #[test]
