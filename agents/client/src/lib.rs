@@ -17,6 +17,7 @@
 //! [`pod_resources`], [`node_selector`], [`node_fit`], [`volume_claims`] (what several agents must read
 //! alike).
 
+pub mod discovery;
 pub mod event_queue;
 pub mod event_recorder;
 pub mod in_process;

@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde_json::value::RawValue;
 
+use super::decode::{Named, Names};
 use super::follow::{Cache, version};
-use super::{Named, Names, ObjectKey};
+use super::object::ObjectKey;
 
 /// So much text of one kind may wait; for what comes beyond, some is read. Whoever takes the leader lease reads the rest
 /// before it acts: 20 ms of work.

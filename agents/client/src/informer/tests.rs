@@ -13,7 +13,8 @@ use kube::client::Body;
 use serde_json::{Value, json};
 use tower::service_fn;
 
-use super::{Informers, ObjectKey, without_managed_fields};
+use super::decode::without_managed_fields;
+use super::{Informers, ObjectKey};
 
 /// Answers in order, then never again; notes which queries came.
 #[derive(Clone, Default)]

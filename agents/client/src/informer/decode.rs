@@ -1,0 +1,63 @@
+//! JSON preprocessing for objects on their way into an informer cache.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+/// Replaces `metadata.managedFields` with `null`, because skipping the field is faster than decoding it.
+/// Returns `None` if the field is absent or the JSON is not compact (this API server writes compact JSON).
+pub(super) fn without_managed_fields(object: &str) -> Option<String> {
+    let metadata = value_of("\"metadata\":", object)?;
+    let from = metadata + value_of("\"managedFields\":", &object[metadata..])?;
+    let to = from + value_bytes(&object[from..])?;
+    Some([&object[..from], "null", &object[to..]].concat())
+}
+
+/// Returns the offset of the value of member `name`. `object` may be followed by other text.
+fn value_of(name: &str, object: &str) -> Option<usize> {
+    let mut at = object.starts_with('{').then_some(1)?;
+    loop {
+        let rest = object.get(at..)?;
+        if rest.starts_with(name) {
+            return Some(at + name.len());
+        }
+        // Skip the member name and colon, then the value and comma.
+        at += value_bytes(rest)? + 1;
+        at += value_bytes(object.get(at..)?)? + 1;
+    }
+}
+
+/// Returns the length in bytes of the first JSON value in `text`.
+fn value_bytes(text: &str) -> Option<usize> {
+    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    Some(values.byte_offset())
+}
+
+/// Fills in a missing `lastTransitionTime` in status conditions: the Kubernetes API accepts conditions without
+/// one, but k8s-openapi requires it. Returns `None` if the object has no conditions.
+pub(super) fn with_transition_times(object: &str) -> Option<String> {
+    let mut object: Value = serde_json::from_str(object).ok()?;
+    let conditions = object.pointer_mut("/status/conditions")?.as_array_mut()?;
+    for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
+        let since = condition.entry("lastTransitionTime").or_insert(Value::Null);
+        if since.is_null() {
+            *since = Value::from("1970-01-01T00:00:00Z");
+        }
+    }
+    Some(object.to_string())
+}
+
+/// The identifying metadata of an object, which decodes even if the rest does not.
+#[derive(Deserialize)]
+pub(super) struct Named {
+    pub(super) metadata: Names,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Names {
+    pub(super) namespace: String,
+    pub(super) name: String,
+    pub(super) resource_version: String,
+}

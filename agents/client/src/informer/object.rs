@@ -1,0 +1,91 @@
+//! The object types that informers cache, and the keys they are cached under.
+
+use std::borrow::Cow;
+use std::fmt::Debug;
+
+use kube::Resource;
+use kube::core::{DynamicResourceScope, ObjectMeta};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+/// An API type that an informer can cache. Implemented for all k8s-openapi resources.
+pub trait Kind:
+    Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<K> Kind for K where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+/// The metadata of an object of any kind (`PartialObjectMetadata`).
+#[derive(Clone, Debug, Deserialize)]
+pub struct Metadata {
+    #[serde(default)]
+    metadata: ObjectMeta,
+}
+
+impl Resource for Metadata {
+    type DynamicType = ();
+    type Scope = DynamicResourceScope;
+
+    fn kind(_: &()) -> Cow<'_, str> {
+        "PartialObjectMetadata".into()
+    }
+
+    fn group(_: &()) -> Cow<'_, str> {
+        "meta.k8s.io".into()
+    }
+
+    fn version(_: &()) -> Cow<'_, str> {
+        "v1".into()
+    }
+
+    fn plural(_: &()) -> Cow<'_, str> {
+        "".into()
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+/// The namespace and name of an object.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ObjectKey {
+    /// Empty for cluster-scoped objects.
+    pub namespace: String,
+    /// The object name.
+    pub name: String,
+}
+
+impl ObjectKey {
+    /// Creates a key. Pass an empty namespace for a cluster-scoped object.
+    pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> ObjectKey {
+        ObjectKey { namespace: namespace.into(), name: name.into() }
+    }
+
+    /// Returns the key of `object`.
+    pub fn of<K: Resource>(object: &K) -> ObjectKey {
+        ObjectKey::from_metadata(object.meta())
+    }
+
+    pub(super) fn from_metadata(meta: &ObjectMeta) -> ObjectKey {
+        ObjectKey::new(meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
+    }
+}
+
+impl std::fmt::Display for ObjectKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.namespace.is_empty() {
+            f.write_str(&self.name)
+        } else {
+            write!(f, "{}/{}", self.namespace, self.name)
+        }
+    }
+}
