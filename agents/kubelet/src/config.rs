@@ -27,10 +27,10 @@ pub struct KubeletConfig {
     /// As `cluster.local`.
     pub cluster_domain: String,
     /// Where volumes and the managed containerd's data live. Survives restarts.
-    pub root_folder: PathBuf,
+    pub root_dir: PathBuf,
     /// Where pods' logs are, each pod's in a folder `NAMESPACE_NAME_UID` of its own; upstream's
     /// `podLogsDir`. Workers of one machine may share it.
-    pub pod_logs_folder: PathBuf,
+    pub pod_logs_dir: PathBuf,
     /// Which containerd to use.
     pub containerd: Containerd,
     /// Who makes the pod network.
@@ -48,7 +48,7 @@ pub struct KubeletConfig {
     /// How often the Node's status is computed; an unchanged one is written every five minutes only.
     pub node_status_interval: Duration,
     /// A folder of JSON or YAML files with pods of the node's own; `None`: there are none.
-    pub static_pods_folder: Option<PathBuf>,
+    pub static_pods_dir: Option<PathBuf>,
     /// When pods are evicted, as `memory.available<100Mi,nodefs.available<10%`.
     pub eviction_hard: String,
     /// When pods are evicted once it has lasted, in the same words.
@@ -85,9 +85,9 @@ pub struct ManagedContainerd {
     pub binary: PathBuf,
     /// Sockets and running state: short (socket paths have 107 bytes) and not surviving a reboot, as
     /// `/run/xebec/<cluster>/<node>`.
-    pub state_folder: PathBuf,
+    pub state_dir: PathBuf,
     /// Where the CNI plugins are.
-    pub cni_bin_folder: PathBuf,
+    pub cni_bin_dir: PathBuf,
     /// Registries, as `10.0.0.1:5000`, that speak plain HTTP.
     pub plain_http_registries: Vec<String>,
     /// The snapshotter: `overlayfs` unless the file system cannot.
@@ -124,11 +124,11 @@ impl KubeletConfig {
     pub fn new(
         node_name: impl Into<String>,
         node_ip: Ipv4Addr,
-        root_folder: impl Into<PathBuf>,
+        root_dir: impl Into<PathBuf>,
         containerd: Containerd,
         server: ServerConfig,
     ) -> KubeletConfig {
-        let root_folder = root_folder.into();
+        let root_dir = root_dir.into();
         KubeletConfig {
             node_name: node_name.into(),
             node_ip,
@@ -137,8 +137,8 @@ impl KubeletConfig {
             pod_cidr: None,
             cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
             cluster_domain: "cluster.local".to_owned(),
-            pod_logs_folder: root_folder.join("logs"),
-            root_folder,
+            pod_logs_dir: root_dir.join("logs"),
+            root_dir,
             containerd,
             pod_network: PodNetwork::Bridge { bridge: "cni0".to_owned(), mtu: 0 },
             server,
@@ -147,7 +147,7 @@ impl KubeletConfig {
             lease_renew_interval: Duration::from_secs(10),
             lease_duration: Duration::from_secs(40),
             node_status_interval: Duration::from_secs(10),
-            static_pods_folder: None,
+            static_pods_dir: None,
             eviction_hard: crate::eviction::thresholds::USUAL.to_owned(),
             eviction_soft: String::new(),
             eviction_soft_grace_period: String::new(),
@@ -161,49 +161,49 @@ impl KubeletConfig {
     }
 
     pub(crate) fn pod_folder(&self, uid: &str) -> PathBuf {
-        self.root_folder.join("pods").join(uid)
+        self.root_dir.join("pods").join(uid)
     }
 
     /// Where local-path volumes on this node are; it is told to others, so that it has to be absolute.
     pub(crate) fn local_path_folder(&self) -> PathBuf {
-        let root = std::path::absolute(&self.root_folder).unwrap_or_else(|_| self.root_folder.clone());
+        let root = std::path::absolute(&self.root_dir).unwrap_or_else(|_| self.root_dir.clone());
         root.join("local-path")
     }
 
     /// Where the pipes of commands in containers are: not where a full disk would keep them from being made.
     pub(crate) fn exec_folder(&self) -> PathBuf {
         match &self.containerd {
-            Containerd::Managed(managed) => managed.state_folder.join("exec"),
-            Containerd::Endpoint(_) => self.root_folder.join("exec"),
+            Containerd::Managed(managed) => managed.state_dir.join("exec"),
+            Containerd::Endpoint(_) => self.root_dir.join("exec"),
         }
     }
 
     pub(crate) fn cni_conf_folder(&self) -> PathBuf {
-        self.root_folder.join("cni/net.d")
+        self.root_dir.join("cni/net.d")
     }
 
     pub(crate) fn cni_data_folder(&self) -> PathBuf {
-        self.root_folder.join("cni/networks")
+        self.root_dir.join("cni/networks")
     }
 
     pub(crate) fn containerd_root(&self) -> PathBuf {
-        self.root_folder.join("containerd")
+        self.root_dir.join("containerd")
     }
 }
 
 impl ManagedContainerd {
-    /// A Debian installation's paths, with state under `state_folder`.
-    pub fn debian(state_folder: impl Into<PathBuf>) -> ManagedContainerd {
+    /// A Debian installation's paths, with state under `state_dir`.
+    pub fn debian(state_dir: impl Into<PathBuf>) -> ManagedContainerd {
         ManagedContainerd {
             binary: "containerd".into(),
-            state_folder: state_folder.into(),
-            cni_bin_folder: "/usr/lib/cni".into(),
+            state_dir: state_dir.into(),
+            cni_bin_dir: "/usr/lib/cni".into(),
             plain_http_registries: Vec::new(),
             snapshotter: "overlayfs".to_owned(),
         }
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
-        self.state_folder.join("containerd.sock")
+        self.state_dir.join("containerd.sock")
     }
 }

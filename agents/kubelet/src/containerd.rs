@@ -118,7 +118,7 @@ impl Process {
             config.containerd_root()
         )))?;
         let log_path = config.containerd_root().join("containerd.log");
-        let pid_path = managed.state_folder.join("containerd.pid");
+        let pid_path = managed.state_dir.join("containerd.pid");
         teardown::note_missing_folders();
         let mut process = Process {
             managed: managed.clone(),
@@ -261,7 +261,7 @@ impl Process {
     }
 
     async fn clean(&self, cri: &Cri) {
-        let (socket, state) = (self.managed.socket(), self.managed.state_folder.join("state"));
+        let (socket, state) = (self.managed.socket(), self.managed.state_dir.join("state"));
         // Before the shims: one whose folder goes here is ended with the others.
         leftovers::remove_dead_bundles(&state, &self.pid_path);
         if let Err(error) = leftovers::end_unknown_shims(cri, self.pid, &socket, &state).await {

@@ -41,7 +41,7 @@ pub(crate) async fn keep(node: Arc<Node>) {
         // Also notes what is used: what was used last goes last.
         let candidates = candidates(&node).await;
         let config = &node.config;
-        let disk = FileSystem::of(&config.root_folder);
+        let disk = FileSystem::of(&config.root_dir);
         if let Some(to_free) = to_free(&disk, config.image_gc_high_percent, config.image_gc_low_percent) {
             let freed = free(&node, candidates, to_free).await;
             if freed < to_free {

@@ -116,9 +116,9 @@ async fn serve(
 ) -> Result<(), KubeletError> {
     let version = cri.version().await.map_err(|error| KubeletError::Containerd(error.to_string()))?;
     let runtime = format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v'));
-    volumes::make_pods_folder(&config.root_folder)
-        .map_err(io_error(format!("make the folder {:?}", config.root_folder)))?;
-    let machine = node::Machine::look(&config.root_folder, runtime);
+    volumes::make_pods_folder(&config.root_dir)
+        .map_err(io_error(format!("make the folder {:?}", config.root_dir)))?;
+    let machine = node::Machine::look(&config.root_dir, runtime);
     let allocatable = machine.allocatable(limits.reserved, &limits.thresholds);
     let offered = machine.offered(limits.reserved);
     let pods = informers.selected::<Pod>(&format!("spec.nodeName={}", config.node_name));
@@ -133,7 +133,7 @@ async fn serve(
         client: client.clone(),
         events,
         sources: Sources::new(client.clone()),
-        volumes: Volumes::new(&config.root_folder, client),
+        volumes: Volumes::new(&config.root_dir, client),
         services: informers.of::<Service>(),
         nodes: nodes.clone(),
         facts: node::node_facts(&machine, allocatable, config.node_ip),

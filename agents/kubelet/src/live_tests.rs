@@ -243,7 +243,7 @@ fn with_a_node(
     let folder = tempfile::Builder::new().prefix("xk").tempdir()?;
     let certificates = Certificates::make()?;
     let mut config = config(folder.path(), &certificates, name);
-    config.static_pods_folder = Some(folder.path().join("static"));
+    config.static_pods_dir = Some(folder.path().join("static"));
     in_namespace(folder.path(), || async {
         let stop = CancellationToken::new();
         // A failed assertion must not keep the machine from being cleaned.
@@ -387,7 +387,7 @@ async fn pod_lives(config: &KubeletConfig, certificates: &Certificates, end: &Ca
 
 fn config_state(config: &KubeletConfig) -> std::path::PathBuf {
     match &config.containerd {
-        Containerd::Managed(managed) => managed.state_folder.clone(),
+        Containerd::Managed(managed) => managed.state_dir.clone(),
         Containerd::Endpoint(socket) => socket.clone(),
     }
 }

@@ -80,7 +80,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: Informer<Pod>, stop: Cancellation
         seen: HashMap::new(),
     };
     // What runs of the node's own pods must not be taken for an orphan.
-    match manager.node.config.static_pods_folder.clone() {
+    match manager.node.config.static_pods_dir.clone() {
         Some(folder) => {
             let keep = static_pods::keep(manager.node.clone(), folder, manager.pods.clone(), found);
             manager.tasks.spawn(Box::pin(keep));

@@ -150,7 +150,7 @@ async fn measure(
         }
     }
     let wanted: Vec<(String, Wanted)> = pods.list().iter().map(|pod| wanted(node, pod)).collect();
-    let root = node.config.root_folder.clone();
+    let root = node.config.root_dir.clone();
     let images = node.config.containerd_root();
     let before = node.stats.latest();
     let known = before.clone();

@@ -75,8 +75,8 @@ pub(crate) struct Volumes {
 }
 
 /// Makes the folder of all pods. What is in their volumes is for them, not for every user of the machine.
-pub(crate) fn make_pods_folder(root_folder: &Path) -> io::Result<()> {
-    let folder = root_folder.join("pods");
+pub(crate) fn make_pods_folder(root_dir: &Path) -> io::Result<()> {
+    let folder = root_dir.join("pods");
     fs::create_dir_all(&folder)?;
     fs::set_permissions(&folder, Permissions::from_mode(0o750))
 }
@@ -93,9 +93,9 @@ pub(crate) struct Content<'a> {
 }
 
 impl Volumes {
-    pub(crate) fn new(root_folder: &Path, client: Client) -> Volumes {
+    pub(crate) fn new(root_dir: &Path, client: Client) -> Volumes {
         Volumes {
-            pods_folder: root_folder.join("pods"),
+            pods_folder: root_dir.join("pods"),
             tokens: Tokens::new(client.clone()),
             client,
             claimed: Mutex::default(),

@@ -331,8 +331,8 @@ fn kubelet_config(
     config.cluster_dns = cluster_dns(answer)?;
     config.cluster_domain.clone_from(&answer.cluster_domain);
     config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
-    config.pod_logs_folder = logs;
-    config.static_pods_folder.clone_from(&args.static_pods);
+    config.pod_logs_dir = logs;
+    config.static_pods_dir.clone_from(&args.static_pods);
     if let Some(thresholds) = &args.eviction_hard {
         config.eviction_hard.clone_from(thresholds);
     }

@@ -22,7 +22,7 @@ const DISABLED: [&str; 7] = [
 pub(crate) fn write(config: &KubeletConfig, managed: &ManagedContainerd) -> io::Result<PathBuf> {
     let root = config.containerd_root();
     fs::create_dir_all(&root)?;
-    fs::create_dir_all(&managed.state_folder)?;
+    fs::create_dir_all(&managed.state_dir)?;
     fs::create_dir_all(config.cni_conf_folder())?;
     for registry in &managed.plain_http_registries {
         let folder = registries_folder(config).join(registry);
@@ -51,7 +51,7 @@ fn hosts_toml(registry: &str) -> String {
 /// and nothing is left behind.
 fn config_toml(config: &KubeletConfig, managed: &ManagedContainerd) -> String {
     let root = config.containerd_root();
-    let state = &managed.state_folder;
+    let state = &managed.state_dir;
     let disabled: Vec<String> = DISABLED.iter().map(|plugin| quoted(plugin)).collect();
     format!(
         r#"version = 2
@@ -109,7 +109,7 @@ oom_score = {oom_score}
         pause = quoted(PAUSE_IMAGE),
         snapshotter = quoted(&managed.snapshotter),
         runc = quoted_path(&state.join("runc")),
-        cni_bin = quoted_path(&managed.cni_bin_folder),
+        cni_bin = quoted_path(&managed.cni_bin_dir),
         cni_conf = quoted_path(&config.cni_conf_folder()),
         registries = quoted_path(&registries_folder(config)),
     )

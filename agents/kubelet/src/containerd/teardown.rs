@@ -37,7 +37,7 @@ const NOTE: &str = "/run/xebec/folders-not-there-before";
 pub(crate) async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError> {
     if let Containerd::Managed(managed) = &config.containerd {
         stop_everything(config, managed).await?;
-        unmount(&[&config.root_folder, &managed.state_folder]);
+        unmount(&[&config.root_dir, &managed.state_dir]);
         remove_state(managed)?;
         remove_logs(config);
         remove_missing_folders();
@@ -92,13 +92,13 @@ fn kill_shims(socket: &Path) {
 #[cfg(test)]
 pub(crate) async fn power_cut(config: &KubeletConfig) -> Result<(), KubeletError> {
     if let Containerd::Managed(managed) = &config.containerd {
-        let pid = fs::read_to_string(managed.state_folder.join("containerd.pid")).unwrap_or_default();
+        let pid = fs::read_to_string(managed.state_dir.join("containerd.pid")).unwrap_or_default();
         if let Ok(pid) = pid.trim().parse() {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
         kill_shims(&managed.socket());
         remove_cgroups(&config.cgroup_root);
-        unmount(&[&config.root_folder, &managed.state_folder]);
+        unmount(&[&config.root_dir, &managed.state_dir]);
         remove_state(managed)?;
     }
     if let PodNetwork::Bridge { bridge, .. } = &config.pod_network {
@@ -120,8 +120,8 @@ fn unmount(folders: &[&Path]) {
 fn remove_logs(config: &KubeletConfig) {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     let here: BTreeSet<_> =
-        entries(&config.root_folder.join("pods")).map(|entry| entry.file_name()).collect();
-    for entry in entries(&config.pod_logs_folder) {
+        entries(&config.root_dir.join("pods")).map(|entry| entry.file_name()).collect();
+    for entry in entries(&config.pod_logs_dir) {
         let name = entry.file_name();
         let uid = name.to_str().and_then(|name| name.rsplit_once('_')).map(|(_, uid)| OsStr::new(uid));
         if uid.is_some_and(|uid| here.contains(uid))
@@ -133,9 +133,9 @@ fn remove_logs(config: &KubeletConfig) {
 }
 
 fn remove_state(managed: &ManagedContainerd) -> Result<(), KubeletError> {
-    match fs::remove_dir_all(&managed.state_folder) {
+    match fs::remove_dir_all(&managed.state_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(io_error(format!("remove {:?}", managed.state_folder))(error))
+            Err(io_error(format!("remove {:?}", managed.state_dir))(error))
         }
         _ => Ok(()),
     }

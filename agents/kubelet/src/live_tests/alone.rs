@@ -54,7 +54,7 @@ async fn alone(config: &KubeletConfig, _: &Certificates, end: &CancellationToken
     kubelet.await??;
     api.be_away(true);
     api.put(&format!("{PODS}/deleted"), Value::Null);
-    let folder = config.static_pods_folder.clone().ok_or("a folder of static pods")?;
+    let folder = config.static_pods_dir.clone().ok_or("a folder of static pods")?;
     std::fs::create_dir_all(&folder)?;
     std::fs::write(folder.join("own.json"), pod("own").to_string())?;
     let stop = end.child_token();

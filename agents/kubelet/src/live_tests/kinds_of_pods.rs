@@ -62,7 +62,7 @@ async fn live(config: &KubeletConfig, certificates: &Certificates, end: &Cancell
 }
 
 async fn served_from_a_claim(config: &KubeletConfig, certificates: &Certificates, api: &Api) -> Outcome {
-    let disk = config.root_folder.join("disk");
+    let disk = config.root_dir.join("disk");
     let claim = "/api/v1/namespaces/default/persistentvolumeclaims/data";
     api.put(
         "/api/v1/persistentvolumes/v",
@@ -229,7 +229,7 @@ async fn too_much_on_disk_is_evicted(config: &KubeletConfig, api: &Api) -> Outco
 }
 
 async fn static_pods_come_and_go(config: &KubeletConfig, certificates: &Certificates, api: &Api) -> Outcome {
-    let folder = config.static_pods_folder.clone().ok_or("a folder of static pods")?;
+    let folder = config.static_pods_dir.clone().ok_or("a folder of static pods")?;
     std::fs::create_dir_all(&folder)?;
     let mut own = pod("own", "echo own; exec /bin/busybox sleep 1000", |spec| spec["nodeName"] = Value::Null);
     own["kind"] = json!("Pod");

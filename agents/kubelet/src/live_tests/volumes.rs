@@ -111,7 +111,7 @@ struct LoopDevice(String);
 impl LoopDevice {
     /// `None`: the machine has none to give.
     fn make(config: &KubeletConfig) -> Result<Option<LoopDevice>, super::Failure> {
-        let file = config.root_folder.join("disk.img");
+        let file = config.root_dir.join("disk.img");
         std::fs::write(&file, vec![0; 1 << 20])?;
         let Ok(output) = Command::new("losetup").args(["--find", "--show"]).arg(&file).output() else {
             return Ok(None);

@@ -70,8 +70,8 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Looks at the machine; `root_folder` tells which file system pods write to.
-    pub(crate) fn look(root_folder: &Path, runtime: String) -> Machine {
+    /// Looks at the machine; `root_dir` tells which file system pods write to.
+    pub(crate) fn look(root_dir: &Path, runtime: String) -> Machine {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         let memory = read("/proc/meminfo");
         let kilobytes = memory
@@ -79,7 +79,7 @@ impl Machine {
             .find_map(|line| line.strip_prefix("MemTotal:"))
             .and_then(|line| line.split_whitespace().next())
             .and_then(|number| number.parse::<i128>().ok());
-        let storage = statvfs(root_folder)
+        let storage = statvfs(root_dir)
             .map(|fs| i128::from(fs.blocks()) * i128::from(fs.fragment_size()))
             .unwrap_or_default();
         let machine_id = read("/etc/machine-id");

@@ -265,7 +265,7 @@ fn seccomp(config: &KubeletConfig, profile: Option<&SeccompProfile>) -> cri::Sec
         Some("RuntimeDefault") => (ProfileType::RuntimeDefault, String::new()),
         Some("Localhost") => {
             let name = profile.and_then(|profile| profile.localhost_profile.as_deref()).unwrap_or_default();
-            (ProfileType::Localhost, text(&config.root_folder.join("seccomp").join(name)))
+            (ProfileType::Localhost, text(&config.root_dir.join("seccomp").join(name)))
         }
         _ => (ProfileType::Unconfined, String::new()),
     };

@@ -101,7 +101,7 @@ impl PodIdentity {
 
     /// The folder of the pod's logs.
     pub(crate) fn log_folder(&self, config: &KubeletConfig) -> PathBuf {
-        config.pod_logs_folder.join(format!("{}_{}_{}", self.namespace, self.name, self.uid))
+        config.pod_logs_dir.join(format!("{}_{}_{}", self.namespace, self.name, self.uid))
     }
 }
 
@@ -126,14 +126,14 @@ pub(crate) fn left_behind(config: &KubeletConfig) -> Vec<PodIdentity> {
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     };
-    let logs = names(&config.pod_logs_folder);
+    let logs = names(&config.pod_logs_dir);
     let identity = |uid: String| {
         let of_pod =
             logs.iter().find_map(|log| log.strip_suffix(uid.as_str())?.strip_suffix('_')?.split_once('_'));
         let (namespace, name) = of_pod.unwrap_or_default();
         PodIdentity { namespace: namespace.to_owned(), name: name.to_owned(), uid }
     };
-    names(&config.root_folder.join("pods")).into_iter().map(identity).collect()
+    names(&config.root_dir.join("pods")).into_iter().map(identity).collect()
 }
 
 /// A container's log relative to the pod's log folder.
