@@ -6,7 +6,7 @@ use apimachinery::{GroupVersion, GroupVersionKind};
 use axum::body::Body;
 use http::header::{CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, VARY};
 use http::{HeaderMap, Response, StatusCode};
-use kinds::{Kind, KindTable};
+use kinds::{Catalog, Kind};
 use serde_json::{Map, Value, json};
 
 use crate::negotiate;
@@ -16,7 +16,7 @@ use crate::usage;
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// `/`: where there is something to see.
-pub(crate) fn paths(table: &KindTable) -> Value {
+pub(crate) fn paths(table: &Catalog) -> Value {
     let mut paths = vec!["/api".to_owned(), "/api/v1".to_owned(), "/apis".to_owned()];
     for (group, versions) in table.groups() {
         if group.is_empty() {
@@ -53,7 +53,7 @@ pub(crate) fn core_versions() -> Value {
 }
 
 /// `/apis`.
-pub(crate) fn groups(table: &KindTable) -> Value {
+pub(crate) fn groups(table: &Catalog) -> Value {
     let table = table.groups();
     let stored = table.iter().filter(|(group, _)| !group.is_empty());
     let groups: Vec<Value> = stored
@@ -64,7 +64,7 @@ pub(crate) fn groups(table: &KindTable) -> Value {
 }
 
 /// `/apis/<group>`.
-pub(crate) fn group(table: &KindTable, wanted: &str) -> Option<Value> {
+pub(crate) fn group(table: &Catalog, wanted: &str) -> Option<Value> {
     let groups = table.groups();
     let mut body = if wanted == usage::GROUP {
         group_body(usage::GROUP, &[usage::VERSION])
@@ -87,7 +87,7 @@ fn group_body(group: &str, versions: &[&str]) -> Map<String, Value> {
 }
 
 /// `/api/v1` and `/apis/<group>/<version>`.
-pub(crate) fn resources(table: &KindTable, version: &GroupVersion) -> Option<Value> {
+pub(crate) fn resources(table: &Catalog, version: &GroupVersion) -> Option<Value> {
     let mut resources = Vec::new();
     for kind in table.in_group_version(version) {
         resources.push(resource(kind));
@@ -155,7 +155,7 @@ fn storage_version_hash(storage: &GroupVersionKind) -> String {
 
 /// All groups with all resources in one document, if the client asks for that form. `core` is the
 /// document of `/api`, otherwise that of `/apis`.
-pub(crate) fn aggregated(table: &KindTable, headers: &HeaderMap, core: bool) -> Option<Response<Body>> {
+pub(crate) fn aggregated(table: &Catalog, headers: &HeaderMap, core: bool) -> Option<Response<Body>> {
     if !negotiate::wants_aggregated_discovery(headers) {
         return None;
     }
@@ -169,7 +169,7 @@ pub(crate) fn aggregated(table: &KindTable, headers: &HeaderMap, core: bool) -> 
                 .map(|version| {
                     let resources: Vec<Value> = table
                         .in_group_version(&GroupVersion::new(*group, *version))
-                        .map(aggregated_resource)
+                        .map(|kind| aggregated_resource(kind))
                         .collect();
                     json!({"version": version, "resources": resources, "freshness": "Current"})
                 })

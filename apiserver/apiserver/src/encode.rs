@@ -6,7 +6,7 @@ use apimachinery::{ApiError, object};
 use axum::body::Body;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
-use kinds::{Kind, columns};
+use kinds::Kind;
 use registry::{ListPage, StoredObject, WatchEvent};
 use serde_json::{Value, json};
 use store_api::Revision;
@@ -196,7 +196,8 @@ impl Encoder {
 
     fn table(&self, metadata: Value, rows: Vec<Value>, with_columns: bool) -> Value {
         let columns = if with_columns {
-            columns::columns(self.kind)
+            self.kind
+                .columns()
                 .iter()
                 .map(|column| {
                     json!({
@@ -223,8 +224,8 @@ impl Encoder {
     }
 
     fn row(&self, value: Value) -> Value {
-        let cells = columns::cells(self.kind, &value, self.now);
-        let condition = columns::row_condition(self.kind, &value);
+        let cells = self.kind.cells(&value, self.now);
+        let condition = self.kind.row_condition(&value);
         let object = match self.include {
             IncludeObject::None => Value::Null,
             IncludeObject::Metadata => partial(&value),

@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn an_object_is_decoded_once_until_it_changes() {
-        let kind = kinds::KindTable::builtin().kind("", "v1", "ConfigMap").expect("a built-in kind");
+        let kind = kinds::builtin_catalog().kind("", "v1", "ConfigMap").expect("a built-in kind");
         let stored = |revision| StoredObject::new(&json!({"metadata": {"name": "a"}}), Revision(revision));
         let known = Known::default();
         let decode = |revision| known.decode(kind, &stored(revision)).expect("an object");

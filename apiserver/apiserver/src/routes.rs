@@ -222,11 +222,11 @@ async fn openapi_v2(headers: HeaderMap) -> Response<Body> {
         answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENAPI_V2_PROTOBUF_TYPE));
         return answer;
     }
-    large_json(&headers, kinds::openapi::v2).await
+    large_json(&headers, || kinds::openapi::v2(kinds::builtin_catalog())).await
 }
 
 async fn openapi_v3_index(headers: HeaderMap) -> Response<Body> {
-    large_json(&headers, kinds::openapi::v3_index).await
+    large_json(&headers, || kinds::openapi::v3_index(kinds::builtin_catalog())).await
 }
 
 async fn openapi_v3(Path(path): Path<String>, headers: HeaderMap) -> Response<Body> {
@@ -235,7 +235,8 @@ async fn openapi_v3(Path(path): Path<String>, headers: HeaderMap) -> Response<Bo
         ["apis", group, version] => GroupVersion::new(group, version),
         _ => return not_found().await,
     };
-    let made = tokio::task::spawn_blocking(move || kinds::openapi::v3(&version)).await;
+    let made =
+        tokio::task::spawn_blocking(move || kinds::openapi::v3(kinds::builtin_catalog(), &version)).await;
     match made {
         Ok(Some(document)) => discovery::document(&headers, &document),
         _ => not_found().await,

@@ -12,7 +12,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use kinds::KindTable;
+use kinds::Catalog;
 use registry::{Environment, Registry, ServiceRanges};
 use store_api::StoreHandle;
 use tokio::net::TcpListener;
@@ -40,7 +40,7 @@ pub struct ApiServerConfig {
     /// The store of this process.
     pub store: StoreHandle,
     /// The kinds that are served.
-    pub kinds: &'static KindTable,
+    pub kinds: &'static Catalog,
     /// Clock, uids and randomness.
     pub environment: Arc<dyn Environment>,
     /// Signs and thereby defines ServiceAccount tokens.
@@ -97,7 +97,7 @@ pub enum StartError {
 pub(crate) struct Server {
     pub(crate) registry: Arc<Registry>,
     pub(crate) store: StoreHandle,
-    pub(crate) kinds: &'static KindTable,
+    pub(crate) kinds: &'static Catalog,
     pub(crate) authenticator: Authenticator,
     pub(crate) authorization: Authorization,
     pub(crate) admission: Admission,

@@ -5,8 +5,6 @@
 
 mod cluster;
 
-mod format;
-
 mod networking;
 
 mod pod;
@@ -17,24 +15,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::Kind;
-use crate::json::{at, list, text, truth};
+use crate::json::text;
 
-pub use format::human_duration;
-
-/// A column of a Table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Column {
-    /// The heading, such as `Ready`.
-    pub name: &'static str,
-    /// The OpenAPI type of the cells.
-    pub column_type: &'static str,
-    /// The OpenAPI format; `name` marks the column with the object's name.
-    pub format: &'static str,
-    /// What it says.
-    pub description: &'static str,
-    /// 0 is always shown, more only in wide tables.
-    pub priority: i32,
-}
+use crate::table::{Column, Row, format};
 
 /// Kind and headings. `*` is only for wide tables, `#` an integer, `?` a boolean; `Name` comes first
 /// unless it is mentioned.
@@ -115,7 +98,8 @@ const COLUMNS: &[(&str, &str)] = &[
 pub fn columns(kind: &Kind) -> Vec<Column> {
     let Some((_, headings)) = COLUMNS.iter().find(|(name, _)| *name == kind.gvk.kind) else {
         let description = "When the object was created.";
-        let created = Column { column_type: "date", description, ..column("Created At") };
+        let created =
+            Column { column_type: "date".into(), description: description.into(), ..column("Created At") };
         return vec![column("Name"), created];
     };
     let named = headings.split('|').any(|heading| heading.trim_start_matches('*') == "Name");
@@ -126,21 +110,23 @@ pub fn columns(kind: &Kind) -> Vec<Column> {
 fn column(heading: &'static str) -> Column {
     let name = heading.trim_start_matches(['*', '#', '?']);
     Column {
-        name,
+        name: name.into(),
         column_type: if heading.contains('#') {
             "integer"
         } else if heading.contains('?') {
             "boolean"
         } else {
             "string"
-        },
+        }
+        .into(),
         // Upstream calls the attacher of a volume a name as well.
-        format: if matches!(name, "Name" | "Attacher") { "name" } else { "" },
+        format: if matches!(name, "Name" | "Attacher") { "name" } else { "" }.into(),
         description: match name {
             "Name" => "The name of the object, unique among those of its kind in its scope.",
             "Age" => "The time since the object was created.",
             _ => "",
-        },
+        }
+        .into(),
         priority: i32::from(heading.starts_with('*')),
     }
 }
@@ -165,74 +151,4 @@ pub fn row_condition(kind: &Kind, object: &Value) -> Option<Value> {
         _ => return None,
     };
     Some(json!({"type": "Completed", "status": "True", "reason": reason, "message": message}))
-}
-
-/// An object that becomes a row, and the time at which.
-struct Row<'a> {
-    object: &'a Value,
-    now: i64,
-}
-
-impl<'a> Row<'a> {
-    fn name(&self) -> Value {
-        json!(self.text(&["metadata", "name"]))
-    }
-
-    fn text(&self, path: &[&str]) -> &'a str {
-        text(self.object, path)
-    }
-
-    fn text_or(&self, path: &[&str], absent: &'a str) -> &'a str {
-        match self.text(path) {
-            "" => absent,
-            found => found,
-        }
-    }
-
-    fn count(&self, path: &[&str]) -> i64 {
-        self.at(path).as_i64().unwrap_or(0)
-    }
-
-    fn truth(&self, path: &[&str]) -> bool {
-        truth(self.object, path)
-    }
-
-    fn at(&self, path: &[&str]) -> &'a Value {
-        at(self.object, path)
-    }
-
-    fn list(&self, path: &[&str]) -> &'a [Value] {
-        list(self.object, path)
-    }
-
-    fn len(&self, path: &[&str]) -> usize {
-        match self.at(path) {
-            Value::Array(items) => items.len(),
-            Value::Object(fields) => fields.len(),
-            _ => 0,
-        }
-    }
-
-    fn since(&self, path: &[&str]) -> String {
-        format::since(self.text(path), self.now)
-    }
-
-    fn age(&self) -> Value {
-        json!(self.since(&["metadata", "creationTimestamp"]))
-    }
-
-    fn deleted(&self) -> bool {
-        !self.at(&["metadata", "deletionTimestamp"]).is_null()
-    }
-
-    fn created(&self) -> Vec<Value> {
-        vec![self.name(), self.at(&["metadata", "creationTimestamp"]).clone()]
-    }
-
-    /// The status of a condition, or the empty string.
-    fn condition(&self, condition: &str) -> &'a str {
-        let found =
-            self.list(&["status", "conditions"]).iter().find(|item| text(item, &["type"]) == condition);
-        found.map(|item| text(item, &["status"])).unwrap_or_default()
-    }
 }

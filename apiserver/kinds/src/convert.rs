@@ -4,32 +4,16 @@
 //! autoscaling/v2. Both ways keep everything that the other version can say; metrics and behavior of an
 //! autoscaler, which version 1 cannot say, travel in annotations.
 
-use apimachinery::object;
 use serde_json::{Value, json};
 
-use crate::Kind;
 use crate::json::{Fields, at, ensure};
 
-/// From the version of `kind` to the stored one. Kinds with one version stay as they are.
-pub fn to_storage(kind: &Kind, object: &mut Value) {
-    let Some(fields) = object.as_object_mut() else { return };
-    match kind.key() {
-        ("events.k8s.io", "Event") => rename(fields, EVENT.iter().map(|(old, new)| (*new, *old))),
-        ("autoscaling", "HorizontalPodAutoscaler") if kind.gvk.version == "v1" => autoscaler_to_v2(fields),
-        _ => {}
-    }
-    object::set_type_meta(object, &kind.storage.group_version().to_string(), &kind.storage.kind);
+pub(crate) fn event_to_core(fields: &mut Fields) {
+    rename(fields, EVENT.iter().map(|(core, events)| (*events, *core)));
 }
 
-/// From the stored version to that of `kind`.
-pub fn from_storage(kind: &Kind, object: &mut Value) {
-    let Some(fields) = object.as_object_mut() else { return };
-    match kind.key() {
-        ("events.k8s.io", "Event") => rename(fields, EVENT.iter().copied()),
-        ("autoscaling", "HorizontalPodAutoscaler") if kind.gvk.version == "v1" => autoscaler_to_v1(fields),
-        _ => {}
-    }
-    object::set_type_meta(object, &kind.api_version(), &kind.gvk.kind);
+pub(crate) fn event_from_core(fields: &mut Fields) {
+    rename(fields, EVENT.iter().copied());
 }
 
 /// The fields of an Event in core/v1 and in events.k8s.io/v1.
@@ -80,7 +64,7 @@ fn put_annotation(fields: &mut Fields, name: &str, value: &Value) {
     }
 }
 
-fn autoscaler_to_v2(fields: &mut Fields) {
+pub(crate) fn autoscaler_to_v2(fields: &mut Fields) {
     let metrics = take_annotation(fields, METRICS);
     let behavior = take_annotation(fields, BEHAVIOR);
     let current = take_annotation(fields, CURRENT);
@@ -115,7 +99,7 @@ fn autoscaler_to_v2(fields: &mut Fields) {
     }
 }
 
-fn autoscaler_to_v1(fields: &mut Fields) {
+pub(crate) fn autoscaler_to_v1(fields: &mut Fields) {
     let mut hidden = Vec::new();
     if let Some(spec) = fields.get_mut("spec").and_then(Value::as_object_mut) {
         let (percent, others) = split(spec.remove("metrics"), "target");

@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value};
 
-pub(crate) type Fields = Map<String, Value>;
+/// The fields of a JSON object.
+pub type Fields = Map<String, Value>;
 
 static NULL: Value = Value::Null;
 

@@ -1,185 +1,279 @@
-//! The row of a kind.
+//! [`Kind`], the description of one version of an API resource.
+//!
+//! A kind combines upstream's `metav1.APIResource` with the configuration of a `Store` in
+//! `k8s.io/apiserver/pkg/registry/generic/registry`. Its methods for defaulting, preparation and validation are in
+//! `pipeline`, and its constructor in `builder`.
+
+pub(crate) mod builder;
+mod pipeline;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 
 use apimachinery::schema::{OwnedSchema, Schema};
-use apimachinery::{GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource, names};
+use apimachinery::{GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource, object};
+use jiff::Timestamp;
+use serde_json::Value;
 
-/// What the generic handlers know about a kind in one version.
-#[derive(Clone, Debug)]
+use crate::conversion::{Conversion, ConversionError, Direction};
+use crate::name_rule::NameRule;
+use crate::schema::OpenApiSource;
+use crate::selectable_field::SelectableField;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+/// One version of an API resource: its names, schema, storage settings and strategy.
+#[derive(Clone)]
 pub struct Kind {
-    /// Group, version and kind.
+    /// The group, version and kind.
     pub gvk: GroupVersionKind,
-    /// The resource in URLs, such as `deployments`.
+    /// The resource name in URLs, such as `deployments`.
     pub plural: String,
-    /// The name in the singular, such as `deployment`.
+    /// The singular resource name, such as `deployment`.
     pub singular: String,
-    /// The kind of a list, such as `DeploymentList`.
+    /// The kind of a list response, such as `DeploymentList`.
     pub list_kind: String,
-    /// Short names for command lines, such as `deploy`.
+    /// Short names for kubectl, such as `deploy`.
     pub short_names: Vec<String>,
-    /// Groups of resources for command lines, such as `all`.
+    /// The categories that include this resource, such as `all`.
     pub categories: Vec<String>,
-    /// Whether objects live in a Namespace.
+    /// The scope of objects.
     pub scope: Scope,
-    /// The verbs in the words of discovery, sorted.
+    /// The supported API verbs, sorted.
     pub verbs: Vec<&'static str>,
-    /// What hangs below an object.
+    /// The subresources.
     pub subresources: Vec<Subresource>,
-    /// The version in which objects are stored; only Events and HorizontalPodAutoscalers have one that
-    /// may differ from the row's own, and [`crate::convert`] goes between them.
+    /// The field paths behind the scale subresource, if there is one.
+    pub scale: Option<ScalePaths>,
+    /// The storage version, shared by all versions of the resource.
     pub storage: GroupVersionKind,
-    /// What a legal name is.
+    /// The conversion between this version and the storage version.
+    pub conversion: Conversion,
+    /// The syntax of object names.
     pub name_rule: NameRule,
-    /// Whether an object that is deleted lives on until its node has ended it.
-    pub graceful_deletion: bool,
-    /// Whether `metadata.generation` counts the changes of the desired state.
+    /// The fields that selectors can match, in addition to name and namespace.
+    pub selectable_fields: Vec<SelectableField>,
+    /// Whether the server maintains `metadata.generation`.
     pub generation: bool,
-    /// Whether a PUT to a name that does not exist creates the object.
+    /// Whether a PUT creates the object if it does not exist.
     pub create_on_update: bool,
-    /// Whether a PUT may leave the resourceVersion out.
+    /// Whether a PUT may omit `resourceVersion`.
     pub unconditional_update: bool,
+    /// The deletion mode.
+    pub deletion: Deletion,
+    /// The treatment of dependents when a delete request sets no propagation policy.
+    pub garbage_collection: GarbageCollectionPolicy,
+    /// The minimum time after its last write at which an object expires. `None` disables expiry.
+    pub ttl: Option<Duration>,
+    /// Whether the kind has a protobuf encoding.
+    pub protobuf: bool,
     pub(crate) schema: OwnedSchema,
+    pub(crate) openapi: OpenApiSource,
+    pub(crate) strategy: Arc<dyn Strategy>,
 }
 
-/// Where objects of a kind live.
+/// The scope of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// In a Namespace.
+    /// Objects belong to a namespace.
     Namespaced,
-    /// In the cluster as a whole.
+    /// Objects are cluster-scoped.
     Cluster,
 }
 
-/// Something below an object, such as `status`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A subresource, such as `status`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Subresource {
-    /// The name in the URL.
+    /// The name in URLs.
     pub name: String,
-    /// The verbs in the words of discovery, sorted.
+    /// The supported API verbs, sorted.
     pub verbs: Vec<&'static str>,
-    /// The kind of its body; that of the object itself if nothing else is said.
+    /// The kind of the request body, if it differs from that of the parent resource.
     pub kind: Option<GroupVersionKind>,
 }
 
-/// The replicas of a kind that can be scaled: where they are in an object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The dotted field paths that the scale subresource reads and writes. The default is the layout of a Deployment.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScalePaths {
-    /// The wanted number.
-    pub spec_replicas: &'static str,
-    /// The observed number.
-    pub status_replicas: &'static str,
-    /// The label selector: an object, or a map of labels for a ReplicationController.
-    pub selector: &'static str,
+    /// The desired replica count.
+    pub spec_replicas: String,
+    /// The observed replica count.
+    pub status_replicas: String,
+    /// The pod selector: a `LabelSelector`, a map of labels, or a selector in string form.
+    pub selector: Option<String>,
 }
 
-/// What a legal name of an object is.
+impl Default for ScalePaths {
+    fn default() -> Self {
+        Self {
+            spec_replicas: "spec.replicas".to_owned(),
+            status_replicas: "status.replicas".to_owned(),
+            selector: Some("spec.selector".to_owned()),
+        }
+    }
+}
+
+/// The deletion mode of a kind. `metadata.finalizers` delay removal in every mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NameRule {
-    /// A DNS-1123 subdomain.
-    Subdomain,
-    /// A DNS-1123 label.
-    Label,
-    /// Anything that is one segment of a URL path.
-    PathSegment,
-    /// An IP address in canonical form.
-    IpAddress,
-    /// `<plural>.<group>`: what the object's own spec says.
-    FromSpec,
+pub enum Deletion {
+    /// The object is removed immediately.
+    Immediate,
+    /// The object remains for a grace period, as a Pod does while its containers terminate.
+    Graceful,
+    /// The object remains until `spec.finalizers` is empty, as a Namespace does while its contents are deleted.
+    FinalizeContents,
+}
+
+/// The default treatment of an object's dependents on deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GarbageCollectionPolicy {
+    /// Dependents are deleted in the background.
+    DeleteDependents,
+    /// Dependents are orphaned.
+    OrphanDependents,
+    /// Objects cannot be owners, and propagation policies are ignored.
+    Unsupported,
 }
 
 impl Kind {
-    /// Whether objects live in a Namespace.
+    /// Returns whether the kind is compiled into the server rather than registered at run time.
+    pub fn is_builtin(&self) -> bool {
+        matches!(self.openapi, OpenApiSource::Builtin(_))
+    }
+
+    /// Returns whether objects belong to a namespace.
     pub fn namespaced(&self) -> bool {
         self.scope == Scope::Namespaced
     }
 
-    /// Whether objects are only answered and never stored, as reviews are.
+    /// Returns whether `create` is the only verb. Such objects, reviews for example, are never stored.
     pub fn create_only(&self) -> bool {
         self.verbs == ["create"]
     }
 
-    /// Whether there is this verb, in the words of discovery.
+    /// Returns whether the resource supports an API verb.
     pub fn has_verb(&self, verb: &str) -> bool {
         self.verbs.contains(&verb)
     }
 
-    /// A subresource.
+    /// Looks up a subresource by name.
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|subresource| subresource.name == name)
     }
 
-    /// Whether there is a status subresource.
+    /// Returns whether the kind has a status subresource.
     pub fn has_status(&self) -> bool {
         self.subresource("status").is_some()
     }
 
-    /// Where the replicas are, if the kind can be scaled.
-    pub fn scale(&self) -> Option<ScalePaths> {
-        self.subresource("scale")?;
-        Some(ScalePaths {
-            spec_replicas: "spec.replicas",
-            status_replicas: "status.replicas",
-            selector: "spec.selector",
-        })
-    }
-
-    /// Group and version.
+    /// Returns the group and version.
     pub fn group_version(&self) -> GroupVersion {
         self.gvk.group_version()
     }
 
-    /// Group, version and resource.
+    /// Returns the group, version and resource.
     pub fn gvr(&self) -> GroupVersionResource {
         self.group_version().with_resource(&self.plural)
     }
 
-    /// Group and resource, as errors name them.
+    /// Returns the group and resource.
     pub fn group_resource(&self) -> GroupResource {
         GroupResource::new(&self.gvk.group, &self.plural)
     }
 
-    /// The group and resource under which objects are kept, the same for all versions.
+    /// Returns the group and resource under which objects are stored, which all versions share.
     pub fn storage_resource(&self) -> GroupResource {
         GroupResource::new(&self.storage.group, &self.plural)
     }
 
-    /// The `apiVersion` of objects.
+    /// Returns the `apiVersion` of objects.
     pub fn api_version(&self) -> String {
         self.group_version().to_string()
     }
 
-    /// The shape of objects.
+    /// Returns the structural schema of objects.
     pub fn schema(&self) -> Schema<'_> {
         self.schema.schema()
     }
 
-    /// Group and kind, for decisions that are the same in all versions.
     pub(crate) fn key(&self) -> (&str, &str) {
-        (&self.gvk.group, &self.gvk.kind)
+        // LEGACY
+        (&self.gvk.group, &self.gvk.kind) // LEGACY
+    } // LEGACY
+
+    /// Returns whether field selectors may use `label`.
+    pub fn is_selectable(&self, label: &str) -> bool {
+        if self.is_builtin() {
+            return crate::fields::is_selectable(self, label);
+        } // LEGACY
+        matches!(label, "metadata.name" | "metadata.namespace")
+            || self.selectable_fields.iter().any(|field| field.label() == label)
+    }
+
+    /// Returns the values of all selectable fields of `object`, by label.
+    pub fn field_set(&self, object: &Value) -> BTreeMap<String, String> {
+        if self.is_builtin() {
+            return crate::fields::selectable_fields(self, object);
+        } // LEGACY
+        let mut fields = BTreeMap::from([("metadata.name".to_owned(), object::name(object).to_owned())]);
+        if self.namespaced() {
+            fields.insert("metadata.namespace".to_owned(), object::namespace(object).to_owned());
+        }
+        fields.extend(
+            self.selectable_fields.iter().map(|field| (field.label().to_owned(), field.value(object))),
+        );
+        fields
+    }
+
+    /// Returns the printer columns.
+    pub fn columns(&self) -> Vec<Column> {
+        if self.is_builtin() {
+            return crate::columns::columns(self);
+        } // LEGACY
+        self.strategy.columns()
+    }
+
+    /// Returns the table cells of `object`, one per column.
+    pub fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        if self.is_builtin() {
+            return crate::columns::cells(self, object, now);
+        } // LEGACY
+        self.strategy.cells(&Row { object, now: now.as_second() })
+    }
+
+    /// Returns the `TableRowCondition` of `object`, if it has one.
+    pub fn row_condition(&self, object: &Value) -> Option<Value> {
+        if self.is_builtin() {
+            return crate::columns::row_condition(self, object);
+        } // LEGACY
+        self.strategy.row_condition(object)
+    }
+
+    /// Converts objects of this version to the storage version.
+    pub async fn convert_to_storage(&self, objects: &mut [Value]) -> Result<(), ConversionError> {
+        self.conversion.convert(objects, Direction::ToStorage, &self.storage).await
+    }
+
+    /// Converts stored objects to this version. Each object must carry the `apiVersion` in which it was stored.
+    pub async fn convert_from_storage(&self, objects: &mut [Value]) -> Result<(), ConversionError> {
+        self.conversion.convert(objects, Direction::FromStorage, &self.gvk).await
+    }
+
+    /// Converts one object to the storage version. Fails if that requires an external converter.
+    pub fn convert_to_storage_sync(&self, object: &mut Value) -> Result<(), ConversionError> {
+        self.conversion.convert_sync(object, Direction::ToStorage, &self.storage)
+    }
+
+    /// Converts one stored object to this version. Fails if that requires an external converter.
+    pub fn convert_from_storage_sync(&self, object: &mut Value) -> Result<(), ConversionError> {
+        self.conversion.convert_sync(object, Direction::FromStorage, &self.gvk)
     }
 }
 
-impl NameRule {
-    /// What is wrong with a name; with `prefix`, with a `generateName`.
-    pub fn check(self, name: &str, prefix: bool) -> Vec<String> {
-        let masked;
-        let name = if prefix && matches!(self, Self::Subdomain | Self::Label) {
-            masked = names::mask_trailing_dash(name);
-            &masked
-        } else {
-            name
-        };
-        match self {
-            Self::Subdomain => names::dns1123_subdomain(name),
-            Self::Label => names::dns1123_label(name),
-            Self::PathSegment if prefix => names::path_segment_prefix(name),
-            Self::PathSegment | Self::FromSpec => names::path_segment_name(name),
-            Self::IpAddress => match name.parse::<std::net::IpAddr>() {
-                Ok(ip) if ip.to_string() == name => Vec::new(),
-                Ok(ip) => vec![format!("must be in canonical form ({:?})", ip.to_string())],
-                Err(_) => {
-                    vec!["must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)".to_owned()]
-                }
-            },
-        }
+impl fmt::Debug for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kind").field("gvk", &self.gvk).field("plural", &self.plural).finish_non_exhaustive()
     }
 }

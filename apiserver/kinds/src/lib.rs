@@ -1,49 +1,72 @@
-//! The built-in kinds, as data: one row each, and what is special about some of them.
+//! The kinds that the API server serves, described as data, and the behavior of the built-in ones.
 //!
-//! Purpose: whatever the generic handlers have to know about a kind is asked here: how it is named in
-//! URLs and in discovery, what its schema is, which defaults it gets, what makes it invalid, what a
-//! client may not change, how it is shown as a table and by which fields it can be selected.
+//! A [`Kind`] holds everything that generic code needs to serve one version of a resource: names, schema, storage
+//! settings, conversion and a [`Strategy`] for defaults, validation, warnings and printer columns. A [`Catalog`] is
+//! an immutable set of kinds, and a [`SharedCatalog`] replaces it at run time. The upstream counterparts are
+//! `pkg/apis`, `pkg/registry` and `pkg/printers` in `k8s.io/kubernetes`.
+//!
+//! ```
+//! use apimachinery::GroupVersionKind;
+//! use kinds::{Kind, SharedCatalog};
+//!
+//! let catalog = SharedCatalog::default();
+//! let gvk = GroupVersionKind::new("example.com", "v1", "Widget");
+//! catalog.register([Kind::builder(gvk, "widgets").status_subresource().build()])?;
+//!
+//! let snapshot = catalog.snapshot();
+//! let widgets = snapshot.resource("example.com", "v1", "widgets").expect("the kind is registered");
+//! let widget = serde_json::json!({"metadata": {"name": "w", "namespace": "default"}, "size": 3});
+//! assert!(widgets.validate_create(&widget).is_empty());
+//! # Ok::<(), kinds::CatalogError>(())
+//! ```
 //!
 //! Invariants:
-//! - A kind has exactly one row per version; the rows come from the upstream discovery document
-//!   (`facts/resources.txt`) and the schemas from k8s-openapi, with `facts/schema.txt` laid over them.
-//! - Every function here is pure: the same object gives the same answer on every member. The current
-//!   time is an argument.
-//! - An object that has been through [`prepare`], [`defaults`] and [`validation`] without an error can be
-//!   stored; applying the defaults a second time changes nothing.
+//! - Generic code never matches on the name of a kind. Each built-in kind has its own module,
+//!   `<group>/<kind>.rs`, which configures its `Kind` and implements its strategy.
+//! - Everything except an external [`Converter`] is pure: the same object gives the same result on every master.
+//!   The current time is passed as an argument.
+//! - An object that has been defaulted, prepared and validated without errors can be stored. Defaulting is
+//!   idempotent.
 //!
-//! Deliberately absent: storage, admission, allocation of addresses and ports, custom resources (their
-//! definitions are objects, not rows), and descriptions: those are in k8s-openapi and are read out of it
-//! only while an OpenAPI document is made.
+//! Storage, admission and the allocation of cluster IPs and node ports are out of scope.
 
-pub mod kind;
-
-mod table;
-
-mod types;
-
-mod generate;
-
-pub mod prepare;
-
-pub mod convert;
-
-pub mod protobuf;
-
-pub mod defaults;
-
-pub mod validation;
-
-pub mod warnings;
-
-pub mod fields;
-
-pub mod columns;
-
-pub mod openapi;
-
+mod builtin;
+mod catalog;
+mod conversion;
+mod field_ref;
+mod generic;
 mod json;
+mod kind;
+mod name_rule;
+pub mod openapi;
+pub mod protobuf;
+mod schema;
+mod selectable_field;
+mod strategy;
+pub mod table;
 
-pub use fields::{is_selectable, selectable_fields};
-pub use kind::{Kind, NameRule, Scope, Subresource};
-pub use table::KindTable;
+mod columns; // LEGACY
+mod convert; // LEGACY
+mod defaults; // LEGACY
+mod fields; // LEGACY
+mod prepare; // LEGACY
+mod types; // LEGACY
+mod validation; // LEGACY
+mod warnings; // LEGACY
+
+pub use catalog::{Catalog, CatalogError, SharedCatalog};
+pub use conversion::{Conversion, ConversionError, Converter};
+pub use field_ref::FieldRef;
+pub use json::Fields;
+pub use kind::builder::KindBuilder;
+pub use kind::{Deletion, GarbageCollectionPolicy, Kind, ScalePaths, Scope, Subresource};
+pub use name_rule::NameRule;
+pub use schema::add_standard_fields;
+pub use selectable_field::SelectableField;
+pub use strategy::{PlainStrategy, Strategy};
+
+/// Returns the built-in catalog by reference, for callers that do not hold a [`SharedCatalog`] yet.
+pub fn builtin_catalog() -> &'static Catalog {
+    static CATALOG: std::sync::LazyLock<std::sync::Arc<Catalog>> = std::sync::LazyLock::new(Catalog::builtin);
+    &CATALOG
+}

@@ -14,18 +14,22 @@ use k8s_openapi as k8s;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::generate::{BODIES, Facts, FieldFacts, QUANTITY, TypeRow, definition_name, names};
-use crate::table::KindTable;
-use crate::types::TYPES;
+use crate::catalog::Catalog;
+use crate::json::ensure;
+use crate::kind::Kind;
+use crate::schema::{
+    BODIES, DELETE_OPTIONS, Facts, FieldFacts, OBJECT_META, OpenApiSource, QUANTITY, TypeRow, definition_name,
+};
 
 /// The index of `/openapi/v3`: paths such as `apis/apps/v1` with the URL of each document, which carries
 /// a hash so that clients can keep them.
-pub fn v3_index() -> Value {
+pub fn v3_index(catalog: &Catalog) -> Value {
     let mut paths = Map::new();
-    for (group, versions) in KindTable::builtin().groups() {
+    for (group, versions) in catalog.groups() {
         for version in versions {
-            let path = group_path(&GroupVersion::new(group, version));
-            let url = format!("/openapi/v3/{path}?hash={}", hash(&path));
+            let group_version = GroupVersion::new(group, version);
+            let path = group_path(&group_version);
+            let url = format!("/openapi/v3/{path}?hash={}", hash(catalog, &group_version));
             paths.insert(path, json!({"serverRelativeURL": url}));
         }
     }
@@ -39,29 +43,33 @@ pub fn group_path(group_version: &GroupVersion) -> String {
 }
 
 /// A hash of what a document is made from, in hexadecimal.
-fn hash(path: &str) -> String {
+fn hash(catalog: &Catalog, group_version: &GroupVersion) -> String {
     let mut hasher = DefaultHasher::new();
-    (path, env!("CARGO_PKG_VERSION")).hash(&mut hasher);
+    (group_path(group_version), env!("CARGO_PKG_VERSION")).hash(&mut hasher);
     (include_str!("../facts/resources.txt"), include_str!("../facts/schema.txt")).hash(&mut hasher);
+    for kind in catalog.in_group_version(group_version) {
+        if let OpenApiSource::Custom { hash, .. } = &kind.openapi {
+            (&kind.gvk, &kind.plural, kind.namespaced(), &kind.verbs, &kind.subresources, hash)
+                .hash(&mut hasher);
+        }
+    }
     format!("{:016X}", hasher.finish())
 }
 
 /// The document of one group and version; nothing if there is no such version.
-pub fn v3(group_version: &GroupVersion) -> Option<Value> {
-    let kinds: Vec<_> = KindTable::builtin().in_group_version(group_version).collect();
+pub fn v3(catalog: &Catalog, group_version: &GroupVersion) -> Option<Value> {
+    let kinds: Vec<&Kind> = catalog.in_group_version(group_version).map(AsRef::as_ref).collect();
     if kinds.is_empty() {
         return None;
     }
-    let rows = TYPES
-        .iter()
-        .chain(BODIES)
-        .filter(|row| row.group == group_version.group && row.version == group_version.version)
-        .chain(BODIES.iter().filter(|row| row.kind == "DeleteOptions"));
-    // A pod's eviction and an object's scale belong to other groups but hang below kinds of this one.
-    let bodies: Vec<GroupVersionKind> =
-        kinds.iter().flat_map(|kind| &kind.subresources).filter_map(|sub| sub.kind.clone()).collect();
-    let foreign = BODIES.iter().filter(|row| bodies.iter().any(|body| body.kind == row.kind));
-    let schemas = Dialect::V3.definitions(rows.chain(foreign));
+    // Subresource bodies such as Scale and Eviction belong to other groups, but the paths of this one refer to them.
+    let referenced: Vec<&GroupVersionKind> =
+        kinds.iter().flat_map(|kind| &kind.subresources).filter_map(|sub| sub.kind.as_ref()).collect();
+    let bodies = BODIES.iter().filter(|body| {
+        let gvk = body.gvk();
+        gvk.group_version() == *group_version || referenced.contains(&&gvk)
+    });
+    let schemas = Dialect::V3.definitions(&kinds, bodies.chain([&DELETE_OPTIONS]));
     Some(json!({
         "openapi": "3.0.0",
         "info": {"title": "Kubernetes", "version": "unversioned"},
@@ -73,13 +81,13 @@ pub fn v3(group_version: &GroupVersion) -> Option<Value> {
 }
 
 /// The document of `/openapi/v2`.
-pub fn v2() -> Value {
-    let table = KindTable::builtin();
+pub fn v2(catalog: &Catalog) -> Value {
+    let kinds: Vec<&Kind> = catalog.kinds().iter().map(AsRef::as_ref).collect();
     json!({
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": "unversioned"},
-        "paths": paths::paths(table.kinds().iter(), Dialect::V2),
-        "definitions": Dialect::V2.definitions(TYPES.iter().chain(BODIES)),
+        "paths": paths::paths(kinds.iter().copied(), Dialect::V2),
+        "definitions": Dialect::V2.definitions(&kinds, BODIES.iter()),
         "securityDefinitions": {"BearerToken": {
             "type": "apiKey", "name": "authorization", "in": "header",
             "description": "Bearer Token authentication"}},
@@ -103,11 +111,25 @@ impl Dialect {
     }
 
     /// The schemas of the rows and of all that they refer to.
-    fn definitions<'a>(self, rows: impl Iterator<Item = &'a TypeRow>) -> Map<String, Value> {
+    fn definitions<'a>(
+        self,
+        kinds: &[&Kind],
+        bodies: impl Iterator<Item = &'a TypeRow>,
+    ) -> Map<String, Value> {
         let mut generator = SchemaSettings::openapi3().into_generator();
-        let mut tops = Vec::new();
-        for row in rows {
-            tops.extend(names(&mut generator, std::slice::from_ref(row)));
+        let mut roots: Vec<_> = bodies.map(|body| (body.gvk(), body.define(&mut generator))).collect();
+        let mut custom = Vec::new();
+        for kind in kinds {
+            let name = match &kind.openapi {
+                OpenApiSource::Builtin(rust_type) => rust_type.define(&mut generator),
+                OpenApiSource::Custom { schema, .. } => {
+                    generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta>();
+                    let name = custom_definition_name(&kind.gvk);
+                    custom.push((name.clone(), self.custom_definition(schema)));
+                    name
+                }
+            };
+            roots.push((kind.gvk.clone(), name));
         }
         generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::Status>();
         let facts = Facts::read();
@@ -115,12 +137,30 @@ impl Dialect {
         for (name, schema) in &mut definitions {
             self.complete(name, schema, &facts);
         }
-        for (gvk, name) in tops {
-            if let Some(schema) = definitions.get_mut(&name).filter(|_| gvk.group != "meta.k8s.io") {
+        definitions.extend(custom);
+        for (gvk, name) in roots {
+            if let Some(schema) = definitions.get_mut(&name).filter(|_| gvk != DELETE_OPTIONS.gvk()) {
                 schema["x-kubernetes-group-version-kind"] = json!([gvk_json(&gvk)]);
             }
         }
         definitions
+    }
+
+    /// Returns the definition of a kind that is not built in: its schema plus the standard fields.
+    fn custom_definition(self, schema: &Value) -> Value {
+        let mut definition = schema.as_object().cloned().unwrap_or_default();
+        let preserves_unknown = schema["x-kubernetes-preserve-unknown-fields"] == true;
+        if self == Self::V2 && preserves_unknown {
+            // OpenAPI v2 clients reject every field that `properties` does not list.
+            definition.remove("properties");
+        } else if let Some(properties) = ensure(&mut definition, &["properties"]) {
+            let mut metadata = json!({"$ref": OBJECT_META});
+            self.value(&mut metadata);
+            properties.insert("apiVersion".into(), json!({"type": "string"}));
+            properties.insert("kind".into(), json!({"type": "string"}));
+            properties.insert("metadata".into(), metadata);
+        }
+        Value::Object(definition)
     }
 
     fn complete(self, name: &str, schema: &mut Value, facts: &Facts) {
@@ -187,6 +227,12 @@ impl Dialect {
             }
         };
     }
+}
+
+/// Returns a name in reverse domain notation, such as `com.example.v1.Widget`.
+fn custom_definition_name(gvk: &GroupVersionKind) -> String {
+    let parts: Vec<&str> = gvk.group.rsplit('.').chain([gvk.version.as_str(), gvk.kind.as_str()]).collect();
+    parts.join(".")
 }
 
 fn gvk_json(gvk: &GroupVersionKind) -> Value {

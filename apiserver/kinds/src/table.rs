@@ -1,263 +1,159 @@
-//! All rows, and how to find one.
+//! Printer columns and cells for `meta.k8s.io/v1` Table responses.
+//!
+//! Built-in kinds return all cells of upstream's wide output (`pkg/printers/internalversion`); clients show only
+//! the columns of priority 0 by default.
 
-use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+pub(crate) mod format;
 
-use apimachinery::schema::{OwnedSchema, Schema, SchemaId, SchemaTable};
-use apimachinery::{GroupVersion, GroupVersionKind, GroupVersionResource};
+use std::borrow::Cow;
 
-use crate::generate;
-use crate::kind::{Kind, NameRule, Scope, Subresource};
+use serde_json::{Value, json};
 
-/// The built-in kinds that are on by default in Kubernetes 1.36.
-#[derive(Debug)]
-pub struct KindTable {
-    kinds: Vec<Kind>,
-    by_resource: HashMap<GroupVersionResource, usize>,
-    by_kind: HashMap<GroupVersionKind, usize>,
-    bodies: HashMap<GroupVersionKind, SchemaId>,
-    schemas: Arc<SchemaTable>,
+pub use self::format::human_duration;
+use crate::json::{at, list, text, truth};
+
+/// A `TableColumnDefinition`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Column {
+    /// The heading, such as `Ready`.
+    pub name: Cow<'static, str>,
+    /// The OpenAPI type of the cells.
+    pub column_type: Cow<'static, str>,
+    /// The OpenAPI format; `name` marks the column that holds the object's name.
+    pub format: Cow<'static, str>,
+    /// A human-readable description.
+    pub description: Cow<'static, str>,
+    /// The priority: 0 is always shown, higher values only in wide output.
+    pub priority: i32,
 }
 
-static BUILTIN: LazyLock<KindTable> =
-    LazyLock::new(|| KindTable::read(include_str!("../facts/resources.txt")));
-
-impl KindTable {
-    /// The table. The first call builds it, in about ten milliseconds.
-    pub fn builtin() -> &'static KindTable {
-        &BUILTIN
-    }
-
-    /// All rows in discovery order.
-    pub fn kinds(&self) -> &[Kind] {
-        &self.kinds
-    }
-
-    /// The row of a resource.
-    pub fn by_resource(&self, resource: &GroupVersionResource) -> Option<&Kind> {
-        self.by_resource.get(resource).map(|index| &self.kinds[*index])
-    }
-
-    /// The row of a kind.
-    pub fn by_kind(&self, kind: &GroupVersionKind) -> Option<&Kind> {
-        self.by_kind.get(kind).map(|index| &self.kinds[*index])
-    }
-
-    /// The row of a resource, from its parts.
-    pub fn resource(&self, group: &str, version: &str, resource: &str) -> Option<&Kind> {
-        self.by_resource(&GroupVersionResource::new(group, version, resource))
-    }
-
-    /// The row of a kind, from its parts.
-    pub fn kind(&self, group: &str, version: &str, kind: &str) -> Option<&Kind> {
-        self.by_kind(&GroupVersionKind::new(group, version, kind))
-    }
-
-    /// The groups in discovery order, each with its versions, the preferred one first.
-    pub fn groups(&self) -> Vec<(&str, Vec<&str>)> {
-        let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
-        for kind in &self.kinds {
-            let (group, version) = (kind.gvk.group.as_str(), kind.gvk.version.as_str());
-            match groups.iter_mut().find(|(name, _)| *name == group) {
-                Some((_, versions)) if versions.contains(&version) => {}
-                Some((_, versions)) => versions.push(version),
-                None => groups.push((group, vec![version])),
-            }
-        }
-        groups
-    }
-
-    /// The rows of a group and version in discovery order.
-    pub fn in_group_version(&self, wanted: &GroupVersion) -> impl Iterator<Item = &Kind> {
-        self.kinds.iter().filter(|kind| kind.gvk.group == wanted.group && kind.gvk.version == wanted.version)
-    }
-
-    /// The shape of a body that is no resource of its own: Scale, Eviction, TokenRequest, DeleteOptions.
-    pub fn body_schema(&self, kind: &GroupVersionKind) -> Option<Schema<'_>> {
-        match self.by_kind(kind) {
-            Some(kind) => Some(kind.schema()),
-            None => self.bodies.get(kind).map(|id| self.schemas.schema(*id)),
+impl Column {
+    /// Creates a column of strings.
+    pub fn string(name: impl Into<Cow<'static, str>>) -> Self {
+        Self {
+            name: name.into(),
+            column_type: "string".into(),
+            format: "".into(),
+            description: "".into(),
+            priority: 0,
         }
     }
 
-    /// How many schema nodes there are; for memory reports.
-    pub fn schema_nodes(&self) -> usize {
-        self.schemas.len()
+    /// Creates a column of integers.
+    pub fn integer(name: impl Into<Cow<'static, str>>) -> Self {
+        Self { column_type: "integer".into(), ..Self::string(name) }
     }
 
-    fn read(resources: &str) -> Self {
-        let generated = generate::schemas();
-        let schemas = Arc::new(generated.table);
-        let mut table = Self {
-            kinds: Vec::new(),
-            by_resource: HashMap::new(),
-            by_kind: HashMap::new(),
-            bodies: generated.bodies,
-            schemas,
-        };
-        for line in resources.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
-            let kind = read_row(line, |gvk| {
-                let id = generated.kinds.get(gvk).expect("invariant: every row has a Rust type");
-                OwnedSchema::new(table.schemas.clone(), *id)
-            })
-            .expect("invariant: facts/resources.txt is well-formed");
-            table.by_resource.insert(kind.gvr(), table.kinds.len());
-            table.by_kind.insert(kind.gvk.clone(), table.kinds.len());
-            table.kinds.push(kind);
+    /// Creates a column of booleans.
+    pub fn boolean(name: impl Into<Cow<'static, str>>) -> Self {
+        Self { column_type: "boolean".into(), ..Self::string(name) }
+    }
+
+    /// Creates the `Name` column.
+    pub fn name() -> Self {
+        let description = "The name of the object, unique among those of its kind in its scope.".into();
+        Self { format: "name".into(), description, ..Self::string("Name") }
+    }
+
+    /// Creates the `Age` column.
+    pub fn age() -> Self {
+        Self { description: "The time since the object was created.".into(), ..Self::string("Age") }
+    }
+
+    /// Creates the `Created At` column.
+    pub fn created_at() -> Self {
+        let description = "The creation time of the object.".into();
+        Self { column_type: "date".into(), description, ..Self::string("Created At") }
+    }
+
+    /// Restricts the column to wide output.
+    #[must_use]
+    pub fn wide(self) -> Self {
+        Self { priority: 1, ..self }
+    }
+}
+
+/// An object that is being rendered as a table row.
+#[derive(Clone, Copy, Debug)]
+pub struct Row<'a> {
+    /// The object.
+    pub object: &'a Value,
+    /// The time of the request, in seconds since the Unix epoch.
+    pub now: i64,
+}
+
+impl<'a> Row<'a> {
+    /// Returns the cell of the `Name` column.
+    pub fn name(&self) -> Value {
+        json!(self.text(&["metadata", "name"]))
+    }
+
+    /// Returns the string at `path`, or the empty string.
+    pub fn text(&self, path: &[&str]) -> &'a str {
+        text(self.object, path)
+    }
+
+    /// Returns the string at `path`, or `absent` if it is missing or empty.
+    pub fn text_or(&self, path: &[&str], absent: &'a str) -> &'a str {
+        match self.text(path) {
+            "" => absent,
+            found => found,
         }
-        table
     }
-}
 
-fn read_row(line: &str, schema: impl Fn(&GroupVersionKind) -> OwnedSchema) -> Option<Kind> {
-    let mut words = line.split(' ');
-    let group_version = GroupVersion::parse(words.next()?).ok()?;
-    let gvk = group_version.with_kind(words.next()?);
-    let plural = words.next()?.to_owned();
-    let singular = words.next()?.to_owned();
-    let scope = if words.next()? == "namespaced" { Scope::Namespaced } else { Scope::Cluster };
-    let verbs = read_verbs(words.next()?);
-    let mut short_names = Vec::new();
-    let mut categories = Vec::new();
-    let mut subresources = Vec::new();
-    for word in words {
-        if let Some(list) = word.strip_prefix("short=") {
-            short_names = list.split(',').map(str::to_owned).collect();
-        } else if let Some(list) = word.strip_prefix("in=") {
-            categories = list.split(',').map(str::to_owned).collect();
-        } else {
-            let mut parts = word.strip_prefix('/')?.split(':');
-            let name = parts.next()?.to_owned();
-            let verbs = read_verbs(parts.next()?);
-            let kind = match (parts.next(), parts.next()) {
-                (Some(version), Some(kind)) => Some(GroupVersion::parse(version).ok()?.with_kind(kind)),
-                _ => None,
-            };
-            subresources.push(Subresource { name, verbs, kind });
+    /// Returns the integer at `path`, or 0.
+    pub fn count(&self, path: &[&str]) -> i64 {
+        self.at(path).as_i64().unwrap_or(0)
+    }
+
+    /// Returns the boolean at `path`, or `false`.
+    pub fn truth(&self, path: &[&str]) -> bool {
+        truth(self.object, path)
+    }
+
+    /// Returns the value at `path`, or null.
+    pub fn at(&self, path: &[&str]) -> &'a Value {
+        at(self.object, path)
+    }
+
+    /// Returns the list at `path`, or an empty slice.
+    pub fn list(&self, path: &[&str]) -> &'a [Value] {
+        list(self.object, path)
+    }
+
+    /// Returns the length of the list or map at `path`.
+    pub fn len(&self, path: &[&str]) -> usize {
+        match self.at(path) {
+            Value::Array(items) => items.len(),
+            Value::Object(fields) => fields.len(),
+            _ => 0,
         }
     }
-    Some(Kind {
-        list_kind: format!("{}List", gvk.kind),
-        storage: storage(&gvk),
-        name_rule: name_rule(&gvk.group, &gvk.kind),
-        graceful_deletion: gvk.kind == "Pod",
-        generation: counts_generation(&gvk.kind),
-        create_on_update: creates_on_update(&gvk.kind),
-        unconditional_update: updates_unconditionally(&gvk.kind),
-        schema: schema(&gvk),
-        gvk,
-        plural,
-        singular,
-        short_names,
-        categories,
-        scope,
-        verbs,
-        subresources,
-    })
-}
 
-/// The verbs behind their letters; the letters are in the order of the words.
-fn read_verbs(letters: &str) -> Vec<&'static str> {
-    letters
-        .chars()
-        .filter_map(|letter| match letter {
-            'c' => Some("create"),
-            'd' => Some("delete"),
-            'x' => Some("deletecollection"),
-            'g' => Some("get"),
-            'l' => Some("list"),
-            'p' => Some("patch"),
-            'u' => Some("update"),
-            'w' => Some("watch"),
-            _ => None,
-        })
-        .collect()
-}
-
-fn storage(gvk: &GroupVersionKind) -> GroupVersionKind {
-    match gvk.kind.as_str() {
-        "Event" => GroupVersionKind::new("", "v1", "Event"),
-        "HorizontalPodAutoscaler" => GroupVersionKind::new("autoscaling", "v2", "HorizontalPodAutoscaler"),
-        _ => gvk.clone(),
+    /// Returns the time elapsed since the timestamp at `path`, such as `5m3s`.
+    pub fn since(&self, path: &[&str]) -> String {
+        format::since(self.text(path), self.now)
     }
-}
 
-fn name_rule(group: &str, kind: &str) -> NameRule {
-    match (group, kind) {
-        ("", "Namespace" | "Service") | ("apps", "StatefulSet") => NameRule::Label,
-        ("rbac.authorization.k8s.io", _) => NameRule::PathSegment,
-        ("networking.k8s.io", "IPAddress") => NameRule::IpAddress,
-        ("apiextensions.k8s.io", _) | ("apiregistration.k8s.io", _) => NameRule::FromSpec,
-        _ => NameRule::Subdomain,
+    /// Returns the cell of the `Age` column.
+    pub fn age(&self) -> Value {
+        json!(self.since(&["metadata", "creationTimestamp"]))
     }
-}
 
-fn counts_generation(kind: &str) -> bool {
-    matches!(
-        kind,
-        "Pod"
-            | "PodTemplate"
-            | "ReplicationController"
-            | "DaemonSet"
-            | "Deployment"
-            | "ReplicaSet"
-            | "StatefulSet"
-            | "Job"
-            | "CronJob"
-            | "IngressClass"
-            | "Ingress"
-            | "NetworkPolicy"
-            | "PodDisruptionBudget"
-            | "EndpointSlice"
-            | "PriorityClass"
-            | "CSIDriver"
-            | "DeviceClass"
-            | "ResourceSlice"
-            | "FlowSchema"
-            | "PriorityLevelConfiguration"
-            | "ValidatingAdmissionPolicy"
-            | "ValidatingAdmissionPolicyBinding"
-            | "MutatingAdmissionPolicy"
-            | "MutatingAdmissionPolicyBinding"
-            | "ValidatingWebhookConfiguration"
-            | "MutatingWebhookConfiguration"
-            | "CustomResourceDefinition"
-    )
-}
+    /// Returns whether the object has a deletion timestamp.
+    pub fn deleted(&self) -> bool {
+        !self.at(&["metadata", "deletionTimestamp"]).is_null()
+    }
 
-fn creates_on_update(kind: &str) -> bool {
-    matches!(
-        kind,
-        "RuntimeClass"
-            | "ClusterRole"
-            | "ClusterRoleBinding"
-            | "Role"
-            | "RoleBinding"
-            | "Lease"
-            | "LimitRange"
-            | "Event"
-            | "Service"
-            | "Endpoints"
-    )
-}
+    /// x
+    pub fn created(&self) -> Vec<Value> {
+        vec![self.name(), self.at(&["metadata", "creationTimestamp"]).clone()]
+    }
 
-fn updates_unconditionally(kind: &str) -> bool {
-    !matches!(
-        kind,
-        "RuntimeClass"
-            | "PodDisruptionBudget"
-            | "CSIDriver"
-            | "CSIStorageCapacity"
-            | "VolumeAttachment"
-            | "CSINode"
-            | "Lease"
-            | "ValidatingAdmissionPolicy"
-            | "ValidatingAdmissionPolicyBinding"
-            | "MutatingAdmissionPolicy"
-            | "MutatingAdmissionPolicyBinding"
-            | "ValidatingWebhookConfiguration"
-            | "MutatingWebhookConfiguration"
-            | "CustomResourceDefinition"
-            | "APIService"
-    )
+    /// Returns the status of a condition, or the empty string.
+    pub fn condition(&self, condition: &str) -> &'a str {
+        let found =
+            self.list(&["status", "conditions"]).iter().find(|item| text(item, &["type"]) == condition);
+        found.map(|item| text(item, &["status"])).unwrap_or_default()
+    }
 }

@@ -2,7 +2,7 @@
 
 use k8s_openapi as k8s;
 
-use crate::generate::{TypeRow, row};
+use crate::schema::{TypeRow, row};
 
 pub(crate) const TYPES: &[TypeRow] = &[
     row::<k8s::api::core::v1::Binding>(),

@@ -20,15 +20,11 @@ mod flow;
 
 mod job_policies;
 
-mod metadata;
-
 mod misc;
 
 mod networking;
 
 mod node;
-
-mod place;
 
 mod pod;
 
@@ -41,8 +37,6 @@ mod probe;
 mod quota;
 
 mod rbac;
-
-mod required;
 
 mod security;
 
@@ -58,24 +52,25 @@ use apimachinery::FieldErrors;
 use serde_json::Value;
 
 use crate::Kind;
-use place::Place;
+use crate::field_ref::FieldRef;
+use crate::generic::{object_meta as metadata, required};
 
 /// What is wrong with an object that is about to be created.
 pub fn create(kind: &Kind, object: &Value) -> FieldErrors {
     let mut errors = FieldErrors::new();
-    let root = Place::root(object);
+    let root = FieldRef::root(object);
     if !kind.create_only() {
-        metadata::create(kind, &root.get("metadata"), &mut errors);
+        metadata::create(kind.name_rule, kind.namespaced(), &root.get("metadata"), &mut errors);
     }
     rules(kind, &root, None, &mut errors);
-    required::check(kind, object, &mut errors);
+    required::check(kind.schema(), true, object, &mut errors);
     errors
 }
 
 /// What is wrong with an object that is about to replace `old` through its main resource.
 pub fn update(kind: &Kind, new: &Value, old: &Value) -> FieldErrors {
     let mut errors = FieldErrors::new();
-    let (new_root, old_root) = (Place::root(new), Place::root(old));
+    let (new_root, old_root) = (FieldRef::root(new), FieldRef::root(old));
     metadata::update(&new_root.get("metadata"), &old_root.get("metadata"), &mut errors);
     let is_changed = !content(new).eq(content(old));
     if is_changed {
@@ -83,7 +78,7 @@ pub fn update(kind: &Kind, new: &Value, old: &Value) -> FieldErrors {
     }
     changes(kind, &new_root, &old_root, &mut errors);
     if is_changed {
-        required::check(kind, new, &mut errors);
+        required::check(kind.schema(), true, new, &mut errors);
     }
     errors
 }
@@ -99,7 +94,7 @@ fn content(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 /// through another one that leaves the rest as it was.
 pub fn status_update(kind: &Kind, new: &Value, old: &Value) -> FieldErrors {
     let mut errors = FieldErrors::new();
-    let (new_root, old_root) = (Place::root(new), Place::root(old));
+    let (new_root, old_root) = (FieldRef::root(new), FieldRef::root(old));
     metadata::update(&new_root.get("metadata"), &old_root.get("metadata"), &mut errors);
     match kind.key() {
         ("", "Pod") => pod_update::status(&new_root, &old_root, &mut errors),
@@ -117,7 +112,7 @@ pub fn status_update(kind: &Kind, new: &Value, old: &Value) -> FieldErrors {
 /// What is wrong with an object that is about to replace `old` through another subresource, of which
 /// [`crate::prepare::for_subresource_update`] has taken what it may set.
 pub fn subresource_update(kind: &Kind, subresource: &str, new: &Value, old: &Value) -> FieldErrors {
-    let (new_root, old_root) = (Place::root(new), Place::root(old));
+    let (new_root, old_root) = (FieldRef::root(new), FieldRef::root(old));
     let mut errors = FieldErrors::new();
     let check = match subresource {
         "finalize" => return status_update(kind, new, old),
@@ -133,7 +128,7 @@ pub fn subresource_update(kind: &Kind, subresource: &str, new: &Value, old: &Val
 }
 
 /// What holds for an object however it got there.
-fn rules(kind: &Kind, new: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+fn rules(kind: &Kind, new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     match kind.key() {
         ("", "Pod") => pod::pod(new, old.is_none(), errors),
         ("", "PodTemplate") => pod::template(&new.get("template"), errors),
@@ -157,7 +152,7 @@ fn rules(kind: &Kind, new: &Place<'_>, old: Option<&Place<'_>>, errors: &mut Fie
 }
 
 /// What may not change.
-fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+fn changes(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     match kind.key() {
         ("", "Pod") => pod_update::pod(new, old, errors),
         ("", "Service") => service::changes(new, old, errors),

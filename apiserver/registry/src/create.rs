@@ -1,7 +1,6 @@
 //! Creating objects.
 
 use apimachinery::{ApiError, GroupResource, StatusReason, object, time};
-use kinds::{defaults, prepare, validation};
 use serde_json::Value;
 use store_api::{Compare, CompareTarget, Op, Revision};
 
@@ -39,7 +38,7 @@ impl Registry {
         let namespace = namespace_of(kind, namespace);
         object::set_uid(&mut object, &self.new_uid());
         self.fill_system_metadata(context, kind, namespace, &mut object);
-        defaults::apply(kind, &mut object);
+        kind.apply_defaults(&mut object);
         let prefix = object::generate_name(&object);
         let prefix: Option<String> = (object::name(&object).is_empty() && !prefix.is_empty())
             .then(|| prefix.chars().take(NAME_PREFIX_MAX).collect());
@@ -78,13 +77,13 @@ impl Registry {
         let mut change = Change { name: name.clone(), object: Some(object), ..Change::default() };
         gate.mutate(&mut change).await?;
         let mut object = change.object.take().unwrap_or_default();
-        defaults::apply(kind, &mut object);
-        prepare::for_create(kind, &mut object);
+        kind.apply_defaults(&mut object);
+        kind.prepare_for_create(&mut object);
         object::set_type_meta(&mut object, &kind.api_version(), &kind.gvk.kind);
         if !context.is_apply {
             track_fields(kind, context, "", None, &mut object);
         }
-        validation::create(kind, &object).aggregate(&kind.gvk.group_kind(), &name)?;
+        kind.validate_create(&object).aggregate(&kind.gvk.group_kind(), &name)?;
         change.object = Some(object);
         gate.validate(&mut change).await?;
         Ok(change)

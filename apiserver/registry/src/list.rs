@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use apimachinery::ApiError;
 use bytes::Bytes;
-use kinds::fields;
 use store_api::{KeyRange, KeyValue, Range, ReadError, Revision, WatchRequest};
 
 use crate::codec::StoredObject;
@@ -200,7 +199,7 @@ impl Registry {
     ) -> Result<Selection, ApiError> {
         for requirement in options.fields.requirements() {
             let field = requirement.field.as_str();
-            if !fields::is_selectable(kind, field) {
+            if !kind.is_selectable(field) {
                 return Err(ApiError::bad_request(format!("field label not supported: {field}")));
             }
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use apimachinery::patch::apply::Writer;
 use apimachinery::{ApiError, GroupResource, object, time};
 use jiff::Timestamp;
-use kinds::{Kind, KindTable};
+use kinds::{Catalog, Kind};
 use serde_json::Value;
 use store_api::{
     Compare, CompareTarget, Consistency, KeyRange, KeyValue, Op, OpResult, Range, Revision, StoreHandle, Txn,
@@ -37,7 +37,7 @@ pub(crate) const ATTEMPTS_MAX: u32 = 24;
 /// All objects of the cluster, whatever their kind.
 pub struct Registry {
     pub(crate) store: StoreHandle,
-    pub(crate) kinds: &'static KindTable,
+    pub(crate) kinds: &'static Catalog,
     pub(crate) environment: Arc<dyn Environment>,
     pub(crate) service_ranges: ServiceRanges,
     pub(crate) event_leases: EventLeases,
@@ -80,7 +80,7 @@ impl Registry {
     /// A registry over a store.
     pub fn new(
         store: StoreHandle,
-        kinds: &'static KindTable,
+        kinds: &'static Catalog,
         environment: Arc<dyn Environment>,
         service_ranges: ServiceRanges,
     ) -> Registry {
@@ -88,7 +88,7 @@ impl Registry {
             .kinds()
             .iter()
             .filter(|kind| kind.gvk == kind.storage)
-            .map(|kind| (kind.storage_resource(), kind))
+            .map(|kind| (kind.storage_resource(), &**kind))
             .collect();
         Registry {
             store,
@@ -107,7 +107,7 @@ impl Registry {
     }
 
     /// The kinds that are served.
-    pub fn kinds(&self) -> &'static KindTable {
+    pub fn kinds(&self) -> &'static Catalog {
         self.kinds
     }
 
@@ -205,7 +205,7 @@ impl Registry {
             return StoredObject::new(value, revision);
         }
         let mut value = value.clone();
-        kinds::convert::to_storage(kind, &mut value);
+        kind.convert_to_storage_sync(&mut value).expect("invariant: built-in conversions are infallible");
         StoredObject::new(&value, revision)
     }
 }
@@ -216,7 +216,7 @@ pub fn decode(kind: &Kind, stored: &StoredObject) -> Result<Value, ApiError> {
         .to_value(&kind.api_version(), &kind.gvk.kind)
         .map_err(|error| ApiError::internal(format_args!("{}: {error}", kind.plural)))?;
     if kind.gvk != kind.storage {
-        kinds::convert::from_storage(kind, &mut value);
+        kind.convert_from_storage_sync(&mut value).expect("invariant: built-in conversions are infallible");
         object::set_type_meta(&mut value, &kind.api_version(), &kind.gvk.kind);
     }
     Ok(value)

@@ -126,13 +126,11 @@ impl Traits {
     fn of(kind: KindRef, kv: &KeyValue) -> Result<Traits, CodecError> {
         let mut object = decode_outline(&kv.value)?;
         if kind.gvk != kind.storage {
-            kinds::convert::from_storage(kind, &mut object);
+            kind.convert_from_storage_sync(&mut object)
+                .expect("invariant: built-in conversions are infallible");
         }
         let labels = object.pointer("/metadata/labels").and_then(Value::as_object);
-        Ok(Traits {
-            labels: labels.cloned().unwrap_or_default(),
-            fields: kinds::selectable_fields(kind, &object),
-        })
+        Ok(Traits { labels: labels.cloned().unwrap_or_default(), fields: kind.field_set(&object) })
     }
 }
 
@@ -198,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_change_is_read_once_for_all_watches() {
-        let kind = kinds::KindTable::builtin().kind("", "v1", "ConfigMap").expect("a built-in kind");
+        let kind = kinds::builtin_catalog().kind("", "v1", "ConfigMap").expect("a built-in kind");
         let changed = Arc::new(Changed::default());
         let watch = |selector: &str| {
             let labels = LabelSelector::parse(selector).expect("a selector");

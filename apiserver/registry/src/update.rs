@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use apimachinery::{ApiError, FieldError, FieldErrors, Path, object};
-use kinds::{defaults, prepare, validation};
 use serde_json::Value;
 use store_api::{KeyRange, Op, Revision};
 
@@ -151,11 +150,11 @@ impl Registry {
         let mut old = self.decode(kind, current)?;
         // What an earlier release stored lacks the defaults that came later. That they are filled in now is no change
         // that the writer makes: in a Pod or a Job it would be a forbidden one.
-        defaults::apply(kind, &mut old);
+        kind.apply_defaults(&mut old);
         let mut new = (update.change)(&old)?;
         check_resource_version(kind, update, &new, current.revision())?;
         carry_metadata(kind, &old, &mut new)?;
-        defaults::apply(kind, &mut new);
+        kind.apply_defaults(&mut new);
 
         let mut change = Change {
             name: update.name.to_owned(),
@@ -166,20 +165,20 @@ impl Registry {
         gate.mutate(&mut change).await?;
         let mut new = change.object.take().unwrap_or_default();
         let old = change.old.as_deref().expect("invariant: the gate leaves the old object alone");
-        defaults::apply(kind, &mut new);
+        kind.apply_defaults(&mut new);
         object::set_type_meta(&mut new, &kind.api_version(), &kind.gvk.kind);
         match update.part {
-            UpdatePart::Main => prepare::for_update(kind, &mut new, old),
-            UpdatePart::Status => prepare::for_status_update(kind, &mut new, old),
-            UpdatePart::Exact => prepare::for_subresource_update(kind, update.subresource, &mut new, old),
+            UpdatePart::Main => kind.prepare_for_update(&mut new, old),
+            UpdatePart::Status => kind.prepare_for_status_update(&mut new, old),
+            UpdatePart::Exact => kind.prepare_for_subresource_update(update.subresource, &mut new, old),
         }
         if !context.is_apply {
             track_fields(kind, context, update.subresource, Some(old), &mut new);
         }
         let errors = match update.part {
-            UpdatePart::Main => validation::update(kind, &new, old),
-            UpdatePart::Status => validation::status_update(kind, &new, old),
-            UpdatePart::Exact => validation::subresource_update(kind, update.subresource, &new, old),
+            UpdatePart::Main => kind.validate_update(&new, old),
+            UpdatePart::Status => kind.validate_status_update(&new, old),
+            UpdatePart::Exact => kind.validate_subresource_update(update.subresource, &new, old),
         };
         errors.aggregate(&kind.gvk.group_kind(), update.name)?;
         change.object = Some(new);

@@ -240,7 +240,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn progress_is_told_at_once_but_not_too_often() {
-        let kind = kinds::KindTable::builtin().kind("", "v1", "ConfigMap").expect("a built-in kind");
+        let kind = kinds::builtin_catalog().kind("", "v1", "ConfigMap").expect("a built-in kind");
         let (labels, fields) = (LabelSelector::default(), FieldSelector::default());
         let start = WatchStart {
             initial: Vec::new(),

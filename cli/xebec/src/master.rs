@@ -16,7 +16,6 @@ use controllers::ControllersConfig;
 use controllers::certificates::CertificateController;
 use controllers::kubernetes_service::{self, KubernetesServiceController};
 use jiff::SignedDuration;
-use kinds::KindTable;
 use network::namespace::DEFAULT_FOLDER;
 use network::{Namespace, Subnet};
 use nix::sys::prctl::set_thp_disable;
@@ -299,7 +298,7 @@ async fn start_api_server(
             client_authorities: certificates(&ca)?,
         },
         store: store.clone(),
-        kinds: KindTable::builtin(),
+        kinds: kinds::builtin_catalog(),
         environment: Arc::new(SystemEnvironment),
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
         admission: admission::Admission::new(),

@@ -189,7 +189,7 @@ impl Gate for AdmissionGate<'_> {
         remarks.warnings.into_iter().for_each(|warning| call.warn(warning));
         if let Some(object) = &request.object {
             if call.info.subresource.is_empty() {
-                let warnings = kinds::warnings::of(self.resource.kind, object, change.old.as_deref());
+                let warnings = self.resource.kind.warnings(object, change.old.as_deref());
                 warnings.into_iter().for_each(|warning| call.warn(warning));
             }
             self.check_permissions(&request, object, change.old.as_deref())?;

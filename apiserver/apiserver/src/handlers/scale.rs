@@ -5,7 +5,7 @@ use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupVersionKin
 use axum::body::Body;
 use http::StatusCode;
 use jiff::Timestamp;
-use kinds::{Kind, columns};
+use kinds::Kind;
 use registry::{ReadAt, Update, UpdatePart};
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ fn table(scale: &Value, now: Timestamp) -> Value {
     );
     let metadata = &scale["metadata"];
     let created = metadata["creationTimestamp"].as_str().and_then(time::parse_time);
-    let age = created.map(|created| columns::human_duration(now.as_second() - created));
+    let age = created.map(|created| kinds::table::human_duration(now.as_second() - created));
     json!({
         "kind": "Table",
         "apiVersion": "meta.k8s.io/v1",
@@ -119,7 +119,7 @@ fn scale_kind(kind: &Kind) -> GroupVersionKind {
 }
 
 fn scale_of(kind: &Kind, object: &Value) -> Result<Value, ApiError> {
-    let paths = kind.scale().ok_or_else(ApiError::no_such_path)?;
+    let paths = kind.scale.as_ref().ok_or_else(ApiError::no_such_path)?;
     let number = |path: &str| object::get_path(object, path).and_then(Value::as_i64).unwrap_or(0);
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
@@ -127,8 +127,8 @@ fn scale_of(kind: &Kind, object: &Value) -> Result<Value, ApiError> {
             metadata[field] = value.clone();
         }
     }
-    let mut status = json!({"replicas": number(paths.status_replicas)});
-    let selector = selector_text(object::get_path(object, paths.selector));
+    let mut status = json!({"replicas": number(&paths.status_replicas)});
+    let selector = selector_text(object::get_path(object, paths.selector.as_deref().unwrap_or_default()));
     if !selector.is_empty() {
         status["selector"] = json!(selector);
     }
@@ -136,7 +136,7 @@ fn scale_of(kind: &Kind, object: &Value) -> Result<Value, ApiError> {
         "apiVersion": "autoscaling/v1",
         "kind": "Scale",
         "metadata": metadata,
-        "spec": {"replicas": number(paths.spec_replicas)},
+        "spec": {"replicas": number(&paths.spec_replicas)},
         "status": status,
     }))
 }

@@ -9,7 +9,6 @@ use auth::{MASTERS, TokenSigner, UserInfo};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request};
 use http_body_util::{BodyExt, Full};
-use kinds::KindTable;
 use rcgen::{CertifiedKey, KeyPair};
 use registry::{ServiceRanges, SystemEnvironment};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -84,7 +83,7 @@ impl Api {
                 client_authorities: Vec::new(),
             },
             store: store.clone(),
-            kinds: KindTable::builtin(),
+            kinds: kinds::builtin_catalog(),
             environment: Arc::new(SystemEnvironment),
             tokens: Arc::new(
                 TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, Vec::new()).expect("a signer"),

@@ -10,7 +10,7 @@ use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
 use http::Method;
-use kinds::{Kind, KindTable, fields};
+use kinds::Kind;
 use serde_json::{Value, json};
 
 use crate::api::{Api, Lines};
@@ -26,7 +26,7 @@ fn examples() -> Vec<(&'static Kind, Value)> {
     let mut objects: BTreeMap<String, Value> =
         objects.into_iter().map(|object| (key(&object), object)).collect();
     let mut found = Vec::new();
-    for kind in KindTable::builtin().kinds() {
+    for kind in kinds::builtin_catalog().kinds() {
         if !(kind.has_verb("create") && kind.has_verb("list")) {
             continue;
         }
@@ -88,7 +88,7 @@ impl<'a> Trial<'a> {
         if self.kind.has_status() {
             self.status().await;
         }
-        if self.kind.scale().is_some() {
+        if self.kind.scale.is_some() {
             self.scale().await;
         }
         self.field_selectors().await;
@@ -195,8 +195,8 @@ impl<'a> Trial<'a> {
 
     async fn field_selectors(&self) {
         let object = self.get().await;
-        for (field, value) in fields::selectable_fields(self.kind, &object) {
-            assert!(fields::is_selectable(self.kind, &field), "{} {field}", self.kind.gvk);
+        for (field, value) in self.kind.field_set(&object) {
+            assert!(self.kind.is_selectable(&field), "{} {field}", self.kind.gvk);
             let selected = self.select(&format!("fieldSelector={field}%3D{value}")).await;
             assert_eq!(selected.len(), 1, "{} {field}={value}", self.kind.gvk);
             let others = self.select(&format!("fieldSelector={field}!%3D{value}")).await;
@@ -331,7 +331,7 @@ async fn every_kind_has_all_its_verbs_and_upstreams_columns() {
 #[tokio::test]
 async fn kinds_that_are_not_created_answer_too() {
     let api = Api::start().await;
-    let others = KindTable::builtin().kinds().iter();
+    let others = kinds::builtin_catalog().kinds().iter();
     for kind in others.filter(|kind| kind.has_verb("list") && !kind.has_verb("create")) {
         assert_eq!(kind.gvk.kind, "ComponentStatus");
         let list = api.get(&collection(kind)).await.expect(200);

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use apimachinery::{FieldErrors, names};
 
-use super::place::Place;
+use crate::field_ref::FieldRef;
 
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 
-pub(super) fn endpoints(object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn endpoints(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     for subset in object.get("subsets").items() {
         let (ready, others) = (subset.get("addresses"), subset.get("notReadyAddresses"));
         if ready.len() == 0 && others.len() == 0 {
@@ -37,7 +37,7 @@ pub(super) fn endpoints(object: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// An endpoint is no address that means something else on every machine.
-pub(super) fn reachable(place: &Place<'_>, ip: IpAddr, errors: &mut FieldErrors) {
+pub(super) fn reachable(place: &FieldRef<'_>, ip: IpAddr, errors: &mut FieldErrors) {
     let (is_link_local, is_multicast) = match ip {
         IpAddr::V4(ip) => (ip.is_link_local(), ip.octets().starts_with(&[224, 0, 0])),
         IpAddr::V6(ip) => (ip.is_unicast_link_local(), ip.segments()[0] & 0xff0f == 0xff02),
@@ -53,7 +53,7 @@ pub(super) fn reachable(place: &Place<'_>, ip: IpAddr, errors: &mut FieldErrors)
     }
 }
 
-pub(super) fn ip_address(spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn ip_address(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let parent = spec.get("parentRef");
     if parent.is_absent() {
         parent.missing(errors, "");
@@ -66,7 +66,7 @@ pub(super) fn ip_address(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn service_cidr(spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn service_cidr(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let cidrs = spec.get("cidrs");
     match cidrs.len() {
         0 => cidrs.missing(errors, "at least one CIDR required"),
@@ -85,7 +85,7 @@ pub(super) fn service_cidr(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// Whom a NetworkPolicy means by addresses.
-pub(super) fn ip_block(block: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+pub(super) fn ip_block(block: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let cidr = block.get("cidr");
     if !cidr.require(errors) {
         return;
@@ -102,8 +102,8 @@ pub(super) fn ip_block(block: &Place<'_>, old: Option<&Place<'_>>, errors: &mut 
 /// The address and the length of the prefix of a range, if it is one. Earlier releases took more: a text that the
 /// object had before, anywhere in `old`, stays.
 pub(super) fn network(
-    cidr: &Place<'_>,
-    old: Option<&Place<'_>>,
+    cidr: &FieldRef<'_>,
+    old: Option<&FieldRef<'_>>,
     errors: &mut FieldErrors,
 ) -> Option<(IpAddr, u8)> {
     let parsed = cidr.text().split_once('/').and_then(|(ip, bits)| {
@@ -135,7 +135,7 @@ fn masked(ip: IpAddr, bits: u8) -> IpAddr {
 }
 
 /// A range grows from one family to two; otherwise it stays.
-pub(super) fn service_cidr_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn service_cidr_changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (now, before) = (new.get2("spec", "cidrs"), old.get2("spec", "cidrs"));
     if now.len() != before.len() && (before.len(), now.len()) != (1, 2) {
         now.unchanged(&before, errors);

@@ -2,10 +2,10 @@
 
 use apimachinery::{FieldError, FieldErrors, names};
 
-use super::place::Place;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     match kind.gvk.kind.as_str() {
         "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" => webhooks(object, errors),
@@ -57,7 +57,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn constraints(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn constraints(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     spec.get("failurePolicy").one_of(errors, &["Fail", "Ignore"]);
     let matched = spec.get("matchConstraints");
     if matched.is_absent() {
@@ -74,7 +74,7 @@ fn constraints(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn expression(holder: &Place<'_>, detail: &str, errors: &mut FieldErrors) {
+fn expression(holder: &FieldRef<'_>, detail: &str, errors: &mut FieldErrors) {
     let expression = holder.get("expression");
     if expression.text().trim().is_empty() {
         expression.missing(errors, detail);
@@ -82,7 +82,7 @@ fn expression(holder: &Place<'_>, detail: &str, errors: &mut FieldErrors) {
 }
 
 /// Which requests a webhook or a policy is about.
-fn requests(rules: &Place<'_>, errors: &mut FieldErrors) {
+fn requests(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
     for rule in rules.items() {
         for list in ["operations", "apiGroups", "apiVersions", "resources"].map(|name| rule.get(name)) {
             if list.len() == 0 {
@@ -96,7 +96,7 @@ fn requests(rules: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn binding(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn binding(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     spec.get("policyName").require_named(errors, names::dns1123_subdomain);
     requests(&spec.get2("matchResources", "resourceRules"), errors);
     let parameter = spec.get("paramRef");
@@ -115,7 +115,7 @@ fn binding(spec: &Place<'_>, errors: &mut FieldErrors) {
     parameter.get("parameterNotFoundAction").require_one_of(errors, &["Deny", "Allow"]);
 }
 
-fn webhooks(object: &Place<'_>, errors: &mut FieldErrors) {
+fn webhooks(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = Vec::new();
     for hook in object.get("webhooks").items() {
         let name = hook.get("name");

@@ -4,9 +4,9 @@ use apimachinery::{FieldError, FieldErrors, names};
 use cron::Schedule;
 use serde_json::Value;
 
-use super::place::Place;
 use super::{job_policies, pod, workload};
 use crate::Kind;
+use crate::field_ref::FieldRef;
 use crate::json::same;
 
 /// A CronJob adds 11 characters to its name for the names of its Jobs, and those have at most 63.
@@ -16,7 +16,7 @@ const MANAGER_BYTES_MAX: usize = 63;
 const INDEXES_MAX: i64 = 100_000;
 const INDEXES_MAX_OF_MANY: i64 = 10_000;
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     if kind.gvk.kind == "CronJob" {
         cron_job(object, errors);
@@ -41,7 +41,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn cron_job(object: &Place<'_>, errors: &mut FieldErrors) {
+fn cron_job(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (name, spec) = (object.get2("metadata", "name"), object.get("spec"));
     if name.len() > CRON_JOB_NAME_MAX {
         name.invalid(errors, "must be no more than 52 characters");
@@ -61,7 +61,7 @@ fn cron_job(object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn time_zone(zone: &Place<'_>, errors: &mut FieldErrors) {
+fn time_zone(zone: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = zone.text();
     if zone.is_absent() {
         return;
@@ -76,7 +76,7 @@ fn time_zone(zone: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn job_spec(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn job_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in [
         "parallelism",
         "completions",
@@ -129,10 +129,10 @@ fn job_spec(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// The status of an Indexed Job lists indexes, so their number has bounds.
-fn indexes(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn indexes(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (completions, parallelism, failed) =
         (spec.get("completions"), spec.get("parallelism"), spec.get("maxFailedIndexes"));
-    let above = |place: &Place<'_>, max: i64| place.int().is_some_and(|number| number > max);
+    let above = |place: &FieldRef<'_>, max: i64| place.int().is_some_and(|number| number > max);
     if completions.is_absent() {
         completions.missing(errors, "when completion mode is Indexed");
     }
@@ -161,7 +161,7 @@ fn indexes(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// The Pod of the last index has the Job's name and the index as its host name.
-fn pod_names(name: &Place<'_>, spec: &Place<'_>, errors: &mut FieldErrors) {
+fn pod_names(name: &FieldRef<'_>, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let last = spec.get("completions").int().unwrap_or(0) - 1;
     if spec.get("completionMode").text() != "Indexed" || last < 0 {
         return;
@@ -174,7 +174,7 @@ fn pod_names(name: &Place<'_>, spec: &Place<'_>, errors: &mut FieldErrors) {
 
 /// Whether a Job is suspended and has no Pods yet, or none any more. Until it has, it is open how they are
 /// labelled, where they will run and what they may take.
-fn awaits_pods(job: &Place<'_>) -> bool {
+fn awaits_pods(job: &FieldRef<'_>) -> bool {
     let status = job.get("status");
     job.get2("spec", "suspend").truth()
         && status.get("active").is_zero()
@@ -200,7 +200,7 @@ fn lasting(spec: &Value) -> Value {
     spec
 }
 
-pub(super) fn job_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn job_changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (now, before) = (new.get("spec"), old.get("spec"));
     let indexed = before.get("completionMode").text() == "Indexed";
     let (count, was) = (now.get("completions"), before.get("completions"));

@@ -6,14 +6,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::place::Place;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 use crate::json::same;
 
 /// The most that all values of a ConfigMap or Secret may take.
 const DATA_BYTES_MAX: usize = 1024 * 1024;
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     match kind.gvk.kind.as_str() {
         "ConfigMap" => config_map(object, errors),
         "Secret" => secret(object, errors),
@@ -21,7 +21,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn changes(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     if kind.gvk.kind == "Secret" {
         new.get("type").unchanged(&old.get("type"), errors);
     }
@@ -39,7 +39,7 @@ pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mu
     }
 }
 
-fn config_map(object: &Place<'_>, errors: &mut FieldErrors) {
+fn config_map(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (data, binary) = (object.get("data"), object.get("binaryData"));
     let mut bytes = 0;
     for (key, value) in data.entries() {
@@ -58,11 +58,11 @@ fn config_map(object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn decoded(value: &Place<'_>) -> Vec<u8> {
+fn decoded(value: &FieldRef<'_>) -> Vec<u8> {
     STANDARD.decode(value.text()).unwrap_or_default()
 }
 
-fn secret(object: &Place<'_>, errors: &mut FieldErrors) {
+fn secret(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let data = object.get("data");
     let mut bytes = 0;
     for (key, value) in data.entries() {
@@ -108,7 +108,7 @@ fn secret(object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn docker(data: &Place<'_>, key: &str, there: bool, errors: &mut FieldErrors) {
+fn docker(data: &FieldRef<'_>, key: &str, there: bool, errors: &mut FieldErrors) {
     if !there {
         return;
     }
@@ -119,7 +119,7 @@ fn docker(data: &Place<'_>, key: &str, there: bool, errors: &mut FieldErrors) {
     }
 }
 
-fn limit_range(object: &Place<'_>, errors: &mut FieldErrors) {
+fn limit_range(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = Vec::new();
     for item in object.get2("spec", "limits").items() {
         let limited = item.get("type");
@@ -135,7 +135,7 @@ fn limit_range(object: &Place<'_>, errors: &mut FieldErrors) {
         }
         seen.push(name);
         let sizes = [item.get2("min", "storage"), item.get2("max", "storage")];
-        if name == "PersistentVolumeClaim" && sizes.iter().all(Place::is_absent) {
+        if name == "PersistentVolumeClaim" && sizes.iter().all(FieldRef::is_absent) {
             let detail = "either minimum or maximum storage value is required, but neither was provided";
             item.get("limits").missing(errors, detail);
         }

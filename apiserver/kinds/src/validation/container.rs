@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use apimachinery::quantity::Quantity;
 use apimachinery::{FieldError, FieldErrors, Path, names};
 
-use super::place::Place;
 use super::{probe, security};
+use crate::field_ref::FieldRef;
 
 /// Which of a Pod's lists a container is in; a sidecar is an init container that keeps running.
 #[derive(Clone, Copy, PartialEq)]
@@ -20,7 +20,12 @@ pub(super) enum Role {
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 const WATCHING: [&str; 4] = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
 
-pub(super) fn container(item: &Place<'_>, role: Role, volumes: &BTreeSet<String>, errors: &mut FieldErrors) {
+pub(super) fn container(
+    item: &FieldRef<'_>,
+    role: Role,
+    volumes: &BTreeSet<String>,
+    errors: &mut FieldErrors,
+) {
     item.get("name").require_named(errors, names::dns1123_label);
     item.get("image").require(errors);
     item.get("terminationMessagePolicy").require_one_of(errors, &["File", "FallbackToLogsOnError"]);
@@ -65,7 +70,7 @@ pub(super) fn container(item: &Place<'_>, role: Role, volumes: &BTreeSet<String>
 }
 
 /// Whether a container of a Pod with this restart policy is started anew when its resources change.
-pub(super) fn resize_policy(policies: &Place<'_>, pod_restarts: &str, errors: &mut FieldErrors) {
+pub(super) fn resize_policy(policies: &FieldRef<'_>, pod_restarts: &str, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
         // As upstream, an error names the list and not its item.
@@ -83,14 +88,14 @@ pub(super) fn resize_policy(policies: &Place<'_>, pod_restarts: &str, errors: &m
 }
 
 /// No two containers of a Pod have the same name, whichever list they are in.
-pub(super) fn unique_name(item: &Place<'_>, seen: &mut BTreeSet<String>, errors: &mut FieldErrors) {
+pub(super) fn unique_name(item: &FieldRef<'_>, seen: &mut BTreeSet<String>, errors: &mut FieldErrors) {
     let name = item.get("name");
     if !name.is_zero() && !seen.insert(name.text().to_owned()) {
         errors.push(FieldError::duplicate(&name.path, name.text()));
     }
 }
 
-pub(super) fn unique_host_ports(containers: &[Place<'_>], errors: &mut FieldErrors) {
+pub(super) fn unique_host_ports(containers: &[FieldRef<'_>], errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for port in containers.iter().flat_map(|container| container.get("ports").items()) {
         let number = port.get("hostPort");
@@ -104,7 +109,7 @@ pub(super) fn unique_host_ports(containers: &[Place<'_>], errors: &mut FieldErro
     }
 }
 
-fn ports(ports: &Place<'_>, errors: &mut FieldErrors) {
+fn ports(ports: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -126,7 +131,7 @@ fn ports(ports: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn value_from(variable: &Place<'_>, errors: &mut FieldErrors) {
+fn value_from(variable: &FieldRef<'_>, errors: &mut FieldErrors) {
     let source = variable.get("valueFrom");
     if source.is_absent() {
         return;
@@ -180,7 +185,7 @@ pub(super) const FILE_FIELDS: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
 
 /// A reference to a field of the Pod itself.
-pub(super) fn field_ref(field: &Place<'_>, known: &[&str], errors: &mut FieldErrors) {
+pub(super) fn field_ref(field: &FieldRef<'_>, known: &[&str], errors: &mut FieldErrors) {
     let path = field.get("fieldPath");
     if !path.require(errors) {
         return;
@@ -201,7 +206,7 @@ pub(super) fn field_ref(field: &Place<'_>, known: &[&str], errors: &mut FieldErr
 }
 
 /// A reference to a request or limit of a container.
-pub(super) fn resource_ref(reference: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn resource_ref(reference: &FieldRef<'_>, errors: &mut FieldErrors) {
     let resource = reference.get("resource");
     const KNOWN: &[&str] = &[
         "limits.cpu",
@@ -216,7 +221,7 @@ pub(super) fn resource_ref(reference: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn env_from(sources: &Place<'_>, errors: &mut FieldErrors) {
+fn env_from(sources: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in sources.items() {
         item.get("prefix").named(errors, names::env_var_name);
         let kinds = ["configMapRef", "secretRef"];
@@ -234,7 +239,7 @@ fn env_from(sources: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn mounts(item: &Place<'_>, volumes: &BTreeSet<String>, errors: &mut FieldErrors) {
+fn mounts(item: &FieldRef<'_>, volumes: &BTreeSet<String>, errors: &mut FieldErrors) {
     let mounts = item.get("volumeMounts");
     let mut seen = BTreeSet::new();
     for mount in mounts.items() {
@@ -276,8 +281,8 @@ pub(super) fn descending(path: &str, place: &Path, errors: &mut FieldErrors) {
 }
 
 /// Requests and limits; a request is at most the limit.
-pub(super) fn resources(resources: &Place<'_>, errors: &mut FieldErrors) {
-    let quantity = |place: &Place<'_>| Quantity::from_value(place.value);
+pub(super) fn resources(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let quantity = |place: &FieldRef<'_>| Quantity::from_value(place.value);
     for section in ["limits", "requests"] {
         for (name, amount) in resources.get(section).entries() {
             resource_name(name, &amount.path, errors);
@@ -311,7 +316,7 @@ pub(super) fn resources(resources: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn request_error(resources: &Place<'_>, request: &Place<'_>, detail: String, errors: &mut FieldErrors) {
+fn request_error(resources: &FieldRef<'_>, request: &FieldRef<'_>, detail: String, errors: &mut FieldErrors) {
     let path = resources.path.child("requests");
     errors.push(FieldError::invalid(&path, request.value.clone(), detail));
 }

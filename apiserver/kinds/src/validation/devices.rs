@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use apimachinery::{FieldError, FieldErrors, names};
 
-use super::place::Place;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     match kind.gvk.kind.as_str() {
         "DeviceClass" => selectors(&spec.get("selectors"), errors),
@@ -18,7 +18,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn changes(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (now, before) = (new.get("spec"), old.get("spec"));
     match kind.gvk.kind.as_str() {
         "ResourceClaim" | "ResourceClaimTemplate" => now.unchanged(&before, errors),
@@ -31,7 +31,7 @@ pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mu
     }
 }
 
-fn selectors(selectors: &Place<'_>, errors: &mut FieldErrors) {
+fn selectors(selectors: &FieldRef<'_>, errors: &mut FieldErrors) {
     for selector in selectors.items() {
         if selector.get("cel").is_absent() {
             selector.get("cel").missing(errors, "");
@@ -41,7 +41,7 @@ fn selectors(selectors: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn claim(devices: &Place<'_>, errors: &mut FieldErrors) {
+fn claim(devices: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for request in devices.get("requests").items() {
         let name = request.get("name");
@@ -71,7 +71,7 @@ fn claim(devices: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn device_request(request: &Place<'_>, errors: &mut FieldErrors) {
+fn device_request(request: &FieldRef<'_>, errors: &mut FieldErrors) {
     request.get("deviceClassName").require_named(errors, names::dns1123_subdomain);
     selectors(&request.get("selectors"), errors);
     request.get("allocationMode").one_of(errors, &["All", "ExactCount"]);
@@ -88,7 +88,7 @@ fn device_request(request: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn slice(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn slice(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     spec.get("driver").require_named(errors, |name| names::dns1123_subdomain(&name.to_lowercase()));
     spec.get2("pool", "name").require(errors);
     let count = spec.get2("pool", "resourceSliceCount");

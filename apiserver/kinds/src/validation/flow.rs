@@ -2,12 +2,12 @@
 
 use apimachinery::{FieldError, FieldErrors};
 
-use super::place::Place;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 
 const PRECEDENCE_MAX: i64 = 10_000;
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     let name = object.get2("metadata", "name").text();
     if kind.gvk.kind == "FlowSchema" {
@@ -22,7 +22,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     priority_level(&spec, errors);
 }
 
-fn flow_schema(name: &str, spec: &Place<'_>, errors: &mut FieldErrors) {
+fn flow_schema(name: &str, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let precedence = spec.get("matchingPrecedence");
     match precedence.int().unwrap_or(0) {
         ..=0 => precedence.invalid(errors, "must be a positive value"),
@@ -59,7 +59,7 @@ fn flow_schema(name: &str, spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn priority_level(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn priority_level(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (kind, limited) = (spec.get("type"), spec.get("limited"));
     kind.require_one_of(errors, &["Exempt", "Limited"]);
     match kind.text() {
@@ -74,7 +74,7 @@ fn priority_level(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn level_limits(limited: &Place<'_>, errors: &mut FieldErrors) {
+fn level_limits(limited: &FieldRef<'_>, errors: &mut FieldErrors) {
     let shares = limited.get("nominalConcurrencyShares");
     if shares.int().is_some_and(|shares| shares < 0) {
         shares.invalid(errors, "must be a non-negative integer");

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
 
-use super::place::Place;
+use crate::field_ref::FieldRef;
 
 const RULES_MAX: usize = 20;
 const PATTERNS_MAX: usize = 20;
@@ -13,7 +13,7 @@ const EXIT_CODES_MAX: usize = 255;
 const INDEXES_BYTES_MAX: usize = 64 * 1024;
 
 /// `podFailurePolicy`.
-pub(super) fn failure(spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn failure(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let rules = spec.get2("podFailurePolicy", "rules");
     at_most(&rules, RULES_MAX, errors);
     let pod = spec.get2("template", "spec");
@@ -47,7 +47,7 @@ pub(super) fn failure(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn exit_codes(codes: &Place<'_>, containers: &BTreeSet<&str>, errors: &mut FieldErrors) {
+fn exit_codes(codes: &FieldRef<'_>, containers: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let (operator, container, values) =
         (codes.get("operator"), codes.get("containerName"), codes.get("values"));
     known(&operator, &["In", "NotIn"], errors);
@@ -77,7 +77,7 @@ fn exit_codes(codes: &Place<'_>, containers: &BTreeSet<&str>, errors: &mut Field
 }
 
 /// `successPolicy`, of an Indexed Job.
-pub(super) fn success(spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn success(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if spec.get("successPolicy").is_absent() {
         return;
     }
@@ -150,7 +150,7 @@ fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
 }
 
 /// `podReplacementPolicy`: only a failed Pod can be judged by a failure policy.
-pub(super) fn replacement(spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn replacement(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let policy = spec.get("podReplacementPolicy");
     let known: &[&str] = if spec.get("podFailurePolicy").is_absent() {
         &["Failed", "TerminatingOrFailed"]
@@ -162,13 +162,13 @@ pub(super) fn replacement(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn at_most(list: &Place<'_>, max: usize, errors: &mut FieldErrors) {
+fn at_most(list: &FieldRef<'_>, max: usize, errors: &mut FieldErrors) {
     if list.len() > max {
         errors.push(FieldError::too_many(&list.path, list.len(), max));
     }
 }
 
-fn known(word: &Place<'_>, words: &[&str], errors: &mut FieldErrors) {
+fn known(word: &FieldRef<'_>, words: &[&str], errors: &mut FieldErrors) {
     if word.is_zero() {
         let quoted: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
         word.missing(errors, &format!("valid values: [{}]", quoted.join(" ")));
@@ -177,6 +177,6 @@ fn known(word: &Place<'_>, words: &[&str], errors: &mut FieldErrors) {
 }
 
 /// Invalid as a whole, so that the value would tell nothing.
-fn refuse(place: &Place<'_>, detail: &str, errors: &mut FieldErrors) {
+fn refuse(place: &FieldRef<'_>, detail: &str, errors: &mut FieldErrors) {
     errors.push(FieldError { value: None, ..FieldError::invalid(&place.path, Value::Null, detail) });
 }

@@ -6,10 +6,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
-use super::place::Place;
 use super::{container, pod};
 use crate::Kind;
 use crate::convert::EVENT;
+use crate::field_ref::FieldRef;
 use crate::json::same;
 
 /// The highest priority that a user may give.
@@ -18,7 +18,7 @@ const PRIORITY_MAX: i64 = 1_000_000_000;
 const WINDOW_SECONDS_MAX: i64 = 3600;
 const PERIOD_SECONDS_MAX: i64 = 1800;
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     match kind.gvk.kind.as_str() {
         "Lease" => {
@@ -32,7 +32,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
         "RuntimeClass" => {
             object.get("handler").require_named(errors, names::dns1123_label);
             let overhead = json!({"limits": object.get2("overhead", "podFixed").value});
-            container::resources(&Place { value: &overhead, path: Path::new("overhead") }, errors);
+            container::resources(&FieldRef { value: &overhead, path: Path::new("overhead") }, errors);
             object.get2("scheduling", "nodeSelector").labels(errors);
             pod::tolerations(&object.get2("scheduling", "tolerations"), errors);
         }
@@ -45,7 +45,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn changes(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let fixed: &[&str] = match kind.gvk.kind.as_str() {
         "PriorityClass" => {
             if new.get("value").int() != old.get("value").int() {
@@ -107,7 +107,7 @@ const USAGES: [&str; 23] = [
     "timestamping",
 ];
 
-fn signing_request(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn signing_request(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let request = spec.get("request");
     if request.require(errors) {
         let pem = STANDARD.decode(request.text()).unwrap_or_default();
@@ -138,7 +138,7 @@ fn signing_request(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// What may become of the conditions of a certificate request by a word on its approval.
-pub(super) fn approval(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn approval(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (new, old) = (new.get2("status", "conditions"), old.get2("status", "conditions"));
     for name in ["Approved", "Denied", "Failed"] {
         if count(&new, name) < count(&old, name) {
@@ -167,7 +167,7 @@ pub(super) fn approval(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldError
 }
 
 /// What may become of them by whoever signs: who may do that need not be allowed to approve.
-pub(super) fn signing(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn signing(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     approval(new, old, errors);
     let (new, old) = (new.get2("status", "conditions"), old.get2("status", "conditions"));
     for name in ["Approved", "Denied"] {
@@ -178,11 +178,11 @@ pub(super) fn signing(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors
     }
 }
 
-fn count(conditions: &Place<'_>, name: &str) -> usize {
+fn count(conditions: &FieldRef<'_>, name: &str) -> usize {
     conditions.items().iter().filter(|condition| condition.get("type").text() == name).count()
 }
 
-fn api_service(object: &Place<'_>, errors: &mut FieldErrors) {
+fn api_service(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (name, spec) = (object.get2("metadata", "name"), object.get("spec"));
     let required = format!("{}.{}", spec.get("version").text(), spec.get("group").text());
     if !name.is_zero() && name.text() != required {
@@ -199,7 +199,7 @@ fn api_service(object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn priority_class(object: &Place<'_>, errors: &mut FieldErrors) {
+fn priority_class(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (name, value) = (object.get2("metadata", "name"), object.get("value"));
     if name.text().starts_with("system-") {
         let known = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
@@ -219,7 +219,7 @@ fn priority_class(object: &Place<'_>, errors: &mut FieldErrors) {
     object.get("preemptionPolicy").one_of(errors, &["PreemptLowerPriority", "Never"]);
 }
 
-fn disruption_budget(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn disruption_budget(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let amounts = [spec.get("minAvailable"), spec.get("maxUnavailable")];
     if amounts.iter().all(|amount| !amount.is_absent()) {
         spec.invalid(errors, "minAvailable and maxUnavailable cannot be both set");
@@ -232,7 +232,7 @@ fn disruption_budget(spec: &Place<'_>, errors: &mut FieldErrors) {
     spec.get("unhealthyPodEvictionPolicy").one_of(errors, &["AlwaysAllow", "IfHealthyBudget"]);
 }
 
-fn autoscaler(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn autoscaler(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     if least.int().is_some_and(|count| count < 1) {
         least.invalid(errors, "must be greater than or equal to 1");
@@ -257,7 +257,7 @@ fn autoscaler(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// How fast an autoscaler may go in one direction.
-fn scaling_rules(rules: &Place<'_>, errors: &mut FieldErrors) {
+fn scaling_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
     if rules.is_absent() {
         return;
     }
@@ -289,7 +289,7 @@ fn scaling_rules(rules: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// What the use of a resource is compared with.
-fn resource_target(target: &Place<'_>, errors: &mut FieldErrors) {
+fn resource_target(target: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (utilization, value) = (target.get("averageUtilization"), target.get("averageValue"));
     match (utilization.is_absent(), value.is_absent()) {
         (true, true) => {
@@ -314,7 +314,7 @@ const METRICS: [(&str, &str); 5] = [
     ("Resource", "resource"),
 ];
 
-fn metric_source(metric: &Place<'_>, errors: &mut FieldErrors) {
+fn metric_source(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
     let kind = metric.get("type");
     if kind.is_zero() {
         kind.missing(errors, "must specify a metric source type");
@@ -336,7 +336,7 @@ fn metric_source(metric: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn custom_resource(object: &Place<'_>, errors: &mut FieldErrors) {
+fn custom_resource(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     let (group, plural) = (spec.get("group"), spec.get2("names", "plural"));
     group.require_named(errors, names::dns1123_subdomain);
@@ -374,7 +374,12 @@ fn custom_resource(object: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// Events are checked leniently in core/v1, as they always were, and strictly in events.k8s.io.
-pub(super) fn event(kind: &Kind, object: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+pub(super) fn event(
+    kind: &Kind,
+    object: &FieldRef<'_>,
+    old: Option<&FieldRef<'_>>,
+    errors: &mut FieldErrors,
+) {
     let renamed = kind.gvk.group == "events.k8s.io";
     let involved = object.get(if renamed { "regarding" } else { "involvedObject" });
     let about = involved.get("namespace");
@@ -429,7 +434,7 @@ const EVENT_FIXED: [&str; 9] = [
 ];
 
 /// What events.k8s.io asks for beyond core/v1, which has to take what its old clients write.
-fn strict_event(event: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+fn strict_event(event: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     // Upstream's errors call the fields as core/v1 does.
     let field = |name: &str| {
         let called = EVENT.iter().find(|(_, new)| *new == name).map_or(name, |(old, _)| *old);
@@ -466,7 +471,7 @@ fn strict_event(event: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldEr
     }
 }
 
-fn at_most(field: &Place<'_>, bytes_max: usize, errors: &mut FieldErrors) {
+fn at_most(field: &FieldRef<'_>, bytes_max: usize, errors: &mut FieldErrors) {
     if field.len() > bytes_max {
         let detail = format!("can have at most {bytes_max} characters");
         errors.push(FieldError::invalid(&field.path, "", detail));

@@ -6,8 +6,8 @@ use apimachinery::{FieldError, FieldErrors, Path, names};
 use serde_json::Value;
 
 use super::addresses::{ip_address, ip_block, reachable, service_cidr};
-use super::place::Place;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 
 const ENDPOINTS_MAX: usize = 1000;
 const ADDRESSES_MAX: usize = 100;
@@ -17,7 +17,12 @@ const CONTROLLER_BYTES_MAX: usize = 250;
 /// What said the class of an Ingress before there was a field for it.
 const CLASS: &str = "kubernetes.io/ingress.class";
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+pub(super) fn rules(
+    kind: &Kind,
+    object: &FieldRef<'_>,
+    old: Option<&FieldRef<'_>>,
+    errors: &mut FieldErrors,
+) {
     match kind.gvk.kind.as_str() {
         "Ingress" => {
             ingress(&object.get("spec"), errors);
@@ -38,7 +43,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, old: Option<&Place<'_>>, er
     }
 }
 
-fn ingress(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn ingress(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if spec.get("rules").len() == 0 && spec.get("defaultBackend").is_absent() {
         let detail = "either `defaultBackend` or `rules` must be specified";
         errors.push(FieldError::invalid(&spec.path, Value::Null, detail));
@@ -69,7 +74,7 @@ fn ingress(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// The name of a host, or of all hosts below a domain.
-fn host_name(host: &Place<'_>, errors: &mut FieldErrors) {
+fn host_name(host: &FieldRef<'_>, errors: &mut FieldErrors) {
     if host.text().contains('*') {
         host.named(errors, names::wildcard_dns1123_subdomain);
     } else {
@@ -77,7 +82,7 @@ fn host_name(host: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn ingress_class(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn ingress_class(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (controller, parameters) = (spec.get("controller"), spec.get("parameters"));
     if controller.len() > CONTROLLER_BYTES_MAX {
         errors.push(FieldError::too_long(&controller.path, CONTROLLER_BYTES_MAX));
@@ -100,7 +105,7 @@ fn ingress_class(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn ingress_path(item: &Place<'_>, errors: &mut FieldErrors) {
+fn ingress_path(item: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (kind, path) = (item.get("pathType"), item.get("path"));
     if kind.is_zero() {
         kind.missing(errors, "pathType must be specified");
@@ -132,7 +137,7 @@ fn ingress_path(item: &Place<'_>, errors: &mut FieldErrors) {
     backend(&item.get("backend"), errors);
 }
 
-fn backend(backend: &Place<'_>, errors: &mut FieldErrors) {
+fn backend(backend: &FieldRef<'_>, errors: &mut FieldErrors) {
     let say =
         |errors: &mut FieldErrors, detail: &str| errors.push(FieldError::invalid(&backend.path, "", detail));
     let (service, resource) = (backend.get("service"), backend.get("resource"));
@@ -153,7 +158,7 @@ fn backend(backend: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn network_policy(spec: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+fn network_policy(spec: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     spec.get("podSelector").selector(errors);
     for (list, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(list).items() {
@@ -169,7 +174,7 @@ fn network_policy(spec: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldE
     types.items().iter().for_each(|item| item.one_of(errors, &["Ingress", "Egress"]));
 }
 
-fn policy_port(item: &Place<'_>, errors: &mut FieldErrors) {
+fn policy_port(item: &FieldRef<'_>, errors: &mut FieldErrors) {
     item.get("protocol").one_of(errors, &["TCP", "UDP", "SCTP"]);
     let (port, end) = (item.get("port"), item.get("endPort"));
     if port.is_absent() {
@@ -191,7 +196,7 @@ fn policy_port(item: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn policy_peer(peer: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+fn policy_peer(peer: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let block = peer.get("ipBlock");
     let selectors = [peer.get("podSelector"), peer.get("namespaceSelector")];
     selectors.iter().for_each(|selector| {
@@ -208,7 +213,7 @@ fn policy_peer(peer: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErro
     }
 }
 
-fn endpoint_slice(object: &Place<'_>, errors: &mut FieldErrors) {
+fn endpoint_slice(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let family = object.get("addressType");
     family.require_one_of(errors, &["FQDN", "IPv4", "IPv6"]);
     let ports = object.get("ports");
@@ -245,7 +250,7 @@ fn endpoint_slice(object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn endpoint_address(family: &str, list: &Place<'_>, address: &Place<'_>, errors: &mut FieldErrors) {
+fn endpoint_address(family: &str, list: &FieldRef<'_>, address: &FieldRef<'_>, errors: &mut FieldErrors) {
     match family {
         "IPv4" | "IPv6" => {}
         "FQDN" => return address.named(errors, names::dns1123_subdomain),

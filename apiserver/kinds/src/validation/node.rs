@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use apimachinery::{FieldError, FieldErrors, names};
 
 use super::addresses::network;
-use super::place::Place;
+use crate::field_ref::FieldRef;
 
-pub(super) fn node(object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn node(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     taints(&object.get2("spec", "taints"), errors);
     for cidr in object.get2("spec", "podCIDRs").items() {
         network(&cidr, None, errors);
@@ -15,7 +15,7 @@ pub(super) fn node(object: &Place<'_>, errors: &mut FieldErrors) {
     addresses(&object.get("status"), errors);
 }
 
-pub(super) fn addresses(status: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn addresses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = Vec::new();
     for address in status.get("addresses").items() {
         if seen.contains(&address.value) {
@@ -25,7 +25,7 @@ pub(super) fn addresses(status: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn taints(taints: &Place<'_>, errors: &mut FieldErrors) {
+fn taints(taints: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     // Upstream reports these below metadata.
     let place = apimachinery::Path::new("metadata").child("taints");
@@ -51,7 +51,7 @@ fn taints(taints: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (now, before) = (new.get("spec"), old.get("spec"));
     if before.get("podCIDRs").len() > 0 && now.get("podCIDRs").value != before.get("podCIDRs").value {
         let detail = "node updates may not change podCIDR except from \"\" to valid";

@@ -6,12 +6,13 @@ use apimachinery::quantity::Quantity;
 use apimachinery::{FieldError, FieldErrors, names};
 
 use super::container::{self, Role};
-use super::place::Place;
-use super::{metadata, probe, security, volume};
+use super::{probe, security, volume};
 use crate::defaults::requested_together;
+use crate::field_ref::FieldRef;
+use crate::generic::object_meta as metadata;
 
 /// A Pod; `new` says that it is being created.
-pub(super) fn pod(object: &Place<'_>, new: bool, errors: &mut FieldErrors) {
+pub(super) fn pod(object: &FieldRef<'_>, new: bool, errors: &mut FieldErrors) {
     let pod_spec = object.get("spec");
     spec(&pod_spec, true, errors);
     if new {
@@ -27,7 +28,7 @@ pub(super) fn pod(object: &Place<'_>, new: bool, errors: &mut FieldErrors) {
 }
 
 /// The template of Pods in another object.
-pub(super) fn template(template: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn template(template: &FieldRef<'_>, errors: &mut FieldErrors) {
     // Upstream leaves the metadata out of these paths.
     let of_metadata = |name: &str| template.get2("metadata", name).blamed_on(template.path.child(name));
     of_metadata("labels").labels(errors);
@@ -39,7 +40,7 @@ pub(super) fn template(template: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn spec(spec: &Place<'_>, is_pod: bool, errors: &mut FieldErrors) {
+fn spec(spec: &FieldRef<'_>, is_pod: bool, errors: &mut FieldErrors) {
     let volumes = volume::volumes(&spec.get("volumes"), errors);
     containers(spec, &volumes, errors);
     resources(spec, errors);
@@ -105,7 +106,7 @@ fn spec(spec: &Place<'_>, is_pod: bool, errors: &mut FieldErrors) {
     }
 }
 
-fn containers(spec: &Place<'_>, volumes: &BTreeSet<String>, errors: &mut FieldErrors) {
+fn containers(spec: &FieldRef<'_>, volumes: &BTreeSet<String>, errors: &mut FieldErrors) {
     let regular = spec.get("containers");
     if regular.len() == 0 {
         regular.missing(errors, "");
@@ -141,7 +142,7 @@ fn containers(spec: &Place<'_>, volumes: &BTreeSet<String>, errors: &mut FieldEr
 }
 
 /// What a Pod asks for as a whole has room for what its containers ask for.
-fn resources(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn resources(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (whole, Some(fields)) = (spec.get("resources"), spec.value.as_object()) else { return };
     container::resources(&whole, errors);
     for (name, request) in whole.get("requests").entries() {
@@ -167,7 +168,7 @@ fn resources(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn host_ports(spec: &Place<'_>, is_pod: bool, errors: &mut FieldErrors) {
+fn host_ports(spec: &FieldRef<'_>, is_pod: bool, errors: &mut FieldErrors) {
     if !spec.get("hostNetwork").truth() {
         return;
     }
@@ -184,7 +185,7 @@ fn host_ports(spec: &Place<'_>, is_pod: bool, errors: &mut FieldErrors) {
 }
 
 /// Also used when tolerations are added to a Pod.
-pub(super) fn tolerations(tolerations: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn tolerations(tolerations: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in tolerations.items() {
         let (key, operator, value, effect) =
             (item.get("key"), item.get("operator"), item.get("value"), item.get("effect"));
@@ -216,7 +217,7 @@ pub(super) fn tolerations(tolerations: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn spread(constraints: &Place<'_>, errors: &mut FieldErrors) {
+fn spread(constraints: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for item in constraints.items() {
         let skew = item.get("maxSkew");
@@ -256,7 +257,7 @@ fn spread(constraints: &Place<'_>, errors: &mut FieldErrors) {
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-fn affinity(affinity: &Place<'_>, errors: &mut FieldErrors) {
+fn affinity(affinity: &FieldRef<'_>, errors: &mut FieldErrors) {
     let node = affinity.get("nodeAffinity");
     let needed = node.get(REQUIRED);
     if !needed.is_absent() && needed.get("nodeSelectorTerms").len() == 0 {
@@ -286,14 +287,14 @@ fn affinity(affinity: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn weight(item: &Place<'_>, errors: &mut FieldErrors) {
+fn weight(item: &FieldRef<'_>, errors: &mut FieldErrors) {
     let weight = item.get("weight").int().unwrap_or(0);
     if !(1..=100).contains(&weight) {
         errors.push(FieldError::invalid(&item.path.child("weight"), weight, "must be in the range 1-100"));
     }
 }
 
-fn node_requirement(item: &Place<'_>, errors: &mut FieldErrors) {
+fn node_requirement(item: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (operator, values) = (item.get("operator"), item.get("values"));
     match operator.text() {
         "In" | "NotIn" if values.len() == 0 => {

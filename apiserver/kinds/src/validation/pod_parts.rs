@@ -3,8 +3,8 @@
 use apimachinery::{FieldError, FieldErrors, Path};
 use serde_json::Value;
 
-use super::place::Place;
 use super::pod;
+use crate::field_ref::FieldRef;
 use crate::json::{ensure, is_zero, same};
 use crate::prepare::qos_class;
 
@@ -12,7 +12,7 @@ use crate::prepare::qos_class;
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// `ephemeralcontainers`: what is there stays as it is, and what is new is a legal Pod with the rest.
-pub(super) fn ephemeral_containers(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn ephemeral_containers(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     if is_mirror(old) {
         *errors = FieldErrors::new();
         errors.push(FieldError::forbidden(&Path::root(), "static pods do not support ephemeral containers"));
@@ -32,7 +32,7 @@ pub(super) fn ephemeral_containers(new: &Place<'_>, old: &Place<'_>, errors: &mu
 }
 
 /// `resize`: only cpu and memory of what keeps running change, within the Pod's quality of service.
-pub(super) fn resize(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn resize(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let is_windows = old.get("spec").get2("os", "name").text() == "windows";
     let fixed = [(is_mirror(old), "static"), (is_windows, "windows")];
     if let Some((_, sort)) = fixed.into_iter().find(|(is_fixed, _)| *is_fixed) {
@@ -88,7 +88,7 @@ pub(super) fn resize(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors)
 const ONLY_CPU_AND_MEMORY: &str = "only cpu and memory resources are mutable";
 
 /// A Pod is the mirror of the same static pod all its life, or of none: the kubelet neither runs nor evicts a mirror.
-pub(super) fn same_mirror(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn same_mirror(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (now, before) = (new.get2("metadata", "annotations"), old.get2("metadata", "annotations"));
     if now.get(MIRROR).value != before.get(MIRROR).value {
         let change = if is_mirror(old) { "remove or update" } else { "add" };
@@ -99,18 +99,18 @@ pub(super) fn same_mirror(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldEr
     }
 }
 
-fn is_mirror(pod: &Place<'_>) -> bool {
+fn is_mirror(pod: &FieldRef<'_>) -> bool {
     !pod.get2("metadata", "annotations").get(MIRROR).is_absent()
 }
 
 /// A kubelet that can resize says what each running container has. Nothing is known as long as none runs.
-fn node_resizes(pod: &Place<'_>) -> bool {
+fn node_resizes(pod: &FieldRef<'_>) -> bool {
     let statuses = pod.get2("status", "containerStatuses").items();
     let running = statuses.iter().find(|status| !status.get2("state", "running").is_absent());
     running.is_none_or(|status| !status.get("resources").is_absent())
 }
 
-fn same_order(list: &str, now: &Place<'_>, before: &Place<'_>, errors: &mut FieldErrors) {
+fn same_order(list: &str, now: &FieldRef<'_>, before: &FieldRef<'_>, errors: &mut FieldErrors) {
     if now.len() != before.len() {
         now.forbidden(errors, &format!("{list} may not be added or removed on resize"));
         return;
@@ -124,7 +124,7 @@ fn same_order(list: &str, now: &Place<'_>, before: &Place<'_>, errors: &mut Fiel
 }
 
 /// A request or limit that is there can change and not go.
-fn kept(now: &Place<'_>, before: &Place<'_>, what: &str, errors: &mut FieldErrors) {
+fn kept(now: &FieldRef<'_>, before: &FieldRef<'_>, what: &str, errors: &mut FieldErrors) {
     for section in ["requests", "limits"] {
         let (now, before) = (now.get(section), before.get(section));
         if before.entries().iter().any(|(name, _)| now.get(name).is_absent()) {

@@ -3,13 +3,13 @@
 use apimachinery::{FieldError, FieldErrors};
 use serde_json::Value;
 
-use super::place::Place;
 use super::pod;
+use crate::field_ref::FieldRef;
 use crate::json::same;
 
 const CHANGEABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-pub(super) fn pod(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn pod(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     super::pod_parts::same_mirror(new, old, errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
     for list in ["containers", "initContainers"] {
@@ -49,7 +49,7 @@ pub(super) fn pod(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// From absent to a positive number, or to a smaller one.
-fn deadline(now: &Place<'_>, before: &Place<'_>, errors: &mut FieldErrors) -> bool {
+fn deadline(now: &FieldRef<'_>, before: &FieldRef<'_>, errors: &mut FieldErrors) -> bool {
     match (now.int(), before.int()) {
         (Some(now_seconds), Some(old_seconds)) if now_seconds > old_seconds => {
             now.invalid(errors, "must be less than or equal to previous value");
@@ -63,8 +63,8 @@ fn deadline(now: &Place<'_>, before: &Place<'_>, errors: &mut FieldErrors) -> bo
     }
 }
 
-fn tolerations(now: &Place<'_>, before: &Place<'_>, errors: &mut FieldErrors) {
-    let without_seconds = |place: &Place<'_>| {
+fn tolerations(now: &FieldRef<'_>, before: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let without_seconds = |place: &FieldRef<'_>| {
         let mut value = place.value.clone();
         value.as_object_mut().map(|fields| fields.remove("tolerationSeconds"));
         value
@@ -122,7 +122,7 @@ fn differences(now: &Value, before: &Value) -> Vec<String> {
 }
 
 /// What a status may not do.
-pub(super) fn status(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn status(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     super::pod_parts::same_mirror(new, old, errors);
     let node = new.get2("spec", "nodeName");
     let nominated = new.get2("status", "nominatedNodeName");

@@ -2,9 +2,9 @@
 
 use apimachinery::{FieldError, FieldErrors};
 
-use super::place::Place;
+use crate::field_ref::FieldRef;
 
-pub(super) fn probe(name: &str, probe: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn probe(name: &str, probe: &FieldRef<'_>, errors: &mut FieldErrors) {
     if probe.is_absent() {
         return;
     }
@@ -28,7 +28,7 @@ pub(super) fn probe(name: &str, probe: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn lifecycle(lifecycle: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn lifecycle(lifecycle: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in ["postStart", "preStop"] {
         if !lifecycle.get(name).is_absent() {
             handler(&lifecycle.get(name), &["exec", "httpGet", "tcpSocket", "sleep"], errors);
@@ -37,7 +37,7 @@ pub(super) fn lifecycle(lifecycle: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// No hook sleeps for longer than `grace`, the time that the pod has to end.
-pub(super) fn sleeps(lifecycle: &Place<'_>, grace: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn sleeps(lifecycle: &FieldRef<'_>, grace: &FieldRef<'_>, errors: &mut FieldErrors) {
     let Some(most) = grace.int() else { return };
     for sleep in ["postStart", "preStop"].map(|name| lifecycle.get2(name, "sleep")) {
         let seconds = sleep.get("seconds").int().unwrap_or(0);
@@ -49,7 +49,7 @@ pub(super) fn sleeps(lifecycle: &Place<'_>, grace: &Place<'_>, errors: &mut Fiel
 }
 
 /// Exactly one way of asking.
-fn handler(handler: &Place<'_>, kinds: &[&str], errors: &mut FieldErrors) {
+fn handler(handler: &FieldRef<'_>, kinds: &[&str], errors: &mut FieldErrors) {
     let mut first = true;
     for kind in kinds {
         let action = handler.get(kind);

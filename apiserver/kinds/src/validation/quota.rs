@@ -4,7 +4,7 @@ use apimachinery::quantity::Quantity;
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
 
-use super::place::Place;
+use crate::field_ref::FieldRef;
 
 const COMPUTE: [&str; 7] =
     ["pods", "cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
@@ -33,7 +33,7 @@ const SCOPES: [&str; 7] = [
 ];
 const CONFLICTS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
 
-pub(super) fn rules(object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     for (name, amount) in spec.get("hard").entries() {
         errors.push_invalid(&amount.path, name, names::qualified_name(name));
@@ -53,7 +53,7 @@ pub(super) fn rules(object: &Place<'_>, errors: &mut FieldErrors) {
         }
     }
     let listed = spec.get("scopes");
-    let names: Vec<&str> = listed.items().iter().map(Place::text).collect();
+    let names: Vec<&str> = listed.items().iter().map(FieldRef::text).collect();
     scopes(&listed, &names, &spec, errors);
     let expressions = spec.get("scopeSelector").get("matchExpressions");
     let selected: Vec<&str> = expressions.items().iter().map(|item| item.get("scopeName").text()).collect();
@@ -64,7 +64,7 @@ pub(super) fn rules(object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn scopes(place: &Place<'_>, names: &[&str], spec: &Place<'_>, errors: &mut FieldErrors) {
+fn scopes(place: &FieldRef<'_>, names: &[&str], spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in names {
         if !SCOPES.contains(name) {
             place.invalid(errors, "unsupported scope");
@@ -83,7 +83,7 @@ fn scopes(place: &Place<'_>, names: &[&str], spec: &Place<'_>, errors: &mut Fiel
     }
 }
 
-fn selector(expression: &Place<'_>, errors: &mut FieldErrors) {
+fn selector(expression: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (operator, values) = (expression.get("operator"), expression.get("values"));
     let named = ["PriorityClass", "VolumeAttributesClass"].contains(&expression.get("scopeName").text());
     if !named && operator.text() != "Exists" {
@@ -144,8 +144,8 @@ fn may_be_scoped(scope: &str, resource: &str) -> bool {
 }
 
 /// The scopes of a quota stay: what is charged depends on them.
-pub(super) fn changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
-    let names = |place: &Place<'_>| {
+pub(super) fn changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let names = |place: &FieldRef<'_>| {
         let mut names: Vec<Value> = place.items().iter().map(|item| item.value.clone()).collect();
         names.sort_by_key(ToString::to_string);
         names

@@ -2,12 +2,12 @@
 
 use apimachinery::{FieldError, FieldErrors, names};
 
-use super::place::Place;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     match kind.gvk.kind.as_str() {
         "Role" | "ClusterRole" => {
             for rule in object.get("rules").items() {
@@ -27,7 +27,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn policy_rule(rule: &Place<'_>, namespaced: bool, errors: &mut FieldErrors) {
+fn policy_rule(rule: &FieldRef<'_>, namespaced: bool, errors: &mut FieldErrors) {
     if rule.get("verbs").len() == 0 {
         rule.get("verbs").missing(errors, "verbs must contain at least one value");
     }
@@ -49,7 +49,7 @@ fn policy_rule(rule: &Place<'_>, namespaced: bool, errors: &mut FieldErrors) {
     }
 }
 
-fn binding(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+fn binding(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let role = object.get("roleRef");
     must_be(&role.get("apiGroup"), &[GROUP], errors);
     let kinds: &[&str] = if kind.namespaced() { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
@@ -74,13 +74,13 @@ fn binding(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn must_be(place: &Place<'_>, words: &[&str], errors: &mut FieldErrors) {
+fn must_be(place: &FieldRef<'_>, words: &[&str], errors: &mut FieldErrors) {
     if !words.contains(&place.text()) {
         errors.push(FieldError::not_supported(&place.path, place.text(), words));
     }
 }
 
-pub(super) fn binding_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn binding_changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     if new.get("roleRef").value != old.get("roleRef").value {
         new.get("roleRef").invalid(errors, "cannot change roleRef");
     }

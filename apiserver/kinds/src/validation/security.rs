@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use apimachinery::{FieldError, FieldErrors, names};
 
 use super::container::descending;
-use super::place::Place;
+use crate::field_ref::FieldRef;
 
 /// The longest path that there can be.
 const PROFILE_BYTES_MAX: usize = 4095;
 const SYSCTL_BYTES_MAX: usize = 253;
 
 /// The security context of a Pod, of which `spec` also says which of the node's namespaces it shares.
-pub(super) fn pod(spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn pod(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let context = spec.get("securityContext");
     let groups = context.get("supplementalGroups").items();
     let ids = ["fsGroup", "runAsUser", "runAsGroup"].map(|name| context.get(name));
@@ -28,7 +28,7 @@ pub(super) fn pod(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// The security context of a container.
-pub(super) fn container(context: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn container(context: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in ["runAsUser", "runAsGroup"] {
         numeric_id(&context.get(name), errors);
     }
@@ -49,14 +49,14 @@ pub(super) fn container(context: &Place<'_>, errors: &mut FieldErrors) {
     profiles(context, errors);
 }
 
-fn numeric_id(id: &Place<'_>, errors: &mut FieldErrors) {
+fn numeric_id(id: &FieldRef<'_>, errors: &mut FieldErrors) {
     let max = i64::from(i32::MAX);
     if id.int().is_some_and(|id| !(0..=max).contains(&id)) {
         id.invalid(errors, &names::inclusive_range(0, max));
     }
 }
 
-fn profiles(context: &Place<'_>, errors: &mut FieldErrors) {
+fn profiles(context: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (field, system) in [("seccompProfile", "seccomp"), ("appArmorProfile", "AppArmor")] {
         let profile = context.get(field);
         if profile.is_absent() {
@@ -89,7 +89,7 @@ fn profiles(context: &Place<'_>, errors: &mut FieldErrors) {
 
 /// Names as `kernel.shm_rmid_forced` or `net/ipv4/ip_forward`, each once, and none of a namespace that is the
 /// node's own.
-fn sysctls(spec: &Place<'_>, sysctls: &Place<'_>, errors: &mut FieldErrors) {
+fn sysctls(spec: &FieldRef<'_>, sysctls: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for name in sysctls.items().iter().map(|item| item.get("name")) {
         if !name.require(errors) {

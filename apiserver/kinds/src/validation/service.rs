@@ -6,18 +6,18 @@ use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::json;
 
 use super::addresses::{network, reachable};
-use super::place::Place;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 
-fn headless(service: &Place<'_>) -> bool {
+fn headless(service: &FieldRef<'_>) -> bool {
     let spec = service.get("spec");
     let ips = spec.get("clusterIPs").items();
     ips.len() == 1 && ips[0].text() == "None" || ips.is_empty() && spec.get("clusterIP").text() == "None"
 }
 
-pub(super) fn service(object: &Place<'_>, old: Option<&Place<'_>>, errors: &mut FieldErrors) {
+pub(super) fn service(object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     let service_type = spec.get("type");
     let ports = spec.get("ports");
@@ -64,7 +64,7 @@ pub(super) fn service(object: &Place<'_>, old: Option<&Place<'_>>, errors: &mut 
     for range in ranges.items() {
         // Blanks around a range are allowed.
         let value = json!(range.text().trim());
-        network(&Place { value: &value, path: range.path }, old, errors);
+        network(&FieldRef { value: &value, path: range.path }, old, errors);
     }
     if balancer {
         spec.get("loadBalancerClass").named(errors, names::qualified_name);
@@ -87,12 +87,12 @@ pub(super) fn service(object: &Place<'_>, old: Option<&Place<'_>>, errors: &mut 
 }
 
 /// Whether a load balancer asks the nodes which of them have endpoints.
-fn has_health_check(service: &Place<'_>) -> bool {
+fn has_health_check(service: &FieldRef<'_>) -> bool {
     let spec = service.get("spec");
     spec.get("type").text() == "LoadBalancer" && spec.get("externalTrafficPolicy").text() == "Local"
 }
 
-fn external_name(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn external_name(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
         if !spec.get(name).is_zero() {
             spec.get(name).forbidden(errors, "may not be set for ExternalName services");
@@ -105,7 +105,7 @@ fn external_name(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn service_port(port: &Place<'_>, named: bool, seen: &mut BTreeSet<String>, errors: &mut FieldErrors) {
+fn service_port(port: &FieldRef<'_>, named: bool, seen: &mut BTreeSet<String>, errors: &mut FieldErrors) {
     let name = port.get("name");
     if named && name.is_zero() {
         name.missing(errors, "");
@@ -125,7 +125,7 @@ fn service_port(port: &Place<'_>, named: bool, seen: &mut BTreeSet<String>, erro
     }
 }
 
-fn cluster_ips(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn cluster_ips(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (one, many) = (spec.get("clusterIP"), spec.get("clusterIPs"));
     let items = many.items();
     match items.first() {
@@ -167,7 +167,7 @@ fn cluster_ips(spec: &Place<'_>, errors: &mut FieldErrors) {
     spec.get("ipFamilyPolicy").one_of(errors, &policies);
 }
 
-fn unique_ports(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn unique_ports(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let ports = spec.get("ports").items();
     if spec.get("type").text() == "ClusterIP" {
         for port in ports.iter().map(|port| port.get("nodePort")).filter(|port| !port.is_zero()) {
@@ -188,8 +188,8 @@ fn unique_ports(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
-    let is_name = |service: &Place<'_>| service.get2("spec", "type").text() == "ExternalName";
+pub(super) fn changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let is_name = |service: &FieldRef<'_>| service.get2("spec", "type").text() == "ExternalName";
     if is_name(new) || is_name(old) || headless(new) && headless(old) {
         return;
     }
@@ -206,7 +206,7 @@ pub(super) fn changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors
         }
     }
     let class = new.get2("spec", "loadBalancerClass");
-    let both = |service: &Place<'_>| service.get2("spec", "type").text() == "LoadBalancer";
+    let both = |service: &FieldRef<'_>| service.get2("spec", "type").text() == "LoadBalancer";
     if both(new) && both(old) && class.value != old.get2("spec", "loadBalancerClass").value {
         class.invalid(errors, "may not change once set");
     }
@@ -220,7 +220,7 @@ pub(super) fn changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors
 
 /// Where a Service or an Ingress says that its load balancer is reached. What pods send to the addresses of a Service,
 /// their nodes bring to its endpoints.
-pub(super) fn load_balancer(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn load_balancer(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let ingress = new.get2("status", "loadBalancer").get("ingress");
     if ingress.value == old.get2("status", "loadBalancer").get("ingress").value {
         return;

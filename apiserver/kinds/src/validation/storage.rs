@@ -6,9 +6,9 @@ use apimachinery::quantity::Quantity;
 use apimachinery::{FieldError, FieldErrors, Path, names};
 use serde_json::Value;
 
-use super::place::Place;
 use super::volume;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 use crate::json::same;
 
 /// The longest name of a CSI driver.
@@ -26,7 +26,7 @@ const NO_SOURCE: [&str; 9] = [
     "volumeMode",
 ];
 
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     match kind.gvk.kind.as_str() {
         "StorageClass" => {
@@ -64,7 +64,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn changes(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     match kind.gvk.kind.as_str() {
         "StorageClass" => {
             for name in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
@@ -91,9 +91,9 @@ pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mu
         "CSINode" => {
             let before = old.get2("spec", "drivers").items();
             for driver in new.get2("spec", "drivers").items() {
-                let same_name = |old: &&Place<'_>| old.get("name").value == driver.get("name").value;
+                let same_name = |old: &&FieldRef<'_>| old.get("name").value == driver.get("name").value;
                 // How many volumes fit is found out again and again.
-                let fixed = |driver: &Place<'_>| {
+                let fixed = |driver: &FieldRef<'_>| {
                     let mut driver = driver.value.clone();
                     driver.as_object_mut().map(|fields| fields.remove("allocatable"));
                     driver
@@ -115,16 +115,16 @@ pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mu
     }
 }
 
-fn provisioner(name: &Place<'_>, errors: &mut FieldErrors) {
+fn provisioner(name: &FieldRef<'_>, errors: &mut FieldErrors) {
     name.require_named(errors, |name| names::qualified_name(&name.to_lowercase()));
 }
 
 /// Unlike elsewhere, one that is left out is told like a malformed one.
-fn subdomain(name: &Place<'_>, errors: &mut FieldErrors) {
+fn subdomain(name: &FieldRef<'_>, errors: &mut FieldErrors) {
     errors.push_invalid(&name.path, name.text(), names::dns1123_subdomain(name.text()));
 }
 
-fn driver_name(name: &Place<'_>, errors: &mut FieldErrors) {
+fn driver_name(name: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !name.require(errors) {
         return;
     }
@@ -134,7 +134,7 @@ fn driver_name(name: &Place<'_>, errors: &mut FieldErrors) {
     errors.push_invalid(&name.path, name.text(), names::dns1123_subdomain(&name.text().to_lowercase()));
 }
 
-fn attachment(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn attachment(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     driver_name(&spec.get("attacher"), errors);
     subdomain(&spec.get("nodeName"), errors);
     let source = spec.get("source");
@@ -150,7 +150,7 @@ fn attachment(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn node_drivers(drivers: &Place<'_>, errors: &mut FieldErrors) {
+fn node_drivers(drivers: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for driver in drivers.items() {
         driver_name(&driver.get("name"), errors);
@@ -162,16 +162,16 @@ fn node_drivers(drivers: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// The part of a PersistentVolume's spec that says where the volume is.
-fn sources<'a>(spec: &Place<'a>) -> Vec<(&'a str, Place<'a>)> {
+fn sources<'a>(spec: &FieldRef<'a>) -> Vec<(&'a str, FieldRef<'a>)> {
     let given = spec.value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     given
         .filter(|(name, _)| !NO_SOURCE.contains(&name.as_str()))
-        .map(|(name, value)| (name.as_str(), Place { value, path: spec.path.child(name) }))
+        .map(|(name, value)| (name.as_str(), FieldRef { value, path: spec.path.child(name) }))
         .collect()
 }
 
 /// Where a PersistentVolume is: in exactly one place.
-pub(super) fn volume_source(spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn volume_source(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     match sources(spec).as_slice() {
         [] => spec.missing(errors, "must specify a volume type"),
         [(kind, place), others @ ..] => {
@@ -191,9 +191,9 @@ pub(super) fn volume_source(spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// A PersistentVolume stays where it is.
-pub(super) fn volume_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn volume_changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (now, before) = (new.get("spec"), old.get("spec"));
-    let place = |spec: &Place<'_>| -> Vec<(String, Value)> {
+    let place = |spec: &FieldRef<'_>| -> Vec<(String, Value)> {
         sources(spec).into_iter().map(|(name, source)| (name.to_owned(), source.value.clone())).collect()
     };
     let (moved, was) = (place(&now), place(&before));
@@ -212,7 +212,7 @@ pub(super) fn volume_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut Fiel
 }
 
 /// Neither a volume nor a claim turns from files to blocks.
-pub(super) fn volume_mode_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn volume_mode_changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let now = new.get2("spec", "volumeMode").blamed_on(Path::new("volumeMode"));
     now.unchanged(&old.get2("spec", "volumeMode"), errors);
 }

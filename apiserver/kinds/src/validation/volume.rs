@@ -7,13 +7,13 @@ use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
 
 use super::container::{FILE_FIELDS, descending, field_ref, resource_ref};
-use super::place::Place;
 use super::storage;
 use crate::Kind;
+use crate::field_ref::FieldRef;
 use crate::json::same;
 
 /// Checks the volumes of a Pod and answers the names that can be mounted.
-pub(super) fn volumes(volumes: &Place<'_>, errors: &mut FieldErrors) -> BTreeSet<String> {
+pub(super) fn volumes(volumes: &FieldRef<'_>, errors: &mut FieldErrors) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     for volume in volumes.items() {
         let name = volume.get("name");
@@ -39,7 +39,7 @@ pub(super) fn volumes(volumes: &Place<'_>, errors: &mut FieldErrors) -> BTreeSet
     seen
 }
 
-pub(super) fn source(kind: &str, source: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn source(kind: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) {
     match kind {
         "hostPath" => {
             let path = source.get("path");
@@ -94,14 +94,14 @@ pub(super) fn source(kind: &str, source: &Place<'_>, errors: &mut FieldErrors) {
     mode(&source.get("defaultMode"), errors);
 }
 
-fn mode(mode: &Place<'_>, errors: &mut FieldErrors) {
+fn mode(mode: &FieldRef<'_>, errors: &mut FieldErrors) {
     if mode.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
         mode.invalid(errors, "must be a number between 0 and 0777 (octal), both inclusive");
     }
 }
 
 /// The files made of single keys.
-fn files(source: &Place<'_>, errors: &mut FieldErrors) {
+fn files(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in source.get("items").items() {
         item.get("key").require(errors);
         if item.get("path").require(errors) {
@@ -111,7 +111,7 @@ fn files(source: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn downward(source: &Place<'_>, errors: &mut FieldErrors) {
+fn downward(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in source.get("items").items() {
         if item.get("path").require(errors) {
             descending(item.get("path").text(), &item.path.child("path"), errors);
@@ -134,7 +134,7 @@ fn downward(source: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn projected(source: &Place<'_>, errors: &mut FieldErrors) {
+fn projected(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in source.get("sources").items() {
         let fields = item.value.as_object().into_iter().flatten();
         let given: Vec<&str> =
@@ -165,12 +165,12 @@ fn projected(source: &Place<'_>, errors: &mut FieldErrors) {
 
 const MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 
-pub(super) fn persistent(kind: &Kind, object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn persistent(kind: &Kind, object: &FieldRef<'_>, errors: &mut FieldErrors) {
     persistent_spec(&object.get("spec"), kind.gvk.kind == "PersistentVolumeClaim", errors);
 }
 
 /// The spec of a claim, or of a volume. Also used for the claims of a StatefulSet.
-pub(super) fn persistent_spec(spec: &Place<'_>, claim: bool, errors: &mut FieldErrors) {
+pub(super) fn persistent_spec(spec: &FieldRef<'_>, claim: bool, errors: &mut FieldErrors) {
     let modes = spec.get("accessModes");
     if modes.len() == 0 {
         modes.missing(errors, if claim { "at least 1 access mode is required" } else { "" });
@@ -209,7 +209,7 @@ pub(super) fn persistent_spec(spec: &Place<'_>, claim: bool, errors: &mut FieldE
     }
 }
 
-pub(super) fn claim_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn claim_changes(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [now_named, named] = [new, old]
         .map(|claim| claim.get("metadata").get2("annotations", "volume.beta.kubernetes.io/storage-class"));
     // Quotas count by it. It may go once the field says the same.
@@ -221,7 +221,7 @@ pub(super) fn claim_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut Field
         && (named.is_absent() || named.value == new.get2("spec", "storageClassName").value);
     // Only a claim that has its volume can be resized, or given other attributes.
     let is_bound = new.get2("status", "phase").text() == "Bound";
-    let strip = |place: &Place<'_>| {
+    let strip = |place: &FieldRef<'_>| {
         let mut spec = place.get("spec").value.clone();
         let requests = spec.pointer_mut("/resources/requests").and_then(Value::as_object_mut);
         if let Some(requests) = requests.filter(|_| is_bound) {
@@ -246,7 +246,7 @@ pub(super) fn claim_changes(new: &Place<'_>, old: &Place<'_>, errors: &mut Field
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims",
         );
     }
-    let size = |place: &Place<'_>| Quantity::from_value(place.value).unwrap_or(Quantity::ZERO);
+    let size = |place: &FieldRef<'_>| Quantity::from_value(place.value).unwrap_or(Quantity::ZERO);
     let now = new.get2("spec", "resources").get2("requests", "storage");
     let before = old.get2("spec", "resources").get2("requests", "storage");
     // A request can be taken back as long as the volume has not grown to it.

@@ -4,13 +4,13 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
 
-use super::place::Place;
 use super::{pod, volume};
 use crate::Kind;
+use crate::field_ref::FieldRef;
 use crate::json::same;
 
 /// `is_new` says that the object is being created.
-pub(super) fn rules(kind: &Kind, object: &Place<'_>, is_new: bool, errors: &mut FieldErrors) {
+pub(super) fn rules(kind: &Kind, object: &FieldRef<'_>, is_new: bool, errors: &mut FieldErrors) {
     let spec = object.get("spec");
     let name = kind.gvk.kind.as_str();
     match name {
@@ -46,7 +46,7 @@ pub(super) fn rules(kind: &Kind, object: &Place<'_>, is_new: bool, errors: &mut 
     }
 }
 
-fn selector(kind: &str, spec: &Place<'_>, errors: &mut FieldErrors) {
+fn selector(kind: &str, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let selector = spec.get("selector");
     // Without a selector the comparison below fails too; upstream leaves it at that for a DaemonSet.
     let parsed = selector.selector(errors);
@@ -65,14 +65,14 @@ fn selector(kind: &str, spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// The selector has to find the Pods that the template makes. Also used for Jobs.
-pub(super) fn matches_template(selector: &LabelSelector, spec: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn matches_template(selector: &LabelSelector, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let labels = spec.get("template").get2("metadata", "labels");
     if !selector.is_everything() && !selector.matches_labels(labels.value.as_object()) {
         labels.invalid(errors, "`selector` does not match template `labels`");
     }
 }
 
-fn template(kind: &str, spec: &Place<'_>, errors: &mut FieldErrors) {
+fn template(kind: &str, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let template = spec.get("template");
     if template.is_absent() && kind == "ReplicationController" {
         template.missing(errors, "");
@@ -80,7 +80,7 @@ fn template(kind: &str, spec: &Place<'_>, errors: &mut FieldErrors) {
     }
     if kind == "StatefulSet" && spec.get("volumeClaimTemplates").len() > 0 {
         let completed = with_claims(&spec.get("volumeClaimTemplates"), template.value);
-        pod::template(&Place { value: &completed, path: template.path.clone() }, errors);
+        pod::template(&FieldRef { value: &completed, path: template.path.clone() }, errors);
     } else {
         pod::template(&template, errors);
     }
@@ -96,7 +96,7 @@ fn template(kind: &str, spec: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// The template as the controller of a StatefulSet completes it: each claim becomes a volume.
-fn with_claims(claims: &Place<'_>, template: &Value) -> Value {
+fn with_claims(claims: &FieldRef<'_>, template: &Value) -> Value {
     let names: Vec<&str> = claims.items().iter().map(|claim| claim.get2("metadata", "name").text()).collect();
     let mut template = template.clone();
     let Some(spec) = template.get_mut("spec").and_then(Value::as_object_mut) else { return template };
@@ -115,7 +115,7 @@ fn with_claims(claims: &Place<'_>, template: &Value) -> Value {
     template
 }
 
-fn deployment(spec: &Place<'_>, errors: &mut FieldErrors) {
+fn deployment(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let strategy = spec.get("strategy");
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
@@ -128,7 +128,7 @@ fn deployment(spec: &Place<'_>, errors: &mut FieldErrors) {
             let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
             unavailable.amount_or_percent(errors);
             surge.amount_or_percent(errors);
-            let zero = |place: &Place<'_>| place.percent().or(place.int()) == Some(0);
+            let zero = |place: &FieldRef<'_>| place.percent().or(place.int()) == Some(0);
             if zero(&unavailable) && zero(&surge) {
                 unavailable.invalid(errors, "may not be 0 when `maxSurge` is 0");
             }
@@ -146,7 +146,7 @@ fn deployment(spec: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn daemon_set(strategy: &Place<'_>, errors: &mut FieldErrors) {
+fn daemon_set(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
         "OnDelete" => {}
@@ -156,7 +156,7 @@ fn daemon_set(strategy: &Place<'_>, errors: &mut FieldErrors) {
                 amount.amount_or_percent(errors);
                 amount.at_most_all(errors);
             }
-            let zero = |place: &Place<'_>| place.percent().or(place.int()).unwrap_or(0) == 0;
+            let zero = |place: &FieldRef<'_>| place.percent().or(place.int()).unwrap_or(0) == 0;
             if zero(&unavailable) && zero(&surge) {
                 unavailable.missing(errors, "cannot be 0 when maxSurge is 0");
             } else if !zero(&unavailable) && !zero(&surge) {
@@ -171,7 +171,7 @@ fn daemon_set(strategy: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn stateful_set(spec: &Place<'_>, is_new: bool, errors: &mut FieldErrors) {
+fn stateful_set(spec: &FieldRef<'_>, is_new: bool, errors: &mut FieldErrors) {
     let policy = spec.get("podManagementPolicy");
     if !matches!(policy.text(), "OrderedReady" | "Parallel") {
         policy.invalid(errors, "must be 'OrderedReady' or 'Parallel'");
@@ -208,7 +208,7 @@ fn stateful_set(spec: &Place<'_>, is_new: bool, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn changes(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     match kind.gvk.kind.as_str() {
         "Deployment" | "ReplicaSet" | "DaemonSet" => {
             new.get2("spec", "selector").unchanged(&old.get2("spec", "selector"), errors);
@@ -223,7 +223,7 @@ pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mu
                 "persistentVolumeClaimRetentionPolicy",
                 "minReadySeconds",
             ];
-            let fixed = |place: &Place<'_>| {
+            let fixed = |place: &FieldRef<'_>| {
                 let mut spec = place.get("spec").value.clone();
                 if let Some(fields) = spec.as_object_mut() {
                     OPEN.iter().for_each(|name| {
@@ -245,7 +245,7 @@ pub(super) fn changes(kind: &Kind, new: &Place<'_>, old: &Place<'_>, errors: &mu
 }
 
 /// The counters of a status are not negative.
-pub(super) fn status(object: &Place<'_>, errors: &mut FieldErrors) {
+pub(super) fn status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let status = object.get("status");
     for (name, value) in status.value.as_object().into_iter().flatten() {
         if value.is_i64() {

@@ -29,7 +29,7 @@ fn with_rest(whole: i64, unit: &str, rest: i64, rest_unit: &str) -> String {
 }
 
 /// The time since an RFC 3339 time.
-pub(super) fn since(timestamp: &str, now: i64) -> String {
+pub(crate) fn since(timestamp: &str, now: i64) -> String {
     match time::parse_time(timestamp) {
         Some(then) => human_duration(now - then),
         None => "<unknown>".to_owned(),
@@ -37,14 +37,14 @@ pub(super) fn since(timestamp: &str, now: i64) -> String {
 }
 
 /// A map of labels, or `<none>`.
-pub(super) fn labels(labels: &Value) -> String {
+pub(crate) fn labels(labels: &Value) -> String {
     let pairs: Vec<String> =
         entries(labels, &[]).map(|(key, value)| format!("{key}={}", text(value, &[]))).collect();
     if pairs.is_empty() { "<none>".to_owned() } else { pairs.join(",") }
 }
 
 /// A label selector, or `<none>`.
-pub(super) fn selector(selector: &Value) -> String {
+pub(crate) fn selector(selector: &Value) -> String {
     match selector_or_empty(selector) {
         empty if empty.is_empty() => "<none>".to_owned(),
         selector => selector,
@@ -52,7 +52,7 @@ pub(super) fn selector(selector: &Value) -> String {
 }
 
 /// A label selector, or nothing.
-pub(super) fn selector_or_empty(selector: &Value) -> String {
+pub(crate) fn selector_or_empty(selector: &Value) -> String {
     if selector.is_null() {
         return String::new();
     }
@@ -63,19 +63,19 @@ pub(super) fn selector_or_empty(selector: &Value) -> String {
 }
 
 /// The texts of one field of all items.
-pub(super) fn join(items: &[Value], field: &str, separator: &str) -> String {
+pub(crate) fn join(items: &[Value], field: &str, separator: &str) -> String {
     let texts: Vec<&str> = items.iter().map(|item| text(item, &[field])).collect();
     texts.join(separator)
 }
 
 /// A list of texts with commas.
-pub(super) fn words(items: &[Value]) -> String {
+pub(crate) fn words(items: &[Value]) -> String {
     let texts: Vec<&str> = items.iter().filter_map(Value::as_str).collect();
     texts.join(",")
 }
 
 /// The first `max` of a list and how many more there are.
-pub(super) fn first_of(items: &[String], max: usize, empty: &str) -> String {
+pub(crate) fn first_of(items: &[String], max: usize, empty: &str) -> String {
     if items.is_empty() {
         empty.to_owned()
     } else if items.len() > max {

@@ -1,19 +1,19 @@
 //! The schema table, made from k8s-openapi's types and `facts/schema.txt`.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, LazyLock};
 
 use apimachinery::GroupVersionKind;
 use apimachinery::schema::{
-    Field, Format, ListSchema, ListType, MapSchema, ObjectSchema, PatchStrategy, ScalarSchema, ScalarType,
-    SchemaId, SchemaNode, SchemaTable,
+    Field, Format, ListSchema, ListType, MapSchema, ObjectSchema, OwnedSchema, PatchStrategy, ScalarSchema,
+    ScalarType, SchemaId, SchemaNode, SchemaTable,
 };
 use k8s_openapi as k8s;
 use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::Value;
 
-use crate::types::TYPES;
-
 /// A Rust type that is the body of a resource.
+#[derive(Clone, Copy)]
 pub(crate) struct TypeRow {
     pub(crate) group: &'static str,
     pub(crate) version: &'static str,
@@ -35,13 +35,15 @@ pub(crate) const BODIES: &[TypeRow] = &[
     row::<k8s::api::autoscaling::v1::Scale>(),
     row::<k8s::api::authentication::v1::TokenRequest>(),
     row::<k8s::api::policy::v1::Eviction>(),
-    TypeRow {
-        group: "meta.k8s.io",
-        version: "v1",
-        kind: "DeleteOptions",
-        generate: SchemaGenerator::subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::DeleteOptions>,
-    },
+    DELETE_OPTIONS,
 ];
+
+pub(crate) const DELETE_OPTIONS: TypeRow = TypeRow {
+    group: "meta.k8s.io",
+    version: "v1",
+    kind: "DeleteOptions",
+    generate: SchemaGenerator::subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::DeleteOptions>,
+};
 
 /// Types whose values may be any JSON, whatever their schemas say.
 const ANY: &[&str] = &[
@@ -53,52 +55,83 @@ const ANY: &[&str] = &[
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOrStringArray",
 ];
 pub(crate) const QUANTITY: &str = "io.k8s.apimachinery.pkg.api.resource.Quantity";
+pub(crate) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const MICRO_TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime";
 
-pub(crate) struct Generated {
-    pub(crate) table: SchemaTable,
-    pub(crate) kinds: HashMap<GroupVersionKind, SchemaId>,
-    pub(crate) bodies: HashMap<GroupVersionKind, SchemaId>,
+/// The schemas of a set of Rust types, in one shared table.
+pub(crate) fn generate<'a>(
+    types: impl Iterator<Item = &'a TypeRow>,
+) -> HashMap<GroupVersionKind, OwnedSchema> {
+    let mut generator = SchemaSettings::openapi3().into_generator();
+    let roots: Vec<_> = types.map(|row| (row.gvk(), row.define(&mut generator))).collect();
+    let mut table = SchemaTable::new();
+    let ids = add_definitions(&mut table, generator);
+    table.shrink_to_fit();
+    let table = Arc::new(table);
+    roots.into_iter().map(|(gvk, name)| (gvk, OwnedSchema::new(table.clone(), ids[&name]))).collect()
 }
 
-/// Makes the table of all kinds.
-pub(crate) fn schemas() -> Generated {
+/// Adds the schemas of `apiVersion`, `kind` and `metadata` to `table` and returns these three fields.
+///
+/// The root object of a schema passed to [`KindBuilder::schema`](crate::KindBuilder::schema) must include them.
+pub fn add_standard_fields(table: &mut SchemaTable) -> Vec<Field> {
     let mut generator = SchemaSettings::openapi3().into_generator();
-    let kinds = names(&mut generator, TYPES);
-    let bodies = names(&mut generator, BODIES);
+    generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta>();
+    let metadata = add_definitions(table, generator)[OBJECT_META];
+    let string = table.add(scalar(ScalarType::String, Format::None));
+    vec![Field::new("apiVersion", string), Field::new("kind", string), Field::new("metadata", metadata)]
+}
+
+/// Returns a schema that checks the standard fields and preserves all others.
+pub(crate) fn schemaless() -> OwnedSchema {
+    static SCHEMALESS: LazyLock<OwnedSchema> = LazyLock::new(|| {
+        let mut table = SchemaTable::new();
+        let fields = add_standard_fields(&mut table).into();
+        let additional = Some(table.add(SchemaNode::Any));
+        let root =
+            table.add(SchemaNode::Object(ObjectSchema { fields, additional, ..ObjectSchema::default() }));
+        OwnedSchema::new(Arc::new(table), root)
+    });
+    SCHEMALESS.clone()
+}
+
+/// Adds every definition of `generator` to `table` and returns the IDs by definition name.
+fn add_definitions(table: &mut SchemaTable, mut generator: SchemaGenerator) -> BTreeMap<String, SchemaId> {
     let definitions = generator.take_definitions(false);
     let facts = Facts::read();
-    let mut table = SchemaTable::new();
-    let ids: BTreeMap<&str, SchemaId> =
-        definitions.keys().map(|name| (name.as_str(), table.reserve())).collect();
+    let ids = definitions.keys().map(|name| (name.clone(), table.reserve())).collect();
     let mut reader = Reader { table, ids, facts: &facts };
     for (name, definition) in &definitions {
         let node = reader.definition(name, definition);
-        let id = reader.ids[name.as_str()];
+        let id = reader.ids[name];
         reader.table.set(id, node);
     }
     for (name, fields) in &facts.types {
         reader.mark_atomic_fields(name, fields);
     }
-    let find = |names: Vec<(GroupVersionKind, String)>| {
-        names.into_iter().map(|(gvk, name)| (gvk, reader.ids[name.as_str()])).collect()
-    };
-    let (kinds, bodies) = (find(kinds), find(bodies));
-    let mut table = reader.table;
-    table.shrink_to_fit();
-    Generated { table, kinds, bodies }
+    reader.ids
 }
 
-/// Puts rows into the generator and answers under which names they are defined.
-pub(crate) fn names(generator: &mut SchemaGenerator, rows: &[TypeRow]) -> Vec<(GroupVersionKind, String)> {
-    rows.iter()
-        .map(|row| {
-            let reference = (row.generate)(generator);
-            let name = reference.get("$ref").and_then(Value::as_str).map(definition_name);
-            let name = name.expect("invariant: resources are defined by reference").to_owned();
-            (GroupVersionKind::new(row.group, row.version, row.kind), name)
-        })
-        .collect()
+impl TypeRow {
+    pub(crate) fn gvk(&self) -> GroupVersionKind {
+        GroupVersionKind::new(self.group, self.version, self.kind)
+    }
+
+    /// Adds the type to `generator` and returns the name of its definition.
+    pub(crate) fn define(&self, generator: &mut SchemaGenerator) -> String {
+        let reference = (self.generate)(generator);
+        let name = reference.get("$ref").and_then(Value::as_str).map(definition_name);
+        name.expect("invariant: resources are defined by reference").to_owned()
+    }
+}
+
+/// The source of a kind's OpenAPI definition.
+#[derive(Clone)]
+pub(crate) enum OpenApiSource {
+    /// A k8s-openapi type. Its descriptions are read only while a document is generated.
+    Builtin(TypeRow),
+    /// An OpenAPI v3 schema and a hash of its content.
+    Custom { schema: Arc<Value>, hash: u64 },
 }
 
 /// The name at the end of a reference.
@@ -166,8 +199,8 @@ impl FieldFacts {
 }
 
 struct Reader<'a> {
-    table: SchemaTable,
-    ids: BTreeMap<&'a str, SchemaId>,
+    table: &'a mut SchemaTable,
+    ids: BTreeMap<String, SchemaId>,
     facts: &'a Facts,
 }
 

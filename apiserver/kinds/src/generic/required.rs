@@ -5,8 +5,6 @@ use apimachinery::schema::{Schema, SchemaNode};
 use apimachinery::{FieldError, FieldErrors, Path};
 use serde_json::Value;
 
-use crate::Kind;
-
 /// Fields that the schema calls required although the server takes an object without them: upstream's
 /// types write them always, even when they are empty.
 const OPTIONAL: &[(&str, &str)] = &[
@@ -32,9 +30,9 @@ const OPTIONAL: &[(&str, &str)] = &[
 
 /// Adds an error for every text, list or object that is required and absent, unless a rule has already
 /// said something about it. Numbers and truths are left to the rules: absent is zero to upstream.
-pub(super) fn check(kind: &Kind, object: &Value, errors: &mut FieldErrors) {
+pub(crate) fn check(schema: Schema<'_>, builtin: bool, object: &Value, errors: &mut FieldErrors) {
     let mut missing = Vec::new();
-    walk(kind.schema(), object, &LazyPath::Root, &mut missing);
+    walk(schema, builtin, object, &LazyPath::Root, &mut missing);
     let known: Vec<String> = errors.iter().map(|error| error.field.clone()).collect();
     let covered = |path: &Path| {
         known.iter().any(|field| field == path.as_str() || field.starts_with(&format!("{path}.")))
@@ -43,18 +41,21 @@ pub(super) fn check(kind: &Kind, object: &Value, errors: &mut FieldErrors) {
     errors.extend(new.map(|path| FieldError::required(&path, "")));
 }
 
-fn walk(schema: Schema<'_>, value: &Value, path: &LazyPath<'_>, missing: &mut Vec<Path>) {
+fn walk(schema: Schema<'_>, builtin: bool, value: &Value, path: &LazyPath<'_>, missing: &mut Vec<Path>) {
     match (schema.node(), value) {
         (SchemaNode::Object(object), Value::Object(fields)) => {
             for field in &object.fields {
                 // The status is written by programs that know what they do, and metadata has rules.
-                if matches!(field.name.as_ref(), "status" | "metadata" | "managedFields") {
+                if builtin && matches!(field.name.as_ref(), "status" | "metadata" | "managedFields") {
                     continue;
                 }
                 let path = LazyPath::Field(path, &field.name);
                 match fields.get(field.name.as_ref()) {
-                    Some(value) if !value.is_null() => walk(schema.at(field.schema), value, &path, missing),
-                    _ if field.required && counts(schema.at(field.schema)) => {
+                    Some(value) if !value.is_null() => {
+                        walk(schema.at(field.schema), builtin, value, &path, missing)
+                    }
+                    None if field.required && !builtin => missing.push(path.path()),
+                    _ if field.required && builtin && counts(schema.at(field.schema)) => {
                         let name = (object.name.as_ref(), field.name.as_ref());
                         if !OPTIONAL.contains(&name) {
                             missing.push(path.path());
@@ -66,12 +67,12 @@ fn walk(schema: Schema<'_>, value: &Value, path: &LazyPath<'_>, missing: &mut Ve
         }
         (SchemaNode::Map(map), Value::Object(fields)) => {
             for (key, value) in fields {
-                walk(schema.at(map.value), value, &LazyPath::Key(path, key), missing);
+                walk(schema.at(map.value), builtin, value, &LazyPath::Key(path, key), missing);
             }
         }
         (SchemaNode::List(list), Value::Array(items)) => {
             for (index, item) in items.iter().enumerate() {
-                walk(schema.at(list.item), item, &LazyPath::Item(path, index), missing);
+                walk(schema.at(list.item), builtin, item, &LazyPath::Item(path, index), missing);
             }
         }
         _ => {}

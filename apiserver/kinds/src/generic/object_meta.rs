@@ -3,24 +3,29 @@
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
 
-use super::place::Place;
-use crate::kind::{Kind, NameRule};
+use crate::field_ref::FieldRef;
+use crate::name_rule::NameRule;
 
 /// The most that all annotations of an object may take, keys included.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 
-pub(super) fn create(kind: &Kind, metadata: &Place<'_>, errors: &mut FieldErrors) {
+pub(crate) fn create(
+    name_rule: NameRule,
+    namespaced: bool,
+    metadata: &FieldRef<'_>,
+    errors: &mut FieldErrors,
+) {
     let (name, prefix) = (metadata.get("name"), metadata.get("generateName"));
     if !prefix.is_zero() {
-        errors.push_invalid(&prefix.path, prefix.text(), kind.name_rule.check(prefix.text(), true));
+        errors.push_invalid(&prefix.path, prefix.text(), name_rule.check(prefix.text(), true));
     }
     if name.is_zero() {
         name.missing(errors, "name or generateName is required");
-    } else if kind.name_rule != NameRule::FromSpec {
-        errors.push_invalid(&name.path, name.text(), kind.name_rule.check(name.text(), false));
+    } else if name_rule != NameRule::FromSpec {
+        errors.push_invalid(&name.path, name.text(), name_rule.check(name.text(), false));
     }
     let namespace = metadata.get("namespace");
-    if kind.namespaced() {
+    if namespaced {
         namespace.require_named(errors, names::dns1123_label);
     } else if !namespace.is_zero() {
         namespace.forbidden(errors, "not allowed on this type");
@@ -29,7 +34,7 @@ pub(super) fn create(kind: &Kind, metadata: &Place<'_>, errors: &mut FieldErrors
     common(metadata, errors);
 }
 
-pub(super) fn update(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors) {
+pub(crate) fn update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !old.get("deletionTimestamp").is_absent() {
         let finalizers = new.get("finalizers");
         let before = old.get("finalizers").items();
@@ -58,7 +63,7 @@ pub(super) fn update(new: &Place<'_>, old: &Place<'_>, errors: &mut FieldErrors)
     common(new, errors);
 }
 
-fn common(metadata: &Place<'_>, errors: &mut FieldErrors) {
+fn common(metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
     metadata.get("labels").labels(errors);
     annotations(&metadata.get("annotations"), errors);
     owners(&metadata.get("ownerReferences"), errors);
@@ -66,7 +71,7 @@ fn common(metadata: &Place<'_>, errors: &mut FieldErrors) {
 }
 
 /// Also used for the annotations of templates.
-pub(super) fn annotations(annotations: &Place<'_>, errors: &mut FieldErrors) {
+pub(crate) fn annotations(annotations: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut bytes = 0;
     for (key, value) in annotations.entries() {
         errors.push_invalid(&annotations.path, key, names::qualified_name(&key.to_lowercase()));
@@ -77,7 +82,7 @@ pub(super) fn annotations(annotations: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn owners(references: &Place<'_>, errors: &mut FieldErrors) {
+fn owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut controller: Option<String> = None;
     for owner in references.items() {
         let text = |name: &str| owner.get(name).text();
@@ -112,7 +117,7 @@ fn owners(references: &Place<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn finalizers(finalizers: &Place<'_>, errors: &mut FieldErrors) {
+fn finalizers(finalizers: &FieldRef<'_>, errors: &mut FieldErrors) {
     const PLAIN: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
     for item in finalizers.items() {
         let name = item.text();

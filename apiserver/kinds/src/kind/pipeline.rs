@@ -1,0 +1,182 @@
+//! The steps of the write pipeline: rules common to all kinds, combined with the kind's strategy.
+//!
+//! The registry runs them in this order: decode, apply defaults, admit, apply defaults again, prepare, validate.
+//! The upstream counterparts are `BeforeCreate` and `BeforeUpdate` in `k8s.io/apiserver/pkg/registry/rest`.
+
+use apimachinery::{FieldErrors, object};
+use serde_json::{Value, json};
+
+use crate::field_ref::FieldRef;
+use crate::generic::prepare::{restore_all_except, restore_field, restore_generation, update_generation};
+use crate::generic::{defaults, object_meta, required};
+use crate::kind::Kind;
+
+impl Kind {
+    /// Applies the defaults of the strategy and the schema. Idempotent.
+    pub fn apply_defaults(&self, object: &mut Value) {
+        if self.is_builtin() {
+            return crate::defaults::apply(self, object);
+        } // LEGACY
+        defaults::apply(self.strategy.as_ref(), self.schema(), self.is_builtin(), object);
+    }
+
+    /// Prepares a new object: clears its status and sets its generation to 1.
+    ///
+    /// The caller must have set the name, UID and creation time.
+    pub fn prepare_for_create(&self, object: &mut Value) {
+        if self.is_builtin() {
+            return crate::prepare::for_create(self, object);
+        } // LEGACY
+        if self.generation {
+            object::set_generation(object, 1);
+        }
+        let Some(fields) = object.as_object_mut() else { return };
+        if self.has_status() && !self.strategy.allows_status_on_create() {
+            // Upstream serializes an empty status struct for built-in kinds, and no status for custom resources.
+            if self.is_builtin() {
+                fields.insert("status".into(), json!({}));
+            } else {
+                fields.remove("status");
+            }
+        }
+        self.strategy.prepare_for_create(fields);
+    }
+
+    /// Prepares an update of the main resource: restores the status and increments the generation if the spec has
+    /// changed.
+    pub fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        if self.is_builtin() {
+            return crate::prepare::for_update(self, new, old);
+        } // LEGACY
+        if self.has_status() {
+            restore_field(new, old, "status");
+        }
+        self.strategy.prepare_for_update(new, old);
+        if self.generation {
+            update_generation(new, old, self.strategy.generation_metadata());
+            // Without a status subresource, the status of a custom resource counts as part of its spec.
+            if !self.has_status() && new.get("status") != old.get("status") {
+                object::set_generation(new, object::generation(old) + 1);
+            }
+        } else {
+            restore_generation(new, old);
+        }
+    }
+
+    /// Prepares an update of the status subresource: restores everything except status and metadata.
+    pub fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
+        if self.is_builtin() {
+            return crate::prepare::for_status_update(self, new, old);
+        } // LEGACY
+        restore_all_except(new, old, &["status", "metadata"]);
+        restore_generation(new, old);
+        self.strategy.prepare_for_status_update(new, old);
+    }
+
+    /// Prepares an update of any subresource, such as `approval`, `finalize` or `resize`.
+    pub fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+        if self.is_builtin() {
+            return crate::prepare::for_subresource_update(self, subresource, new, old);
+        } // LEGACY
+        match subresource {
+            "status" => self.prepare_for_status_update(new, old),
+            _ => self.strategy.prepare_for_subresource_update(subresource, new, old),
+        }
+    }
+
+    /// Validates a new object. Field types and unknown fields were already checked during decoding.
+    pub fn validate_create(&self, object: &Value) -> FieldErrors {
+        if self.is_builtin() {
+            return crate::validation::create(self, object);
+        } // LEGACY
+        let mut errors = FieldErrors::new();
+        let root = FieldRef::root(object);
+        if !self.create_only() {
+            object_meta::create(self.name_rule, self.namespaced(), &root.get("metadata"), &mut errors);
+        }
+        self.strategy.validate(&root, None, &mut errors);
+        required::check(self.schema(), self.is_builtin(), object, &mut errors);
+        errors
+    }
+
+    /// Validates an update of the main resource.
+    ///
+    /// An unchanged spec is not revalidated, so an object stored under the rules of an earlier release can still be
+    /// labeled and have its finalizers removed.
+    pub fn validate_update(&self, new: &Value, old: &Value) -> FieldErrors {
+        if self.is_builtin() {
+            return crate::validation::update(self, new, old);
+        } // LEGACY
+        let (new_root, old_root) = (FieldRef::root(new), FieldRef::root(old));
+        let mut errors = validate_metadata_update(&new_root, &old_root);
+        let spec_changed = !self.spec_fields(new).eq(self.spec_fields(old));
+        if spec_changed {
+            self.strategy.validate(&new_root, Some(&old_root), &mut errors);
+        }
+        self.strategy.validate_update(&new_root, &old_root, &mut errors);
+        if spec_changed {
+            required::check(self.schema(), self.is_builtin(), new, &mut errors);
+        }
+        errors
+    }
+
+    /// Validates an update of the status subresource.
+    pub fn validate_status_update(&self, new: &Value, old: &Value) -> FieldErrors {
+        if self.is_builtin() {
+            return crate::validation::status_update(self, new, old);
+        } // LEGACY
+        let (new, old) = (FieldRef::root(new), FieldRef::root(old));
+        let mut errors = validate_metadata_update(&new, &old);
+        self.strategy.validate_status_update(&new, &old, &mut errors);
+        errors
+    }
+
+    /// Validates an update prepared by [`prepare_for_subresource_update`](Self::prepare_for_subresource_update).
+    pub fn validate_subresource_update(&self, subresource: &str, new: &Value, old: &Value) -> FieldErrors {
+        if self.is_builtin() {
+            return crate::validation::subresource_update(self, subresource, new, old);
+        } // LEGACY
+        match self.subresource(subresource) {
+            Some(found) if found.name == "status" => self.validate_status_update(new, old),
+            Some(found) if found.kind.is_none() => {
+                let (new, old) = (FieldRef::root(new), FieldRef::root(old));
+                let mut errors = validate_metadata_update(&new, &old);
+                self.strategy.validate_subresource_update(subresource, &new, &old, &mut errors);
+                errors
+            }
+            // The server itself computed `new` from a body of another kind, such as a Binding.
+            _ => FieldErrors::new(),
+        }
+    }
+
+    /// Returns the `Warning` headers for a create (`old` is `None`) or an update of the main resource.
+    pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        if self.is_builtin() {
+            return crate::warnings::of(self, new, old);
+        } // LEGACY
+        self.strategy.warnings(new, old)
+    }
+
+    /// Returns the `Warning` header for a delete request that sets no propagation policy.
+    pub fn default_propagation_warning(&self) -> Option<&str> {
+        if self.is_builtin() && self.key() == ("batch", "Job") {
+            return Some(
+                "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning",
+            );
+        } // LEGACY
+        self.strategy.default_propagation_warning()
+    }
+
+    /// Returns the top-level fields other than metadata that the main resource can write.
+    fn spec_fields<'a>(&self, object: &'a Value) -> impl Iterator<Item = (&'a String, &'a Value)> {
+        let has_status = self.has_status();
+        let fields = object.as_object().into_iter().flatten();
+        fields.filter(move |(name, _)| *name != "metadata" && !(has_status && *name == "status"))
+    }
+}
+
+fn validate_metadata_update(new: &FieldRef<'_>, old: &FieldRef<'_>) -> FieldErrors {
+    let mut errors = FieldErrors::new();
+    object_meta::update(&new.get("metadata"), &old.get("metadata"), &mut errors);
+    errors
+}
