@@ -1,62 +1,64 @@
-//! The election time of a cluster, from which its members' other times follow: the one that they run, the one
-//! that is wanted, and the one that fits what was measured.
+//! The cluster-wide Raft election timeout, from which all other Raft timing is derived.
+//!
+//! etcd configures it per member with `--election-timeout`. Here it is a pair of replicated settings, current
+//! and desired, plus a recommendation based on measured latency.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::metrics::{HistogramSnapshot, StoreCounters};
+use crate::counters::{HistogramSnapshot, StoreCounters};
 use crate::txn::Setting;
 
-/// The setting that says which election time the members run, or are taking over.
+/// Name of the setting that holds the election timeout that members are using or switching to.
 pub const CURRENT_SETTING: &str = "raft/election";
-/// The setting that says which one is wanted.
+/// Name of the setting that holds the election timeout requested by the operator.
 pub const DESIRED_SETTING: &str = "raft/election-wanted";
-/// What members run that were never told another, in milliseconds.
+/// Default election timeout, in milliseconds.
 pub const DEFAULT_MILLIS: u32 = 330;
-/// What may be wanted, in milliseconds.
+/// Valid election timeouts, in milliseconds.
 pub const MILLIS_RANGE: RangeInclusive<u32> = 100..=10_000;
-/// So many round trips should fit into an election time: etcd's rule.
+/// Number of round trips that should fit in an election timeout, following etcd's tuning guide.
 const ROUND_TRIPS: u32 = 10;
 
-/// An election time as a setting has it.
+/// Encodes an election timeout as a setting value.
 pub fn encode(millis: u32) -> Bytes {
     Bytes::copy_from_slice(&millis.to_le_bytes())
 }
 
-/// The election time of a setting, if it was ever set.
+/// Decodes an election timeout. Returns `None` if the setting is unset or invalid.
 pub fn decode(setting: &Setting) -> Option<u32> {
     let bytes = <[u8; 4]>::try_from(&setting.value[..]).ok()?;
     Some(u32::from_le_bytes(bytes)).filter(|millis| MILLIS_RANGE.contains(millis))
 }
 
-/// The election time, in milliseconds, that fits what a member measured: etcd's ten round trips, each with a
-/// sync of the log, of the slowest that are not outliers; never less than the default.
+/// Returns the recommended election timeout in milliseconds: ten times the sum of the slowest peer's p99
+/// round-trip time and the p99 WAL fsync latency, but at least the default.
 pub fn recommended(counters: &StoreCounters) -> u32 {
-    let round_trip = counters.peers.iter().map(|peer| slowest(&peer.round_trips)).max().unwrap_or_default();
-    let needed = (round_trip + slowest(&counters.log_syncs)) * ROUND_TRIPS;
+    let round_trip = counters.peers.iter().map(|peer| p99(&peer.round_trips)).max().unwrap_or_default();
+    let needed = (round_trip + p99(&counters.log_syncs)) * ROUND_TRIPS;
     let millis = u32::try_from(needed.as_millis()).unwrap_or(u32::MAX);
     millis.clamp(DEFAULT_MILLIS, *MILLIS_RANGE.end())
 }
 
-/// What 99 of 100 did not exceed, by the bound of their bucket.
-fn slowest(durations: &HistogramSnapshot) -> Duration {
-    let wanted = (durations.count * 99).div_ceil(100);
-    let bucket = durations.buckets.iter().find(|(_, count)| *count >= wanted);
-    bucket.or(durations.buckets.last()).map_or(Duration::ZERO, |(bound, _)| *bound)
+/// Returns the upper bound of the bucket that contains the 99th percentile.
+fn p99(histogram: &HistogramSnapshot) -> Duration {
+    let rank = (histogram.count * 99).div_ceil(100);
+    let bucket = histogram.buckets.iter().find(|(_, count)| *count >= rank);
+    bucket.or(histogram.buckets.last()).map_or(Duration::ZERO, |(bound, _)| *bound)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::{DurationHistogram, PeerTraffic};
+    use crate::counters::{DurationHistogram, PeerTraffic};
 
-    /// `often` times the first, and once the second.
-    fn times(often: u32, millis: u64, once: u64) -> HistogramSnapshot {
+    /// Builds a histogram with `count` observations of `millis` and one of `outlier`.
+    fn latencies(count: u32, millis: u64, outlier: u64) -> HistogramSnapshot {
         let histogram = DurationHistogram::new(Duration::from_millis(1));
-        (0..often).for_each(|_| histogram.observe(Duration::from_millis(millis)));
-        histogram.observe(Duration::from_millis(once));
+        (0..count).for_each(|_| histogram.observe(Duration::from_millis(millis)));
+        histogram.observe(Duration::from_millis(outlier));
         histogram.snapshot()
     }
 
@@ -68,15 +70,15 @@ mod tests {
     }
 
     #[test]
-    fn the_recommendation_follows_the_slowest_peer_and_the_disk_but_not_an_outlier() {
+    fn recommendation_tracks_slowest_peer_and_disk_but_ignores_outliers() {
         check(HistogramSnapshot::default(), vec![], DEFAULT_MILLIS);
-        check(times(200, 2, 5000), vec![times(200, 1, 5000)], DEFAULT_MILLIS);
-        check(times(200, 30, 5000), vec![times(200, 60, 1), times(200, 3, 1)], 960);
-        check(times(10, 5000, 5000), vec![], *MILLIS_RANGE.end());
+        check(latencies(200, 2, 5000), vec![latencies(200, 1, 5000)], DEFAULT_MILLIS);
+        check(latencies(200, 30, 5000), vec![latencies(200, 60, 1), latencies(200, 3, 1)], 960);
+        check(latencies(10, 5000, 5000), vec![], *MILLIS_RANGE.end());
     }
 
     #[test]
-    fn a_setting_reads_as_written_and_nothing_else_passes() {
+    fn setting_round_trips_and_invalid_values_are_rejected() {
         let setting = |value| Setting { version: 1, value };
         assert_eq!(decode(&setting(encode(500))), Some(500));
         assert_eq!(decode(&Setting::default()), None);

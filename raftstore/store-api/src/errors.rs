@@ -1,64 +1,64 @@
-//! Expected outcomes, one type per operation, to be matched exhaustively.
+//! Error types of the store, one per kind of operation, meant to be matched exhaustively.
 
 use crate::ids::{MemberId, Revision, StoreLeaseId, Term};
 
-/// Why a write did not happen, or may not have.
+/// A write that failed or whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// No leader is known or reachable; nothing was proposed. Safe to try again.
+    /// No leader is known or reachable. Nothing was proposed, so a retry is safe.
     #[error("no leader: the write was not proposed")]
     NoLeader {
         /// The leader, if this member knows one.
         leader: Option<MemberId>,
     },
-    /// The deadline passed after the proposal: it may or may not take effect.
-    #[error("the outcome of the write is unknown: {0}")]
+    /// The request timed out after it was proposed. It may or may not take effect.
+    #[error("write outcome unknown: {0}")]
     Unknown(String),
-    /// The fence's term is not the term of the entry; the write did not happen.
+    /// The fencing term differs from the term of the log entry. The write was not applied.
     #[error("fenced: the write carries term {carried}, the log is in term {current}")]
     Fenced {
-        /// The term that the writer held.
+        /// The term that the writer sent.
         carried: Term,
         /// The term of the log entry.
         current: Term,
     },
-    /// The compaction is not above the last one.
+    /// The requested revision has already been compacted.
     #[error("the required revision {requested} has been compacted (compacted: {compacted})")]
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// What is compacted already.
+        /// The compacted revision.
         compacted: Revision,
     },
-    /// The compaction lies in the future.
+    /// The requested revision is newer than the current revision.
     #[error("the required revision {requested} is a future revision (current: {current})")]
     FutureRevision {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The store's revision.
+        /// The current revision.
         current: Revision,
     },
     /// The store lease does not exist.
-    #[error("the store lease {0} does not exist")]
+    #[error("store lease {0} not found")]
     LeaseNotFound(StoreLeaseId),
-    /// The store lease exists already.
-    #[error("the store lease {0} exists already")]
+    /// A store lease with this id already exists.
+    #[error("store lease {0} already exists")]
     LeaseExists(StoreLeaseId),
-    /// A key that was to be changed in part does not exist.
-    #[error("the key does not exist")]
+    /// The key of an [`Op::Update`](crate::Op::Update) does not exist.
+    #[error("key not found")]
     KeyNotFound,
-    /// The setting that the command rests on, or would change, has another version by now.
-    #[error("the setting {name:?} has version {version} by now")]
+    /// The setting that the command updates or is guarded by no longer has the expected version.
+    #[error("setting {name:?} was modified concurrently (current version: {version})")]
     SettingChanged {
-        /// Which.
+        /// The setting's name.
         name: String,
-        /// Its version.
+        /// The setting's current version.
         version: u64,
     },
-    /// The request is malformed or larger than the store takes.
-    #[error("the request is not valid: {0}")]
+    /// The request is malformed or too large.
+    #[error("invalid request: {0}")]
     Invalid(String),
-    /// The disk or the byte quota is full: deletes and compactions still pass.
+    /// The disk is full or the storage quota is exceeded. Deletes and compactions are still accepted.
     #[error("the store is full: {0}")]
     NoSpace(String),
     /// This replica has stopped.
@@ -66,45 +66,46 @@ pub enum WriteError {
     Stopped(String),
 }
 
-/// Why a read was refused.
+/// A failed read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The revision is no longer there.
+    /// The requested revision has been compacted.
     #[error("the required revision {requested} has been compacted (compacted: {compacted})")]
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// What is compacted.
+        /// The compacted revision.
         compacted: Revision,
     },
-    /// The revision was not reached here within the deadline.
+    /// This member did not reach the requested revision before the timeout.
     #[error("the required revision {requested} is a future revision (current: {current})")]
     FutureRevision {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The store's revision here.
+        /// This member's current revision.
         current: Revision,
     },
-    /// No quorum confirmed the read in time.
-    #[error("no leader confirmed the read: {0}")]
+    /// The read index was not confirmed by a quorum before the timeout.
+    #[error("linearizable read was not confirmed by a leader: {0}")]
     NoQuorum(String),
-    /// The old revision cannot be read here now: it lies on the disk, or is being repaired there.
-    #[error("the old revision cannot be read here now: {0}")]
+    /// The old revision is temporarily unreadable: its values are on disk, or the history database is being
+    /// rebuilt.
+    #[error("old revision is temporarily unavailable: {0}")]
     Unavailable(String),
     /// This replica has stopped.
     #[error("the store has stopped: {0}")]
     Stopped(String),
 }
 
-/// Why a watch ended.
+/// The reason a watch ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The revision to start or resume at is no longer there: list again.
+    /// The revision to start or resume from has been compacted. The client must list again.
     #[error("the required revision {requested} has been compacted (compacted: {compacted})")]
     Compacted {
-        /// Where the watch would have gone on.
+        /// The next revision that the watch needed.
         requested: Revision,
-        /// What is compacted.
+        /// The compacted revision.
         compacted: Revision,
     },
     /// This replica has stopped.

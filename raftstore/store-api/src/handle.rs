@@ -1,4 +1,5 @@
-//! The one door to the store.
+//! The [`Store`] trait and [`StoreHandle`], the in-process client interface of the store. The closest etcd
+//! counterpart is `etcdserver.RaftKV`.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -9,18 +10,18 @@ use tokio::sync::watch;
 
 use crate::errors::{ReadError, WatchError, WriteError};
 use crate::ids::Revision;
-use crate::kv::Key;
 use crate::key_history::{KeyHistory, TimeError};
+use crate::kv::Key;
 use crate::status::{LeaderLease, StoreStatus};
 use crate::txn::{Command, CommandOutcome, Consistency, Range, RangeResult, Txn, TxnResult, WriteContext};
 use crate::watch::{Watch, WatchRequest};
 
-/// What a replica offers to those above it. Any member answers: reads are made current by read
-/// index, writes are forwarded to the leader.
+/// The key-value interface of a replica. Any member can serve requests: linearizable reads use a read index,
+/// and writes are forwarded to the leader.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
-    /// Proposes a command and waits until it is applied on this member, so that a local read that
-    /// follows sees it. `timeout` bounds the wait; past it the outcome is `Unknown`.
+    /// Proposes a command and waits until this member has applied it, so that a subsequent local read sees
+    /// it. If `timeout` expires after the command was proposed, the outcome is `Unknown`.
     async fn propose(
         &self,
         command: Command,
@@ -28,44 +29,44 @@ pub trait Store: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<CommandOutcome, WriteError>;
 
-    /// Makes reads here as fresh as `consistency` demands and returns the revision reached.
+    /// Waits until local reads satisfy `consistency`, and returns the revision reached.
     async fn barrier(&self, consistency: Consistency, timeout: Duration) -> Result<Revision, ReadError>;
 
-    /// Reads what this member has applied. Never waits: an old revision whose values are no longer in
-    /// memory is refused with `Unavailable`.
+    /// Reads from this member's applied state without blocking. Fails with `Unavailable` for an old revision
+    /// whose values are no longer in memory.
     fn range_local(&self, range: &Range) -> Result<RangeResult, ReadError>;
 
-    /// Reads what this member has applied; for an old revision it waits for the disk, at most `timeout`.
+    /// Reads from this member's applied state. For an old revision, waits up to `timeout` for the disk.
     async fn read(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError>;
 
-    /// What a transaction that changes nothing answers, by what this member has applied; see
-    /// [`Txn::is_read_only`]. It is not proposed. Waits as [`Store::read`] does.
+    /// Evaluates a read-only transaction (see [`Txn::is_read_only`]) against this member's applied state,
+    /// without proposing it. Waits like [`Store::read`].
     async fn read_txn(&self, txn: &Txn, timeout: Duration) -> Result<TxnResult, ReadError>;
 
-    /// What became of a key, as far as it is not compacted here: the newest `limit` changes, 0 is no limit.
+    /// Returns the latest `limit` uncompacted changes of a key. A `limit` of 0 means no limit.
     fn key_history(&self, key: &Key, limit: usize) -> Result<KeyHistory, ReadError>;
 
-    /// The newest revision applied here that was made no later than `time`.
+    /// Returns the latest locally applied revision that was written at or before `time`.
     async fn revision_at(&self, time: SystemTime) -> Result<Revision, TimeError>;
 
     /// Starts a watch on this member's event stream.
     fn watch(&self, request: WatchRequest) -> Result<Watch, WatchError>;
 
-    /// The newest revision applied here.
+    /// Returns the latest revision applied on this member.
     fn revision(&self) -> Revision;
 
-    /// The state of this member.
+    /// Returns this member's detailed status.
     fn status(&self) -> StoreStatus;
 
-    /// The leader lease as this member sees it; `None` while no leader is known.
+    /// Returns this member's view of the leader lease, or `None` if no leader is known.
     fn leader_lease(&self) -> Option<LeaderLease>;
 
-    /// Signals every change of holder or term of the leader lease, and its loss. The value is a
-    /// counter; read [`Store::leader_lease`] after each change.
+    /// Returns a receiver that is notified when the leader lease is lost or its holder or term changes. The
+    /// value is only a counter: call [`Store::leader_lease`] after each notification.
     fn leader_lease_changes(&self) -> watch::Receiver<u64>;
 }
 
-/// A cheap, cloneable handle to the store of this process.
+/// A cheaply cloneable handle to the local replica.
 #[derive(Clone)]
 pub struct StoreHandle {
     store: Arc<dyn Store>,
@@ -77,7 +78,7 @@ impl StoreHandle {
         StoreHandle { store }
     }
 
-    /// A transaction; see [`Store::propose`].
+    /// Proposes a transaction. See [`Store::propose`].
     pub async fn txn(
         &self,
         txn: Txn,
@@ -86,11 +87,11 @@ impl StoreHandle {
     ) -> Result<TxnResult, WriteError> {
         match self.store.propose(Command::Txn(txn), context, timeout).await? {
             CommandOutcome::Txn(result) => Ok(result),
-            other => Err(WriteError::Stopped(format!("a transaction was answered with {other:?}"))),
+            other => Err(WriteError::Stopped(format!("unexpected outcome for a transaction: {other:?}"))),
         }
     }
 
-    /// A read at the wanted freshness.
+    /// Reads a range at the given consistency level.
     pub async fn range(
         &self,
         range: &Range,

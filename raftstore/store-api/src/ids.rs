@@ -1,4 +1,4 @@
-//! Numbers that must not be mixed up: each has a type of its own.
+//! Newtypes for revisions, terms, log indexes and ids.
 
 use std::fmt;
 
@@ -21,32 +21,34 @@ macro_rules! id {
 }
 
 id!(
-    /// The number of a committed transaction that changed something. Revision 1 is the empty
-    /// store, as in etcd; the first write makes revision 2. In the API it is a resourceVersion.
+    /// The sequence number of a committed transaction that changed at least one key. As in etcd, the empty
+    /// store is at revision 1 and the first write creates revision 2. The Kubernetes API exposes it as
+    /// `resourceVersion`.
     Revision
 );
 id!(
-    /// A Raft term: at most one member leads in it.
+    /// A Raft term. Each term has at most one leader.
     Term
 );
 id!(
-    /// The position of an entry in the Raft log, from 1.
+    /// The position of an entry in the Raft log, starting at 1.
     LogIndex
 );
 id!(
-    /// A Raft peer. Never used again once a member was removed, wiped or found damaged.
+    /// The id of a member (a Raft peer). It is never reused after the member is removed, wiped or found
+    /// corrupt.
     MemberId
 );
 id!(
-    /// A store lease: keys attached to it go when it expires. 0 is no lease.
+    /// The id of a store lease. Keys attached to a lease are deleted when it expires. 0 means no lease.
     StoreLeaseId
 );
 
 impl Revision {
-    /// The revision of a store to which nothing was ever written.
+    /// The revision of a store that has never been written to.
     pub const EMPTY: Revision = Revision(1);
 
-    /// The revision that follows this one.
+    /// Returns the next revision.
     #[must_use]
     pub fn next(self) -> Revision {
         Revision(self.0 + 1)

@@ -1,4 +1,5 @@
-//! The past: who made a revision and when, what became of a key, and how a time becomes a revision.
+//! Key history: the author and timestamp of each revision, and lookup of revisions by time. etcd has no
+//! equivalent.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::{Duration, SystemTime};
@@ -9,23 +10,24 @@ use crate::ids::Revision;
 use crate::kv::EventKind;
 use crate::txn::Author;
 
-/// When an entry entered the log: milliseconds since the Unix epoch, by the wall clock of the member that
-/// led. For people, never for safety: after a change of leader, or when a clock is set, it may be earlier
-/// than that of the entry before.
+/// The time at which an entry was appended to the log, in milliseconds since the Unix epoch on the leader's
+/// wall clock.
+///
+/// It is informational and never used for safety: it can go backward after a leader change or a clock step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WrittenAt(pub u64);
 
 impl WrittenAt {
-    /// It is not known.
+    /// An unknown time.
     pub const UNKNOWN: WrittenAt = WrittenAt(0);
 
-    /// Of a wall clock; unknown if that stands before 1970.
+    /// Converts a wall-clock time. Times before 1970 become [`WrittenAt::UNKNOWN`].
     pub fn of(time: SystemTime) -> WrittenAt {
         let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         WrittenAt(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The time, if it is known.
+    /// Returns the wall-clock time, or `None` if it is unknown.
     pub fn time(self) -> Option<SystemTime> {
         match self {
             WrittenAt::UNKNOWN => None,
@@ -35,11 +37,12 @@ impl WrittenAt {
 }
 
 impl Display for WrittenAt {
-    /// In UTC, as RFC 3339 has it: `2026-01-02T03:04:05.678Z`.
+    /// Formats the time as RFC 3339 in UTC: `2026-01-02T03:04:05.678Z`.
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let WrittenAt(millis) = *self;
         let (days, of_day) = (millis / 86_400_000, millis % 86_400_000);
-        // Years begin in March, so that a leap day is the last of its year; eras have 400 years.
+        // Days-to-civil conversion with 400-year eras. Years start in March, so a leap day is the last day of
+        // its year.
         let day = days + 719_468;
         let (era, day) = (day / 146_097, day % 146_097);
         let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
@@ -54,44 +57,44 @@ impl Display for WrittenAt {
     }
 }
 
-/// What became of a key in one revision.
+/// One change in the history of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyVersion {
-    /// The revision.
+    /// The revision of the change.
     pub revision: Revision,
     /// Put or delete.
     pub kind: EventKind,
-    /// Bytes of the value; 0 for a delete.
+    /// The size of the value in bytes, or 0 for a delete.
     pub value_bytes: u64,
-    /// When it was made.
+    /// The time of the change.
     pub at: WrittenAt,
-    /// By whom; nothing in it where that is not known.
+    /// The author of the change. All fields are empty if it is unknown.
     pub author: Author,
 }
 
-/// The past of a key, as far as it is not compacted.
+/// The uncompacted history of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyHistory {
-    /// Oldest first. The first may be older than what is compacted: it is the value that the key had then.
-    /// Of such a one only the revision is known, not when it was made and by whom.
+    /// The changes, oldest first. The first may predate the compacted revision, in which case it is the value
+    /// that the key had at that revision and has no timestamp or author.
     pub versions: Vec<KeyVersion>,
-    /// Whether the limit left older ones out.
+    /// Whether older changes were omitted because of the limit.
     pub more: bool,
-    /// The oldest revision that can be read.
+    /// The oldest readable revision.
     pub oldest: Revision,
-    /// The newest.
+    /// The current revision.
     pub revision: Revision,
 }
 
-/// Why there is no revision for a time.
+/// A failure to resolve a time to a revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimeError {
-    /// Of that time nothing is there any more.
-    #[error("that time has been compacted: the oldest revision still there is {oldest}{}", made(*.at))]
+    /// All revisions from that time have been compacted.
+    #[error("the requested time has been compacted: the oldest available revision is {oldest}{}", timestamp_suffix(*.at))]
     TooOld {
-        /// The oldest revision that can be read.
+        /// The oldest readable revision.
         oldest: Revision,
-        /// The earliest time of which something is known, if there is one.
+        /// The earliest known timestamp, or [`WrittenAt::UNKNOWN`].
         at: WrittenAt,
     },
     /// This replica has stopped.
@@ -99,10 +102,10 @@ pub enum TimeError {
     Stopped(String),
 }
 
-fn made(at: WrittenAt) -> String {
+fn timestamp_suffix(at: WrittenAt) -> String {
     match at {
         WrittenAt::UNKNOWN => String::new(),
-        at => format!(", made at {at}"),
+        at => format!(", written at {at}"),
     }
 }
 
@@ -111,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_rfc_3339_has_them() {
+    fn timestamps_format_as_rfc_3339() {
         let check = |millis: u64, text: &str| assert_eq!(WrittenAt(millis).to_string(), text);
         check(0, "1970-01-01T00:00:00.000Z");
         check(951_782_399_999, "2000-02-28T23:59:59.999Z");

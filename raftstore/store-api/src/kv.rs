@@ -1,4 +1,4 @@
-//! Keys, values, ranges and the events that change them.
+//! Keys, values, key ranges and watch events. The counterpart is etcd's `mvccpb` package.
 
 use std::sync::Arc;
 
@@ -7,39 +7,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Revision, StoreLeaseId};
 
-/// A key: any bytes, compared bytewise.
+/// A key: arbitrary bytes, ordered lexicographically.
 pub type Key = Bytes;
-/// A value: any bytes.
+/// A value: arbitrary bytes.
 pub type Value = Bytes;
 
-/// A key with its value and the revisions that made it, as etcd's `mvccpb.KeyValue`.
+/// A key with its value and revision metadata, like etcd's `mvccpb.KeyValue`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
     /// The key.
     pub key: Key,
-    /// The value; empty in the tombstone that a delete event carries.
+    /// The value. Empty in the tombstone of a delete event.
     pub value: Value,
-    /// The revision in which the key came into being (again, after a delete).
+    /// The revision at which the key was last created.
     pub create_revision: Revision,
-    /// The revision of the last change of the key.
+    /// The revision at which the key was last modified.
     pub mod_revision: Revision,
-    /// How many times the key was written since it came into being; 0 in a tombstone.
+    /// The number of writes since the key was created. 0 in a tombstone.
     pub version: u64,
-    /// The store lease the key is attached to; 0 is none.
+    /// The store lease that the key is attached to, or 0 for none.
     pub lease: StoreLeaseId,
 }
 
-/// Keys from `start` up to, not including, `end`.
+/// The half-open key interval `[start, end)`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyRange {
-    /// The first key.
+    /// The inclusive lower bound.
     pub start: Key,
-    /// The end, not included; `None` is no upper bound.
+    /// The exclusive upper bound, or `None` if unbounded.
     pub end: Option<Key>,
 }
 
 impl KeyRange {
-    /// The range that holds one key only.
+    /// Returns the range that contains only `key`.
     pub fn key(key: impl Into<Key>) -> KeyRange {
         let start = key.into();
         let mut end = start.to_vec();
@@ -47,14 +47,14 @@ impl KeyRange {
         KeyRange { start, end: Some(Bytes::from(end)) }
     }
 
-    /// Whether it is a range as [`KeyRange::key`] makes them.
+    /// Returns whether this is a single-key range, as built by [`KeyRange::key`].
     pub fn is_key(&self) -> bool {
         self.end.as_ref().and_then(|end| end.strip_suffix(&[0])) == Some(self.start.as_ref())
     }
 
-    /// All keys that begin with `prefix`; the empty prefix is every key.
+    /// Returns the range of all keys that start with `prefix`. The empty prefix matches every key.
     ///
-    /// Example: the prefix `ab` gives `ab..ac`; `a\xff` gives `a\xff..b`; `\xff` has no end.
+    /// Example: the prefix `ab` gives `ab..ac`, `a\xff` gives `a\xff..b`, and `\xff` has no upper bound.
     pub fn prefix(prefix: impl Into<Key>) -> KeyRange {
         let start = prefix.into();
         let mut end = start.to_vec();
@@ -71,40 +71,40 @@ impl KeyRange {
         KeyRange { start, end }
     }
 
-    /// Every key.
+    /// Returns the range of all keys.
     pub fn all() -> KeyRange {
         KeyRange { start: Bytes::new(), end: None }
     }
 
-    /// Whether `key` lies in the range.
+    /// Returns whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_ref() && self.end.as_ref().is_none_or(|end| key < end.as_ref())
     }
 }
 
-/// What an [`Event`] did to its key.
+/// The type of an [`Event`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
-    /// The key was created or changed.
+    /// The key was created or updated.
     Put,
     /// The key was deleted.
     Delete,
 }
 
-/// One change of one key, as part of the transaction `kv.mod_revision`.
+/// A change to one key, made by the transaction at `kv.mod_revision`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Put or delete.
     pub kind: EventKind,
-    /// After the change: for a delete the tombstone, with the key, the revision of the delete and
-    /// nothing else.
+    /// The key after the change. For a delete this is a tombstone, which has only the key and the revision of
+    /// the delete.
     pub kv: Arc<KeyValue>,
-    /// Before the change; `None` if the key did not exist or the earlier revision is compacted.
+    /// The key before the change, or `None` if it did not exist or the earlier revision is compacted.
     pub prev: Option<Arc<KeyValue>>,
 }
 
 impl Event {
-    /// Whether the key came into being with this event.
+    /// Returns whether this event created the key.
     pub fn is_create(&self) -> bool {
         self.kind == EventKind::Put && self.kv.create_revision == self.kv.mod_revision
     }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_range_ends_at_the_next_prefix() {
+    fn prefix_range_ends_at_next_prefix() {
         assert_eq!(KeyRange::prefix("ab").end, Some(Bytes::from("ac")));
         assert_eq!(KeyRange::prefix(&b"a\xff"[..]).end, Some(Bytes::from("b")));
         assert_eq!(KeyRange::prefix(&b"\xff"[..]).end, None);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_range_holds_one_key() {
+    fn single_key_range_contains_only_that_key() {
         let range = KeyRange::key("a");
         assert!(range.contains(b"a"));
         assert!(!range.contains(b"a\x01"));

@@ -1,4 +1,5 @@
-//! What a replica can do beside reading and writing keys: for those who operate it.
+//! Administrative operations on a replica: membership, store leases, quota and hashes. They back etcd's
+//! Cluster, Lease and Maintenance services.
 
 use std::time::Duration;
 
@@ -10,129 +11,130 @@ use crate::kv::Key;
 use crate::status::Member;
 use crate::txn::Setting;
 
-/// Where a member stands, at the cost of a few loads: what goes with every answer.
+/// A summary of a member's status that is cheap enough to read for every response header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its term.
+    /// The current Raft term.
     pub term: Term,
-    /// The leader it knows, while it hears of one.
+    /// The current leader, if this member is in contact with one.
     pub leader: Option<MemberId>,
-    /// The newest applied revision.
+    /// The latest applied revision.
     pub revision: Revision,
-    /// Whether it only learns.
+    /// Whether this member is a learner.
     pub is_learner: bool,
 }
 
-/// A store lease as its keeper knows it.
+/// The time to live (TTL) of a store lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTtl {
-    /// What it was granted.
+    /// The TTL that the lease was granted with.
     pub granted: Duration,
-    /// What is left of it.
+    /// The time remaining until the lease expires.
     pub left: Duration,
 }
 
-/// A hash of the history, equal on all members.
+/// A hash of the revision history, equal on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryHash {
     /// The hash of every revision up to and including `revision`.
     pub hash: u64,
-    /// Up to where.
+    /// The last revision covered by the hash.
     pub revision: Revision,
-    /// What is compacted.
+    /// The compacted revision.
     pub compacted: Revision,
 }
 
-/// Why the membership or leadership was not changed, or may not have been.
+/// A membership change or leadership transfer that failed or whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// There is no such member.
-    #[error("there is no member {0}")]
+    /// The member does not exist.
+    #[error("member {0} not found")]
     MemberNotFound(MemberId),
-    /// Another member has this address.
-    #[error("the address {0} belongs to another member")]
+    /// Another member already uses this peer address.
+    #[error("address {0} is already used by another member")]
     AddressTaken(String),
-    /// The member votes already.
+    /// The member is already a voter.
     #[error("member {0} is not a learner")]
     NotLearner(MemberId),
-    /// The learner has not caught up.
+    /// The learner has not caught up with the leader.
     #[error("member {0} has not caught up")]
     NotReady(MemberId),
-    /// Without this member nobody would vote.
+    /// The change would remove the last voter.
     #[error("member {0} is the last voter")]
     LastVoter(MemberId),
-    /// Too few voters answer, or would after the change, to go on.
+    /// Too few voters are reachable to form a quorum, now or after the change.
     #[error("the quorum would be lost: {0}")]
     QuorumLost(String),
-    /// Only the leader can do this.
-    #[error("this member does not lead")]
+    /// The operation must be sent to the leader.
+    #[error("this member is not the leader")]
     NotLeader,
-    /// No leader was reached; nothing was changed.
-    #[error("no leader was reached in time")]
+    /// No leader was reachable. Nothing was changed.
+    #[error("timed out waiting for a leader")]
     NoLeader,
-    /// Refused for another reason; nothing was changed.
-    #[error("refused: {0}")]
+    /// The change was rejected for another reason. Nothing was changed.
+    #[error("change rejected: {0}")]
     Rejected(String),
-    /// The answer was lost.
-    #[error("the outcome of the change is unknown: {0}")]
+    /// The response was lost. The change may or may not take effect.
+    #[error("change outcome unknown: {0}")]
     Unknown(String),
 }
 
-/// The operator's side of a replica. Any member answers; what only the leader can grant is asked of it.
+/// The administrative interface of a replica. Any member can serve it, and forwards to the leader where
+/// needed.
 #[async_trait]
 pub trait Operations: Send + Sync + 'static {
-    /// Where this member stands.
+    /// Returns a summary of this member's status.
     fn member_status(&self) -> MemberStatus;
 
-    /// A setting as this member has applied it; version 0 if it was never set.
+    /// Returns a setting as applied on this member. Its version is 0 if it was never set.
     fn setting(&self, name: &str) -> Setting;
 
-    /// The entry that the cluster has committed, as far as this member heard.
+    /// Returns the commit index known to this member.
     fn committed(&self) -> LogIndex;
 
-    /// Bytes of keys and values kept, old revisions included.
+    /// Returns the size of all keys and values in bytes, including old revisions.
     fn stored_bytes(&self) -> u64;
 
-    /// The most that [`Operations::stored_bytes`] may be before writes are refused.
+    /// Returns the storage quota: the [`Operations::stored_bytes`] above which writes are rejected.
     fn quota_bytes(&self) -> u64;
 
-    /// The members whose disks are nearly full, as far as this one knows.
+    /// Returns the members known to be nearly out of disk space.
     fn full_disks(&self) -> Vec<MemberId>;
 
-    /// Whether every compacted revision has been freed here.
+    /// Returns whether this member has freed all compacted revisions.
     fn is_compaction_done(&self) -> bool;
 
-    /// The hash of the history up to `revision`, or of all of it.
+    /// Returns the hash of the history up to `revision`, or up to the current revision if `None`.
     fn history_hash(&self, revision: Option<Revision>) -> Result<HistoryHash, ReadError>;
 
-    /// All store leases, by id.
+    /// Returns the ids of all store leases, in ascending order.
     fn leases(&self) -> Vec<StoreLeaseId>;
 
-    /// The keys attached to a store lease, in order.
+    /// Returns the keys attached to a store lease, in ascending order.
     fn lease_keys(&self, id: StoreLeaseId) -> Vec<Key>;
 
-    /// Lets a store lease live its full time again, which is returned in seconds.
+    /// Renews a store lease and returns its TTL in seconds.
     async fn keep_alive(&self, id: StoreLeaseId, timeout: Duration) -> Result<u64, WriteError>;
 
-    /// How long a store lease goes on, as the holder of the leader lease counts.
+    /// Returns the TTL of a store lease, as tracked by the holder of the leader lease.
     async fn lease_ttl(&self, id: StoreLeaseId, timeout: Duration) -> Result<LeaseTtl, WriteError>;
 
-    /// Adds a member that receives the log and does not vote.
+    /// Adds a learner: a member that replicates the log but does not vote.
     async fn add_learner(&self, member: Member, timeout: Duration) -> Result<(), ChangeError>;
 
-    /// Makes a voter of a learner.
+    /// Promotes a learner to a voter.
     async fn promote(&self, id: MemberId, timeout: Duration) -> Result<(), ChangeError>;
 
-    /// Removes a member; if it leads, leadership is given to another one first.
+    /// Removes a member. If it is the leader, leadership is transferred first.
     async fn remove(&self, id: MemberId, timeout: Duration) -> Result<(), ChangeError>;
 
-    /// Records another name or other addresses of a member.
+    /// Updates a member's name or addresses.
     async fn update(&self, member: Member, timeout: Duration) -> Result<(), ChangeError>;
 
-    /// Has every watch that has caught up say so now, and not at its next turn within a second. Returns the
-    /// revision up to which they will.
+    /// Sends a progress notification to every caught-up watch now, instead of at the next one-second tick.
+    /// Returns the revision that the notifications report.
     fn request_progress(&self) -> Revision;
 
-    /// Hands leadership, which this member must have, to `to`.
+    /// Transfers leadership to `to`. This member must be the leader.
     async fn transfer_leader(&self, to: MemberId) -> Result<(), ChangeError>;
 }

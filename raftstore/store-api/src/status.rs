@@ -1,112 +1,113 @@
-//! What a member says about itself and the leader lease.
+//! Member status, membership and the leader lease. The etcd counterparts are `Maintenance.Status` and
+//! `Cluster.MemberList`.
 
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use crate::counters::StoreCounters;
 use crate::ids::{LogIndex, MemberId, Revision, Term};
-use crate::metrics::StoreCounters;
 
-/// A Raft peer as the membership names it.
+/// A Raft peer, as recorded in the cluster membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub id: MemberId,
-    /// Its name, for people: `master-1`.
+    /// The human-readable name, such as `master-1`.
     pub name: String,
-    /// Where its peers reach it: `host:port`, or several, with commas between them.
+    /// The peer addresses: a comma-separated list of `host:port`.
     pub peer_address: String,
-    /// Where clients reach its API server: an `https` URL.
+    /// The `https` URL of the member's API server.
     pub client_url: String,
 }
 
 impl Member {
-    /// Whether its peers would reach it where they reach another, too.
+    /// Returns whether the two members have a peer address in common.
     pub fn shares_address(&self, other: &Member) -> bool {
         self.peer_address.split(',').any(|mine| other.peer_address.split(',').any(|theirs| mine == theirs))
     }
 }
 
-/// The part a member plays now.
+/// A member's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRole {
-    /// Leads the term.
+    /// The leader of the current term.
     Leader,
-    /// Follows a leader.
+    /// A voter that follows a leader.
     Follower,
-    /// Seeks votes.
+    /// A voter that is campaigning in an election.
     Candidate,
-    /// Receives the log but does not vote.
+    /// A member that replicates the log but does not vote.
     Learner,
-    /// Is going down or has failed.
+    /// A member that is shutting down or has failed.
     Stopped,
 }
 
-/// The leader lease: while a member holds it, no other does, and its scheduler and controllers
-/// may act.
+/// The leader lease. At most one member holds it at a time, and only the holder's scheduler and controllers
+/// may write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderLease {
-    /// The member that leads.
+    /// The leader.
     pub holder: Member,
-    /// The term it leads in: the fence of its writes.
+    /// The holder's term, which it uses as the fencing token for its writes.
     pub term: Term,
-    /// The revision of the term's first applied entry: a holder acts once its caches reached it.
+    /// The revision at the first applied entry of the term. The holder starts acting once its caches reach
+    /// it.
     pub since_revision: Revision,
-    /// Whether this very member is the holder.
+    /// Whether this member is the holder.
     pub is_self: bool,
-    /// How long the lease goes on as seen here. Zero where another member is the holder and all
-    /// that is known is that it leads.
+    /// The time remaining on the lease. Zero on other members, which know only who the leader is.
     pub remaining: Duration,
-    /// The wall-clock form of `remaining`, for people and Lease objects only.
+    /// The expiry as a wall-clock time. Used only for display and for Lease objects.
     pub expires_at: SystemTime,
 }
 
-/// The state of this member.
+/// The detailed status of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreStatus {
-    /// This member.
+    /// The member's id.
     pub id: MemberId,
-    /// The part it plays.
+    /// The current Raft role.
     pub role: MemberRole,
-    /// Its term.
+    /// The current Raft term.
     pub term: Term,
-    /// The leader it knows, while it hears of one.
+    /// The current leader, if this member is in contact with one.
     pub leader: Option<MemberId>,
-    /// The newest applied revision.
+    /// The latest applied revision.
     pub revision: Revision,
-    /// What is compacted.
+    /// The compacted revision.
     pub compacted: Revision,
-    /// The last log entry here.
+    /// The index of the last entry in the local log.
     pub last_log: LogIndex,
-    /// The last applied entry.
+    /// The applied index.
     pub applied: LogIndex,
     /// The hash of the live state at `applied`, equal on all members.
     pub state_hash: u64,
     /// The voters and learners.
     pub members: Vec<(Member, MemberKind)>,
-    /// Bytes of the data folder in use.
+    /// The size of the data directory in bytes.
     pub disk_bytes: u64,
-    /// The entry that the cluster has committed, as far as this member heard.
+    /// The commit index known to this member.
     pub committed: LogIndex,
-    /// Live keys.
+    /// The number of live keys.
     pub keys: u64,
-    /// Bytes of keys and values kept, old revisions included.
+    /// The size of all keys and values in bytes, including old revisions.
     pub stored_bytes: u64,
-    /// The most that `stored_bytes` may be before writes are refused.
+    /// The storage quota: the `stored_bytes` above which writes are rejected.
     pub quota_bytes: u64,
-    /// The election time that it runs, in milliseconds; the leader lease is half of it.
+    /// The election timeout in use, in milliseconds. The leader lease lasts half as long.
     pub election_millis: u32,
-    /// What it counted since it started.
+    /// The counters since the member started.
     pub counters: StoreCounters,
-    /// The leader's knowledge of how far each member has the log, empty on the others.
+    /// The match index of each member. Empty unless this member is the leader.
     pub matched: Vec<(MemberId, LogIndex)>,
 }
 
-/// Whether a member votes.
+/// A member's voting status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberKind {
-    /// Counts for the quorum.
+    /// A member that counts toward the quorum.
     Voter,
-    /// Receives the log only.
+    /// A member that only replicates the log.
     Learner,
 }

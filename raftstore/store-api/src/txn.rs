@@ -1,4 +1,5 @@
-//! What can be asked of the store: compare, then do one list of operations or the other.
+//! Transactions, range reads and the commands that are proposed to Raft. The counterparts are etcd's
+//! `TxnRequest`, `RangeRequest` and `InternalRaftRequest`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -10,60 +11,60 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Revision, StoreLeaseId, Term};
 use crate::kv::{Key, KeyRange, KeyValue, Value};
 
-/// A condition on one key. A key that does not exist has revisions and version 0, as in etcd.
+/// A condition on a key. As in etcd, the revisions and version of a missing key are 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
-    /// The key looked at.
+    /// The key to test.
     pub key: Key,
-    /// What must hold.
+    /// The condition.
     pub target: CompareTarget,
 }
 
-/// What a [`Compare`] demands of its key.
+/// The condition of a [`Compare`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompareTarget {
-    /// The last change was this revision; `Revision(0)` means: the key does not exist.
+    /// The key was last modified at this revision. `Revision(0)` matches a missing key.
     ModRevisionIs(Revision),
-    /// The key came into being in this revision; `Revision(0)` means: it does not exist.
+    /// The key was created at this revision. `Revision(0)` matches a missing key.
     CreateRevisionIs(Revision),
-    /// The key has this version; 0 means: it does not exist.
+    /// The key has this version. 0 matches a missing key.
     VersionIs(u64),
     /// The key exists and has this value.
     ValueIs(Value),
     /// The key exists.
     Exists,
-    /// A comparison of any kind; see [`Relation`].
+    /// A general comparison. See [`Relation`].
     Relation(Relation),
 }
 
-/// A comparison as etcd has it: of one property, of one key or of every key of a range.
+/// An etcd-style comparison on one field of a key, or of every key in a range.
 ///
-/// Where no key exists, the properties are those of no key: 0, and a value compares with nothing.
+/// If no key exists, numeric fields are 0 and any comparison on the value fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relation {
-    /// The keys that must all hold; `None` is the one key of the compare.
+    /// The keys that must all satisfy the comparison, or `None` for the key of the [`Compare`].
     pub range: Option<KeyRange>,
-    /// How the property must stand to the operand.
+    /// The comparison operator.
     pub is: Comparison,
-    /// The property and what it is compared with.
+    /// The field and the value to compare it with.
     pub operand: Operand,
 }
 
-/// How a property stands to an operand.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Comparison {
-    /// `property == operand`
+    /// `field == operand`
     Equal,
-    /// `property > operand`
+    /// `field > operand`
     Greater,
-    /// `property < operand`
+    /// `field < operand`
     Less,
-    /// `property != operand`
+    /// `field != operand`
     NotEqual,
 }
 
 impl Comparison {
-    /// Whether `property` stands to `operand` as wanted, given how it is ordered towards it.
+    /// Returns whether the comparison holds, given the ordering of the field relative to the operand.
     pub fn holds(self, ordering: Ordering) -> bool {
         match self {
             Comparison::Equal => ordering.is_eq(),
@@ -74,94 +75,95 @@ impl Comparison {
     }
 }
 
-/// A property of a key and the number or bytes that it is compared with. Numbers are signed, as a
-/// client may send any.
+/// A field of a key and the value to compare it with. Numbers are signed because etcd clients may send
+/// negative ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operand {
-    /// How many times it was written.
+    /// The key's version.
     Version(i64),
-    /// When it came into being.
+    /// The key's create revision.
     CreateRevision(i64),
-    /// When it was last changed.
+    /// The key's mod revision.
     ModRevision(i64),
-    /// The store lease that it is attached to.
+    /// The id of the key's store lease.
     Lease(i64),
-    /// Its value, compared bytewise.
+    /// The key's value, compared lexicographically.
     Value(Value),
 }
 
 /// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// Write a key.
+    /// Writes a key.
     Put {
         /// The key.
         key: Key,
         /// The new value.
         value: Value,
-        /// The store lease to attach the key to; 0 is none.
+        /// The store lease to attach the key to, or 0 for none.
         lease: StoreLeaseId,
     },
-    /// Delete every key of a range.
+    /// Deletes every key in a range.
     Delete {
-        /// The keys.
+        /// The keys to delete.
         range: KeyRange,
     },
-    /// Read a range as the transaction sees it.
+    /// Reads a range, including the transaction's earlier writes.
     Get {
-        /// The keys.
+        /// The keys to read.
         range: KeyRange,
-        /// At most so many; 0 is no limit.
+        /// The maximum number of keys, or 0 for no limit.
         limit: u64,
     },
-    /// Write a key that exists, and keep a part of it. The whole transaction is refused with
-    /// `KeyNotFound` if it does not exist.
+    /// Writes an existing key, optionally keeping its value or lease. The whole transaction fails with
+    /// `KeyNotFound` if the key does not exist.
     Update {
         /// The key.
         key: Key,
-        /// The new value; `None` keeps the present one.
+        /// The new value, or `None` to keep the current one.
         value: Option<Value>,
-        /// The store lease to attach the key to, 0 for none; `None` keeps the present one.
+        /// The store lease to attach the key to (0 for none), or `None` to keep the current one.
         lease: Option<StoreLeaseId>,
     },
-    /// Read a range as the transaction sees it, or as of an old revision. The whole transaction is
-    /// refused if that revision is compacted or lies in the future.
+    /// Reads a range, either including the transaction's earlier writes or at an old revision. The whole
+    /// transaction fails if that revision is compacted or in the future.
     Read(Range),
-    /// A transaction within this one. Its compares, too, look at the state before the outermost one.
+    /// A nested transaction. Its compares are evaluated against the state before the outermost transaction.
     Txn(Box<Txn>),
 }
 
-/// If every compare holds, `success`, else `failure`; atomically, under one revision.
+/// A transaction: runs `success` if every compare holds and `failure` otherwise, atomically and under one
+/// revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// All must hold; an empty list holds.
+    /// The conditions. An empty list holds.
     pub compare: Vec<Compare>,
-    /// Done when all compares hold.
+    /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// Done otherwise.
+    /// The operations to run otherwise.
     pub failure: Vec<Op>,
 }
 
-/// What is wrong with the form of a transaction.
+/// A malformed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TxnError {
-    /// A write names no key.
-    #[error("the key is empty")]
+    /// A write has an empty key.
+    #[error("key is empty")]
     EmptyKey,
-    /// One way through the transaction would change a key twice.
-    #[error("the key {:?} is given twice in one transaction", String::from_utf8_lossy(.0))]
+    /// Some path through the transaction would modify a key twice.
+    #[error("duplicate key {:?} in transaction", String::from_utf8_lossy(.0))]
     DuplicateKey(Key),
 }
 
 impl Txn {
-    /// Refuses what etcd refuses: an empty key, and a key that is written twice, or both written and
-    /// deleted, on one way through the transaction. It is what keeps a key to one event a revision.
+    /// Validates the transaction by etcd's rules: rejects an empty key, and a key that is written twice, or
+    /// both written and deleted, on any path. This guarantees at most one event per key and revision.
     pub fn validate(&self) -> Result<(), TxnError> {
         validate(&self.success)?;
         validate(&self.failure)
     }
 
-    /// Whether it changes nothing, whichever way it takes: then it need not be proposed.
+    /// Returns whether no path through the transaction writes. Such a transaction need not be proposed.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match op {
             Op::Get { .. } | Op::Read(_) => true,
@@ -171,16 +173,16 @@ impl Txn {
     }
 }
 
-/// Checks one of the lists.
+/// Validates one branch.
 fn validate(ops: &[Op]) -> Result<(), TxnError> {
     match ops {
-        // Most transactions: one write meets no other.
+        // Fast path: a single put cannot conflict.
         [Op::Put { key, .. }] if !key.is_empty() => Ok(()),
         _ => touched(ops).map(drop),
     }
 }
 
-/// The keys that a list of operations may write, and the ranges it may delete.
+/// Returns the keys that `ops` may write and the ranges that they may delete.
 fn touched(ops: &[Op]) -> Result<(BTreeSet<&[u8]>, Vec<&KeyRange>), TxnError> {
     let mut written: BTreeSet<&[u8]> = BTreeSet::new();
     let mut deleted: Vec<&KeyRange> = ops
@@ -219,89 +221,88 @@ fn touched(ops: &[Op]) -> Result<(BTreeSet<&[u8]>, Vec<&KeyRange>), TxnError> {
     Ok((written, deleted))
 }
 
-/// The answer to one [`Op`].
+/// The result of one [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
-    /// The key as written, and what was there before.
+    /// The result of a put or update.
     Put {
-        /// As written.
+        /// The key after the write.
         kv: Arc<KeyValue>,
-        /// As it was.
+        /// The key before the write, if it existed.
         prev: Option<Arc<KeyValue>>,
     },
-    /// What was deleted.
+    /// The result of a delete.
     Delete {
-        /// The deleted keys as they were.
+        /// The deleted keys with their last values.
         prev: Vec<Arc<KeyValue>>,
     },
-    /// What was read.
+    /// The result of a read.
     Get(RangeResult),
-    /// Of a transaction within the transaction.
+    /// The result of a nested transaction.
     Txn {
         /// Whether its compares held.
         succeeded: bool,
-        /// One per operation done, in order.
+        /// One result per executed operation, in order.
         results: Vec<OpResult>,
     },
 }
 
-/// The answer to a [`Txn`].
+/// The result of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnResult {
     /// Whether the compares held.
     pub succeeded: bool,
-    /// The store's revision after the transaction; unchanged if it changed nothing.
+    /// The store's revision after the transaction. It does not advance if nothing was modified.
     pub revision: Revision,
-    /// One per operation done, in order.
+    /// One result per executed operation, in order.
     pub results: Vec<OpResult>,
 }
 
-/// A read of a range.
+/// A range read request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// The keys.
+    /// The keys to read.
     pub range: KeyRange,
-    /// As of this revision; `None` is the newest the consistency allows.
+    /// The revision to read at, or `None` for the latest one.
     pub revision: Option<Revision>,
-    /// At most so many keys; 0 is no limit.
+    /// The maximum number of keys, or 0 for no limit.
     pub limit: u64,
-    /// Only count, return no keys.
+    /// Whether to return only the count.
     pub count_only: bool,
 }
 
 impl Range {
-    /// Everything in `range`, as of now.
+    /// Returns a request for all keys in `range` at the latest revision.
     pub fn now(range: KeyRange) -> Range {
         Range { range, revision: None, limit: 0, count_only: false }
     }
 }
 
-/// The answer to a [`Range`].
+/// The result of a [`Range`] read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResult {
-    /// In key order.
+    /// The matching keys, in key order.
     pub kvs: Vec<Arc<KeyValue>>,
-    /// How many keys the range holds, whatever the limit.
+    /// The number of keys in the range, regardless of the limit.
     pub count: u64,
-    /// Whether the limit left keys out.
+    /// Whether keys were omitted because of the limit.
     pub more: bool,
-    /// The store's revision that the answer is taken at; for a read at an old revision, the
-    /// current one.
+    /// The store's current revision at the time of the read, even if an old revision was requested.
     pub revision: Revision,
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// Not older than anything acknowledged before the read began (read index).
+    /// Reflects every write acknowledged before the read started. Uses a Raft read index.
     Linearizable,
-    /// At or after this revision; waits for it to be applied here.
+    /// Waits until this member has applied at least this revision.
     NotOlderThan(Revision),
-    /// Whatever this member has applied.
+    /// Reads this member's applied state, which may be stale. etcd calls this serializable.
     Local,
 }
 
-/// Who writes: kept with the revision, in the envelope of the proposal.
+/// The author of a write. It travels in the proposal envelope and is stored with the revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Author {
     /// The authenticated user.
@@ -314,82 +315,83 @@ pub struct Author {
     pub request_id: String,
 }
 
-/// What travels with a write beside its content.
+/// Metadata that accompanies a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteContext {
-    /// Who writes.
+    /// The author of the write.
     pub author: Author,
-    /// The fence: apply refuses the write unless this is the term of the log entry it came in.
+    /// The fencing token. If set, the write is rejected at apply time unless its log entry has this term.
     pub fence: Option<Term>,
 }
 
-/// Everything that can be proposed to the replicated log.
+/// A command that can be proposed to the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// A transaction.
+    /// Runs a transaction.
     Txn(Txn),
-    /// Forget what was overwritten or deleted before this revision.
+    /// Discards values that were overwritten or deleted before a revision.
     Compact {
-        /// Reads and watches below it fail with `Compacted` from then on.
+        /// The new compacted revision. Reads and watches below it fail with `Compacted`.
         revision: Revision,
     },
-    /// Create a store lease; granting an id that exists fails.
+    /// Grants a store lease. Fails if the id is in use.
     LeaseGrant {
-        /// The id, chosen by the proposer.
+        /// The lease id, chosen by the proposer.
         id: StoreLeaseId,
-        /// Seconds to live.
+        /// The TTL in seconds.
         ttl_seconds: u64,
     },
-    /// Revoke a store lease and delete its keys, under one revision.
+    /// Revokes a store lease and deletes its keys in one revision.
     LeaseRevoke {
-        /// The id.
+        /// The lease id.
         id: StoreLeaseId,
     },
-    /// Give a setting a new value; refused with `SettingChanged` unless it has the version expected.
+    /// Updates a setting by compare-and-swap. Fails with `SettingChanged` unless it has the expected version.
     Set {
-        /// Which.
+        /// The setting's name.
         name: String,
-        /// The version that the proposer knew; 0 is never set.
+        /// The version that the proposer read, or 0 if the setting was unset.
         expected: u64,
         /// The new value.
         value: Bytes,
     },
-    /// A command that is refused with `SettingChanged` unless the setting still has this version: for
-    /// a decision, such as an authorization, that rests on the setting.
+    /// Runs a command only if a setting still has the given version, and fails with `SettingChanged`
+    /// otherwise. Used when a decision, such as authorization, was based on the setting.
     Guarded {
-        /// Which setting.
+        /// The setting's name.
         name: String,
-        /// The version that the decision rests on; 0 is never set.
+        /// The version that the decision was based on, or 0 if the setting was unset.
         version: u64,
-        /// The command.
+        /// The guarded command.
         command: Box<Command>,
     },
 }
 
-/// A setting: a few bytes under a name, replicated beside the keys. It has no revisions and no
-/// watches, and no key range reaches it.
+/// A small named value that is replicated outside the key space. It has no revisions and is invisible to
+/// ranges and watches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Setting {
-    /// How many times it was set; 0 is never.
+    /// The number of times it has been set.
     pub version: u64,
-    /// Its value; empty if never set.
+    /// The value. Empty if never set.
     pub value: Bytes,
 }
 
-/// The setting that holds users and roles, as a protobuf message: whether authentication is on (1), etcd's `User`s
-/// (2) and `Role`s (3), each by name, and the key that signs tokens (4).
+/// Name of the setting that holds users and roles. The value is a protobuf message with these fields: whether
+/// authentication is enabled (1), etcd `User`s (2) and `Role`s (3) sorted by name, and the token signing key
+/// (4).
 pub const AUTH_SETTING: &str = "etcd/auth";
 
-/// The answer to a [`Command`].
+/// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandOutcome {
-    /// To a transaction.
+    /// The result of a transaction.
     Txn(TxnResult),
-    /// To a compaction, with the revision now compacted.
+    /// The new compacted revision.
     Compacted(Revision),
-    /// To a grant or a revocation, with the store's revision.
+    /// The store's revision after a lease grant or revocation.
     Lease(Revision),
-    /// To a change of a setting, with its new version.
+    /// The new version of a setting.
     Set(u64),
 }
 
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_changes_once_on_every_way_through() {
+    fn duplicate_key_on_any_path_is_rejected() {
         let twice = Err(TxnError::DuplicateKey(Bytes::from("a")));
         assert_eq!(txn(vec![put("a"), put("b")], vec![put("a")]).validate(), Ok(()));
         assert_eq!(txn(vec![put("a"), put("a")], vec![]).validate(), twice);
@@ -430,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_may_write_on_some_way_does_not_only_read() {
+    fn txn_with_a_write_on_any_path_is_not_read_only() {
         let get = || Op::Read(Range::now(KeyRange::all()));
         assert!(txn(vec![get(), inner(vec![get()], vec![])], vec![get()]).is_read_only());
         assert!(!txn(vec![get()], vec![put("a")]).is_read_only());

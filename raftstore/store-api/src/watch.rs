@@ -1,4 +1,5 @@
-//! A watch: every event of a range from a revision on.
+//! Watches: streams of the events in a key range from a given revision on. The counterpart is etcd's
+//! `mvcc.WatchStream`.
 
 use std::sync::Arc;
 
@@ -8,39 +9,39 @@ use crate::errors::WatchError;
 use crate::ids::Revision;
 use crate::kv::{Event, KeyRange};
 
-/// What to watch.
+/// The parameters of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRequest {
-    /// The keys.
+    /// The keys to watch.
     pub range: KeyRange,
-    /// The first revision whose events are wanted; `None` is "from the next one on". A revision in
-    /// the future is waited for and nothing earlier is sent.
+    /// The first revision to deliver, or `None` for the next one. If it is in the future, no earlier events
+    /// are sent.
     pub start: Option<Revision>,
 }
 
-/// What a watch delivers.
+/// An item delivered by a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchItem {
-    /// All events of the range in one revision, in the order of the transaction.
+    /// All events of one revision that are in the range, in transaction order.
     Events {
-        /// The revision they belong to.
+        /// The revision of the events.
         revision: Revision,
-        /// At least one.
+        /// The events. Never empty.
         events: Arc<[Event]>,
     },
-    /// Everything up to and including this revision has been delivered. Sent whenever the watch
-    /// has caught up and the store has moved on without an event for it, at most once a second.
+    /// A progress notification: all events up to and including this revision have been delivered. Sent at
+    /// most once a second, when the watch is caught up and the store has advanced without an event for it.
     Progress(Revision),
 }
 
 /// The source of a watch's items, implemented by the store.
 #[async_trait]
 pub trait WatchSource: Send {
-    /// The next item; cancel-safe. After an error the watch is over.
+    /// Returns the next item. Cancel-safe. An error ends the watch.
     async fn next(&mut self) -> Result<WatchItem, WatchError>;
 }
 
-/// A running watch; dropping it ends it.
+/// An active watch. Dropping it cancels the watch.
 pub struct Watch {
     source: Box<dyn WatchSource>,
 }
@@ -51,7 +52,7 @@ impl Watch {
         Watch { source }
     }
 
-    /// The next item; cancel-safe. After an error the watch is over.
+    /// Returns the next item. Cancel-safe. An error ends the watch.
     pub async fn next(&mut self) -> Result<WatchItem, WatchError> {
         self.source.next().await
     }

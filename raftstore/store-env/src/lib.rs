@@ -1,18 +1,17 @@
-//! Everything the store takes from the world outside, behind traits: time, disk, network,
-//! randomness and spawning.
+//! Traits for every side effect of the store: time, disk, network, randomness and task spawning. They make
+//! deterministic simulation testing possible.
 //!
 //! # Invariants
-//! - No crate under `raftstore/` reads a clock, opens a file, sends a packet, draws a random number
-//!   or spawns a task except through an [`Env`]. That is what lets the simulator run exactly the
-//!   code that the product runs.
-//! - What [`Disk`] promises is only what a disk promises: a write is durable after
-//!   [`DiskFile::sync_data`] (and a name after [`Disk::sync_dir`]), and not before.
+//! - The replica reads clocks, opens files, sends packets, draws random numbers and spawns tasks only through
+//!   an [`Env`]. This lets the simulator run exactly the production code.
+//! - [`Disk`] guarantees no more than a real disk: data is durable only after [`DiskFile::sync_data`], and a
+//!   directory entry only after [`Disk::sync_dir`].
 //!
-//! # Deliberately absent
-//! No switch that weakens a promise: mutants live in the simulator's implementations. No transport:
-//! the real way to the other members is `store-raft`'s, which hands it to [`real::RealEnv`].
+//! # Non-goals
+//! There is no option that weakens a guarantee; fault injection lives in the simulator's implementations.
+//! There is no peer transport either: `store-raft` implements it and passes it to [`real::RealEnv`].
 //!
-//! Reading order: [`disk`], [`net`], [`runtime`], which bundles them, then [`real`].
+//! Reading order: [`disk`], [`net`], [`runtime`] (which combines them), then [`real`].
 
 pub mod disk;
 pub mod net;

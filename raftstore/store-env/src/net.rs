@@ -1,4 +1,5 @@
-//! Calls between members: opaque bytes there, opaque bytes back.
+//! The peer transport abstraction: request-response RPCs with opaque payloads. The counterpart is etcd's
+//! `rafthttp.Transporter`.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -10,54 +11,54 @@ use bytes::Bytes;
 use store_api::metrics::PeerTraffic;
 use store_api::{Member, MemberId};
 
-/// What a call is for. The bytes are encoded by `store-raft`; the network does not look into them.
+/// The type of a peer RPC. `store-raft` encodes the payloads, and the transport does not inspect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerMethod {
     /// Raft AppendEntries, heartbeats included.
     Append,
     /// Raft RequestVote.
     Vote,
-    /// Raft Pre-Vote.
+    /// Raft PreVote.
     PreVote,
     /// One chunk of a snapshot.
     Snapshot,
-    /// Raft's transfer of leadership.
+    /// Raft leadership transfer.
     TransferLeader,
     /// A client's write, forwarded to the leader.
     Forward,
-    /// A read index, asked of the leader.
+    /// A read index request to the leader.
     ReadIndex,
-    /// How far a member is, and which features it has.
+    /// A query for a member's progress and supported features.
     Status,
-    /// A change of membership, forwarded to the leader.
+    /// A membership change, forwarded to the leader.
     Membership,
-    /// How a member's disk is.
+    /// A query for a member's disk health.
     DiskHealth,
-    /// What a member's state was after an entry, for comparison.
+    /// A query for a member's state hash at a log index, used to detect divergence.
     StateHash,
-    /// Which election time a member runs, and that it is its turn to take another.
+    /// A query for a member's election timeout, or an instruction to switch to a new one.
     Profile,
-    /// Who the members are: asked by one that was added and does not know its id yet.
+    /// A query for the membership, sent by a newly added member that does not know its id yet.
     Introduce,
 }
 
-/// Why a call gave no answer. In every case but `Unreachable` the peer may have acted on it.
+/// A failed peer RPC. Unless the error is `Unreachable`, the peer may have processed the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerCallError {
-    /// The call did not reach the peer.
-    #[error("the peer is unreachable: {0}")]
+    /// The request did not reach the peer.
+    #[error("peer is unreachable: {0}")]
     Unreachable(String),
-    /// No answer within the time allowed.
-    #[error("the peer did not answer in time")]
+    /// No response arrived before the timeout.
+    #[error("peer request timed out")]
     Timeout,
-    /// The peer refused or failed the call.
-    #[error("the peer refused the call: {0}")]
+    /// The peer rejected the request or failed to process it.
+    #[error("peer rejected the request: {0}")]
     Refused(String),
 }
 
-/// The way to the other members.
+/// The transport between members.
 pub trait PeerNet: Clone + Debug + Send + Sync + 'static {
-    /// Calls `to` and waits for its answer, at most `timeout`.
+    /// Sends a request to `to` and waits up to `timeout` for the response.
     fn call(
         &self,
         to: &Member,
@@ -66,18 +67,18 @@ pub trait PeerNet: Clone + Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<Bytes, PeerCallError>> + Send;
 
-    /// Sets the service that answers the other members' calls to this one, in place of the one before.
+    /// Sets the handler for incoming peer requests, replacing any previous one.
     fn serve(&self, service: Arc<dyn PeerService>);
 
-    /// What went to and came from each other member, where that is counted.
+    /// Returns per-peer traffic counters, if the transport keeps them.
     fn traffic(&self) -> Vec<PeerTraffic> {
         Vec::new()
     }
 }
 
-/// Answers the calls of the other members.
+/// The handler for incoming peer requests.
 #[async_trait]
 pub trait PeerService: Send + Sync + 'static {
-    /// Answers one call. `from` is the authenticated caller.
+    /// Handles one request. `from` is the authenticated sender.
     async fn handle(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError>;
 }

@@ -1,4 +1,5 @@
-//! The real world: tokio, a folder of the file system, CLOCK_BOOTTIME, the kernel's randomness.
+//! The production environment: tokio, the local file system, `CLOCK_BOOTTIME` and an OS-seeded random number
+//! generator.
 
 mod disk;
 mod runtime;
@@ -13,8 +14,8 @@ pub use self::runtime::TokioRuntime;
 use crate::net::PeerNet;
 use crate::runtime::{BootInstant, Env};
 
-/// The [`Env`] of the product. Generic over the network because the transport, which needs the
-/// cluster's certificates, belongs to `store-raft`.
+/// The production [`Env`]. It is generic over the network because the transport needs the cluster's
+/// certificates and is implemented in `store-raft`.
 #[derive(Clone)]
 pub struct RealEnv<N> {
     disk: RealDisk,
@@ -22,7 +23,7 @@ pub struct RealEnv<N> {
 }
 
 impl<N: PeerNet> RealEnv<N> {
-    /// The world of a member whose data folder is `disk` and whose peers are behind `net`.
+    /// Creates the environment of a member with the data directory `disk` and the peer transport `net`.
     pub fn new(disk: RealDisk, net: N) -> RealEnv<N> {
         RealEnv { disk, net }
     }

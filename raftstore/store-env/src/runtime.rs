@@ -1,4 +1,4 @@
-//! Clocks, randomness, tasks: the [`Env`] that bundles everything.
+//! The [`Env`] trait, which combines disk and network with clocks, randomness and task spawning.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -9,53 +9,54 @@ use openraft_rt::AsyncRuntime;
 use crate::disk::Disk;
 use crate::net::PeerNet;
 
-/// Spawning, sleeping and channels, as openraft asks for them. Its functions are static, so an
-/// implementation finds its executor through the thread it runs on, and the type itself is a mere
-/// name: it is `Copy` and ordered so that an openraft type configuration generic over it can derive
-/// what openraft demands of one.
+/// Task spawning, timers and channels, as openraft requires them.
+///
+/// The functions are static, so an implementation finds its executor through the current thread and the type
+/// is only a marker. It is `Copy` and `Ord` so that an openraft type configuration that is generic over it
+/// can derive the required traits.
 pub trait Runtime: AsyncRuntime + Send + Sync + Copy + Default + Eq + Ord + Hash + Unpin {}
 
-/// A point of CLOCK_BOOTTIME: never steps, goes on during suspend. Nanoseconds since an arbitrary
-/// start.
+/// An instant on `CLOCK_BOOTTIME`, in nanoseconds since an arbitrary origin. The clock never steps and keeps
+/// running during suspend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootInstant(pub u64);
 
 impl BootInstant {
-    /// This point `duration` later.
+    /// Returns the instant `duration` later, saturating on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> BootInstant {
         BootInstant(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// This point `duration` earlier; the start of the clock if it does not reach back so far.
+    /// Returns the instant `duration` earlier, saturating at the clock's origin.
     #[must_use]
     pub fn minus(self, duration: Duration) -> BootInstant {
         BootInstant(self.0.saturating_sub(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// The time from `earlier` to here; zero if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: BootInstant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// The world as one member sees it. Cheap to clone.
+/// The environment of one member. Cheap to clone.
 pub trait Env: Clone + Debug + Send + Sync + 'static {
     /// Tasks, timers and channels.
     type Runtime: Runtime;
-    /// The disk.
+    /// The file system.
     type Disk: Disk;
-    /// The way to the other members.
+    /// The peer transport.
     type Net: PeerNet;
 
-    /// The disk; paths are relative to this member's data folder.
+    /// Returns the disk. Paths are relative to this member's data directory.
     fn disk(&self) -> &Self::Disk;
-    /// The way to the other members.
+    /// Returns the peer transport.
     fn net(&self) -> &Self::Net;
-    /// CLOCK_BOOTTIME: for leases and timeouts.
+    /// Reads `CLOCK_BOOTTIME`, the clock for leases and timeouts.
     fn now(&self) -> BootInstant;
-    /// The wall clock: for people and for stamps fixed before proposing, never for safety.
+    /// Reads the wall clock. It is for display and for timestamps fixed before proposing, never for safety.
     fn wall_clock(&self) -> SystemTime;
-    /// A random number, for ids and jitter.
+    /// Returns a random number, for ids and jitter.
     fn random(&self) -> u64;
 }

@@ -1,4 +1,4 @@
-//! A folder of the file system as [`Disk`]. Every call is one hop to a blocking thread.
+//! [`Disk`] backed by a local directory. Each call runs as one task on the blocking thread pool.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io;
@@ -14,10 +14,10 @@ use openraft_rt::AsyncRuntime;
 use super::runtime::TokioRuntime;
 use crate::disk::{Disk, DiskFile, OpenMode};
 
-/// What a file is filled with before it is used.
+/// One page of zeros, for preallocating files.
 static ZERO_PAGE: [u8; 4096] = [0; 4096];
 
-/// A data folder, locked against a second process for as long as a clone of this lives.
+/// A data directory, locked against other processes until the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
     root: Arc<Root>,
@@ -32,32 +32,33 @@ pub struct RealFile {
 #[derive(Debug)]
 struct Root {
     path: PathBuf,
-    /// The folder itself, held open for its lock.
+    /// The directory handle, kept open to hold the lock.
     _lock: File,
 }
 
 impl RealDisk {
-    /// Takes the folder at `root`, creating it if it is not there. Fails with
-    /// [`io::ErrorKind::ResourceBusy`] while another process has it.
+    /// Opens and locks the directory `root`, creating it if necessary. Fails with
+    /// [`io::ErrorKind::ResourceBusy`] if another process holds the lock.
     pub fn open(root: &Path) -> io::Result<RealDisk> {
         create_dir_all_durably(root)?;
-        let folder = File::open(root)?;
-        match folder.try_lock() {
+        let directory = File::open(root)?;
+        match directory.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(io::Error::new(
                     io::ErrorKind::ResourceBusy,
-                    format!("the data folder {} is in use by another process", root.display()),
+                    format!("data directory {} is in use by another process", root.display()),
                 ));
             }
             Err(TryLockError::Error(error)) => return Err(error),
         }
-        // What is in the store is for its owner alone. Some file systems know no permissions and go on without.
-        folder.set_permissions(Permissions::from_mode(0o700)).ok();
-        Ok(RealDisk { root: Arc::new(Root { path: root.to_owned(), _lock: folder }) })
+        // Restrict the data to its owner. This is best effort, since some file systems do not support
+        // permissions.
+        directory.set_permissions(Permissions::from_mode(0o700)).ok();
+        Ok(RealDisk { root: Arc::new(Root { path: root.to_owned(), _lock: directory }) })
     }
 
-    /// Where the folder is, for messages and for what must name its files itself.
+    /// Returns the directory's path, for messages and for components that open their own files.
     pub fn root(&self) -> &Path {
         &self.root.path
     }
@@ -118,7 +119,7 @@ impl Disk for RealDisk {
     }
 
     async fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.on_path(dir, sync_folder).await
+        self.on_path(dir, sync_directory).await
     }
 
     async fn free_bytes(&self) -> io::Result<u64> {
@@ -164,8 +165,8 @@ impl DiskFile for RealFile {
     }
 
     async fn write_zeroes(&self, offset: u64, len: usize) -> io::Result<()> {
-        // Page by page: a large write is cached in large folios, and each small write and sync into one
-        // of these costs, and is accounted for, as if all of it had been written.
+        // Write page by page. A large write is cached in large folios, and every later small write and sync
+        // into such a folio costs, and is accounted as, a write of the whole folio.
         self.with(move |file| {
             let mut filled = 0;
             while filled < len {
@@ -199,7 +200,7 @@ impl DiskFile for RealFile {
     }
 
     async fn drop_page_cache(&self) {
-        // A file system that does not take the hint goes on answering from memory.
+        // This is only a hint: a file system that ignores it keeps serving from the cache.
         self.with(|file| Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)).await.ok();
     }
 }
@@ -208,26 +209,26 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     TokioRuntime::spawn_blocking(work).await?
 }
 
-fn sync_folder(path: &Path) -> io::Result<()> {
+fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Creates what is missing of `path` and syncs the folder above each name it made.
+/// Creates the missing components of `path` and syncs the parent of each.
 fn create_dir_all_durably(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    let above = match path.parent() {
-        Some(above) if above.as_os_str().is_empty() => Path::new("."),
-        Some(above) => above,
+    let parent = match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) => parent,
         None => return Ok(()),
     };
-    create_dir_all_durably(above)?;
+    create_dir_all_durably(parent)?;
     match fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         result => result?,
     }
-    sync_folder(above)
+    sync_directory(parent)
 }
 
 #[cfg(test)]
@@ -235,9 +236,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_file_holds_what_was_written_under_its_last_name() -> io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let disk = RealDisk::open(&folder.path().join("deep/member"))?;
+    async fn renamed_file_keeps_its_contents() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let disk = RealDisk::open(&directory.path().join("deep/member"))?;
         let dir = Path::new("a/b");
         disk.create_dir_all(dir).await?;
         let file = disk.open(&dir.join("one"), OpenMode::CreateNew).await?;
@@ -256,17 +257,18 @@ mod tests {
         assert_eq!(again.read_at(5, 2).await?, Bytes::from_static(b"y\0"));
 
         disk.remove(&dir.join("two")).await?;
-        let gone = disk.open(&dir.join("two"), OpenMode::Read).await.expect_err("it was removed");
+        let gone =
+            disk.open(&dir.join("the file was removed"), OpenMode::Read).await.expect_err("it was removed");
         assert_eq!(gone.kind(), io::ErrorKind::NotFound);
         Ok(())
     }
 
     #[test]
-    fn nobody_else_looks_into_a_data_folder() -> io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        for name in ["new", "there"] {
-            let path = folder.path().join(name);
-            if name == "there" {
+    fn data_directory_is_private_to_its_owner() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        for name in ["new", "existing"] {
+            let path = directory.path().join(name);
+            if name == "existing" {
                 fs::create_dir(&path)?;
                 fs::set_permissions(&path, Permissions::from_mode(0o755))?;
             }
@@ -277,13 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn a_data_folder_has_one_owner() -> io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let first = RealDisk::open(folder.path())?;
-        let second = RealDisk::open(folder.path()).expect_err("the first still holds it");
+    fn data_directory_is_locked_while_open() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let first = RealDisk::open(directory.path())?;
+        let second = RealDisk::open(directory.path()).expect_err("the lock is still held");
         assert_eq!(second.kind(), io::ErrorKind::ResourceBusy);
         drop(first);
-        RealDisk::open(folder.path())?;
+        RealDisk::open(directory.path())?;
         Ok(())
     }
 }

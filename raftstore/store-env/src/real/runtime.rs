@@ -1,4 +1,4 @@
-//! Tokio as [`Runtime`].
+//! [`Runtime`] backed by tokio.
 
 use std::future::Future;
 use std::io;
@@ -9,10 +9,10 @@ use openraft_rt_tokio::TokioRuntime as Inner;
 
 use crate::runtime::Runtime;
 
-/// Tasks and timers of the tokio runtime that the calling thread belongs to.
+/// Runs tasks and timers on the current thread's tokio runtime.
 ///
-/// openraft's own type holds a runtime, so it is neither `Copy` nor ordered; this one is only a
-/// name, and starts a runtime no earlier than in `block_on`, which nothing but a test calls.
+/// openraft's own type owns a runtime, so it is neither `Copy` nor `Ord`. This one is a zero-sized marker
+/// that starts a runtime only in `block_on`, which only tests call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TokioRuntime;
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokio_keeps_what_openraft_expects_of_a_runtime() {
+    fn tokio_runtime_passes_openraft_suite() {
         Suite::<TokioRuntime>::test_all();
     }
 }
