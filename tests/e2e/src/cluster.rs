@@ -1,4 +1,4 @@
-//! A cluster of the real binary in a folder of its own, gone when dropped.
+//! A cluster started with `xebec up` in its own directory and torn down on drop.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,33 +19,33 @@ use crate::registry::Registry;
 use crate::scenario::eventually;
 
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// A refused write takes a master without quorum eight seconds.
+/// A master without a quorum takes eight seconds to reject a write.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long nobody may lead.
+/// Maximum wait for a leader lease holder.
 const HOLDER_WAIT: Duration = Duration::from_secs(20);
 
 /// A running cluster.
 pub struct Cluster {
     dir: PathBuf,
-    /// A library that its processes load before all others.
+    /// A shared library injected into every cluster process through `LD_PRELOAD`.
     preload: Option<PathBuf>,
     registry: OnceLock<Registry>,
-    // Held for its Drop, which deletes the folder's parent; none if the folder is somebody else's.
+    // Deletes the temporary parent directory on drop; `None` if the caller owns the directory.
     _parent: Option<tempfile::TempDir>,
 }
 
-/// Cargo's target folder, from where this very program lies.
+/// Returns Cargo's target directory, derived from the path of the test executable.
 pub(crate) fn target_folder() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     own.ancestors()
         .find(|folder| folder.file_name().is_some_and(|name| name == "debug" || name == "release"))
         .and_then(Path::parent)
         .map(Path::to_path_buf)
-        .ok_or_else(|| anyhow!("{} does not lie in a target folder", own.display()))
+        .ok_or_else(|| anyhow!("{} is not inside a Cargo target directory", own.display()))
 }
 
-/// The binary under test: `$XEBEC`, or the one built beside this program.
+/// Returns the binary under test: `$XEBEC`, or the debug build in the target directory.
 pub fn binary() -> Result<PathBuf> {
     let binary = match std::env::var_os("XEBEC") {
         Some(path) => PathBuf::from(path),
@@ -55,13 +55,13 @@ pub fn binary() -> Result<PathBuf> {
     Ok(binary)
 }
 
-/// Runs the binary.
+/// Runs the binary under test to completion.
 pub fn xebec(args: &[&str]) -> Result<Output> {
     run(Command::new(binary()?).args(args))
 }
 
 fn run(command: &mut Command) -> Result<Output> {
-    let output = command.output().context("xebec cannot be started")?;
+    let output = command.output().context("failed to start xebec")?;
     Ok(Output {
         code: output.status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -70,7 +70,7 @@ fn run(command: &mut Command) -> Result<Output> {
 }
 
 impl Cluster {
-    /// `xebec up --detach` with these arguments.
+    /// Runs `xebec up --detach` with `args` in a temporary directory.
     pub fn up(args: &[&str]) -> Result<Cluster> {
         let parent = tempfile::Builder::new().prefix("xebec-e2e-").tempdir()?;
         let dir = parent.path().join("cluster");
@@ -79,8 +79,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The same in a folder of the caller's, which is made if it is not there; and with a library that
-    /// the cluster's processes load before all others, to change what the system does to them.
+    /// Like [`Cluster::up`], but in `dir`, which is created if missing. `preload` is a shared library that
+    /// intercepts the cluster's libc calls to inject faults.
     pub fn up_in(dir: &Path, args: &[&str], preload: Option<&Path>) -> Result<Cluster> {
         let preload = preload.map(Path::to_path_buf);
         let cluster = Cluster { dir: dir.to_owned(), preload, registry: OnceLock::new(), _parent: None };
@@ -88,12 +88,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// One that somebody started in this folder. It is gone, too, when this is dropped.
+    /// Adopts a cluster that was started elsewhere in `dir`. It is torn down on drop as well.
     pub fn found_in(dir: &Path) -> Cluster {
         Cluster { dir: dir.to_owned(), preload: None, registry: OnceLock::new(), _parent: None }
     }
 
-    /// Starts it again with the same arguments.
+    /// Restarts a stopped cluster and returns the output of `xebec up`.
     pub fn start(&self, args: &[&str]) -> Result<String> {
         self.run_up(args)?.ok().context("xebec up")
     }
@@ -107,20 +107,20 @@ impl Cluster {
         run(command.args(["up", "--dir", &dir, "--detach"]).args(args))
     }
 
-    /// Starts it again; what `xebec up` said when it refused.
+    /// Runs `xebec up`, expects it to fail, and returns its output.
     pub fn start_refused(&self, args: &[&str]) -> Result<String> {
         let output = self.run_up(args)?;
         ensure!(output.code != 0, "xebec up succeeded:\n{}", output.out);
         Ok(output.out + &output.err)
     }
 
-    /// `xebec down`.
+    /// Runs `xebec down`, which keeps the data.
     pub fn stop(&self) -> Result<()> {
         xebec(&["down", "--dir", &self.dir.display().to_string()])?.ok().context("xebec down")?;
         Ok(())
     }
 
-    /// Starts a local image registry, once, and returns the reference of `busybox:1` in it.
+    /// Starts a local image registry on first use and returns the reference of its `busybox:1` image.
     pub fn registry(&self) -> Result<String> {
         Ok(self.open_registry()?.image())
     }
@@ -135,8 +135,8 @@ impl Cluster {
         Ok(self.registry.get_or_init(|| registry))
     }
 
-    /// Serves the same images at another address, for `reader` with the password `reader` alone, tells the
-    /// workers to ask there without TLS, and returns the reference of `busybox:1`.
+    /// Serves the same images on a second port that requires the credentials `reader:reader`, configures the
+    /// workers to pull from it over plain HTTP, and returns the reference of `busybox:1`.
     pub fn locked_registry(&self) -> Result<String> {
         let address = self.open_registry()?.lock()?;
         for worker in self.workers()? {
@@ -147,36 +147,36 @@ impl Cluster {
         Ok(format!("{address}/busybox:1"))
     }
 
-    /// Its folder.
+    /// Returns the cluster directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// kubectl 1.36 with the admin's kubeconfig.
+    /// Returns kubectl 1.36 with the admin kubeconfig.
     pub fn kubectl(&self) -> Result<Kubectl> {
         self.kubectl_version("1.36")
     }
 
-    /// kubectl `1.36` or `1.32`.
+    /// Returns kubectl `1.36` or `1.32` with the admin kubeconfig.
     pub fn kubectl_version(&self, version: &str) -> Result<Kubectl> {
         Kubectl::new(version, &self.dir.join("admin.kubeconfig"))
     }
 
-    /// What `xebec status -o json` says.
+    /// Returns the output of `xebec status -o json`.
     pub fn status(&self) -> Result<Value> {
         let text = xebec(&["status", "--dir", &self.dir.display().to_string(), "-o", "json"])?.ok()?;
         Ok(serde_json::from_str(&text)?)
     }
 
-    /// The name of the master that holds the leader lease, as soon as there is one.
+    /// Waits for a leader lease holder and returns its name.
     pub fn holder(&self) -> Result<String> {
-        eventually("somebody leads", HOLDER_WAIT, || {
+        eventually("a master holds the leader lease", HOLDER_WAIT, || {
             let holder = self.status()?["leaderLease"]["holder"].as_str().map(str::to_owned);
-            holder.context("nobody holds the leader lease")
+            holder.context("the leader lease has no holder")
         })
     }
 
-    /// The pid of a master or worker, or of the `supervisor`.
+    /// Returns the PID of the named master or worker, or of the `supervisor`.
     pub fn pid(&self, process: &str) -> Result<u32> {
         let path = match process {
             "supervisor" => self.dir.join("supervisor.pid"),
@@ -187,7 +187,7 @@ impl Cluster {
         Ok(text.trim().parse()?)
     }
 
-    /// Sends a signal, as `KILL` or `CONT`, to a process of the cluster.
+    /// Sends a signal, such as `KILL` or `CONT`, to a cluster process.
     pub fn signal(&self, process: &str, signal: &str) -> Result<()> {
         let pid = self.pid(process)?.to_string();
         let status = Command::new("kill").args([&format!("-{signal}"), &pid]).status()?;
@@ -195,12 +195,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops a process of the cluster, and returns when none of its threads runs any more.
+    /// Pauses a cluster process and waits until all its threads have stopped.
     pub fn pause(&self, process: &str) -> Result<()> {
         host::pause(self.pid(process)?)
     }
 
-    /// Waits until a master says it is ready.
+    /// Waits until the `/readyz` endpoint of `master` succeeds.
     pub fn wait_ready(&self, master: &str, wait: Duration) -> Result<()> {
         let kubectl = self.kubectl()?.at(master);
         eventually(&format!("{master} is ready"), wait, || {
@@ -208,37 +208,37 @@ impl Cluster {
         })
     }
 
-    /// The names of its masters, in order.
+    /// Returns the master names, in order.
     pub fn masters(&self) -> Result<Vec<String>> {
         self.names("masters")
     }
 
-    /// The names of its workers, in order.
+    /// Returns the worker names, in order.
     pub fn workers(&self) -> Result<Vec<String>> {
         self.names("workers")
     }
 
-    /// Its id, which is in paths outside its folder.
+    /// Returns the cluster ID, which appears in paths outside the cluster directory.
     pub fn id(&self) -> Result<String> {
-        self.plan()?["id"].as_str().map(str::to_owned).context("a cluster has an id")
+        self.plan()?["cluster.json has no id"].as_str().map(str::to_owned).context("a cluster has an id")
     }
 
-    /// Which of the machine's clusters it is, as names of links begin with it.
+    /// Returns the cluster's index on this host, which prefixes its network interface names.
     pub fn number(&self) -> Result<u64> {
-        self.plan()?["number"].as_u64().context("a cluster has a number")
+        self.plan()?["cluster.json has no number"].as_u64().context("a cluster has a number")
     }
 
-    /// Where a worker keeps its data.
+    /// Returns a worker's data directory.
     pub fn worker_folder(&self, worker: &str) -> PathBuf {
         self.dir.join("workers").join(worker)
     }
 
-    /// Where a worker keeps what does not survive a reboot.
+    /// Returns a worker's runtime directory, which does not survive a reboot.
     pub fn run_folder(&self, worker: &str) -> Result<PathBuf> {
         Ok(Path::new("/run/xebec").join(self.id()?).join(worker))
     }
 
-    /// The name of a worker's network namespace.
+    /// Returns the name of a worker's network namespace.
     pub fn netns(&self, worker: &str) -> Result<String> {
         Ok(format!("xebec{}-{worker}", self.number()?))
     }
@@ -250,17 +250,17 @@ impl Cluster {
     fn names(&self, kind: &str) -> Result<Vec<String>> {
         let plan = self.plan()?;
         let all = plan[kind].as_array().into_iter().flatten();
-        all.map(|one| one["name"].as_str().map(str::to_owned).context("it has a name")).collect()
+        all.map(|one| one["name"].as_str().map(str::to_owned).context("missing name in cluster.json")).collect()
     }
 
-    /// The API URL of a master.
+    /// Returns the API server URL of a master.
     pub fn url(&self, master: &str) -> Result<String> {
         let text = std::fs::read_to_string(self.dir.join("masters").join(master).join("config.json"))?;
         let config: Value = serde_json::from_str(&text)?;
-        config["member"]["client_url"].as_str().map(str::to_owned).context("the member has a client URL")
+        config["member"]["client_url"].as_str().map(str::to_owned).context("config.json has no client URL")
     }
 
-    /// How the admin's requests are secured, for scenarios that speak HTTP themselves.
+    /// Returns the admin's TLS configuration, for scenarios that send their own HTTP requests.
     pub fn admin_tls(&self) -> Result<ClientTls> {
         let read = |name: &str| std::fs::read_to_string(self.dir.join("pki").join(name));
         Ok(ClientTls {
@@ -269,7 +269,7 @@ impl Cluster {
         })
     }
 
-    /// How the administrator's clients connect that know these masters.
+    /// Returns an admin client configuration for the given masters.
     pub fn connect_config(&self, masters: &[String], follow_leader: bool) -> Result<ConnectConfig> {
         let servers = masters.iter().map(|master| Ok(self.url(master)?.parse()?));
         Ok(ConnectConfig {
@@ -282,7 +282,7 @@ impl Cluster {
         })
     }
 
-    /// One request to one master; the body is JSON.
+    /// Sends one request with an optional JSON body to one master.
     pub async fn request(
         &self,
         master: &str,
@@ -298,7 +298,7 @@ impl Cluster {
             .header("content-type", "application/json")
             .body(Bytes::from(body))?;
         let asked = request_once(&tls, None, request, ANSWER_BYTES_MAX);
-        let answered = tokio::time::timeout(ANSWER_TIMEOUT, asked).await.context("no answer in time")?;
+        let answered = tokio::time::timeout(ANSWER_TIMEOUT, asked).await.context("request timed out")?;
         let (status, answer) = answered.map_err(|error| anyhow!("{error}"))?;
         Ok((status, serde_json::from_slice(&answer).unwrap_or(Value::Null)))
     }
@@ -309,10 +309,10 @@ impl Drop for Cluster {
         drop(self.registry.take());
         let stopped = xebec(&["down", "--dir", &self.dir.display().to_string(), "--purge"]);
         if !matches!(&stopped, Ok(output) if output.code == 0) && !std::thread::panicking() {
-            // The comparison of the machine before and after will name what is left.
+            // The final host state comparison reports whatever is left behind.
             let _ = std::io::Write::write_fmt(
                 &mut std::io::stderr(),
-                format_args!("the cluster in {} was not taken down: {stopped:?}\n", self.dir.display()),
+                format_args!("failed to tear down the cluster in {}: {stopped:?}\n", self.dir.display()),
             );
         }
     }

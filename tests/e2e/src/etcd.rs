@@ -1,4 +1,4 @@
-//! Real etcd, as Debian has it: its programs, and a member that runs.
+//! Debian's etcd binaries, and a single-member etcd cluster to compare with.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -11,29 +11,29 @@ use crate::cluster::target_folder;
 use crate::scenario::eventually;
 use crate::store::free_url;
 
-/// How long it may take until it answers.
+/// Maximum wait for etcd to become healthy.
 const READY: Duration = Duration::from_secs(20);
 
-/// One of `etcd`, `etcdctl` and `etcdutl`, fetched once.
+/// Returns the path of `etcd`, `etcdctl` or `etcdutl`, downloading it on first use.
 pub fn program(name: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/etcd");
     let output = Command::new(script).arg(target_folder()?.join("etcd")).arg(name).output()?;
-    ensure!(output.status.success(), "{name} was not fetched: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "failed to download {name}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
 }
 
-/// What one of them prints, which must have succeeded.
+/// Runs an etcd binary, expects it to succeed, and returns its standard output.
 pub fn run(name: &str, args: &[&str]) -> Result<String> {
     let output = Command::new(program(name)?).args(args).output()?;
     ensure!(output.status.success(), "{name} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// An etcd alone, without TLS; it ends when this is dropped.
+/// A single etcd member without TLS, killed on drop.
 pub struct Etcd {
     child: Child,
     client: String,
-    /// Who asks it, as `name:password`; nobody if it is empty.
+    /// Client credentials as `name:password`; empty for anonymous access.
     pub user: String,
 }
 
@@ -45,7 +45,7 @@ impl Drop for Etcd {
 }
 
 impl Etcd {
-    /// Starts one on a data folder, new or restored, and waits until it tells this user that it is well.
+    /// Starts etcd on a new or restored data directory and waits until it reports healthy to `user`.
     pub fn start(data: &Path, user: &str) -> Result<Etcd> {
         let (client, peer) = (free_url("http")?, free_url("http")?);
         let log = File::create(data.with_extension("log"))?;
@@ -57,12 +57,12 @@ impl Etcd {
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
             .args(["--initial-cluster", &format!("default={peer}")]);
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        let etcd = Etcd { child: child.context("etcd cannot be started")?, client, user: user.to_owned() };
-        eventually("etcd is well", READY, || etcd.ctl(&["endpoint", "health"]).map(drop))?;
+        let etcd = Etcd { child: child.context("failed to start etcd")?, client, user: user.to_owned() };
+        eventually("etcd is healthy", READY, || etcd.ctl(&["endpoint", "health"]).map(drop))?;
         Ok(etcd)
     }
 
-    /// What etcdctl prints.
+    /// Runs etcdctl against this member and returns its standard output.
     pub fn ctl(&self, args: &[&str]) -> Result<String> {
         run("etcdctl", &[&["--endpoints", &self.client, "--user", &self.user], args].concat())
     }

@@ -1,4 +1,4 @@
-//! What workers hold on the machine for their pods: nothing of it may stay when the pods are gone.
+//! Leak detection: the host resources that workers allocate for pods must be released with those pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,10 +13,11 @@ use anyhow::{Result, ensure};
 use crate::Cluster;
 use crate::scenario::eventually;
 
-/// How long after its pods a worker may need to let go of everything.
+/// Maximum time a worker may take to clean up after its pods are deleted.
 const CLEAN_WAIT: Duration = Duration::from_secs(60);
 
-/// Containers, shims, mounts, namespaces, links, addresses, cgroups and files of a cluster's workers.
+/// A snapshot of the containers, shims, mounts, namespaces, links, addresses, cgroups and files of a
+/// cluster's workers.
 #[derive(Clone, Debug)]
 pub struct Holdings {
     namespace: String,
@@ -24,7 +25,7 @@ pub struct Holdings {
 }
 
 impl Holdings {
-    /// What they hold now; of pods' logs, those of one namespace.
+    /// Takes a snapshot. Pod logs are limited to `namespace`.
     pub fn of(cluster: &Cluster, namespace: &str) -> Result<Holdings> {
         let mut parts = BTreeMap::new();
         for worker in cluster.workers()? {
@@ -35,7 +36,7 @@ impl Holdings {
             let socket = run.join("containerd.sock").display().to_string();
             add("containers", ctr(&socket, &["containers", "list", "--quiet"]));
             let snapshots = ctr(&socket, &["snapshots", "list"]);
-            // What is committed belongs to images.
+            // Committed snapshots belong to images.
             add("snapshots", snapshots.into_iter().filter(|line| line.ends_with("Active")).collect());
             add("shims", shims(&socket));
             add("mounts", mounts(&[&own, &run]));
@@ -56,19 +57,19 @@ impl Holdings {
                 add(&folder.display().to_string(), entries(&folder));
             }
         }
-        // What follows is in folders that other clusters of the machine use, too.
+        // The remaining directories are shared with other clusters on the host.
         let own_logs = format!("{namespace}_");
         let logs = entries(Path::new("/var/log/pods"));
         parts
             .insert("logs".to_owned(), logs.into_iter().filter(|name| name.starts_with(&own_logs)).collect());
-        parts.insert("dead sockets of shims".to_owned(), dead_sockets());
-        parts.insert("results of network plugins".to_owned(), plugin_results(&cluster.id()?));
+        parts.insert("stale shim sockets".to_owned(), dead_sockets());
+        parts.insert("CNI results".to_owned(), plugin_results(&cluster.id()?));
         Ok(Holdings { namespace: namespace.to_owned(), parts })
     }
 
-    /// Waits until they hold nothing that they did not hold before.
+    /// Waits until the workers hold no resource that is absent from this snapshot.
     pub fn nothing_leaked(&self, cluster: &Cluster) -> Result<()> {
-        eventually("the workers let go of everything", CLEAN_WAIT, || {
+        eventually("the workers release all pod resources", CLEAN_WAIT, || {
             let now = Holdings::of(cluster, &self.namespace)?;
             let none = BTreeSet::new();
             let mut left = Vec::new();
@@ -82,7 +83,7 @@ impl Holdings {
     }
 }
 
-/// What containerd's own client says, line by line; nothing while containerd does not answer.
+/// Runs `ctr` and returns its output lines; empty if containerd is unreachable.
 pub fn ctr(socket: &str, args: &[&str]) -> BTreeSet<String> {
     let output = Command::new("ctr").args(["--address", socket, "--namespace", "k8s.io"]).args(args).output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
@@ -91,7 +92,7 @@ pub fn ctr(socket: &str, args: &[&str]) -> BTreeSet<String> {
 
 fn entries(folder: &Path) -> BTreeSet<String> {
     let found = fs::read_dir(folder).into_iter().flatten().flatten();
-    // The allocator's own notes stay.
+    // The host-local IPAM plugin keeps its own state files.
     found
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .filter(|name| name != "lock" && !name.starts_with("last_reserved_ip"))
@@ -107,7 +108,7 @@ fn dead_sockets() -> BTreeSet<String> {
     entries(folder).into_iter().filter(is_dead).collect()
 }
 
-/// What network plugins keep of a cluster's pods: the path of its network namespace says whose one is.
+/// Returns the cached CNI results of a cluster's pods, identified by the cluster ID in their netns path.
 fn plugin_results(cluster_id: &str) -> BTreeSet<String> {
     let folder = Path::new("/var/lib/cni/results");
     let is_ours =
@@ -127,7 +128,7 @@ fn shims(socket: &str) -> BTreeSet<String> {
     found
 }
 
-/// Where something is mounted below these folders; what is deeper comes later.
+/// Returns the mount points below the given directories, parents before children.
 pub(crate) fn mounts(below: &[&Path]) -> BTreeSet<String> {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
@@ -140,12 +141,12 @@ pub(crate) fn mounts(below: &[&Path]) -> BTreeSet<String> {
 fn links(netns: &str) -> BTreeSet<String> {
     let output = Command::new("ip").args(["-n", netns, "-o", "link"]).output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    // `7: veth1234@if3: <…`; the bridge stays.
+    // Lines look like `7: veth1234@if3: <…`. The bridge is permanent, so only veth devices count.
     let names = text.lines().filter_map(|line| line.split(['@', ':']).nth(1)).map(str::trim);
     names.filter(|name| name.starts_with("veth")).map(str::to_owned).collect()
 }
 
-/// The cgroups of pods and containers under a root, in whatever hierarchy.
+/// Returns the pod and container cgroups below `root` in every hierarchy.
 fn cgroups(root: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let top = Path::new("/sys/fs/cgroup");

@@ -1,4 +1,4 @@
-//! Hosts beside a cluster's own: network namespaces on a bridge; and processes, run, paused and ended.
+//! Simulated hosts (network namespaces on a bridge) and process control.
 
 use std::path::Path;
 use std::process::{Child, Command};
@@ -12,13 +12,13 @@ use network::namespace::DEFAULT_FOLDER;
 use crate::scenario::eventually;
 use crate::{holdings, machine};
 
-/// How long a process may take to stop running, or to end.
+/// Maximum wait for a process to stop or exit.
 const PAUSE_WAIT: Duration = Duration::from_secs(5);
 
-/// Whether the folder of network namespaces was made for a host: then it goes with the last one.
+/// Whether these tests created `/run/netns`, in which case it is removed with the last host.
 static MADE_FOLDER: AtomicBool = AtomicBool::new(false);
 
-/// A network namespace with an address on a bridge; gone when dropped.
+/// A network namespace with one address on a bridge, deleted on drop.
 pub struct Host {
     netns: String,
     namespace: Namespace,
@@ -27,8 +27,8 @@ pub struct Host {
 }
 
 impl Host {
-    /// `number` is the last byte of its address in the bridge's /24, which begins with `network`, as
-    /// `10.89.0`.
+    /// Creates a host on `bridge` with the address `{network}.{number}/24`, where `network` is a prefix such
+    /// as `10.89.0`.
     pub fn on(bridge: &str, network: &str, number: u8) -> Result<Host> {
         let netns = format!("{bridge}-host-{number}");
         if !Path::new(DEFAULT_FOLDER).exists() {
@@ -37,7 +37,7 @@ impl Host {
         let host = Host {
             namespace: Namespace::create(Path::new(DEFAULT_FOLDER), &netns)?,
             netns,
-            // Names of links have at most 15 characters.
+            // Interface names are limited to 15 characters.
             link: format!("{bridge}h{number}"),
             address: format!("{network}.{number}"),
         };
@@ -50,12 +50,12 @@ impl Host {
         Ok(host)
     }
 
-    /// The namespace's name, for `--netns`.
+    /// Returns the network namespace name, for `--netns`.
     pub fn netns(&self) -> &str {
         &self.netns
     }
 
-    /// Its address.
+    /// Returns the host's IP address.
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -63,63 +63,63 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // What stays is named by the comparison of the machine before and after.
+        // The final host state comparison reports whatever is left behind.
         let _ = ip(&["link", "del", &self.link]);
         let _ = self.namespace.delete();
         if MADE_FOLDER.load(Ordering::Relaxed) {
-            // It is not empty as long as there are others.
+            // Fails harmlessly while other namespaces exist.
             let _ = std::fs::remove_dir(DEFAULT_FOLDER);
         }
     }
 }
 
-/// A process that runs beside the test and ends with this.
+/// A child process that is killed on drop.
 pub struct Running(pub Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Runs `ip`.
+/// Runs `ip` and expects it to succeed.
 pub fn ip(args: &[&str]) -> Result<()> {
-    let output = Command::new("ip").args(args).output().context("ip cannot be started")?;
+    let output = Command::new("ip").args(args).output().context("failed to start ip")?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "ip {}: {said}", args.join(" "));
     Ok(())
 }
 
-/// Stops a process, and returns when none of its threads runs any more: the signal reaches them one after
-/// the other, and on a busy machine some go on for a while.
+/// Sends SIGSTOP and waits until every thread has stopped. Threads stop one at a time, so on a loaded host
+/// some keep running briefly.
 pub fn pause(pid: u32) -> Result<()> {
     let status = Command::new("kill").args(["-STOP", &pid.to_string()]).status()?;
     ensure!(status.success(), "kill -STOP {pid}");
     eventually(&format!("process {pid} is paused"), PAUSE_WAIT, || {
         for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
             let stat = std::fs::read_to_string(task?.path().join("stat"))?;
-            // The state comes behind the name, which ends with the last parenthesis.
+            // The state field follows the command name, which ends at the last parenthesis.
             let state = stat.rsplit(')').next().unwrap_or_default().trim_start();
-            ensure!(state.starts_with('T'), "a thread of it is not: {stat}");
+            ensure!(state.starts_with('T'), "a thread is still running: {stat}");
         }
         Ok(())
     })
 }
 
-/// What a power cut does to a worker that was killed: nothing of it runs or is mounted any more, and what it
-/// had in `run_folder` is gone. What is on the disk stays.
+/// Simulates a power loss on a killed worker: kills its remaining processes, unmounts its mounts and deletes
+/// `run_dir`. Data on disk is kept.
 pub fn cut_power(folder: &Path, run_folder: &Path, cgroup: &str) -> Result<()> {
     let folders = [folder, run_folder];
     let names = folders.map(|folder| folder.display().to_string());
-    eventually("nothing runs any more", PAUSE_WAIT, || {
+    eventually("all processes and mounts are gone", PAUSE_WAIT, || {
         let running = machine::processes(&[], &names, cgroup);
         let mounts = holdings::mounts(&folders);
         if running.is_empty() && mounts.is_empty() {
             return Ok(());
         }
-        // What is left of both the next look tells.
+        // Failures show up in the next poll.
         let _ = Command::new("kill").arg("-KILL").args(running.keys()).output();
         let _ = Command::new("umount").arg("--lazy").args(mounts.iter().rev()).output();
         bail!("processes: {running:?}, mounts: {mounts:?}")

@@ -1,4 +1,4 @@
-//! A file system in a file: what it holds when the power goes is what the file holds.
+//! A loop-mounted ext4 image. A copy of the backing file holds exactly what would survive a power loss.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,29 +7,29 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Room for three masters' logs, with segments prepared ahead.
+/// Large enough for the WALs of three masters, including preallocated segments.
 const BYTES: u64 = 2 << 30;
-/// How often the file is copied until nothing was written to it meanwhile.
+/// Maximum number of attempts to copy the image without a concurrent write.
 const COPIES_MAX: u32 = 20;
-/// What of a disk that is filled to the last block is filled by writing, as nothing else finds the last one.
+/// The last bytes of a full disk are filled by writing, because `fallocate` cannot claim every block.
 const WRITTEN_BYTES: u64 = 32 << 20;
 
-/// An ext4 file system in a file, mounted through a loop device; unmounted and deleted when dropped.
+/// An ext4 file system mounted through a loop device; unmounted and deleted on drop.
 pub struct Image {
     file: PathBuf,
     mounted_at: PathBuf,
 }
 
 impl Image {
-    /// A new one in `folder`, under a name.
+    /// Creates and mounts an image called `name` in `dir`.
     pub fn create(folder: &Path, name: &str) -> Result<Image> {
         Image::at(folder.join(format!("{name}.ext4")), folder.join(name), BYTES)
     }
 
-    /// A new one in a file, of so many bytes, mounted at a folder that is made for it.
+    /// Creates an image of `bytes` in `file` and mounts it at `mounted_at`, creating the mount point.
     pub fn at(file: PathBuf, mounted_at: PathBuf, bytes: u64) -> Result<Image> {
         File::create(&file)?.set_len(bytes)?;
-        // Nothing is left to be initialised in the background, which would write to the file later.
+        // Lazy initialization would write to the backing file in the background.
         run("mkfs.ext4", &["-q", "-E", "lazy_itable_init=0,lazy_journal_init=0"], &[&file])?;
         Image::mount(file, mounted_at)
     }
@@ -40,27 +40,27 @@ impl Image {
         Ok(Image { file, mounted_at })
     }
 
-    /// Where its files are.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mounted_at
     }
 
-    /// Takes room until only so many bytes are free, to the owner of the machine.
+    /// Fills the file system until only `leave_bytes` are available to root.
     pub fn fill(&self, leave_bytes: u64) -> Result<()> {
         File::create(self.ballast())?;
         let stat = Command::new("stat").args(["-f", "-c", "%f %S"]).arg(&self.mounted_at).output()?;
         let stat = String::from_utf8_lossy(&stat.stdout).into_owned();
         let numbers: Vec<u64> = stat.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        let [blocks, block_bytes] = numbers[..] else { bail!("stat -f says {stat:?}") };
-        // Taken without being written, which the disk below would feel, and who else is on it.
+        let [blocks, block_bytes] = numbers[..] else { bail!("unexpected output of stat -f: {stat:?}") };
+        // Allocate without writing, to spare the underlying disk.
         let take = (blocks * block_bytes).saturating_sub(leave_bytes.max(WRITTEN_BYTES));
         run("fallocate", &["-l", &take.to_string()], &[&self.ballast()])?;
         if leave_bytes > 0 {
             return Ok(());
         }
         let mut ballast = File::options().append(true).open(self.ballast())?;
-        // To the last block: each try ends with the error that is wanted. What the file system had put
-        // aside for writing the first ones is free when they are written.
+        // Each pass writes until ENOSPC. A sync releases the blocks reserved for delayed allocation, hence
+        // several passes.
         for bytes in [1 << 20, 4 << 10, 4 << 10, 4 << 10] {
             let zeros = vec![0; bytes];
             while ballast.write_all(&zeros).is_ok() {}
@@ -69,7 +69,7 @@ impl Image {
         Ok(())
     }
 
-    /// Gives the room back.
+    /// Frees the space taken by [`DiskImage::fill`].
     pub fn empty(&self) -> Result<()> {
         Ok(fs::remove_file(self.ballast())?)
     }
@@ -78,11 +78,12 @@ impl Image {
         self.mounted_at.join("ballast")
     }
 
-    /// The power goes: a copy of the file as it is, without what the file system still has in memory.
-    /// Nobody may write to the file system meanwhile; what the kernel writes back by itself between
-    /// begin and end of a copy makes it one of no moment, and it is taken anew.
+    /// Simulates a power loss by copying the backing file, which excludes the file system's dirty pages.
+    ///
+    /// The caller must have paused all writers. The copy is retried if kernel writeback modifies the file
+    /// meanwhile, because it would not be a point-in-time image.
     pub fn cut_power(&self, name: &str) -> Result<Cut> {
-        let folder = self.file.parent().context("invariant: the file lies in a folder")?;
+        let folder = self.file.parent().context("invariant: the image file has a parent directory")?;
         let copy = folder.join(format!("{name}.ext4"));
         for _ in 0..COPIES_MAX {
             let before = fs::metadata(&self.file)?.modified()?;
@@ -91,26 +92,26 @@ impl Image {
                 return Ok(Cut { file: copy, mounted_at: folder.join(name) });
             }
         }
-        bail!("{} was written to during each of {COPIES_MAX} copies", self.file.display())
+        bail!("{} was modified during each of {COPIES_MAX} copy attempts", self.file.display())
     }
 }
 
 impl Drop for Image {
     fn drop(&mut self) {
-        // A file system that stays mounted is named by the comparison of the machine before and after.
+        // The final host state comparison reports a file system that stays mounted.
         let _ = run("umount", &[], &[&self.mounted_at]);
         let _ = fs::remove_file(&self.file);
     }
 }
 
-/// What was on the disk when the power went.
+/// The disk contents at the moment of a simulated power loss.
 pub struct Cut {
     file: PathBuf,
     mounted_at: PathBuf,
 }
 
 impl Cut {
-    /// The power is back: the file system repairs itself by its journal, at another place.
+    /// Mounts the copy at a new mount point, which replays the ext4 journal.
     pub fn mount(self) -> Result<Image> {
         Image::mount(self.file, self.mounted_at)
     }
@@ -121,7 +122,7 @@ fn run(program: &str, args: &[&str], paths: &[&Path]) -> Result<()> {
         .args(args)
         .args(paths)
         .output()
-        .with_context(|| format!("{program} cannot be started"))?;
+        .with_context(|| format!("failed to start {program}"))?;
     ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

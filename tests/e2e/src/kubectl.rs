@@ -1,4 +1,4 @@
-//! Real kubectl, run as a user runs it.
+//! A wrapper around the real kubectl binary.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::scenario::patience;
 
-/// One kubectl against one cluster.
+/// A kubectl binary bound to a kubeconfig, and optionally to a context and a namespace.
 #[derive(Clone, Debug)]
 pub struct Kubectl {
     program: PathBuf,
@@ -19,10 +19,10 @@ pub struct Kubectl {
     namespace: Option<String>,
 }
 
-/// What a command said.
+/// The result of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {
-    /// The exit code; -1 after a signal.
+    /// The exit code, or -1 if the process was killed by a signal.
     pub code: i32,
     /// Standard output.
     pub out: String,
@@ -31,20 +31,20 @@ pub struct Output {
 }
 
 impl Output {
-    /// The output of a command that must have succeeded.
+    /// Expects the command to have succeeded and returns its standard output.
     pub fn ok(self) -> Result<String> {
         ensure!(self.code == 0, "exit code {}\n{}{}", self.code, self.out, self.err);
         Ok(self.out)
     }
 
-    /// Standard error of a command that must have failed.
+    /// Expects the command to have failed and returns its standard error.
     pub fn refused(self) -> Result<String> {
-        ensure!(self.code != 0, "it succeeded:\n{}", self.out);
+        ensure!(self.code != 0, "command succeeded unexpectedly:\n{}", self.out);
         Ok(self.err)
     }
 }
 
-/// How long kubectl is told to wait is a bound like any other: see [`patience`].
+/// Scales a `--timeout=Ns` argument like any other bound; see [`scaled_timeout`].
 fn with_patience(arg: &str) -> String {
     let seconds: Option<u64> =
         arg.strip_prefix("--timeout=").and_then(|time| time.strip_suffix('s')?.parse().ok());
@@ -55,7 +55,7 @@ fn with_patience(arg: &str) -> String {
 }
 
 impl Kubectl {
-    /// `version` is `1.36` or `1.32`.
+    /// Creates a wrapper for kubectl `version`, which is `1.36` or `1.32`.
     pub fn new(version: &str, kubeconfig: &Path) -> Result<Kubectl> {
         let folder = std::env::var_os("KUBECTL_DIR").map_or_else(
             || crate::cluster::target_folder().map(|target| target.join("kubectl")),
@@ -71,19 +71,19 @@ impl Kubectl {
         Ok(Kubectl { program, kubeconfig: kubeconfig.to_owned(), context: None, namespace: None })
     }
 
-    /// The same against one master only.
+    /// Returns a copy that connects only to `master`.
     #[must_use]
     pub fn at(&self, master: &str) -> Kubectl {
         Kubectl { context: Some(master.to_owned()), ..self.clone() }
     }
 
-    /// The same in a namespace.
+    /// Returns a copy that uses `namespace`.
     #[must_use]
     pub fn within(&self, namespace: &str) -> Kubectl {
         Kubectl { namespace: Some(namespace.to_owned()), ..self.clone() }
     }
 
-    /// A command that is not started yet, for those that go on.
+    /// Builds the command without starting it, for long-running invocations.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.arg("--kubeconfig").arg(&self.kubeconfig);
@@ -97,12 +97,12 @@ impl Kubectl {
         command
     }
 
-    /// Runs a command.
+    /// Runs kubectl to completion.
     pub fn run(&self, args: &[&str]) -> Result<Output> {
         self.run_with_input(args, "")
     }
 
-    /// Runs a command with something on its standard input.
+    /// Runs kubectl with `input` on standard input.
     pub fn run_with_input(&self, args: &[&str], input: &str) -> Result<Output> {
         let mut child = self
             .command(args)
@@ -110,9 +110,9 @@ impl Kubectl {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .context("kubectl cannot be started")?;
+            .context("failed to start kubectl")?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A command that does not read its input closes it: its answer counts, not ours.
+            // Ignore EPIPE: a command may exit without reading its input.
             let _ = stdin.write_all(input.as_bytes());
         }
         let output = child.wait_with_output()?;
@@ -123,24 +123,24 @@ impl Kubectl {
         })
     }
 
-    /// Runs a command that must succeed.
+    /// Runs kubectl, expects it to succeed, and returns its standard output.
     pub fn ok(&self, args: &[&str]) -> Result<String> {
         self.run(args)?.ok().with_context(|| format!("kubectl {}", args.join(" ")))
     }
 
-    /// Creates an empty ConfigMap. Who asks again finds it there if the answer was lost, and is content.
+    /// Creates an empty ConfigMap. Safe to retry: `AlreadyExists` counts as success.
     pub fn create_config_map(&self, name: &str) -> Result<()> {
         let said = self.run(&["create", "configmap", name])?;
         ensure!(said.code == 0 || said.err.contains("already exists"), "{}", said.err);
         Ok(())
     }
 
-    /// Applies manifests that must be accepted.
+    /// Applies `manifests` and expects them to be accepted.
     pub fn apply(&self, manifests: &str) -> Result<String> {
         self.run_with_input(&["apply", "-f", "-"], manifests)?.ok().context("kubectl apply")
     }
 
-    /// An object or a list as JSON.
+    /// Runs kubectl with `-o json` and parses the output.
     pub fn json(&self, args: &[&str]) -> Result<Value> {
         let text = self.ok(&[args, &["-o", "json"]].concat())?;
         Ok(serde_json::from_str(&text)?)

@@ -1,12 +1,12 @@
-//! What the end-to-end scenarios stand on: a cluster of the real binary, real kubectls, and a picture
-//! of the machine to compare.
+//! The end-to-end test framework: clusters of the real binary, real kubectl and etcdctl, fault injection and
+//! leak detection. The upstream counterpart is `k8s.io/kubernetes/test/e2e/framework`.
 //!
 //! # Invariants
-//! - A scenario sees the cluster only from outside: exit codes, output, HTTP.
-//! - Nothing waits a fixed time: [`eventually`] asks until it holds or the time is up.
+//! - Scenarios observe the cluster only from outside: exit codes, output and HTTP.
+//! - Scenarios poll with [`eventually`] instead of sleeping for a fixed time.
 //!
-//! # Deliberately absent
-//! No mocks, no test-only switches in the product.
+//! # Non-goals
+//! There are no mocks, and the product has no test-only switches.
 
 pub mod cluster;
 pub mod etcd;

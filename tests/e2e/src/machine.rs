@@ -1,4 +1,4 @@
-//! A picture of the machine: what a cluster must leave as it found it.
+//! Snapshots of host state, used to verify that a cluster leaves the host unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,8 +7,8 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-/// Kernel settings that somebody who routes packets or runs containers might change; of a folder, all in it.
-/// None that the kernel changes by itself, and none that comes with a module: modules stay loaded.
+/// Sysctls that routing or container software might change; a directory stands for all its entries. Excludes
+/// values that the kernel changes itself and those added by modules, which stay loaded.
 const SYSCTLS: [&str; 14] = [
     "net/ipv4/conf/all",
     "net/ipv4/conf/default",
@@ -26,37 +26,36 @@ const SYSCTLS: [&str; 14] = [
     "vm/panic_on_oom",
 ];
 
-/// Programs of ours and of containers: we know them by these names, by the folders that they are told to work
-/// in, or by their cgroup. What else begins and ends is the system's own affair.
+/// Process names that belong to a cluster. Its processes are also recognized by a directory on their command
+/// line or by their cgroup; all other processes are ignored.
 const PROGRAMS: [&str; 7] = ["xebec", "containerd", "runc", "pause", "busybox", "httpd", "docker-registry"];
 
-/// What container tools put into `/run` begins with one of these. The rest of it is the system's own, which leaves
-/// locks and notes there while it upgrades itself.
+/// Prefixes of the `/run` entries created by container tooling. Other entries belong to the system, which
+/// creates lock files there during upgrades.
 const RUN: [&str; 6] = ["xebec", "netns", "containerd", "runc", "cni", "kube"];
 
-/// Where the system mounts by itself: for who logs in, for its services, for media, and what is used for the first
-/// time.
+/// Mount points that the system manages: login sessions, service credentials, removable media and automounts.
 const MOUNTED_BY_OTHERS: [&str; 5] =
     ["/run/user/", "/run/credentials/", "/media/", "/mnt/", "/proc/sys/fs/binfmt_misc"];
 
-/// How the names of cgroups end that systemd makes for its units and takes away with them.
+/// Suffixes of the cgroups that systemd creates and removes with its units.
 const UNITS: [&str; 6] = [".slice", ".scope", ".service", ".socket", ".mount", ".swap"];
 
-/// What there was, by the command that tells it.
+/// Host state as sets of lines, keyed by category.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Picture {
     parts: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
-/// Looks at processes, mounts, namespaces, links, addresses, routes, rules, the packet filter,
-/// kernel settings, cgroups and the folders that container tools write to.
+/// Captures processes, mounts, namespaces, links, addresses, routes, rules, firewall rules, sysctls, cgroups
+/// and the directories that container tooling writes to.
 pub fn picture() -> Picture {
     let mut parts = BTreeMap::new();
     let mut command = |name, program: &str, args: &[&str]| {
         let output = Command::new(program).args(args).output();
         let text =
             output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        // Comments tell when they were written.
+        // Comment lines contain timestamps.
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         parts.insert(name, lines.map(without_counters).collect::<BTreeSet<String>>());
     };
@@ -70,7 +69,7 @@ pub fn picture() -> Picture {
     let folders = [std::env::temp_dir().join("xebec-").display().to_string(), "/run/xebec/".to_owned()];
     let ours = processes(&PROGRAMS, &folders, "/xebec-");
     parts.insert("processes", ours.iter().map(|(pid, name)| format!("{pid} {name}")).collect());
-    parts.insert("networks of processes", networks());
+    parts.insert("process network namespaces", networks());
     parts.insert("mounts", mounts());
     parts.insert("cgroups", cgroups());
     let of_tools = |name: &String| RUN.iter().any(|known| name.starts_with(known));
@@ -86,7 +85,7 @@ pub fn picture() -> Picture {
     Picture { parts }
 }
 
-/// Fails with what is there now and was not before, and what is missing.
+/// Compares two snapshots and returns an error that lists everything added or removed.
 pub fn compare(before: &Picture, after: &Picture) -> Result<()> {
     let mut differences = Vec::new();
     for (part, was) in &before.parts {
@@ -94,11 +93,11 @@ pub fn compare(before: &Picture, after: &Picture) -> Result<()> {
         differences.extend(is.difference(was).map(|line| format!("{part}: left behind: {line}")));
         differences.extend(was.difference(is).map(|line| format!("{part}: missing: {line}")));
     }
-    ensure!(differences.is_empty(), "the machine is not as it was:\n{}", differences.join("\n"));
+    ensure!(differences.is_empty(), "host state changed:\n{}", differences.join("\n"));
     Ok(())
 }
 
-/// Packet counters and times change by themselves.
+/// Strips packet counters and lifetimes, which change on their own.
 fn without_counters(line: &str) -> String {
     let mut before = "";
     let words = line.split_whitespace().filter(|word| {
@@ -116,7 +115,7 @@ fn entries(folder: &str) -> BTreeSet<String> {
         .unwrap_or_default()
 }
 
-/// The values of a setting, or of all in a folder.
+/// Returns the value of a sysctl, or of every sysctl in a directory.
 fn sysctls(name: &str) -> Vec<String> {
     let path = Path::new("/proc/sys").join(name);
     let below = entries(&path.display().to_string()).into_iter().map(|one| path.join(one));
@@ -129,8 +128,8 @@ fn pids() -> impl Iterator<Item = String> {
     entries("/proc").into_iter().filter(|name| name.parse::<u32>().is_ok())
 }
 
-/// The pids and names of the processes with such a name, with such a folder in their command line, or in such a
-/// cgroup.
+/// Returns the PIDs and names of processes that match one of `names`, have one of `dirs` on their command
+/// line, or are in `cgroup`.
 pub(crate) fn processes(names: &[&str], folders: &[String], cgroup: &str) -> BTreeMap<String, String> {
     pids()
         .filter_map(|pid| {
@@ -138,7 +137,7 @@ pub(crate) fn processes(names: &[&str], folders: &[String], cgroup: &str) -> BTr
             let text = |file: &str| String::from_utf8_lossy(&read(file)).into_owned();
             let (name, command) = (text("comm"), text("cmdline"));
             let name = name.trim();
-            // One that has ended and waits for its parent, which may be the machine's own init, is gone.
+            // A zombie counts as exited; its parent may be the host's init.
             let ended = text("stat").contains(") Z ");
             let ours = names.iter().any(|known| name.starts_with(known))
                 || folders.iter().any(|folder| command.contains(folder.as_str()))
@@ -148,8 +147,8 @@ pub(crate) fn processes(names: &[&str], folders: &[String], cgroup: &str) -> BTr
         .collect()
 }
 
-/// The network namespaces that processes are in, named or not, if they lead somewhere: those that the system
-/// gives a service to keep it from the network have no such link.
+/// Returns the network namespaces, named or not, that contain a process and an `eth0`. This excludes the
+/// loopback-only namespaces that systemd creates for `PrivateNetwork=` services.
 fn networks() -> BTreeSet<String> {
     let leads_somewhere = |pid: &String| {
         let links = fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
@@ -168,10 +167,10 @@ fn mounts() -> BTreeSet<String> {
     points.filter(|point| !by_others(point)).map(str::to_owned).collect()
 }
 
-/// The groups at the top of each hierarchy, but for units.
+/// Returns the top-level cgroups of each hierarchy, except systemd units.
 fn cgroups() -> BTreeSet<String> {
     let top = Path::new("/sys/fs/cgroup");
-    // The second version has one hierarchy, the first has one for each controller.
+    // cgroup v2 has a single hierarchy; v1 has one per controller.
     let hierarchies: Vec<PathBuf> = if top.join("cgroup.controllers").exists() {
         vec![top.to_owned()]
     } else {

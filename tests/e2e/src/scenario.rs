@@ -1,7 +1,6 @@
-//! Running scenarios one after the other, by name, and telling how they went.
+//! The scenario runner: filters scenarios by name, runs them in order and reports the results.
 //!
-//! With `ACCEPTANCE=FILE` in the environment the numbers are the large ones, and a report is written
-//! to the file.
+//! Setting `ACCEPTANCE=FILE` selects the full-size parameters and writes a Markdown report to `FILE`.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -14,35 +13,35 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// One story with its outcome.
+/// An end-to-end test case.
 pub struct Scenario {
-    /// `kernel::conflict`.
+    /// The name, such as `api::rbac_is_enforced`.
     pub name: &'static str,
-    /// Tells it.
+    /// The test body.
     pub run: fn() -> Result<()>,
 }
 
-/// Where more patience than asked for ends.
+/// Upper limit to which [`scaled_timeout`] extends a timeout.
 const LONGEST_PATIENCE: Duration = Duration::from_secs(300);
 
-/// What scenarios measured, for the report.
+/// Measurements recorded by the running scenario.
 static NOTES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Whether Ctrl-C or SIGTERM came.
+/// Whether SIGINT or SIGTERM was received.
 static ASKED_TO_END: AtomicBool = AtomicBool::new(false);
-/// What a shell answers for a program that Ctrl-C ended.
+/// The conventional exit code of a process interrupted by SIGINT.
 const ENDED_BY_SIGNAL: i32 = 130;
-/// Of an error, a report tells so many characters.
+/// Maximum length of an error message in the report, in characters.
 const REASON_CHARS_MAX: usize = 300;
 
-/// Fails once Ctrl-C or SIGTERM came. A scenario that passes this on ends as after any other failure, and
-/// takes its clusters down.
+/// Returns an error once SIGINT or SIGTERM has been received. Propagating it fails the scenario, which tears
+/// down its clusters.
 pub fn go_on() -> Result<()> {
     ensure!(!ASKED_TO_END.load(Ordering::Relaxed), "interrupted");
     Ok(())
 }
 
-/// Hears signals on a thread of its own, which ends with the process. The second one ends the process at once.
+/// Handles signals on a thread that lives as long as the process. A second signal exits immediately.
 fn hear_signals() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut interrupt, mut terminate) = {
@@ -65,35 +64,34 @@ fn hear_signals() -> Result<()> {
     Ok(())
 }
 
-/// Notes a figure under the running scenario.
+/// Records a measurement for the running scenario.
 pub fn note(text: impl Into<String>) {
     NOTES.lock().unwrap_or_else(PoisonError::into_inner).push(text.into());
 }
 
-/// How often a scenario repeats itself: `quick` times in `make test`, `thorough` times in
-/// `make acceptance`.
+/// Returns the iteration count: `quick` in `make test`, `thorough` in `make acceptance`.
 pub fn rounds(quick: usize, thorough: usize) -> usize {
     if is_acceptance() { thorough } else { quick }
 }
 
-/// How long a scenario waits for what should take no longer than `bound`. `make acceptance` holds it to
-/// that; `make test`, which runs on machines that stall for seconds, only says that it happens at all.
+/// Returns the timeout for an operation that should finish within `bound`. `make acceptance` enforces the
+/// bound itself; `make test` extends it, because shared CI hosts can stall for seconds.
 pub fn patience(bound: Duration) -> Duration {
     if is_acceptance() { bound } else { (bound * 6).min(bound.max(LONGEST_PATIENCE)) }
 }
 
-/// Whether this is a run of `make acceptance`.
+/// Returns whether this is an acceptance run.
 pub fn is_acceptance() -> bool {
     std::env::var_os("ACCEPTANCE").is_some()
 }
 
-/// Where a file goes that belongs to the report of a run of `make acceptance`; nowhere in other runs.
+/// Returns the path for an attachment to the acceptance report, or `None` outside acceptance runs.
 pub fn report_file(name: &str) -> Option<PathBuf> {
     let table = PathBuf::from(std::env::var_os("ACCEPTANCE")?);
     Some(table.with_file_name(name))
 }
 
-/// The middle and the largest of durations, in milliseconds, as text.
+/// Formats the median and the maximum of `durations` in milliseconds.
 pub fn p50_and_max(durations: &[Duration]) -> String {
     let mut sorted: Vec<u128> = durations.iter().map(Duration::as_millis).collect();
     sorted.sort_unstable();
@@ -103,8 +101,8 @@ pub fn p50_and_max(durations: &[Duration]) -> String {
     }
 }
 
-/// Runs the scenarios whose name contains one of the command line's words (all, without words), in
-/// order. Understands `--list`; ignores other flags of cargo's own test runner.
+/// Runs, in order, the scenarios whose name contains one of the command-line filters, or all if there is
+/// none. Supports `--list` and ignores other libtest flags.
 pub fn run_all(scenarios: &[Scenario]) -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with("--")).collect();
     let mut out = std::io::stdout();
@@ -119,7 +117,7 @@ pub fn run_all(scenarios: &[Scenario]) -> ExitCode {
     });
     let (mut passed, mut failed) = (0, 0);
     if let Err(error) = hear_signals() {
-        let _ = writeln!(out, "an interrupted run will leave its clusters behind: {error:#}");
+        let _ = writeln!(out, "failed to install signal handlers; an interrupted run will leak its clusters: {error:#}");
     }
     let mut report = String::from("| scenario | verdict | seconds | figures |\n|---|---|---|---|\n");
     for scenario in chosen {
@@ -154,14 +152,14 @@ pub fn run_all(scenarios: &[Scenario]) -> ExitCode {
     if let Some(path) = std::env::var_os("ACCEPTANCE") {
         let _ = writeln!(report, "\n{passed} passed, {failed} failed.");
         if let Err(error) = std::fs::write(&path, report) {
-            let _ = writeln!(out, "the report {} cannot be written: {error}", path.display());
+            let _ = writeln!(out, "failed to write report {}: {error}", path.display());
             failed += 1;
         }
     }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// A text on one line, its beginning if it is long.
+/// Collapses `text` to a single line of bounded length.
 fn in_short(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
     match line.char_indices().nth(REASON_CHARS_MAX) {
@@ -170,8 +168,7 @@ fn in_short(text: &str) -> String {
     }
 }
 
-/// Asks until the answer is `Ok`, at most for the [`patience`] that goes with `bound`; then the last
-/// answer's error tells why.
+/// Polls `condition` until it returns `Ok`. After the [`scaled_timeout`] of `bound`, returns its last error.
 pub fn eventually<T>(what: &str, bound: Duration, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
     let wait = patience(bound);
     let started = Instant::now();
@@ -179,7 +176,7 @@ pub fn eventually<T>(what: &str, bound: Duration, mut ask: impl FnMut() -> Resul
         match ask() {
             Ok(answer) => return Ok(answer),
             Err(error) if started.elapsed() >= wait => {
-                return Err(error).with_context(|| format!("{what}: not within {} s", wait.as_secs_f64()));
+                return Err(error).with_context(|| format!("timed out after {} s waiting until {what}", wait.as_secs_f64()));
             }
             Err(_) => {
                 go_on().with_context(|| what.to_owned())?;

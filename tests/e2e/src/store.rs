@@ -1,4 +1,4 @@
-//! Members of `xebec store`, with TLS and client certificates, and real etcdctl against them.
+//! A cluster of `xebec store` processes with mutual TLS, driven by the real etcdctl.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,25 +18,25 @@ use crate::kubectl::Output;
 use crate::scenario::eventually;
 use crate::{etcd, host};
 
-/// How long a cluster may take until all members answer.
+/// Maximum wait for all members to become healthy.
 const READY: Duration = Duration::from_secs(20);
 
-/// A cluster of the store alone; it ends, and its folder goes, when this is dropped.
+/// A standalone store cluster. Dropping it kills the members and deletes their temporary directory.
 pub struct Stores {
     dir: Dir,
     etcdctl: PathBuf,
     members: Vec<Store>,
-    /// Without TLS, for clients that only count.
+    /// Disables TLS, for load generators.
     plain: bool,
-    /// Flags that every member has besides.
+    /// Extra flags for every member.
     flags: Vec<String>,
-    /// Who asks, as `name:password`; nobody, or the name in the certificate, if it is empty.
+    /// Client credentials as `name:password`. If empty, the client certificate identifies the user.
     pub user: String,
 }
 
-/// A URL with a port of this machine that was free a moment ago; nobody else here asks for ports in such a hurry.
+/// Returns a loopback URL whose port was free a moment ago.
 pub(crate) fn free_url(scheme: &str) -> Result<String> {
-    // The system may name a port again on which nobody listens yet.
+    // The kernel may return the same port again until something listens on it.
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
@@ -46,10 +46,10 @@ pub(crate) fn free_url(scheme: &str) -> Result<String> {
     }
 }
 
-/// The folder of all members.
+/// The parent of all members' data directories.
 struct Dir {
     path: PathBuf,
-    // Held for its Drop, which deletes the folder; none if it is somebody else's.
+    // Deletes the directory on drop; `None` if the caller owns it.
     _own: Option<tempfile::TempDir>,
 }
 
@@ -59,17 +59,17 @@ impl Dir {
     }
 }
 
-/// One member.
+/// A member process.
 struct Store {
     name: String,
     client: String,
     peer: String,
-    /// What it runs, if that is not simply the binary under test.
+    /// The release to run, or `None` for the binary under test.
     release: Option<Release>,
     child: Option<Child>,
 }
 
-/// What a member may run: a binary, with the features of the store up to a level.
+/// A binary and the highest store feature level that it may use.
 #[derive(Clone, Debug)]
 pub struct Release {
     binary: PathBuf,
@@ -77,31 +77,31 @@ pub struct Release {
 }
 
 impl Release {
-    /// The binary under test.
+    /// Returns the binary under test.
     pub fn present() -> Result<Release> {
         Release::of(binary()?)
     }
 
-    /// An earlier one, if `$XEBEC_PREVIOUS` names its binary.
+    /// Returns the earlier release named by `$XEBEC_PREVIOUS`, if set.
     pub fn previous() -> Result<Option<Release>> {
         let Some(binary) = std::env::var_os("XEBEC_PREVIOUS").map(PathBuf::from) else { return Ok(None) };
-        ensure!(binary.exists(), "XEBEC_PREVIOUS names {}, which is not there", binary.display());
+        ensure!(binary.exists(), "XEBEC_PREVIOUS={} does not exist", binary.display());
         Release::of(binary).map(Some)
     }
 
-    /// The same binary, which reads no more than another release.
+    /// Returns the same binary, capped at the feature level of `other`.
     #[must_use]
     pub fn up_to(&self, other: &Release) -> Release {
         Release { level: self.level.min(other.level), ..self.clone() }
     }
 
-    /// The same binary, a feature level below.
+    /// Returns the same binary, capped one feature level lower.
     #[must_use]
     pub fn below(&self) -> Release {
         Release { level: (self.level - 1).max(1), ..self.clone() }
     }
 
-    /// A binary with all that it has, which it tells who asks for more.
+    /// Determines a binary's highest feature level from the error it prints for an unsupported level.
     fn of(binary: PathBuf) -> Result<Release> {
         let (folder, client, peer) = (tempfile::tempdir()?, free_url("http")?, free_url("http")?);
         let mut command = Command::new(&binary);
@@ -112,7 +112,7 @@ impl Release {
         let levels = said.split_once("this release has the levels 1 to ").map(|(_, newest)| newest);
         let level =
             levels.and_then(|newest| newest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok());
-        let level = level.with_context(|| format!("{} tells no feature levels: {said}", binary.display()))?;
+        let level = level.with_context(|| format!("{} did not report its feature levels: {said}", binary.display()))?;
         Ok(Release { binary, level })
     }
 }
@@ -140,7 +140,7 @@ impl Store {
 }
 
 impl Stores {
-    /// Starts `count` members that begin a cluster together, and waits until all are well.
+    /// Bootstraps a cluster of `count` members and waits until all are healthy.
     pub fn start(count: usize) -> Result<Stores> {
         let own = tempfile::Builder::new().prefix("xebec-store-").tempdir()?;
         write_certificates(own.path())?;
@@ -148,12 +148,12 @@ impl Stores {
         Stores::start_all(dir, count, false, &[], None)
     }
 
-    /// The same without TLS in a folder of the caller's, with these flags besides.
+    /// Like [`StoreCluster::start`], but without TLS, in `dir` and with extra `flags`.
     pub fn start_plain(dir: &Path, count: usize, flags: &[&str]) -> Result<Stores> {
         Stores::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, None)
     }
 
-    /// The same of a certain release.
+    /// Like [`StoreCluster::start_plain`], but runs `release`.
     pub fn start_release(dir: &Path, count: usize, flags: &[&str], release: &Release) -> Result<Stores> {
         Stores::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, Some(release))
     }
@@ -180,7 +180,7 @@ impl Stores {
         Ok(stores)
     }
 
-    /// Starts all members anew on a copy of their folder; those that run become ghosts, and end.
+    /// Kills all members and restarts them from `dir`, a copy of their directory.
     pub fn move_to(&mut self, dir: &Path) -> Result<()> {
         self.members.iter_mut().for_each(Store::kill);
         self.dir = Dir { path: dir.to_owned(), _own: None };
@@ -190,30 +190,30 @@ impl Stores {
         self.wait_ready()
     }
 
-    /// The pid of a member that runs.
+    /// Returns the PID of a running member.
     pub fn process(&self, name: &str) -> Result<u32> {
-        let child = self.members[self.position(name)?].child.as_ref().context("it was not started")?;
+        let child = self.members[self.position(name)?].child.as_ref().context("the member is not running")?;
         Ok(child.id())
     }
 
-    /// Stops a member, and returns when none of its threads runs any more.
+    /// Pauses a member and waits until all its threads have stopped.
     pub fn pause(&self, name: &str) -> Result<()> {
         host::pause(self.process(name)?)
     }
 
-    /// Waits until every member answers that it is well.
+    /// Waits until every member reports healthy.
     pub fn wait_ready(&self) -> Result<()> {
-        eventually("the members are well", READY, || self.ctl(&["endpoint", "health"])?.ok().map(drop))
+        eventually("all members are healthy", READY, || self.ctl(&["endpoint", "health"])?.ok().map(drop))
     }
 
-    /// Gives a member another URL for the other members, at which it listens from its next start on; returns that.
+    /// Assigns a new peer URL to a member, effective at its next start, and returns it.
     pub fn move_peer(&mut self, name: &str) -> Result<String> {
         let (n, url) = (self.position(name)?, free_url(if self.plain { "http" } else { "https" })?);
         self.members[n].peer.clone_from(&url);
         Ok(url)
     }
 
-    /// Gives a member that is not started yet a name and addresses; returns its peer URL.
+    /// Allocates addresses for a new member without starting it, and returns its peer URL.
     pub fn prepare(&mut self, name: &str) -> Result<String> {
         let member = Store::new(name, if self.plain { "http" } else { "https" })?;
         let peer = member.peer.clone();
@@ -227,30 +227,30 @@ impl Stores {
         self.spawn(n, "existing")
     }
 
-    /// Kills a member as `kill -9` does.
+    /// Kills a member with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
         let n = self.position(name)?;
         self.members[n].kill();
         Ok(())
     }
 
-    /// The data folder of a member.
+    /// Returns a member's data directory.
     pub fn data(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Waits until a member's process has ended by itself, and returns all that it ever said.
+    /// Waits until a member exits on its own and returns its complete log.
     pub fn ended(&mut self, name: &str) -> Result<String> {
         let n = self.position(name)?;
-        let child = self.members[n].child.as_mut().context("it was not started")?;
-        eventually("the member ends", READY, || {
-            child.try_wait()?.map(drop).with_context(|| format!("{name} still runs"))
+        let child = self.members[n].child.as_mut().context("the member is not running")?;
+        eventually("the member exits", READY, || {
+            child.try_wait()?.map(drop).with_context(|| format!("{name} is still running"))
         })?;
         self.members[n].child = None;
         Ok(fs::read_to_string(self.dir.path().join(format!("{name}.log")))?)
     }
 
-    /// The id of a member, as the cluster has it and etcdctl takes it.
+    /// Returns a member's ID in hexadecimal, as etcdctl expects it.
     pub fn id(&self, name: &str) -> Result<String> {
         let members = self.json(&["member", "list"])?;
         let found = members["members"].as_array().into_iter().flatten().find(|m| m["name"] == name);
@@ -258,7 +258,7 @@ impl Stores {
         id.map(|id| format!("{id:x}")).with_context(|| format!("{name} is not listed in {members}"))
     }
 
-    /// Adds a prepared member, starts it, and waits until it votes.
+    /// Adds a prepared member, starts it, and waits until it is a voter.
     pub fn grow(&mut self, name: &str) -> Result<()> {
         let others: Vec<&Store> = self.members.iter().filter(|member| member.child.is_some()).collect();
         let endpoints: Vec<&str> = others.iter().map(|member| member.client.as_str()).collect();
@@ -266,12 +266,12 @@ impl Stores {
         let peer = self.members[self.position(name)?].peer.clone();
         eventually("the member is added", READY, || {
             let said = self.ctl_with(&endpoints, &["member", "add", name, "--peer-urls", &peer], "")?;
-            // Or it was, and the answer was lost.
+            // An earlier attempt may have succeeded without its response arriving.
             ensure!(said.code == 0 || said.err.contains("Peer URLs already exists"), "{said:?}");
             Ok(())
         })?;
         self.join(name)?;
-        eventually("the member votes", READY, || {
+        eventually("the member is a voter", READY, || {
             let status =
                 self.ctl_with(self.endpoint(name)?, &["endpoint", "status", "-w", "json"], "")?.ok()?;
             ensure!(!status.contains("\"isLearner\":true"), "{status}");
@@ -279,8 +279,8 @@ impl Stores {
         })
     }
 
-    /// Removes a member by its id, which is asked of these endpoints. Where the machine stands still for a moment, the
-    /// others seem to be away, and it is refused.
+    /// Removes a member by ID through `endpoints`. Retries, because after a host stall the other members
+    /// briefly appear unreachable and the request is rejected.
     pub fn remove(&self, endpoints: &str, id: &str) -> Result<()> {
         eventually("the member is removed", READY, || {
             let said = self.ctl_with(endpoints, &["member", "remove", id], "")?;
@@ -290,7 +290,7 @@ impl Stores {
         })
     }
 
-    /// Kills a member, and starts it again with another release; returns when all are well.
+    /// Restarts a member with another release and waits until the cluster is healthy.
     pub fn exchange(&mut self, name: &str, release: &Release) -> Result<()> {
         let n = self.position(name)?;
         self.members[n].kill();
@@ -299,13 +299,13 @@ impl Stores {
         self.wait_ready()
     }
 
-    /// Starts a killed member again.
+    /// Restarts a killed member.
     pub fn restart(&mut self, name: &str) -> Result<()> {
         let n = self.position(name)?;
         self.spawn(n, "new")
     }
 
-    /// Kills a member for good: it is no longer asked.
+    /// Kills a member and drops it from the client endpoints.
     pub fn forget(&mut self, name: &str) -> Result<()> {
         let n = self.position(name)?;
         self.members[n].kill();
@@ -315,7 +315,7 @@ impl Stores {
 
     fn position(&self, name: &str) -> Result<usize> {
         let found = self.members.iter().position(|member| member.name == name);
-        found.ok_or_else(|| anyhow!("there is no member {name}"))
+        found.ok_or_else(|| anyhow!("unknown member {name}"))
     }
 
     fn spawn(&mut self, n: usize, state: &str) -> Result<()> {
@@ -352,41 +352,41 @@ impl Stores {
             }
         }
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        member.child = Some(child.context("xebec store cannot be started")?);
+        member.child = Some(child.context("failed to start xebec store")?);
         Ok(())
     }
 
-    /// The clients' URLs of all members, separated by commas.
+    /// Returns the client URLs of all members, separated by commas.
     pub fn endpoints(&self) -> String {
         let urls: Vec<&str> = self.members.iter().map(|member| member.client.as_str()).collect();
         urls.join(",")
     }
 
-    /// The client URL of one member.
+    /// Returns a member's client URL.
     pub fn endpoint(&self, name: &str) -> Result<&str> {
         Ok(&self.members[self.position(name)?].client)
     }
 
-    /// The URL at which the others reach a member.
+    /// Returns a member's peer URL.
     pub fn peer(&self, name: &str) -> Result<&str> {
         Ok(&self.members[self.position(name)?].peer)
     }
 
-    /// The folder with `ca.crt`, `client.crt` and `client.key`.
+    /// Returns the directory that holds `ca.crt`, `client.crt` and `client.key`.
     pub fn folder(&self) -> &Path {
         self.dir.path()
     }
 
-    /// etcdctl with these arguments, against all members; what it says, and its exit code.
+    /// Runs etcdctl against all members.
     pub fn ctl(&self, args: &[&str]) -> Result<Output> {
         self.ctl_with(&self.endpoints(), args, "")
     }
 
-    /// etcdctl against some endpoints, with input.
+    /// Runs etcdctl against `endpoints` with `input` on standard input.
     pub fn ctl_with(&self, endpoints: &str, args: &[&str], input: &str) -> Result<Output> {
         let mut child = self.ctl_command(endpoints, args).stdin(Stdio::piped()).spawn()?;
-        let mut stdin = child.stdin.take().context("etcdctl has no input")?;
-        // One that does not read its input has ended already.
+        let mut stdin = child.stdin.take().context("etcdctl has no stdin")?;
+        // Ignore EPIPE: a command may exit without reading its input.
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
         let output = child.wait_with_output()?;
@@ -397,7 +397,7 @@ impl Stores {
         })
     }
 
-    /// The command, to be started.
+    /// Builds an etcdctl command without starting it.
     pub fn ctl_command(&self, endpoints: &str, args: &[&str]) -> Command {
         let dir = self.dir.path();
         let mut command = Command::new(&self.etcdctl);
@@ -414,18 +414,18 @@ impl Stores {
         command
     }
 
-    /// The answer of etcdctl in JSON.
+    /// Runs etcdctl with `-w json` and parses the output.
     pub fn json(&self, args: &[&str]) -> Result<Value> {
         let out = self.ctl(&[args, &["-w", "json"]].concat())?.ok()?;
-        serde_json::from_str(&out).with_context(|| format!("{args:?} answered {out}"))
+        serde_json::from_str(&out).with_context(|| format!("{args:?} printed {out}"))
     }
 
-    /// What etcdctl prints, which must have succeeded.
+    /// Runs etcdctl, expects it to succeed, and returns its standard output.
     pub fn ok(&self, args: &[&str]) -> Result<String> {
         self.ctl(args)?.ok().with_context(|| format!("etcdctl {args:?}"))
     }
 
-    /// Checks that etcdctl fails, and says so.
+    /// Runs etcdctl and expects it to fail with an error that contains `expected`.
     pub fn refused(&self, args: &[&str], expected: &str) -> Result<()> {
         let said = self.ctl(args)?.refused().with_context(|| format!("etcdctl {args:?}"))?;
         ensure!(said.contains(expected), "etcdctl {args:?}: expected {expected:?} in:\n{said}");
@@ -433,7 +433,7 @@ impl Stores {
     }
 }
 
-/// An authority, a certificate for all members and one for clients.
+/// Writes a CA certificate, one certificate shared by all members, and a client certificate.
 fn write_certificates(dir: &Path) -> Result<()> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();

@@ -1,9 +1,9 @@
-//! Clients of the store alone that keep account: of what was acknowledged at which revision, and of what
-//! a watcher is told.
+//! A load generator for the standalone store that records acknowledged writes and watch events.
 //!
-//! Each writer has a pair of keys and puts the same number into both in one transaction, one more each
-//! time. So afterwards it can be said of every number: acknowledged ones are there, at their revision and
-//! once; others are there wholly or not at all; and none is told twice or out of order.
+//! Each writer owns a pair of keys and sets both to an increasing counter in one transaction. The check then
+//! verifies that every acknowledged value appears exactly once at its acknowledged revision, that
+//! unacknowledged transactions applied atomically or not at all, and that the watch has no duplicate or
+//! reordered event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,25 +15,25 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// What all keys begin with.
+/// The prefix of all keys.
 const PREFIX: &str = "pair/";
-/// A request that is not answered by then may or may not have happened.
+/// Request timeout. The outcome of a request that times out is unknown.
 const ANSWER: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What one writer knows.
+/// The history of one writer.
 #[derive(Clone, Debug, Default)]
 struct Account {
-    /// The numbers that were acknowledged, and at which revision.
+    /// Acknowledged counter values and their revisions.
     acknowledged: BTreeMap<u64, i64>,
-    /// The last number that was sent.
+    /// The last counter value sent.
     sent: u64,
 }
 
-/// One change that a watcher was told: key, number and revision.
+/// A watch event: key, counter value and revision.
 type Change = (String, u64, i64);
 
-/// Writers and a watcher that go on while members die.
+/// Writers and a watcher that keep running while members fail.
 pub struct Load {
     runtime: Runtime,
     accounts: Arc<Mutex<BTreeMap<usize, Account>>>,
@@ -54,7 +54,7 @@ async fn connect(endpoints: &[String]) -> Result<Client> {
 }
 
 impl Load {
-    /// Starts so many writers, and one watcher, at these endpoints.
+    /// Starts `writers` writers and one watcher against `endpoints`.
     pub fn start(endpoints: &str, writers: usize) -> Result<Load> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let mut load = Load {
@@ -71,7 +71,7 @@ impl Load {
         Ok(load)
     }
 
-    /// Lets so many writers go on where they ended.
+    /// Resumes `writers` writers from their last counter values.
     pub fn go_on(&mut self, writers: usize) {
         self.stop = CancellationToken::new();
         for writer in 0..writers {
@@ -84,38 +84,38 @@ impl Load {
         }
     }
 
-    /// How many writes have been acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     pub fn acknowledged(&self) -> usize {
         lock(&self.accounts).values().map(|account| account.acknowledged.len()).sum()
     }
 
-    /// Ends the writers. What was on its way may or may not have happened.
+    /// Stops the writers. The outcome of in-flight requests is unknown.
     pub fn end_writing(&mut self) {
         self.stop.cancel();
         self.runtime.block_on(async { while self.writers.join_next().await.is_some() {} });
     }
 
-    /// Checks what there is against what was acknowledged, on each endpoint by itself, and waits until the
-    /// watcher has been told all of it. Returns how many acknowledged writes were found.
+    /// Verifies each endpoint's data against the acknowledged writes, then waits for and verifies the watch
+    /// events. Returns the number of acknowledged writes.
     pub fn check(&mut self, told_within: Duration) -> Result<usize> {
         let accounts = lock(&self.accounts).clone();
         for endpoint in &self.endpoints {
             self.runtime
                 .block_on(check_keys(endpoint, &accounts))
-                .with_context(|| format!("what {endpoint} serves"))?;
+                .with_context(|| format!("data served by {endpoint}"))?;
         }
         let last = accounts.values().filter_map(|account| account.acknowledged.values().max()).max();
         let deadline = Instant::now() + told_within;
         while lock(&self.told).last().map(|(_, _, revision)| *revision) < last.copied() {
             if let Some(ended) = self.watcher.try_join_next() {
                 ended?.context("the watcher")?;
-                bail!("the watcher ended");
+                bail!("the watcher stopped");
             }
-            ensure!(Instant::now() < deadline, "the watcher was not told revision {last:?} in time");
+            ensure!(Instant::now() < deadline, "timed out waiting for the watch event of revision {last:?}");
             std::thread::sleep(PAUSE);
         }
         let told = lock(&self.told).clone();
-        check_told(&told, &accounts).context("what the watcher was told")?;
+        check_told(&told, &accounts).context("watch events")?;
         Ok(accounts.values().map(|account| account.acknowledged.len()).sum())
     }
 }
@@ -127,7 +127,7 @@ fn keys(writer: usize) -> [String; 2] {
 async fn write(writer: usize, endpoints: Vec<String>, accounts: Arc<Mutex<BTreeMap<usize, Account>>>) {
     let [a, b] = keys(writer);
     loop {
-        // A client whose connection is to a dead member makes a new one.
+        // Reconnect, in case the previous member is down.
         let Ok(mut client) = connect(&endpoints).await else {
             tokio::time::sleep(PAUSE).await;
             continue;
@@ -155,7 +155,7 @@ async fn write(writer: usize, endpoints: Vec<String>, accounts: Arc<Mutex<BTreeM
     }
 }
 
-/// Watches from the first revision on; after a broken connection, from behind what it was told last.
+/// Watches from revision 1 and resumes after the last received revision when the connection breaks.
 async fn watch(endpoints: Vec<String>, told: Arc<Mutex<Vec<Change>>>) -> Result<()> {
     let mut next = 1;
     loop {
@@ -168,7 +168,7 @@ async fn watch(endpoints: Vec<String>, told: Arc<Mutex<Vec<Change>>>) -> Result<
         while let Ok(Some(answer)) = stream.message().await {
             ensure!(answer.compact_revision() == 0, "revisions from {next} on are compacted");
             for event in answer.events() {
-                let kv = event.kv().context("an event has a key")?;
+                let kv = event.kv().context("event without a key")?;
                 let change = (kv.key_str()?.to_owned(), kv.value_str()?.parse()?, kv.mod_revision());
                 next = change.2 + 1;
                 lock(&told).push(change);
@@ -189,7 +189,7 @@ async fn check_keys(endpoint: &str, accounts: &BTreeMap<usize, Account>) -> Resu
     }
     for (writer, account) in accounts {
         let [a, b] = keys(*writer).map(|key| there.get(&key).copied());
-        ensure!(a == b, "writer {writer}: one transaction is there by half: {a:?} and {b:?}");
+        ensure!(a == b, "writer {writer}: transaction applied partially: {a:?} and {b:?}");
         let last = account.acknowledged.last_key_value().map(|(number, revision)| (*number, *revision));
         let kept = match (a, last) {
             (found, Some(last)) if found == Some(last) => true,
@@ -198,31 +198,31 @@ async fn check_keys(endpoint: &str, accounts: &BTreeMap<usize, Account>) -> Resu
             }
             (None, last) => last.is_none(),
         };
-        ensure!(kept, "writer {writer}: {last:?} was acknowledged last, {a:?} is there");
+        ensure!(kept, "writer {writer}: last acknowledged {last:?}, found {a:?}");
     }
     Ok(())
 }
 
-/// Revisions rise, both halves of a transaction come together, and what was acknowledged was told once, at
-/// the revision that was acknowledged.
+/// Checks that revisions never decrease, that both keys of a transaction arrive together, and that each
+/// acknowledged write was delivered once, at its acknowledged revision.
 fn check_told(told: &[Change], accounts: &BTreeMap<usize, Account>) -> Result<()> {
-    ensure!(told.is_sorted_by_key(|(_, _, revision)| revision), "revisions were told out of order");
+    ensure!(told.is_sorted_by_key(|(_, _, revision)| revision), "events were delivered out of order");
     let mut seen: BTreeMap<&str, BTreeMap<u64, i64>> = BTreeMap::new();
     let mut once = BTreeSet::new();
     for (key, number, revision) in told {
-        ensure!(once.insert((key, number)), "{key} = {number} was told twice, the second time at {revision}");
+        ensure!(once.insert((key, number)), "{key} = {number} was delivered twice, the second time at {revision}");
         seen.entry(key).or_default().insert(*number, *revision);
     }
     let nothing = BTreeMap::new();
     for (writer, account) in accounts {
         let [a, b] = keys(*writer);
         let [a, b] = [a, b].map(|key| seen.get(key.as_str()).unwrap_or(&nothing).clone());
-        ensure!(a == b, "writer {writer}: transactions were told by half");
+        ensure!(a == b, "writer {writer}: transactions were delivered partially");
         for (number, revision) in &account.acknowledged {
             let at = a.get(number);
             ensure!(
                 at == Some(revision),
-                "writer {writer}: {number} was acknowledged at {revision}, and told at {at:?}"
+                "writer {writer}: {number} was acknowledged at {revision} but delivered at {at:?}"
             );
         }
     }

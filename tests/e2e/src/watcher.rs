@@ -1,4 +1,4 @@
-//! A kube-rs watcher that knows every master's URL, and clients that write while masters die.
+//! kube-rs watchers and concurrent writers that verify watch continuity across master failures.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,42 +18,42 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Cluster, Kubectl, eventually};
 
-/// What the watched objects' names begin with.
+/// The name prefix of the watched objects.
 const PREFIX: &str = "watched-";
 const OBJECTS: usize = 5;
 const CONNECT_WAIT: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long after the last write everything must have been told.
+/// Maximum delay between the last write and its delivery to all watchers.
 const TOLD_WAIT: Duration = Duration::from_secs(20);
 
-/// One change: the object and its resourceVersion.
+/// An object name and its resourceVersion.
 type Change = (String, u64);
 
-/// What a watcher was told.
+/// The events that a watcher has received.
 #[derive(Default)]
 struct Told {
-    /// How often it listed.
+    /// The number of completed lists.
     lists: usize,
     changes: Vec<Change>,
 }
 
-/// kube-rs watchers of one namespace's ConfigMaps that know all masters, and writers of them. One
-/// watcher follows the leader lease, the other stays where it is until that master dies.
+/// Two watchers of one namespace's ConfigMaps, each configured with all masters. One follows the leader
+/// lease; the other stays with its master until that master fails.
 pub struct Watchers {
     runtime: Runtime,
     cluster: Arc<Cluster>,
     namespace: String,
     told: Vec<(&'static str, Arc<Mutex<Told>>)>,
-    /// Up to which resourceVersion all is compared already.
+    /// The resourceVersion up to which events have been verified.
     compared: u64,
-    // Both end with this.
+    // Both are shut down on drop.
     _connections: Vec<Connection>,
     _tasks: JoinSet<()>,
 }
 
 impl Watchers {
-    /// Starts them; they have listed when this returns.
+    /// Starts the watchers and waits for their initial list.
     pub fn start(cluster: &Arc<Cluster>, namespace: &str) -> Result<Watchers> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let (mut told, mut connections, mut tasks) = (Vec::new(), Vec::new(), JoinSet::new());
@@ -68,7 +68,7 @@ impl Watchers {
         }
         for (name, told) in &told {
             eventually(&format!("the watcher {name} has listed"), CONNECT_WAIT, || {
-                ensure!(lock(told).lists == 1, "it has not");
+                ensure!(lock(told).lists == 1, "initial list is not complete");
                 Ok(())
             })?;
         }
@@ -84,7 +84,7 @@ impl Watchers {
         Ok(Watchers { compared: watchers.now(&cluster.kubectl()?)?, ..watchers })
     }
 
-    /// Starts to write through all masters.
+    /// Starts one writer per master.
     pub fn write(&self, round: usize) -> Result<Writers> {
         let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
         for master in self.cluster.masters()? {
@@ -101,8 +101,8 @@ impl Watchers {
         Ok(Writers { tasks, stop })
     }
 
-    /// Ends the writing; then every watcher must have been told exactly what a fresh watch from the
-    /// beginning tells, in that order, and must not have listed again. Returns the number of changes.
+    /// Stops the writers and verifies that each watcher received exactly the events that a new watch replays,
+    /// in order and without relisting. Returns the number of events.
     pub fn compare(&mut self, writers: Writers, kubectl: &Kubectl) -> Result<usize> {
         let Writers { mut tasks, stop } = writers;
         stop.cancel();
@@ -114,8 +114,8 @@ impl Watchers {
         let compared = self.compared;
         let mut true_changes = Vec::new();
         let mut now = compared;
-        // What was left open may still happen: it counts as soon as it is told.
-        eventually("the watchers are told everything", TOLD_WAIT, || {
+        // A write with an unknown outcome may still commit, so recompute the expected events on every poll.
+        eventually("the watchers receive all events", TOLD_WAIT, || {
             now = self.now(kubectl)?;
             true_changes = self.changes_since(kubectl, compared)?;
             for (name, told) in &self.told {
@@ -127,7 +127,7 @@ impl Watchers {
             Ok(())
         })?;
         if let Some(lost) = acknowledged.iter().find(|change| !true_changes.contains(change)) {
-            bail!("the acknowledged change {lost:?} was told to nobody");
+            bail!("the acknowledged change {lost:?} was never delivered");
         }
         for (name, told) in &self.told {
             ensure!(lock(told).lists == 1, "the watcher {name} listed {} times", lock(told).lists);
@@ -140,13 +140,13 @@ impl Watchers {
         format!("/api/v1/namespaces/{}/configmaps", self.namespace)
     }
 
-    /// The newest resourceVersion of the watched objects' list.
+    /// Returns the resourceVersion of a current list.
     fn now(&self, kubectl: &Kubectl) -> Result<u64> {
         let list: Value = serde_json::from_str(&kubectl.ok(&["get", "--raw", &self.path()])?)?;
         version_of(&list)
     }
 
-    /// What a fresh watch tells of everything after a resourceVersion.
+    /// Returns the events that a new watch replays after resourceVersion `since`.
     fn changes_since(&self, kubectl: &Kubectl, since: u64) -> Result<Vec<Change>> {
         let path = format!("{}?watch=1&resourceVersion={since}&timeoutSeconds=1", self.path());
         let mut changes = Vec::new();
@@ -162,7 +162,7 @@ impl Watchers {
     }
 }
 
-/// Writers at work.
+/// A handle to the running writers.
 pub struct Writers {
     tasks: JoinSet<Vec<Change>>,
     stop: CancellationToken,
@@ -180,13 +180,13 @@ async fn watch(api: Api<ConfigMap>, told: Arc<Mutex<Told>>) {
                     lock(&told).changes.push((name, version.unwrap_or(0)));
                 }
             }
-            // A connection that broke is what this is about: the watcher goes on by itself.
+            // Connection errors are expected; the watcher reconnects on its own.
             Ok(watcher::Event::Init | watcher::Event::InitApply(_) | watcher::Event::Delete(_)) | Err(_) => {}
         }
     }
 }
 
-/// Changes one object after the other; what was acknowledged is noted.
+/// Updates the objects in rotation and records each acknowledged write.
 async fn write(cluster: &Cluster, master: &str, path: &str, round: usize, acknowledged: &mut Vec<Change>) {
     for number in 0_usize.. {
         let name = format!("{PREFIX}{master}-{}", number % OBJECTS);
@@ -213,10 +213,10 @@ async fn write(cluster: &Cluster, master: &str, path: &str, round: usize, acknow
 
 fn version_of(object: &Value) -> Result<u64> {
     let version = object["metadata"]["resourceVersion"].as_str();
-    version.context("it has a resourceVersion")?.parse().map_err(|error| anyhow!("{error}"))
+    version.context("missing resourceVersion")?.parse().map_err(|error| anyhow!("{error}"))
 }
 
-/// Where two stories part, in words.
+/// Describes the first difference between the received and the expected events.
 fn first_difference(seen: &[&Change], truth: &[Change]) -> Option<String> {
     let counts = |changes: &[&Change]| {
         let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
@@ -224,12 +224,12 @@ fn first_difference(seen: &[&Change], truth: &[Change]) -> Option<String> {
         counts
     };
     if let Some((at, count)) = counts(seen).into_iter().find(|(_, count)| *count > 1) {
-        return Some(format!("the change in resourceVersion {at} was told {count} times"));
+        return Some(format!("resourceVersion {at} was delivered {count} times"));
     }
     let first =
         (0..seen.len().max(truth.len())).find(|index| seen.get(*index).copied() != truth.get(*index))?;
     Some(format!(
-        "change {first} of {} is {:?}, it was told {:?}",
+        "event {first} of {}: expected {:?}, received {:?}",
         truth.len(),
         truth.get(first),
         seen.get(first)

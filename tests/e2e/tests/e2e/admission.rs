@@ -1,4 +1,4 @@
-//! What the API server refuses and warns of, seen with kubectl.
+//! Admission plugins as seen through kubectl: rejections, warnings and defaulting.
 
 use anyhow::{Result, ensure};
 use e2e::{Cluster, Kubectl, Scenario, eventually};
@@ -9,9 +9,9 @@ use crate::shared;
 use crate::walk::in_namespace;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "admission::a_strict_namespace_refuses_bold_pods", run: pod_security },
-    Scenario { name: "admission::what_an_object_leaves_out_is_filled_in", run: defaults },
-    Scenario { name: "admission::a_node_keeps_to_its_own", run: node },
+    Scenario { name: "admission::pod_security_rejects_privileged_pods", run: pod_security },
+    Scenario { name: "admission::plugins_apply_defaults", run: defaults },
+    Scenario { name: "admission::node_restriction_confines_a_kubelet", run: node },
 ];
 
 fn pod_security() -> Result<()> {
@@ -76,7 +76,7 @@ fn defaults() -> Result<()> {
             "metadata": {"name": "e2e", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}}},
     ]});
     all.apply(&classes.to_string())?;
-    // No node has the label that the runtime class asks for: the pod never runs.
+    // No node matches the RuntimeClass's node selector, so the pod never runs.
     let spec = json!({
         "priorityClassName": "e2e-high", "runtimeClassName": "e2e-heavy",
         "containers": [{"name": "c", "image": "none", "resources": {"requests": {"cpu": "20m"}}}],
@@ -100,7 +100,7 @@ fn defaults() -> Result<()> {
     kubectl.apply(&object("networking.k8s.io/v1", "Ingress", "web", backend))?;
     let ingress = kubectl.json(&["get", "ingress", "web"])?;
     ensure!(ingress["spec"]["ingressClassName"] == "e2e", "{ingress}");
-    // Nobody has seen yet that it is ready.
+    // A new node is tainted until the node lifecycle controller sees it ready.
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "e2e-new"}}).to_string();
     let create = ["create", "-f", "-", "--dry-run=server", "-o", "jsonpath={.spec.taints[*].key}"];
     let taints = all.run_with_input(&create, &node)?.ok()?;
@@ -109,7 +109,7 @@ fn defaults() -> Result<()> {
     kubectl.ok(&["delete", "namespace", "defaults", "--wait=false"]).map(|_| ())
 }
 
-/// kubectl with a worker's own certificate.
+/// Returns a kubectl that authenticates with a worker's client certificate.
 fn as_node(cluster: &Cluster, worker: &str) -> Result<Kubectl> {
     let folder = cluster.worker_folder(worker);
     let (server, ca) = (cluster.url("master-1")?, cluster.dir().join("pki/ca.crt"));
@@ -137,7 +137,7 @@ fn node() -> Result<()> {
         "(Forbidden): nodes \"{other}\" is forbidden: node \"{own}\" is not allowed to modify node \"{other}\""
     );
     ensure!(refused.contains(&why), "{refused}");
-    // No pod uses it.
+    // No pod references this Secret.
     all.ok(&["create", "secret", "generic", "unused"])?;
     let refused = kubectl.run(&["get", "secret", "unused"])?.refused()?;
     let why = format!(
@@ -146,14 +146,14 @@ fn node() -> Result<()> {
     );
     ensure!(refused.contains(&why), "{refused}");
 
-    // A new certificate for itself it has for the asking.
+    // A node's CSR for its own client certificate is approved automatically.
     let request = certificate_request(&format!("/O=system:nodes/CN=system:node:{own}"))?;
     let spec = json!({
         "signerName": "kubernetes.io/kube-apiserver-client-kubelet", "request": request,
         "usages": ["digital signature", "client auth"],
     });
     kubectl.apply(&object("certificates.k8s.io/v1", "CertificateSigningRequest", "renewal", spec))?;
-    eventually("it is approved and signed", PATIENCE, || {
+    eventually("the CSR is approved and signed", PATIENCE, || {
         let shown = kubectl.ok(&["get", "csr", "renewal", "--no-headers"])?;
         ensure!(shown.contains("Approved,Issued"), "{shown}");
         Ok(())

@@ -1,4 +1,4 @@
-//! Backups of the store: exchanged with real etcd, taken again and again, and gone back to any moment of.
+//! Snapshots: interoperability with etcd, periodic backups, and point-in-time restore.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,14 +13,14 @@ use e2e::{Cluster, Scenario, eventually};
 use serde_json::Value;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "backups::from_etcd_and_back", run: from_etcd_and_back },
-    Scenario { name: "backups::any_moment", run: any_moment },
-    Scenario { name: "backups::of_a_control_plane", run: of_a_control_plane },
+    Scenario { name: "backups::etcd_snapshot_round_trip", run: from_etcd_and_back },
+    Scenario { name: "backups::point_in_time_restore", run: any_moment },
+    Scenario { name: "backups::control_plane_restore", run: of_a_control_plane },
 ];
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// All keys with their values and revisions, as etcdctl has them in JSON.
+/// Extracts the key-value pairs, with their revisions, from etcdctl's JSON output.
 fn everything(answer: &str) -> Result<Value> {
     let answer: Value = serde_json::from_str(answer)?;
     ensure!(answer["kvs"].is_array(), "no keys in {answer}");
@@ -29,7 +29,7 @@ fn everything(answer: &str) -> Result<Value> {
 
 const ALL: [&str; 5] = ["get", "", "--from-key", "-w", "json"];
 
-/// Who may do everything, once authentication is on.
+/// Credentials of the root user.
 const ROOT: &str = "root:top";
 
 fn folder(parent: &Path, name: &str) -> Result<PathBuf> {
@@ -38,7 +38,7 @@ fn folder(parent: &Path, name: &str) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// Has the only member of a cluster begin again with a backup.
+/// Restores a single-member cluster from a snapshot and restarts it.
 fn restore(stores: &mut Stores, file: &Path, flags: &[&str]) -> Result<String> {
     stores.kill("m1")?;
     fs::remove_dir_all(stores.data("m1"))?;
@@ -52,7 +52,7 @@ fn restore(stores: &mut Stores, file: &Path, flags: &[&str]) -> Result<String> {
     Ok(said)
 }
 
-/// A snapshot of real etcd becomes a store of ours with the same keys, revisions and users, and back.
+/// Restores an etcd snapshot into Xebec and a Xebec snapshot into etcd, preserving keys, revisions and users.
 fn from_etcd_and_back() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = |name: &str| dir.path().join(name).display().to_string();
@@ -95,7 +95,7 @@ fn from_etcd_and_back() -> Result<()> {
     let status = etcd::run("etcdutl", &["snapshot", "status", &path("ours.db"), "-w", "json"])?;
     let status: Value = serde_json::from_str(&status)?;
     let newest = here.as_array().into_iter().flatten().filter_map(|kv| kv["mod_revision"].as_u64()).max();
-    ensure!(status["revision"].as_u64() == newest, "{status} in place of {newest:?}");
+    ensure!(status["snapshot status {status}, expected revision {newest:?}"].as_u64() == newest, "{status} in place of {newest:?}");
     etcd::run("etcdutl", &["snapshot", "restore", &path("ours.db"), "--data-dir", &path("again")])?;
     let theirs = Etcd::start(&dir.path().join("again"), ROOT)?;
     let again = everything(&theirs.ctl(&ALL)?)?;
@@ -103,12 +103,12 @@ fn from_etcd_and_back() -> Result<()> {
     for user in ["ann:secret", "bob:other"] {
         ensure!(theirs.ctl(&["--user", user, "get", "a"])? == "a\n3\n");
         let refused = format!("{:?}", theirs.ctl(&["--user", user, "get", "c"]));
-        ensure!(refused.contains("permission denied"), "{user} reads more than it may: {refused}");
+        ensure!(refused.contains("{user} can read a forbidden key: {refused}"), "{user} reads more than it may: {refused}");
     }
     Ok(())
 }
 
-/// Stops a process that goes on for ever.
+/// Kills a long-running process on drop.
 struct Ending(Child);
 
 impl Drop for Ending {
@@ -118,7 +118,7 @@ impl Drop for Ending {
     }
 }
 
-/// Backups are taken every so often, the newest are kept, and each holds the moments before it, too.
+/// Periodic backups are pruned to the newest ones, and each can be restored to an earlier revision.
 fn any_moment() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut stores = Stores::start_plain(&folder(dir.path(), "store")?, 1, &[])?;
@@ -127,7 +127,7 @@ fn any_moment() -> Result<()> {
         answer["header"]["revision"].as_u64().context("a revision")
     };
     let endpoint = stores.endpoint("m1")?.to_owned();
-    eventually("revisions have their times", PATIENCE, || {
+    eventually("revisions have timestamps", PATIENCE, || {
         put(&stores, "a", "1")?;
         let history = xebec(&["store", "history", "a", "--endpoints", &endpoint, "-o", "json"])?.ok()?;
         let history: Value = serde_json::from_str(&history)?;
@@ -172,22 +172,22 @@ fn any_moment() -> Result<()> {
             .collect())
     };
     let first = eventually("a backup is taken", PATIENCE, || names()?.first().cloned().context("none yet"))?;
-    let newest = eventually("the oldest makes room", PATIENCE, || {
+    let newest = eventually("the oldest backup is pruned", PATIENCE, || {
         let names = names()?;
         ensure!(names.len() == 2 && !names.contains(&first), "{names:?}, the first was {first}");
         Ok(names[1].clone())
     })?;
     drop(saving);
-    ensure!(by_hand.exists(), "a backup that was put there is gone");
+    ensure!(by_hand.exists(), "pruning deleted a manually created backup");
 
     let newest = backups.join(newest);
-    // What the store gave while it ran reaches back as far.
+    // The snapshot taken from the running store contains the same history.
     for backup in [&own, &newest] {
         let said = restore(&mut stores, backup, &["--at", &good.to_string()])?;
         ensure!(said.starts_with(&format!("restored 2 keys of revision {good};")), "{said}");
         ensure!(stores.ok(&["get", "", "--from-key"])? == "a\n1\nb\n1\n");
-        ensure!(stores.json(&["get", "b"])?["kvs"][0]["lease"].is_number(), "b would stay for ever");
-        ensure!(cluster_id(&stores)? != first_cluster, "a member that was not restored could take part");
+        ensure!(stores.json(&["b lost its lease", "b"])?["kvs"][0]["lease"].is_number(), "b would stay for ever");
+        ensure!(cluster_id(&stores)? != first_cluster, "the restored cluster kept its old cluster ID");
     }
     restore(&mut stores, &newest, &["--at", "0s"])?;
     ensure!(stores.ok(&["get", "", "--from-key"])? == "a\nspoilt\n");
@@ -196,11 +196,11 @@ fn any_moment() -> Result<()> {
     let refused =
         xebec(&["snapshot", "restore", &file, "--at", "999999", "--data-dir", &nowhere])?.refused()?;
     ensure!(refused.contains("has nothing of revision 999999"), "{refused}");
-    ensure!(!Path::new(&nowhere).exists(), "{nowhere} was made");
+    ensure!(!Path::new(&nowhere).exists(), "{nowhere} was created");
     Ok(())
 }
 
-/// All masters of a stopped cluster begin again with a backup, and what came after it never was.
+/// Restoring all masters of a stopped cluster discards the writes made after the snapshot.
 fn of_a_control_plane() -> Result<()> {
     let flags = ["--masters", "3", "--workers", "0"];
     let cluster = Cluster::up(&flags)?;
@@ -217,7 +217,7 @@ fn of_a_control_plane() -> Result<()> {
         anyhow::Ok(said.trim().rsplit(' ').next().unwrap_or_default().parse::<u64>()?)
     };
     let (first, second) = (restore()?, restore()?);
-    ensure!(second > first, "revisions from {first} on are given out again");
+    ensure!(second > first, "revisions from {first} were reused");
     let names = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(names.contains("configmap/kept") && !names.contains("configmap/later"), "{names}");
     Ok(())

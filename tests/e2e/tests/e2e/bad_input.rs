@@ -1,4 +1,4 @@
-//! Wrong input gets an answer that says what is wrong, where, and how to mend it; nothing is lost.
+//! Invalid input produces an actionable error and has no side effects.
 
 use anyhow::{Result, ensure};
 use e2e::Scenario;
@@ -10,9 +10,9 @@ use crate::shared;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "bad_input::manifests", run: manifests },
-    Scenario { name: "bad_input::a_large_body", run: a_large_body },
-    Scenario { name: "bad_input::a_second_cluster_in_the_folder", run: a_second_cluster_in_the_folder },
-    Scenario { name: "bad_input::a_worker_with_a_wrong_token", run: a_worker_with_a_wrong_token },
+    Scenario { name: "bad_input::oversized_request_body", run: a_large_body },
+    Scenario { name: "bad_input::second_cluster_in_same_directory", run: a_second_cluster_in_the_folder },
+    Scenario { name: "bad_input::invalid_join_token", run: a_worker_with_a_wrong_token },
 ];
 
 fn manifests() -> Result<()> {
@@ -35,7 +35,7 @@ fn manifests() -> Result<()> {
     )?;
     check("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: x\n", "error parsing STDIN")?;
     check("apiVersion: v1\nmetadata: {name: x}\n", "kind not set")?;
-    // Nothing of all this is there.
+    // None of the invalid objects was created.
     let left = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(!left.contains("configmap/x\n"), "{left}");
     Ok(())
@@ -66,7 +66,7 @@ fn a_second_cluster_in_the_folder() -> Result<()> {
     let dir = cluster.dir().display().to_string();
     let refused = xebec(&["up", "--dir", &dir, "--workers", "0"])?.refused()?;
     ensure!(refused.contains("runs in") && refused.contains("xebec down"), "{refused}");
-    // Who is in another folder should not think that the cluster was stopped.
+    // A user in the wrong directory must not be led to believe that the cluster was stopped.
     let said = xebec(&["down", "--dir", &format!("{dir}/nowhere")])?.ok()?;
     ensure!(said.contains("nowhere is not there: nothing to stop"), "{said}");
     Ok(())

@@ -1,5 +1,4 @@
-//! Masters and workers that cannot start say what is wrong, where, and how to mend it; what was there
-//! before is there afterwards.
+//! Masters and workers that cannot start report an actionable error and leave existing data intact.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -14,11 +13,11 @@ use e2e::{Cluster, Output, Scenario, eventually};
 use serde_json::Value;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "bad_input::a_port_in_use", run: a_port_in_use },
-    Scenario { name: "bad_input::a_data_folder_of_another_cluster", run: a_data_folder_of_another_cluster },
-    Scenario { name: "bad_input::a_master_of_another_authority", run: a_master_of_another_authority },
-    Scenario { name: "bad_input::workers_that_cannot_start", run: workers_that_cannot_start },
-    Scenario { name: "bad_input::a_log_on_a_full_disk", run: a_log_on_a_full_disk },
+    Scenario { name: "startup_errors::port_in_use", run: a_port_in_use },
+    Scenario { name: "startup_errors::data_directory_of_another_cluster", run: a_data_folder_of_another_cluster },
+    Scenario { name: "startup_errors::peer_certificate_from_another_ca", run: a_master_of_another_authority },
+    Scenario { name: "startup_errors::worker_misconfiguration", run: workers_that_cannot_start },
+    Scenario { name: "startup_errors::log_output_on_full_disk", run: a_log_on_a_full_disk },
 ];
 
 const ONE: [&str; 4] = ["--masters", "1", "--workers", "0"];
@@ -49,7 +48,7 @@ fn plan(cluster: &Cluster) -> Result<Value> {
 fn a_port_in_use() -> Result<()> {
     let cluster = Cluster::up(&ONE)?;
     keep(&cluster)?;
-    // By hand beside the one that runs.
+    // Start a second copy of the running master.
     let config = cluster.dir().join("masters/master-1/config.json").display().to_string();
     let refused = xebec(&["master", "--config", &config])?.refused()?;
     says(&refused, &["master-1", ":2380", "in use", "ss -ltnp"])?;
@@ -58,7 +57,8 @@ fn a_port_in_use() -> Result<()> {
     cluster.stop()?;
     let loopback = plan(&cluster)?["masters"][0]["loopback"].as_str().context("an address")?.to_owned();
     let taken = TcpListener::bind((loopback.as_str(), 6443))?;
-    // As if another cluster had got the place meanwhile: neither `up` nor `down` takes its bridge away.
+    // Simulate another cluster having taken this cluster's index: neither `up` nor `down` may delete its
+    // bridge.
     let bridge = format!("xebec{}", plan(&cluster)?["number"]);
     ip(&["link", "add", &bridge, "type", "bridge"])?;
     let refused = cluster.start_refused(&ONE)?;
@@ -83,7 +83,7 @@ fn a_data_folder_of_another_cluster() -> Result<()> {
     let refused = ours.start_refused(&ONE)?;
     let folder = data(&ours).display().to_string();
     says(&refused, &[&folder, "belongs to member 1 of cluster", "give this member a folder of its own"])?;
-    // Both are as they were.
+    // Both data directories are intact.
     fs::rename(data(&ours), data(&theirs))?;
     fs::rename(&aside, data(&ours))?;
     ours.start(&ONE)?;
@@ -97,7 +97,7 @@ fn a_master_of_another_authority() -> Result<()> {
     keep(&cluster)?;
     let other = Cluster::up(&THREE)?;
     other.stop()?;
-    // Without its supervisor, master-3 can be started by hand.
+    // Kill the supervisor so that master-3 can be started manually.
     cluster.signal("supervisor", "KILL")?;
     cluster.signal("master-3", "KILL")?;
     let folder = cluster.dir().join("masters/master-3");
@@ -106,15 +106,16 @@ fn a_master_of_another_authority() -> Result<()> {
         fs::copy(other.dir().join("masters/master-3").join(name), folder.join(name))?;
     }
     let run = ["master", "--config", &config.display().to_string()];
-    eventually("a certificate of another authority is refused", PATIENCE, || {
-        // The killed one may hold its port for a moment.
+    eventually("a certificate from another CA is rejected", PATIENCE, || {
+        // The killed master may hold its port briefly.
         says(
             &xebec(&run)?.refused()?,
             &["peer.crt", "is no valid certificate of the authority", "peer-ca.crt", "copy both"],
         )
     })?;
 
-    // With the other authority, too, it cannot know that it is the odd one: it says so, and is kept out.
+    // Given the foreign CA certificate too, the master cannot detect the mismatch locally. It logs the failed
+    // handshakes and cannot join.
     let pki = cluster.dir().join("other-pki");
     let copied = Command::new("cp").arg("-a").arg(cluster.dir().join("pki")).arg(&pki).status()?;
     ensure!(copied.success(), "cp: {copied}");
@@ -133,14 +134,14 @@ fn a_master_of_another_authority() -> Result<()> {
         .stderr(log)
         .spawn()?;
     let running = Running(child);
-    eventually("the odd master says why it is alone", PATIENCE, || {
+    eventually("the misconfigured master logs the handshake failure", PATIENCE, || {
         says(
             &fs::read_to_string(&log_path)?,
             &["cannot be reached", "invalid peer certificate", "certificates must be of one peer CA"],
         )
     })?;
     let kubectl = cluster.kubectl()?;
-    eventually("the others go on", PATIENCE, || {
+    eventually("the other masters keep serving", PATIENCE, || {
         kubectl.at("master-1").ok(&["annotate", "configmap", "kept", "--overwrite", "a=b"])
     })?;
     kubectl.at("master-3").run(&["get", "--raw", "/readyz"])?.refused()?;
@@ -151,21 +152,21 @@ fn a_master_of_another_authority() -> Result<()> {
     is_kept(&cluster)
 }
 
-/// What a master says is lost, and nothing else.
+/// A failure to write log output does not panic the master.
 fn a_log_on_a_full_disk() -> Result<()> {
     let folder = tempfile::Builder::new().prefix("xebec-full-log-").tempdir()?;
-    // It tells where the kubeconfig is, and only then finds that this machine does not have the address.
+    // The master logs the kubeconfig path before it fails to bind an address that this host does not have.
     let ended = Command::new(binary()?)
         .args(["master", "--name", "a", "--new-cluster", "--masters", "a=192.0.2.1", "--dir"])
         .arg(folder.path())
         .stdin(Stdio::null())
         .stderr(File::options().write(true).open("/dev/full")?)
         .status()?;
-    ensure!(ended.code() == Some(1), "{ended}, where a panic ends with 101");
+    ensure!(ended.code() == Some(1), "{ended}; exit code 101 indicates a panic");
     Ok(())
 }
 
-/// A host for a worker, on a cluster's bridge.
+/// A worker host on a cluster's bridge.
 struct WorkerHost {
     host: Host,
     dir: tempfile::TempDir,
@@ -202,7 +203,7 @@ impl WorkerHost {
         ["worker".to_owned()].into_iter().chain(flags).collect()
     }
 
-    /// A worker of the right token that is to be refused; what it says.
+    /// Runs a worker with a valid token and extra flags, expects it to fail, and returns its error output.
     fn refuses(&self, more: &[&str]) -> Result<String> {
         let args = self.args(&self.token, "bad-host");
         let args: Vec<&str> = args.iter().map(String::as_str).chain(more.iter().copied()).collect();
@@ -212,7 +213,7 @@ impl WorkerHost {
 
 impl Drop for WorkerHost {
     fn drop(&mut self) {
-        // What stays is named by the comparison of the machine before and after.
+        // The final host state comparison reports whatever is left behind.
         let args = self.args(&self.token, "bad-host");
         let args: Vec<&str> = args.iter().map(String::as_str).chain(["--teardown"]).collect();
         let _ = xebec(&args);
@@ -254,7 +255,7 @@ fn workers_that_cannot_start() -> Result<()> {
     says(&missing, &["there is no program \"containerd\"", "install the containerd package"])?;
 
     let nodes = kubectl.ok(&["get", "nodes", "-o", "name"])?;
-    ensure!(nodes.is_empty(), "a worker that never worked left {nodes}");
+    ensure!(nodes.is_empty(), "a worker that failed to start registered {nodes}");
     Ok(())
 }
 
@@ -262,7 +263,7 @@ fn words(args: &[String]) -> Vec<&str> {
     args.iter().map(String::as_str).collect()
 }
 
-/// A real containerd whose CRI plugin is disabled, as Docker's packages configure it; and its socket.
+/// Starts containerd with the CRI plugin disabled, as Docker's packages configure it, and returns its socket.
 fn without_cri(folder: &Path) -> Result<(Running, PathBuf)> {
     let folder = folder.join("containerd");
     fs::create_dir_all(&folder)?;
@@ -281,16 +282,16 @@ fn without_cri(folder: &Path) -> Result<(Running, PathBuf)> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .context("containerd cannot be started")?;
+        .context("failed to start containerd")?;
     let running = Running(child);
-    eventually("containerd's socket is there", PATIENCE, || {
-        ensure!(socket.exists(), "it is not");
+    eventually("the containerd socket exists", PATIENCE, || {
+        ensure!(socket.exists(), "socket not found");
         Ok(())
     })?;
     Ok((running, socket))
 }
 
-/// A worker in a mount namespace of its own, in which the machine's containerd is not installed.
+/// Runs a worker in a mount namespace from which the containerd binary has been removed.
 fn without_program(host: &WorkerHost) -> Result<Output> {
     let upper = host.dir.path().join("usr-bin");
     fs::create_dir_all(upper.join("upper"))?;
@@ -303,7 +304,7 @@ fn without_program(host: &WorkerHost) -> Result<Output> {
         .arg(binary()?)
         .args(host.args(&host.token, "bad-host"))
         .output()
-        .context("unshare cannot be started")?;
+        .context("failed to start unshare")?;
     Ok(Output {
         code: output.status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),

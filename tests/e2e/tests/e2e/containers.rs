@@ -1,4 +1,4 @@
-//! How a pod's containers begin, live and end, and what they see, asked from inside them.
+//! Container lifecycle and the environment that containers observe.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,20 +15,20 @@ use crate::shared;
 use crate::walk::in_namespace;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "containers::a_deleted_pod_comes_to_an_end", run: a_deleted_pod_comes_to_an_end },
-    Scenario { name: "containers::one_that_hangs_is_not_ready", run: one_that_hangs_is_not_ready },
-    Scenario { name: "containers::they_begin_and_end_in_order", run: they_begin_and_end_in_order },
-    Scenario { name: "containers::hooks_probes_and_last_words", run: hooks_probes_and_last_words },
+    Scenario { name: "containers::deleted_pod_terminates", run: a_deleted_pod_comes_to_an_end },
+    Scenario { name: "containers::hung_container_becomes_unready", run: one_that_hangs_is_not_ready },
+    Scenario { name: "containers::init_and_sidecar_ordering", run: they_begin_and_end_in_order },
+    Scenario { name: "containers::hooks_probes_and_termination_messages", run: hooks_probes_and_last_words },
     Scenario {
-        name: "containers::what_they_are_allowed_is_as_asked",
+        name: "containers::security_context_is_applied",
         run: what_they_are_allowed_is_as_asked,
     },
-    Scenario { name: "containers::a_pull_secret_opens_a_registry", run: a_pull_secret_opens_a_registry },
+    Scenario { name: "containers::image_pull_secret", run: a_pull_secret_opens_a_registry },
 ];
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A script that ends at once when it is asked to.
+/// Returns a command that runs `before`, then waits for SIGTERM, runs `on_term` and exits.
 fn until_asked(before: &str, at_the_end: &str) -> Value {
     json!(["sh", "-c", format!("{before}; trap '{at_the_end}; exit 0' TERM; while :; do sleep 0.1; done")])
 }
@@ -45,7 +45,7 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = in_namespace(&cluster.kubectl()?, "ending")?;
-    // The first pod waits for ever, the second finds what it needs.
+    // The first pod sleeps; its replacement finds the ConfigMap and succeeds.
     let job = json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "replaced"},
         "spec": {"podReplacementPolicy": "Failed", "template": {"spec": {
@@ -60,7 +60,7 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
         }}},
     });
     kubectl.apply(&job.to_string())?;
-    // A finalizer keeps it to be looked at after its end, as it does the pods of jobs.
+    // A finalizer keeps the pod observable after deletion, as it does for Job pods.
     let mut homeless: Value = serde_json::from_str(&pod(
         "homeless",
         &image,
@@ -95,19 +95,19 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
         })
     };
     let still = json!({"ready": false, "serving": true, "terminating": true});
-    conditions("a pod that ends still serves", &still)?;
-    // Who reads the older Endpoints, which have no such conditions, is not sent to it any more.
+    conditions("the terminating pod is still serving", &still)?;
+    // Endpoints have no terminating condition, so the pod is removed from them.
     becomes(&kubectl, &["endpoints", "serving"], ".subsets", "")?;
     kubectl.ok(&["exec", "serving", "--", "rm", "/tmp/ready"])?;
     let no_longer = json!({"ready": false, "serving": false, "terminating": true});
-    conditions("it does so until its probe says otherwise", &no_longer)?;
-    // The command may not outlive the container that it ends.
+    conditions("the pod stops serving when its readiness probe fails", &no_longer)?;
+    // The exec may fail, because it terminates its own container.
     kubectl.run(&["exec", "serving", "--", "touch", "/tmp/end"])?;
 
     let first = eventually("the job's first pod runs", PATIENCE, || {
         let pods = kubectl.json(&["get", "pods", "-l", "job-name=replaced"])?;
         ensure!(pods["items"][0]["status"]["phase"] == "Running", "{pods}");
-        pods["items"][0]["metadata"]["name"].as_str().map(str::to_owned).context("it has a name")
+        pods["items"][0]["metadata"]["name"].as_str().map(str::to_owned).context("missing pod name")
     })?;
     kubectl.ok(&["create", "configmap", "signal", "--from-literal=go=1"])?;
     kubectl.ok(&["delete", "pod", &first, "--timeout=90s"])?;
@@ -122,7 +122,8 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
     Ok(())
 }
 
-/// A container that has failed its liveness probe does not hear that it is to end, and has an hour for it.
+/// A container that fails its liveness probe and ignores SIGTERM becomes unready during its one-hour grace
+/// period.
 fn one_that_hangs_is_not_ready() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -149,7 +150,7 @@ fn they_begin_and_end_in_order() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = in_namespace(&cluster.kubectl()?, "order")?;
-    // Everybody notes in one file what happens; who ends last shows it.
+    // All containers append to one file, which the last one to exit prints.
     let mounts = json!([{"name": "s", "mountPath": "/s"}]);
     let step = |name: &str| {
         let note = format!("echo {name} >>/s/order");
@@ -162,7 +163,7 @@ fn they_begin_and_end_in_order() -> Result<()> {
                 &format!("echo {name} >>/s/order"),
                 &format!("echo {name} ends >>/s/order; cat /s/order"),
             ),
-            // It would begin again, and note that, too, if the probe lost its patience on a busy machine.
+            // A probe timeout on a loaded host would restart the sidecar and add a second line.
             "startupProbe": {"exec": {"command": ["grep", "-q", name, "/s/order"]}, "periodSeconds": 1, "timeoutSeconds": 60, "failureThreshold": 1000},
         })
     };
@@ -244,11 +245,11 @@ fn hooks_probes_and_last_words() -> Result<()> {
     });
     kubectl.apply(&pod("hooked", &image, &["true"], &spec))?;
     let inside = |args: &[&str]| kubectl.ok(&[&["exec", "hooked", "--"], args].concat());
-    eventually("the hook after the start was run", PATIENCE, || inside(&["ls", "/s/started"]).map(drop))?;
+    eventually("the postStart hook has run", PATIENCE, || inside(&["ls", "/s/started"]).map(drop))?;
     let container = || -> Result<Value> {
         Ok(kubectl.json(&["get", "pod", "hooked"])?["status"]["containerStatuses"][0].clone())
     };
-    let status = eventually("it is told to run", PATIENCE, || {
+    let status = eventually("the container is reported as running", PATIENCE, || {
         let status = container()?;
         ensure!(status["state"]["running"].is_object(), "{status}");
         Ok(status)
@@ -256,14 +257,14 @@ fn hooks_probes_and_last_words() -> Result<()> {
     ensure!(status["started"] == false && status["ready"] == false, "{status}");
     inside(&["touch", "/s/up"])?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/hooked", "--timeout=90s"])?;
-    // The command may not outlive the container that it ends.
+    // The exec may fail, because it terminates its own container.
     kubectl.run(&["exec", "hooked", "--", "touch", "/s/sick"])?;
-    eventually("what does not live any more is restarted", PATIENCE, || {
+    eventually("the container is restarted after its liveness probe fails", PATIENCE, || {
         let status = container()?;
         ensure!(status["restartCount"] == 1 && status["ready"] == true, "{status}");
         Ok(())
     })?;
-    inside(&["ls", "/s/stopped"]).context("the hook before the end was run")?;
+    inside(&["ls", "the preStop hook did not run"]).context("the hook before the end was run")?;
 
     wait_for_phase(&kubectl, "words", "Failed")?;
     let shown = kubectl.json(&["get", "pod", "words"])?;
@@ -271,7 +272,7 @@ fn hooks_probes_and_last_words() -> Result<()> {
         |n: usize| shown["status"]["containerStatuses"][n]["state"]["terminated"]["message"].clone();
     ensure!(message(0) == "from the file\n" && message(1) == "from the log\n", "{}", shown["status"]);
 
-    eventually("one gRPC service is healthy, the other is not known", PATIENCE, || {
+    eventually("the known gRPC service is ready and the unknown one is not", PATIENCE, || {
         let shown = kubectl.json(&["get", "pod", "health"])?;
         let ready = |n: usize| shown["status"]["containerStatuses"][n]["ready"].clone();
         ensure!(ready(0) == true && ready(1) == false, "{}", shown["status"]);
@@ -282,7 +283,7 @@ fn hooks_probes_and_last_words() -> Result<()> {
 
     let uid = kubectl.ok(&["get", "pod", "talkative", "-o", "jsonpath={.metadata.uid}"])?;
     let folder = format!("/var/log/pods/hooks_talkative_{uid}/c");
-    eventually("a long log begins anew", PATIENCE, || {
+    eventually("the container log is rotated", PATIENCE, || {
         let files: Vec<_> = std::fs::read_dir(&folder)?.flatten().map(|entry| entry.file_name()).collect();
         ensure!(files.len() > 1, "{files:?}");
         let last = kubectl.ok(&["logs", "talkative", "--tail=1"])?;
@@ -293,12 +294,11 @@ fn hooks_probes_and_last_words() -> Result<()> {
     Ok(())
 }
 
-/// A pod with a real gRPC server: our own store, with the libraries of this machine. It listens to its own
-/// loopback interface only; the second container lets others in, and asks for a service that it does not
-/// know.
+/// Returns a pod that runs a real gRPC server: `xebec store` with the host's libraries. The store listens on
+/// loopback only; the second container forwards a port to it and probes an unknown service.
 fn health_of_a_store(image: &str) -> Result<String> {
     let loader = std::fs::canonicalize("/lib64/ld-linux-x86-64.so.2")?;
-    let libraries = loader.parent().context("the loader lies in a folder")?;
+    let libraries = loader.parent().context("the loader has no parent directory")?;
     let program = cluster::binary()?.canonicalize()?;
     let probe = |service: &str| json!({"grpc": {"port": 8080, "service": service}, "periodSeconds": 1});
     let spec = json!({
@@ -386,7 +386,7 @@ fn what_they_are_allowed_is_as_asked() -> Result<()> {
     kubectl.apply(&pod("root", &image, &["true"], &not_root))?;
 
     let logs = |name: &str, last: &str| {
-        eventually(&format!("{name} has said all"), PATIENCE, || {
+        eventually(&format!("{name} has finished logging"), PATIENCE, || {
             let logs = kubectl.ok(&["logs", name, "-c", "c"])?;
             ensure!(logs.contains(last), "{logs}");
             Ok(logs)
@@ -424,7 +424,7 @@ fn what_they_are_allowed_is_as_asked() -> Result<()> {
         ("deep", "requested recursive read-only mode, but it is not supported by the runtime"),
         ("root", "container has runAsNonRoot and image will run as root (pod: \"root_allowed("),
     ] {
-        eventually(&format!("{name} is refused"), PATIENCE, || {
+        eventually(&format!("{name} is rejected"), PATIENCE, || {
             let described = kubectl.ok(&["describe", "pod", name])?;
             ensure!(described.contains(why), "{described}");
             Ok(())
@@ -441,7 +441,7 @@ fn a_pull_secret_opens_a_registry() -> Result<()> {
     let image = cluster.locked_registry()?;
     let kubectl = in_namespace(&cluster.kubectl()?, "locked")?;
     kubectl.apply(&pod("out", &image, &["sleep", "3600"], &json!({})))?;
-    eventually("without a secret nothing is pulled", PATIENCE, || {
+    eventually("the pull fails without a secret", PATIENCE, || {
         let shown = kubectl.ok(&["get", "pod", "out", "--no-headers"])?;
         ensure!(shown.contains("ErrImagePull") || shown.contains("ImagePullBackOff"), "{shown}");
         Ok(())

@@ -1,4 +1,4 @@
-//! What the controllers make of workloads, volumes and budgets, seen with kubectl.
+//! Controller behavior for workloads, volumes, quotas and disruption budgets, as seen through kubectl.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,17 +12,17 @@ use crate::shared;
 use crate::walk::in_namespace;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "controllers::jobs_run_fail_and_wait", run: jobs },
-    Scenario { name: "controllers::a_cron_job_ticks", run: cron_job },
-    Scenario { name: "controllers::volumes_follow_a_stateful_set", run: stateful_volumes },
-    Scenario { name: "controllers::volumes_made_by_hand_are_kept", run: volumes_by_hand },
-    Scenario { name: "controllers::a_drivers_volume_is_attached_where_it_is_used", run: attached_volume },
-    Scenario { name: "controllers::a_budget_holds_an_eviction_back", run: budget },
-    Scenario { name: "controllers::what_a_quota_counts_is_given_back", run: quota },
-    Scenario { name: "controllers::a_busy_deployment_grows", run: autoscaler },
-    Scenario { name: "controllers::endpoints_by_hand_have_slices", run: mirrored_endpoints },
-    Scenario { name: "controllers::a_certificate_is_approved_and_signed", run: certificate },
-    Scenario { name: "controllers::a_secret_holds_a_token_of_an_account", run: token_secret },
+    Scenario { name: "controllers::job_completion_failure_and_suspension", run: jobs },
+    Scenario { name: "controllers::cron_job_schedule", run: cron_job },
+    Scenario { name: "controllers::stateful_set_volume_claims", run: stateful_volumes },
+    Scenario { name: "controllers::static_persistent_volumes", run: volumes_by_hand },
+    Scenario { name: "controllers::csi_volume_attachment", run: attached_volume },
+    Scenario { name: "controllers::disruption_budget_blocks_eviction", run: budget },
+    Scenario { name: "controllers::quota_usage_is_released", run: quota },
+    Scenario { name: "controllers::autoscaler_scales_up", run: autoscaler },
+    Scenario { name: "controllers::endpoint_slice_mirroring", run: mirrored_endpoints },
+    Scenario { name: "controllers::csr_is_approved_and_signed", run: certificate },
+    Scenario { name: "controllers::service_account_token_secret", run: token_secret },
 ];
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
@@ -31,7 +31,7 @@ pub(crate) fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> 
     json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string()
 }
 
-/// A pod template with one container.
+/// Returns a pod template with one container.
 pub(crate) fn template(image: &str, script: &str, more: &Value) -> Value {
     let mut template = json!({
         "metadata": {"labels": {"app": "a"}},
@@ -46,7 +46,7 @@ pub(crate) fn template(image: &str, script: &str, more: &Value) -> Value {
     template
 }
 
-/// What a jsonpath gives.
+/// Returns the result of a JSONPath query.
 pub(crate) fn get(kubectl: &Kubectl, what: &[&str], path: &str) -> Result<String> {
     let output = format!("jsonpath={{{path}}}");
     kubectl.ok(&[&["get"], what, &["-o", &output]].concat())
@@ -100,7 +100,7 @@ fn jobs() -> Result<()> {
     kubectl.ok(&["wait", "--for=condition=Complete", "job/suspended", "--timeout=120s"])?;
     kubectl.ok(&["wait", "--for=delete", "job/passing", "--timeout=120s"])?;
     has_event(&kubectl, "Job", "Completed")?;
-    // Nothing is left that waits to be counted.
+    // No job tracking finalizer remains.
     becomes(&kubectl, &["pods"], ".items[*].metadata.finalizers", "")?;
     kubectl.ok(&["delete", "job", "--all", "--wait=true"])?;
     becomes(&kubectl, &["pods"], ".items[*].metadata.name", "")
@@ -111,7 +111,7 @@ fn cron_job() -> Result<()> {
     let image = cluster.registry()?;
     let kubectl = in_namespace(&cluster.kubectl()?, "cron")?;
     let pods = template(&image, "date", &json!({"restartPolicy": "Never"}));
-    // Five fields know nothing shorter than a minute.
+    // Standard cron syntax cannot express intervals below one minute.
     let spec = json!({
         "schedule": "@every 5s", "timeZone": "Asia/Tokyo", "concurrencyPolicy": "Forbid",
         "jobTemplate": {"spec": {"template": pods}},
@@ -119,7 +119,7 @@ fn cron_job() -> Result<()> {
     kubectl.apply(&object("batch/v1", "CronJob", "tick", spec))?;
     becomes(&kubectl, &["jobs"], ".items[0].status.succeeded", "1")?;
     let name = get(&kubectl, &["jobs"], ".items[0].metadata.name")?;
-    let minutes: u64 = name.strip_prefix("tick-").context("its name")?.parse()?;
+    let minutes: u64 = name.strip_prefix("tick-").context("unexpected Job name")?.parse()?;
     let annotations = get(&kubectl, &["jobs"], ".items[0].metadata.annotations")?;
     ensure!(annotations.contains("+09:00"), "{annotations}");
     ensure!(minutes > 29_000_000, "{minutes} minutes since 1970");
@@ -128,7 +128,7 @@ fn cron_job() -> Result<()> {
     kubectl.ok(&["delete", "cronjob", "tick"])?;
     becomes(&kubectl, &["jobs"], ".items[*].metadata.name", "")?;
 
-    // Of the runs of some years that were missed the last one is made up for, unless it is too late for it.
+    // Of several missed runs only the latest is started, and only within the starting deadline.
     let missed = r#"{"status":{"lastScheduleTime":"2020-01-01T00:00:00Z"}}"#;
     for (name, deadline) in [("too-late", 600), ("late", 1_000_000_000)] {
         let spec = json!({
@@ -170,7 +170,7 @@ fn stateful_volumes() -> Result<()> {
     let home = place("db-0")?;
     kubectl.ok(&["delete", "pod", "db-0"])?;
     kubectl.ok(&["rollout", "status", "statefulset/db", "--timeout=120s"])?;
-    eventually("a new pod has the old one's data, where they are", PATIENCE, || {
+    eventually("the replacement pod sees the old data on the same node", PATIENCE, || {
         let (found, now) = (log("db-0")?, place("db-0")?);
         ensure!(found == "db-0\ndb-0\n" && now == home, "{found:?} on {now}");
         Ok(())
@@ -181,10 +181,10 @@ fn stateful_volumes() -> Result<()> {
     kubectl.ok(&["scale", "statefulset", "db", "--replicas=1"])?;
     kubectl.ok(&["wait", "--for=delete", "pvc/data-db-1", "--timeout=120s"])?;
     kubectl.ok(&["wait", "--for=delete", &format!("pv/{volume}"), "--timeout=120s"])?;
-    ensure!(!Path::new(&folder).exists(), "{folder} is left");
+    ensure!(!Path::new(&folder).exists(), "{folder} was not deleted");
     kubectl.ok(&["delete", "statefulset", "db"])?;
     becomes(&kubectl, &["pvc", "data-db-0"], ".status.phase", "Bound")?;
-    // A claim that is used stays until it is not.
+    // A claim is protected from deletion while a pod uses it.
     let uses = json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data-db-0"}}]});
     let user = template(&image, "sleep 3600", &uses)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "user", user))?;
@@ -221,7 +221,7 @@ fn volumes_by_hand() -> Result<()> {
     let lost = template(&image, "true", &lost)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "lost", lost))?;
     let condition = ".status.conditions[?(@.type==\"PodScheduled\")].message";
-    eventually("the pod's claim is missed", PATIENCE, || {
+    eventually("the scheduler reports the missing claim", PATIENCE, || {
         let message = get(&kubectl, &["pod", "lost"], condition)?;
         ensure!(message.contains("persistentvolumeclaim \"nowhere\" not found"), "{message}");
         Ok(())
@@ -231,7 +231,7 @@ fn volumes_by_hand() -> Result<()> {
     kubectl.ok(&["delete", "pv", "byhand"]).map(|_| ())
 }
 
-/// What the driver's external-attacher would say is said with kubectl.
+/// Uses kubectl in place of the CSI driver's external-attacher.
 fn attached_volume() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -250,7 +250,7 @@ fn attached_volume() -> Result<()> {
     let user = template(&image, "sleep 3600", &uses)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "user", user))?;
     let attachments = ".items[?(@.spec.source.persistentVolumeName==\"e2e-csi\")].metadata.name";
-    let attachment = eventually("its driver is asked to attach the volume", PATIENCE, || {
+    let attachment = eventually("a VolumeAttachment is created", PATIENCE, || {
         let name = get(&kubectl, &["volumeattachments"], attachments)?;
         ensure!(!name.is_empty(), "there is no VolumeAttachment");
         Ok(name)
@@ -360,7 +360,7 @@ fn mirrored_endpoints() -> Result<()> {
     becomes(&kubectl, &slices, ".items[*].metadata.name", "")
 }
 
-/// A request for a certificate, made with a new key, as the API takes it.
+/// Returns a base64-encoded CSR for a new key.
 pub(crate) fn certificate_request(subject: &str) -> Result<String> {
     let script = "openssl req -new -newkey rsa:2048 -nodes -keyout /dev/null -subj \"$0\" | base64 -w0";
     let made = Command::new("sh").args(["-c", script, subject]).output()?;
@@ -384,7 +384,7 @@ fn certificate() -> Result<()> {
     })?;
     ensure!(signed.len() > 100, "{signed}");
     kubectl.ok(&["delete", "csr", "ann"])?;
-    // An aggregated role holds what it gathers.
+    // An aggregated ClusterRole contains the rules of the roles it selects.
     let rules = get(&kubectl, &["clusterrole", "admin"], ".rules[*].resources[*]")?;
     ensure!(rules.contains("deployments") && rules.contains("secrets"), "{rules}");
     Ok(())
@@ -412,14 +412,14 @@ fn token_secret() -> Result<()> {
         let path = ["create", "-f", "-", "-o", "jsonpath={.status.user.username}"];
         kubectl.run_with_input(&path, &review.to_string())?.ok()
     };
-    eventually("every master knows the token", PATIENCE, || {
+    eventually("the token authenticates", PATIENCE, || {
         let name = user()?;
         ensure!(name == "system:serviceaccount:tokens:bot", "{name:?}");
         Ok(())
     })?;
     kubectl.ok(&["delete", "serviceaccount", "bot"])?;
     kubectl.ok(&["wait", "--for=delete", "secret/bot", "--timeout=60s"])?;
-    eventually("nobody knows the token", PATIENCE, || {
+    eventually("the token is rejected", PATIENCE, || {
         let name = user()?;
         ensure!(name.is_empty(), "{name}");
         Ok(())

@@ -1,4 +1,4 @@
-//! One short run of each drill: the numbers asked for are run by the acceptance runs.
+//! Runs each drill once, briefly. Acceptance runs use the full iteration counts.
 
 use std::fs;
 use std::time::Duration;
@@ -13,14 +13,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::fencing", run: || drill(&["fencing", "--seed", "2", "--runs", &runs(1, 20)]) },
 ];
 
-/// Within this time of healing or waking, all masters serve again and agree.
+/// Maximum time for all masters to serve and agree again after a fault is healed.
 const CONVERGE: Duration = Duration::from_secs(5);
 
 fn runs(quick: usize, thorough: usize) -> String {
     rounds(quick, thorough).to_string()
 }
 
-/// Seed 2 isolates the holder twice: a short run of it shows more than one of seed 1.
+/// Starts at seed 2, which isolates the lease holder twice and so covers more than seed 1 in a short run.
 fn split_brain() -> Result<()> {
     let seconds = runs(10, 20);
     for seed in 2..2 + rounds(1, 20) {
@@ -29,7 +29,7 @@ fn split_brain() -> Result<()> {
     Ok(())
 }
 
-/// Its record is judged once more, by itself, and then with what no correct store does.
+/// Also rechecks the recorded history with `xebec check`, unmodified and with injected violations.
 fn failover() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("history.json");

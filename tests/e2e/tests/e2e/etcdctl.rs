@@ -1,5 +1,5 @@
-//! Real etcdctl against three members of `xebec store`, TLS and authentication on: every command that it has,
-//! each judged by what it prints. Those that measure for a while run in `make acceptance` only.
+//! Runs every etcdctl command against three `xebec store` members with TLS and authentication enabled. The
+//! slow `check` commands run only in `make acceptance`.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command};
@@ -14,7 +14,7 @@ use serde_json::Value;
 pub(crate) const SCENARIOS: &[Scenario] =
     &[Scenario { name: "etcdctl::keys", run: keys }, Scenario { name: "etcdctl::members", run: members }];
 
-/// How long a change of the cluster may take.
+/// Maximum wait for a cluster change to take effect.
 const CHANGE: Duration = Duration::from_secs(20);
 
 fn keys() -> Result<()> {
@@ -38,8 +38,7 @@ fn keys() -> Result<()> {
     users(&stores)
 }
 
-/// Turns authentication on. From then on who shows the clients' certificate is the user that it names, and may do
-/// everything.
+/// Enables authentication and grants the root role to the user named in the client certificate.
 fn admit_the_certificate(stores: &Stores) -> Result<()> {
     stores.ok(&["user", "add", "root:top"])?;
     stores.ok(&["user", "add", "client", "--no-password"])?;
@@ -49,7 +48,7 @@ fn admit_the_certificate(stores: &Stores) -> Result<()> {
     stores.ok(&["auth", "enable"]).map(drop)
 }
 
-/// curl, which has no idea of gRPC, on the same port.
+/// Exercises the JSON gateway and the HTTP endpoints on the client port.
 fn gateway(stores: &Stores) -> Result<()> {
     let curl = |path: &str, body: Option<&str>| -> Result<String> {
         let dir = stores.folder();
@@ -85,12 +84,12 @@ fn gateway(stores: &Stores) -> Result<()> {
     Ok(())
 }
 
-/// What etcdctl measures. How fast the cluster must be is not for it to say: the machine may be any.
+/// Runs `etcdctl check`. Its throughput verdict is ignored, because it depends on the host.
 fn checks(stores: &Stores) -> Result<()> {
     let perf = stores.ctl(&["check", "perf"])?;
     let throughput = perf.out.lines().find(|line| line.contains("writes/s"));
     ensure!(throughput.is_some() && !perf.out.contains("too many errors"), "{perf:?}");
-    // It asks for /metrics without the authority that it was given.
+    // etcdctl fetches /metrics without the configured CA.
     let scale = stores.ok(&["--insecure-skip-tls-verify", "check", "datascale"])?;
     let memory = scale.lines().find(|line| line.contains("Approximate system memory used"));
     ensure!(memory.is_some(), "{scale}");
@@ -143,7 +142,7 @@ fn transactions(stores: &Stores) -> Result<()> {
     Ok(())
 }
 
-/// A command that goes on, and what it prints, line by line.
+/// A long-running etcdctl command whose output is read line by line.
 struct Following {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
@@ -152,14 +151,14 @@ struct Following {
 impl Following {
     fn start(stores: &Stores, args: &[&str]) -> Result<Following> {
         let mut child = stores.ctl_command(&stores.endpoints(), args).spawn()?;
-        let out = child.stdout.take().context("etcdctl has no output")?;
+        let out = child.stdout.take().context("etcdctl has no stdout")?;
         Ok(Following { child, lines: BufReader::new(out).lines() })
     }
 
     fn expect(&mut self, expected: &[&str]) -> Result<()> {
         for expected in expected {
-            let line = self.lines.next().context("etcdctl ended")??;
-            ensure!(line == *expected, "expected {expected:?}, it printed {line:?}");
+            let line = self.lines.next().context("etcdctl exited")??;
+            ensure!(line == *expected, "expected {expected:?}, got {line:?}");
         }
         Ok(())
     }
@@ -183,7 +182,8 @@ fn watches(stores: &Stores) -> Result<()> {
     let now = stores.json(&["get", "w"])?["header"]["revision"].to_string();
     stores.ok(&["compaction", &now])?;
     stores.refused(&["compaction", &now], "etcdserver: mvcc: required revision has been compacted")?;
-    // A watch does not wait for news: one at a member that has not heard of the compaction would never end.
+    // Watches are not linearizable: on a member that has not applied the compaction yet, the watch below
+    // would never fail.
     for name in ["m1", "m2", "m3"] {
         let read = stores.ctl_with(stores.endpoint(name)?, &["get", "w", "--rev", &revision], "")?;
         ensure!(read.refused()?.contains("required revision has been compacted"), "{name} has not compacted");
@@ -212,7 +212,7 @@ fn leases(stores: &Stores) -> Result<()> {
     let short = stores.json(&["lease", "grant", "8"])?;
     let short = short["ID"].as_u64().map(|id| format!("{id:x}")).context("a lease id")?;
     stores.ok(&["put", "short", "v", "--lease", &short])?;
-    eventually("a lease expires, and its key goes", CHANGE, || {
+    eventually("the lease expires and its key is deleted", CHANGE, || {
         ensure!(stores.ok(&["get", "short"])?.is_empty());
         Ok(())
     })
@@ -228,7 +228,7 @@ fn locks_and_elections(stores: &Stores) -> Result<()> {
     observer.expect(&[&key, "first"])
 }
 
-/// What is under one prefix comes under another, and so does what is put there later.
+/// `make-mirror` copies existing keys and later writes to another prefix.
 fn mirror(stores: &Stores) -> Result<()> {
     stores.ok(&["put", "source/1", "before"])?;
     let file = |name: &str| stores.folder().join(name).display().to_string();
@@ -238,7 +238,7 @@ fn mirror(stores: &Stores) -> Result<()> {
     let args = [&prefixes[..], &secure, &[stores.endpoint("m2")?]].concat();
     let _running = Following::start(stores, &args)?;
     let shows = |expected: &str| {
-        eventually("the mirror shows it", CHANGE, || {
+        eventually("the mirror is up to date", CHANGE, || {
             let found = stores.ok(&["get", "--prefix", "mirror/", "--print-value-only"])?;
             ensure!(found == expected, "{found}");
             Ok(())
@@ -257,13 +257,13 @@ fn maintenance(stores: &Stores) -> Result<()> {
     ensure!(
         all.iter().all(|status| status["Status"]["version"].as_str().is_some_and(|v| v.starts_with("3.5")))
     );
-    eventually("all members know one leader", CHANGE, || {
+    eventually("all members agree on the leader", CHANGE, || {
         let status = stores.json(&["endpoint", "status"])?;
         let all = status.as_array().context("one status a member")?;
         ensure!(all.iter().all(|status| of(status, "leader") == of(&all[0], "leader")), "{status}");
         Ok(())
     })?;
-    eventually("all members have one hash", CHANGE, || {
+    eventually("all members report the same hash", CHANGE, || {
         let revision = stores.json(&["get", "a"])?["header"]["revision"].to_string();
         let hashes = stores.json(&["endpoint", "hashkv", "--rev", &revision])?;
         let hash = |n: usize| hashes[n]["HashKV"]["hash"].as_u64();
@@ -276,12 +276,12 @@ fn maintenance(stores: &Stores) -> Result<()> {
     ensure!(stores.ok(&["version"])?.contains("etcdctl version"));
     let file = |name: &str| stores.folder().join(name).display().to_string();
     let (snapshot, restored) = (file("snapshot.db"), file("restored"));
-    // Of one member, as it wants it.
+    // `snapshot save` requires a single endpoint.
     stores.ctl_with(stores.endpoint("m3")?, &["snapshot", "save", &snapshot], "")?.ok()?;
     let kept = stores.json(&["snapshot", "status", &snapshot])?;
     ensure!(kept["revision"].as_u64().is_some_and(|revision| revision > 1), "{kept}");
     stores.ok(&["snapshot", "restore", &snapshot, "--data-dir", &restored])?;
-    eventually("all members are well", CHANGE, || {
+    eventually("all members are healthy", CHANGE, || {
         let health = stores.json(&["endpoint", "health"])?;
         ensure!(health.as_array().is_some_and(|all| all.iter().all(|one| one["health"] == true)), "{health}");
         Ok(())
@@ -294,7 +294,7 @@ fn maintenance(stores: &Stores) -> Result<()> {
         .filter_map(|member| member["ID"].as_u64())
         .collect();
     ensure!(ids.len() == 3, "{members}");
-    eventually("leadership moves", CHANGE, || {
+    eventually("leadership is transferred", CHANGE, || {
         let status = stores.json(&["endpoint", "status"])?;
         let leader = of(&status[0], "leader").context("a leader")?;
         let other = ids.iter().find(|id| **id != leader).context("another member")?;
@@ -327,7 +327,7 @@ fn users(stores: &Stores) -> Result<()> {
         &["--user", "ann:wrong", "get", "app/1"],
         "authentication failed, invalid user ID or password",
     )?;
-    // The name in the client's certificate is nobody here.
+    // The common name in the client certificate is no longer a user.
     stores.refused(&["get", "x"], denied)?;
     ensure!(root(&["role", "get", "app"])?.contains("(prefix app/)"));
     ensure!(root(&["user", "get", "ann"])?.contains("Roles: app"));
@@ -352,7 +352,7 @@ fn members() -> Result<()> {
     admit_the_certificate(&stores)?;
     stores.ok(&["put", "before", "1"])?;
     let peer = stores.prepare("m4")?;
-    // Not asked before it is there.
+    // Use only an existing member until m4 has started.
     let three = stores.endpoint("m1")?.to_owned();
     let added = stores.ctl_with(&three, &["member", "add", "m4", "--peer-urls", &peer], "")?.ok()?;
     ensure!(added.contains("added to cluster"), "{added}");
@@ -361,7 +361,7 @@ fn members() -> Result<()> {
     stores.join("m4")?;
     stores.wait_ready()?;
     ensure!(stores.ctl_with(stores.endpoint("m4")?, &["get", "before"], "")?.ok()? == "before\n1\n");
-    eventually("the new member votes", CHANGE, || {
+    eventually("the new member is a voter", CHANGE, || {
         let members = stores.json(&["member", "list"])?;
         let members = members["members"].as_array().cloned().unwrap_or_default();
         let fourth = members.iter().find(|member| member["name"] == "m4").context("m4 is listed")?;
@@ -386,7 +386,7 @@ fn members() -> Result<()> {
     stores.refused(&["member", "remove", "1234"], "etcdserver: member not found")
 }
 
-/// A member that is added only to learn, and votes when it is told to.
+/// Adds a learner and promotes it.
 fn learner(stores: &mut Stores) -> Result<()> {
     let from = stores.endpoint("m4")?.to_owned();
     let peer = stores.prepare("m5")?;
@@ -395,9 +395,9 @@ fn learner(stores: &mut Stores) -> Result<()> {
     ensure!(added.contains("to cluster"), "{added}");
     stores.join("m5")?;
     stores.wait_ready()?;
-    eventually("the learner votes", CHANGE, || {
+    eventually("the learner is promoted", CHANGE, || {
         let said = stores.ctl(&["member", "promote", &stores.id("m5")?])?;
-        // Or it was, and the answer was lost.
+        // An earlier attempt may have succeeded without its response arriving.
         let votes = said.out.contains("promoted in cluster")
             || said.err.ends_with("can only promote a learner member\n");
         ensure!(votes, "{said:?}");

@@ -1,4 +1,4 @@
-//! The applications of `docs/examples`, as a user applies them; each does what it is for.
+//! Applies each application in `docs/examples` and verifies that it works.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,7 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Applies an example in a namespace of its own, through an overlay that says where its images are.
+/// Applies an example in its own namespace, through an overlay that points its images at the local registry.
 fn apply(cluster: &Cluster, example: &str) -> Result<Kubectl> {
     let namespace = format!("example-{example}");
     let kubectl = in_namespace(&cluster.kubectl()?, &namespace)?;
@@ -39,7 +39,7 @@ fn apply(cluster: &Cluster, example: &str) -> Result<Kubectl> {
     Ok(kubectl)
 }
 
-/// The way from one folder to another: kustomizations name no absolute paths.
+/// Returns the relative path between two directories, because kustomize rejects absolute paths.
 fn relative(from: &Path, to: &Path) -> Result<PathBuf> {
     let (from, to) = (from.canonicalize()?, to.canonicalize()?);
     let up = from.components().skip(1).map(|_| Path::new(".."));
@@ -48,7 +48,7 @@ fn relative(from: &Path, to: &Path) -> Result<PathBuf> {
 
 fn rolled_out(kubectl: &Kubectl, what: &str) -> Result<()> {
     let status = kubectl.ok(&["rollout", "status", what, "--timeout=120s"])?;
-    ensure!(!status.is_empty(), "{what}: nothing is said");
+    ensure!(!status.is_empty(), "{what}: rollout status printed nothing");
     Ok(())
 }
 
@@ -56,7 +56,7 @@ fn delete(kubectl: &Kubectl, example: &str) -> Result<()> {
     kubectl.ok(&["delete", "namespace", &format!("example-{example}"), "--wait=false"]).map(|_| ())
 }
 
-/// One request: it may take long on a busy machine, but it must be answered.
+/// Sends one request that must succeed, with a generous timeout for loaded hosts.
 fn curl(args: &[&str]) -> Result<String> {
     let output = Command::new("curl").args(["-sSf", "--max-time", "30"]).args(args).output()?;
     ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -73,13 +73,13 @@ fn guestbook() -> Result<()> {
     let node = kubectl.ok(&["get", "nodes", "-o", "jsonpath={.items[0].status.addresses[0].address}"])?;
     let url = format!("http://{node}:{port}/cgi-bin/index");
     let sign = |text: &str| curl(&["--data", &format!("text={text}"), &url]);
-    let page = eventually("the frontend takes an entry", PATIENCE, || sign("Ann+was+here+%3C3"))?;
+    let page = eventually("the frontend accepts an entry", PATIENCE, || sign("Ann+was+here+%3C3"))?;
     ensure!(page.contains("<li>Ann was here &lt;3\n"), "{page}");
-    // The next request may pass a node that has not heard of the Services yet.
-    eventually("it takes another", PATIENCE, || sign("Bob"))?;
-    // Whichever frontend and backend are asked, the entries are the store's.
+    // The next request may reach a node whose proxy has not programmed the Services yet.
+    eventually("the frontend accepts a second entry", PATIENCE, || sign("Bob"))?;
+    // Every frontend and backend replica returns the same entries.
     for _ in 0..5 {
-        let page = eventually("it shows them", PATIENCE, || curl(&[&url]))?;
+        let page = eventually("the frontend lists the entries", PATIENCE, || curl(&[&url]))?;
         let entries: Vec<&str> = page.lines().filter(|line| line.contains("<li>")).collect();
         ensure!(entries.len() >= 2 && entries[0].ends_with("<li>Bob"), "{page}");
     }
@@ -96,12 +96,12 @@ fn stateful_set() -> Result<()> {
     let uid = ["get", "pod", "web-0", "-o", "jsonpath={.metadata.uid}"];
     let before = kubectl.ok(&uid)?;
     kubectl.ok(&["delete", "pod", "web-0"])?;
-    eventually("there is another web-0", PATIENCE, || {
-        ensure!(kubectl.ok(&uid)? != before, "it is the same pod");
+    eventually("web-0 is recreated", PATIENCE, || {
+        ensure!(kubectl.ok(&uid)? != before, "the pod has not been replaced");
         Ok(())
     })?;
     rolled_out(&kubectl, "statefulset/web")?;
-    eventually("the new web-0 has the old one's page, asked by its name", PATIENCE, || {
+    eventually("the new web-0 serves the old page under its DNS name", PATIENCE, || {
         let page = kubectl.ok(&["exec", "web-1", "--", "wget", "-qO-", "http://web-0.web:8080/"])?;
         ensure!(page == "web-0\nkept\n", "{page:?}");
         Ok(())
@@ -117,7 +117,7 @@ fn cron_job() -> Result<()> {
     let cluster = shared()?;
     let kubectl = apply(&cluster, "cron-job")?;
     if !is_acceptance() {
-        // Its five fields know nothing shorter than a minute.
+        // Standard cron syntax cannot express intervals below one minute.
         kubectl.ok(&["patch", "cronjob", "hello", "-p", r#"{"spec":{"schedule":"@every 5s"}}"#])?;
     }
     let jobs = rounds(1, 2);
@@ -125,7 +125,7 @@ fn cron_job() -> Result<()> {
         let log = kubectl.ok(&["logs", "-l", "app=hello", "--tail=-1"])?;
         ensure!(log.matches("Hello from the cluster\n").count() >= jobs, "{log}");
         let successful = "jsonpath={.status.lastSuccessfulTime}";
-        ensure!(!kubectl.ok(&["get", "cronjob", "hello", "-o", successful])?.is_empty(), "none is done");
+        ensure!(!kubectl.ok(&["get", "cronjob", "no Job has completed", "-o", successful])?.is_empty(), "none is done");
         Ok(())
     })?;
     delete(&kubectl, "cron-job")
@@ -142,10 +142,10 @@ fn log_collector() -> Result<()> {
     let collectors = ["get", "pods", "-l", "app=log-collector", "--field-selector"];
     let of_node = format!("spec.nodeName={node}");
     let collector = kubectl.ok(&[&collectors[..], &[&of_node, "-o", "name"]].concat())?;
-    let line = eventually("the collector tells the line", PATIENCE, || {
+    let line = eventually("the collector logs the line", PATIENCE, || {
         let log = kubectl.ok(&["logs", collector.trim(), "--tail=-1"])?;
         let told: Vec<&str> = log.lines().filter(|line| line.contains("something to collect")).collect();
-        ensure!(told.len() == 1, "it was told {} times", told.len());
+        ensure!(told.len() == 1, "the line was logged {} times", told.len());
         Ok(told[0].to_owned())
     })?;
     let from = format!("{node} example-log-collector_speaker_");
@@ -160,7 +160,7 @@ fn blue_green() -> Result<()> {
     rolled_out(&kubectl, "deployment/green")?;
     let address = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"])?;
     let url = format!("http://{address}/");
-    eventually("blue answers", PATIENCE, || {
+    eventually("blue responds", PATIENCE, || {
         let body = curl(&[&url])?;
         ensure!(body.trim() == "busybox:1", "{body}");
         Ok(())
@@ -177,28 +177,28 @@ fn blue_green() -> Result<()> {
         });
         let moved = (|| {
             kubectl.ok(&["patch", "service", "web", "-p", r#"{"spec":{"selector":{"release":"green"}}}"#])?;
-            eventually("green answers", PATIENCE, || {
+            eventually("green responds", PATIENCE, || {
                 let body = curl(&[&url])?;
                 ensure!(body.trim() == "busybox:2", "{body}");
                 Ok(())
             })?;
-            // Blue is not needed any more.
+            // Scale down the old release.
             kubectl.ok(&["scale", "deployment/blue", "--replicas=0"])?;
             kubectl.ok(&["wait", "--for=delete", "pod", "-l", "release=blue", "--timeout=60s"])
         })();
         stop.store(true, Ordering::Relaxed);
-        let answers = asking.join().map_err(|_| anyhow!("the asking panicked"))?;
+        let answers = asking.join().map_err(|_| anyhow!("the client thread panicked"))?;
         moved?;
-        answers.context("a request failed while traffic moved")
+        answers.context("a request failed during the cutover")
     })?;
     let last_blue =
-        answers.iter().rposition(|answer| answer == "busybox:1").context("blue never answered")?;
+        answers.iter().rposition(|answer| answer == "busybox:1").context("blue never responded")?;
     ensure!(answers.last().is_some_and(|answer| answer == "busybox:2"), "{answers:?}");
     let first_green = answers.iter().position(|answer| answer == "busybox:2").unwrap_or(0);
-    // Each node learns of it by itself, so that for a moment both may answer.
+    // Nodes update their rules independently, so both releases may respond briefly.
     ensure!(answers.iter().all(|answer| answer == "busybox:1" || answer == "busybox:2"), "{answers:?}");
     note(format!(
-        "{} requests while traffic moved, none failed; {} between the first green and the last blue",
+        "{} requests during the cutover, none failed; {} between the first green and the last blue",
         answers.len(),
         last_blue.saturating_sub(first_green)
     ));

@@ -1,4 +1,5 @@
-//! The leader lease moves: agents follow, nothing restarts, nothing is listed again, no address is granted twice.
+//! Failover: agents follow the leader lease without restarting containers or relisting, and no address is
+//! allocated twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,27 +18,27 @@ use crate::walk::{in_namespace, server};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "ha::agents_follow_the_lease_without_listing", run: agents_follow_the_lease },
-    Scenario { name: "ha::no_address_is_granted_twice", run: no_address_is_granted_twice },
+    Scenario { name: "ha::no_address_is_allocated_twice", run: no_address_is_granted_twice },
 ];
 
 const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
-/// What must be faster than this is measured, and bounded at the end of an acceptance run.
+/// A generous timeout. Acceptance runs check the actual failover times separately.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Writes through the other masters until one succeeds, and returns how long that took.
+/// Retries a write through the surviving masters until it succeeds, and returns the elapsed time.
 pub(crate) fn outage(kubectl: &Kubectl, others: &[&str], name: &str) -> Result<Duration> {
     let started = Instant::now();
     eventually("a write succeeds again", PATIENCE, || {
         let master = others[usize::try_from(started.elapsed().subsec_micros())? % others.len()];
         let said = kubectl.at(master).run(&["create", "configmap", name, "--request-timeout=2s"])?;
-        // One whose answer came too late has succeeded, too.
+        // An earlier attempt may have succeeded after its client timed out.
         ensure!(said.code == 0 || said.err.contains("already exists"), "{}", said.err);
         Ok(())
     })?;
     Ok(started.elapsed())
 }
 
-/// How many lists the masters have answered to workers since they started.
+/// Returns the number of list requests that `masters` have served to `workers`.
 fn lists_by_workers(kubectl: &Kubectl, masters: &[&str], workers: &[String]) -> Result<u64> {
     let mut total = 0;
     for master in masters {
@@ -52,7 +53,7 @@ fn lists_by_workers(kubectl: &Kubectl, masters: &[&str], workers: &[String]) -> 
     Ok(total)
 }
 
-/// The term of the holder that a worker says it follows, from its log; 0 before its first move.
+/// Returns the term of the holder that a worker follows, according to its log; 0 before the first failover.
 fn followed_term(cluster: &Cluster, worker: &str) -> Result<u64> {
     let log = std::fs::read_to_string(cluster.dir().join("logs").join(format!("{worker}.log")))?;
     let line = log.lines().rfind(|line| line.contains("following the leader lease")).unwrap_or_default();
@@ -60,19 +61,19 @@ fn followed_term(cluster: &Cluster, worker: &str) -> Result<u64> {
     Ok(term.and_then(|term| term.parse().ok()).unwrap_or(0))
 }
 
-/// The term of the leader lease, as one master knows it.
+/// Returns the leader lease term as reported by one master.
 fn term(kubectl: &Kubectl) -> Result<u64> {
     let leader: Value = serde_json::from_str(&kubectl.ok(&["get", "--raw", "/xebec/v1/leader"])?)?;
     leader["term"].as_u64().context("a term")
 }
 
-/// Which containers an application's pods have, and since when they run.
+/// Returns the container ID and start time of each pod of an application.
 fn containers(kubectl: &Kubectl, app: &str) -> Result<BTreeMap<String, Value>> {
     let pods = kubectl.json(&["get", "pods", "-l", &format!("app={app}")])?;
     let containers = pods["items"].as_array().into_iter().flatten().map(|pod| {
         let status = &pod["status"]["containerStatuses"][0];
         let known = json!([status["containerID"], status["state"]["running"]["startedAt"]]);
-        Ok((pod["metadata"]["name"].as_str().context("a pod has a name")?.to_owned(), known))
+        Ok((pod["metadata"]["name"].as_str().context("missing pod name")?.to_owned(), known))
     });
     containers.collect()
 }
@@ -83,7 +84,7 @@ fn agents_follow_the_lease() -> Result<()> {
     let kubectl = cluster.kubectl()?;
     let web = in_namespace(&kubectl, "ha")?;
     web.run_with_input(&["apply", "-f", "-"], &server("web", &image, 4))?.ok()?;
-    // Nobody rolls this one out: whatever becomes of the masters, it must run on.
+    // This Deployment is never updated, so its containers must survive every failover.
     web.run_with_input(&["apply", "-f", "-"], &server("bystander", &image, 3))?.ok()?;
     for deployment in ["deployment/web", "deployment/bystander"] {
         web.ok(&["rollout", "status", deployment, "--timeout=90s"])?;
@@ -99,21 +100,21 @@ fn agents_follow_the_lease() -> Result<()> {
         for master in MASTERS {
             cluster.wait_ready(master, PATIENCE)?;
         }
-        let (holder, old_term) = eventually("somebody leads", PATIENCE, || {
+        let (holder, old_term) = eventually("a master holds the leader lease", PATIENCE, || {
             let lease = cluster.status()?["leaderLease"].clone();
-            let holder = lease["holder"].as_str().context("nobody holds the leader lease")?.to_owned();
+            let holder = lease["holder"].as_str().context("the leader lease has no holder")?.to_owned();
             Ok((holder, lease["term"].as_u64().context("a term")?))
         })?;
         let others: Vec<&str> = MASTERS.into_iter().filter(|master| **master != holder).collect();
         let before = lists_by_workers(&kubectl, &others, &workers)?;
         let writers = watchers.write(round)?;
-        // A rollout is under way when the holder dies.
+        // Kill the holder in the middle of a rollout.
         let release = if round % 2 == 0 { image.replace("busybox:1", "busybox:2") } else { image.clone() };
         web.at(others[0]).ok(&["set", "image", "deployment/web", &format!("web={release}")])?;
         cluster.signal(&holder, "KILL")?;
         let killed = Instant::now();
         outages.push(outage(&kubectl, &others, &format!("ha-{round}"))?);
-        // The killed master may be back and lead again: what counts is the term.
+        // The killed master may restart and win again, so compare terms rather than names.
         let survivor = kubectl.at(others[0]);
         eventually("every worker follows the new holder", PATIENCE, || {
             let now = term(&survivor)?;
@@ -145,10 +146,10 @@ fn agents_follow_the_lease() -> Result<()> {
     for master in MASTERS {
         cluster.wait_ready(master, PATIENCE)?;
     }
-    note(format!("{told} changes told to each kube-rs watcher without gap, duplicate or another list"));
-    note(format!("{} containers beside it ran through all rounds", bystanders.len()));
-    note(format!("writes out: {}", p50_and_max(&outages)));
-    note(format!("workers at the new holder: {}", p50_and_max(&moves)));
+    note(format!("{told} events delivered to each kube-rs watcher without a gap, duplicate or relist"));
+    note(format!("{} unrelated containers survived all rounds", bystanders.len()));
+    note(format!("write outage: {}", p50_and_max(&outages)));
+    note(format!("worker failover: {}", p50_and_max(&moves)));
     if is_acceptance() {
         moves.sort();
         let (middle, last) = (moves.get(moves.len() / 2), moves.last());
@@ -163,13 +164,13 @@ fn agents_follow_the_lease() -> Result<()> {
     Ok(())
 }
 
-/// How many Services are created while the holder dies, and how many of them at a time.
+/// The number of Services created while the holder is killed, and the request concurrency.
 const SERVICES: usize = 60;
 const AT_A_TIME: usize = 12;
-/// A request without an answer is repeated after this time.
+/// Timeout after which a request is retried.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
-/// Creates a Service with a node port, through one master after the other until one has it.
+/// Creates a NodePort Service, trying the masters in rotation until one succeeds.
 async fn create_service(cluster: &Cluster, number: usize) -> Result<()> {
     let object = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": format!("s{number}")},
@@ -181,13 +182,13 @@ async fn create_service(cluster: &Cluster, number: usize) -> Result<()> {
         let path = "/api/v1/namespaces/grants/services";
         let asked = cluster.request(master, Method::POST, path, Some(&object));
         let answer = tokio::time::timeout(ANSWER_WAIT, asked).await;
-        // One whose answer was lost is there, too.
+        // An earlier attempt may have succeeded without its response arriving.
         if let Ok(Ok((status, said))) = &answer
             && (*status == StatusCode::CREATED || said["reason"] == "AlreadyExists")
         {
             break;
         }
-        ensure!(started.elapsed() < patience(PATIENCE), "s{number} cannot be created: {answer:?}");
+        ensure!(started.elapsed() < patience(PATIENCE), "failed to create s{number}: {answer:?}");
         go_on()?;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -213,7 +214,7 @@ fn no_address_is_granted_twice() -> Result<()> {
         }
         anyhow::Ok(())
     })?;
-    // Back again, it knows as well as the others what is taken.
+    // The restarted master must see the same allocations as the others.
     cluster.wait_ready(&holder, PATIENCE)?;
     let grants = grants.at(&holder);
     let mut services = grants.json(&["get", "services"])?;
@@ -221,14 +222,14 @@ fn no_address_is_granted_twice() -> Result<()> {
     for service in services["items"].as_array_mut().into_iter().flatten() {
         let name = service["metadata"]["name"].clone();
         let port = service["spec"]["ports"][0]["nodePort"].as_u64().context("a node port")?;
-        ensure!(ports.insert(port), "the node port {port} is granted twice: {service}");
+        ensure!(ports.insert(port), "node port {port} was allocated twice: {service}");
         let address = service["spec"]["clusterIP"].as_str().context("an address")?.to_owned();
         let other = addresses.insert(address, name.clone());
         ensure!(other.is_none(), "{name} has the address of {other:?}: {service}");
-        // What is left is fit to be created again.
+        // Strip the server-set metadata so that the Service can be recreated.
         service["metadata"] = json!({"name": name});
     }
-    ensure!(addresses.len() == SERVICES, "{} of {SERVICES} Services are there", addresses.len());
+    ensure!(addresses.len() == SERVICES, "found {} of {SERVICES} Services", addresses.len());
     let objects = grants.json(&["get", "ipaddresses"])?;
     let shown = objects["items"].as_array().into_iter().flatten().filter_map(|object| {
         let parent = &object["spec"]["parentRef"];
@@ -236,10 +237,10 @@ fn no_address_is_granted_twice() -> Result<()> {
         Some((address.to_owned(), parent["name"].clone()))
     });
     let shown: BTreeMap<String, Value> = shown.collect();
-    ensure!(shown == addresses, "the IPAddress objects say {shown:?}, the Services {addresses:?}");
+    ensure!(shown == addresses, "IPAddress objects {shown:?} do not match Services {addresses:?}");
     grants.ok(&["delete", "--raw", "/api/v1/namespaces/grants/services"])?;
     let again = grants.run_with_input(&["create", "-f", "-"], &services.to_string())?;
-    again.ok().context("the same addresses and node ports again")?;
+    again.ok().context("failed to reuse the released addresses and node ports")?;
     kubectl.ok(&["delete", "namespace", "grants", "--timeout=90s"])?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Store and API: verbs, conflicts, watches, and what survives which crash.
+//! API basics: verbs, conflicts, watches, and durability across master crashes.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -16,22 +16,22 @@ use tokio::sync::Barrier;
 use crate::{shared, shared_flags};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "kernel::every_verb_with_both_kubectls", run: every_verb_with_both_kubectls },
-    Scenario { name: "kernel::masters_go_first", run: masters_go_first },
-    Scenario { name: "kernel::rbac_decides", run: rbac_decides },
-    Scenario { name: "kernel::a_watch_sees_every_change_in_order", run: a_watch_sees_every_change_in_order },
-    Scenario { name: "kernel::of_two_simultaneous_puts_one_wins", run: of_two_simultaneous_puts_one_wins },
+    Scenario { name: "api::every_verb_with_both_kubectl_versions", run: every_verb_with_both_kubectls },
+    Scenario { name: "api::masters_run_at_high_priority", run: masters_go_first },
+    Scenario { name: "api::rbac_is_enforced", run: rbac_decides },
+    Scenario { name: "api::watch_delivers_every_change_in_order", run: a_watch_sees_every_change_in_order },
+    Scenario { name: "api::concurrent_puts_conflict", run: of_two_simultaneous_puts_one_wins },
     Scenario {
-        name: "kernel::of_two_simultaneous_replaces_one_wins",
+        name: "api::concurrent_kubectl_replaces_conflict",
         run: of_two_simultaneous_replaces_one_wins,
     },
-    Scenario { name: "kernel::a_killed_holder_is_replaced", run: a_killed_holder_is_replaced },
+    Scenario { name: "api::killed_lease_holder_is_replaced", run: a_killed_holder_is_replaced },
     Scenario {
-        name: "kernel::without_a_quorum_nothing_is_written",
+        name: "api::writes_fail_without_quorum",
         run: without_a_quorum_nothing_is_written,
     },
-    Scenario { name: "kernel::all_masters_killed_at_once", run: all_masters_killed_at_once },
-    Scenario { name: "kernel::down_and_up_continues", run: down_and_up_continues },
+    Scenario { name: "api::writes_survive_killing_all_masters", run: all_masters_killed_at_once },
+    Scenario { name: "api::data_survives_down_and_up", run: down_and_up_continues },
 ];
 
 const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
@@ -41,14 +41,15 @@ fn config_map(name: &str, value: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"}, "data": {"v": value}})
 }
 
-/// On a busy machine no master waits for a processor behind containers.
+/// Masters have a negative nice value, so containers cannot starve them of CPU.
 fn masters_go_first() -> Result<()> {
     let status = shared()?.status()?;
     let members = status["members"].as_array().context("members")?;
     ensure!(members.len() == MASTERS.len(), "{status}");
     for member in members {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", member["pid"]))?;
-        // The name stands in parentheses and may hold anything; the nice value is the 17th field behind it.
+        // The command name is parenthesized and may contain spaces; the nice value is the 17th field after
+        // it.
         let nice = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(16));
         ensure!(nice == Some("-10"), "{stat}");
     }
@@ -61,7 +62,7 @@ fn every_verb_with_both_kubectls() -> Result<()> {
         let kubectl = cluster.kubectl_version(version)?;
         let namespace = format!("verbs-{}", version.replace('.', "-"));
         let ns = namespace.as_str();
-        ensure!(kubectl.ok(&["version"])?.contains("Server Version: v1.36"), "the server says its version");
+        ensure!(kubectl.ok(&["version"])?.contains("Server Version: v1.36"), "unexpected server version");
         kubectl.ok(&["create", "namespace", ns])?;
         kubectl.ok(&["-n", ns, "create", "configmap", "one", "--from-literal=a=1"])?;
         kubectl.ok(&["-n", ns, "create", "secret", "generic", "two", "--from-literal=p=q"])?;
@@ -149,7 +150,7 @@ fn of_two_simultaneous_puts_one_wins() -> Result<()> {
     let cluster = shared()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
-        // Connected before the first round: what is released together is sent at once.
+        // Connect up front so that the requests released by the barrier are sent simultaneously.
         let (mut connections, mut masters) = (Vec::new(), Vec::new());
         for master in MASTERS {
             let config = cluster.connect_config(&[master.to_owned()], false)?;
@@ -187,7 +188,7 @@ fn of_two_simultaneous_puts_one_wins() -> Result<()> {
     })
 }
 
-/// The same as a user does it: two programs replace an object that both have read before.
+/// The same conflict through two `kubectl replace` processes that read the same version.
 fn of_two_simultaneous_replaces_one_wins() -> Result<()> {
     let kubectl = shared()?.kubectl()?;
     kubectl.ok(&["create", "configmap", "replaced", "--from-literal=v=start"])?;
@@ -232,15 +233,15 @@ fn a_killed_holder_is_replaced() -> Result<()> {
     let others: Vec<&str> = MASTERS.into_iter().filter(|master| **master != holder).collect();
     cluster.signal(&holder, "KILL")?;
     let outage = crate::ha::outage(&kubectl, &others, "after-the-kill")?;
-    note(format!("writes were out for {} ms", outage.as_millis()));
-    ensure!(outage < patience(Duration::from_secs(5)), "writes were out for {outage:?}");
+    note(format!("write outage: {} ms", outage.as_millis()));
+    ensure!(outage < patience(Duration::from_secs(5)), "the write outage lasted {outage:?}");
     cluster.wait_ready(&holder, Duration::from_secs(20))?;
     let caught_up = kubectl.at(&holder).json(&["get", "configmap", "after-the-kill"])?;
     ensure!(caught_up["metadata"]["name"] == "after-the-kill", "{caught_up}");
     Ok(())
 }
 
-/// Without a quorum, within which time `/readyz` says so, and a write is refused with 504.
+/// Bounds, after quorum loss, for `/readyz` to fail and for a write to return 504.
 const READYZ_FAILS: Duration = Duration::from_secs(2);
 const WRITE_REFUSED: Duration = Duration::from_secs(10);
 
@@ -254,7 +255,7 @@ fn without_a_quorum_nothing_is_written() -> Result<()> {
     let outcome = (|| {
         eventually("/readyz fails", READYZ_FAILS, || {
             let said = kubectl.run(&["get", "--raw", "/readyz"])?.refused()?;
-            ensure!(said.contains("[-]store failed"), "it does not say why: {said}");
+            ensure!(said.contains("[-]store failed"), "/readyz does not name the failed check: {said}");
             Ok(())
         })?;
         let noticed = alone.elapsed();
@@ -268,13 +269,13 @@ fn without_a_quorum_nothing_is_written() -> Result<()> {
         let message = answer["message"].as_str().unwrap_or_default();
         ensure!(answer["reason"] == "Timeout" && message.contains("try"), "{answer}");
         if is_acceptance() {
-            // It takes as long as the request above.
+            // Acceptance runs only, because it takes as long as the request above.
             let text = kubectl.run(&["create", "configmap", "too-alone"])?.refused()?;
             ensure!(text.contains("Timeout") || text.contains("timeout"), "{text}");
         }
         note(format!("/readyz after {} ms, 504 after {} ms", noticed.as_millis(), waited.as_millis()));
         ensure!(noticed <= patience(READYZ_FAILS), "/readyz failed after {noticed:?}");
-        ensure!(waited <= patience(WRITE_REFUSED), "the refusal took {waited:?}");
+        ensure!(waited <= patience(WRITE_REFUSED), "the 504 response took {waited:?}");
         Ok(())
     })();
     cluster.signal("master-2", "CONT")?;

@@ -1,4 +1,5 @@
-//! What a node does for its pods, seen with kubectl: ports, debugging, usage, eviction, its own pods.
+//! Kubelet features as seen through kubectl: port forwarding, ephemeral containers, metrics, eviction, static
+//! pods and resize.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -15,23 +16,23 @@ use crate::shared;
 use crate::walk::{SOON, fetch, in_namespace};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "kubelet::ports_are_forwarded_with_kubectl_1_36", run: || ports_are_forwarded("1.36") },
-    Scenario { name: "kubelet::ports_are_forwarded_with_kubectl_1_32", run: || ports_are_forwarded("1.32") },
-    Scenario { name: "kubelet::a_running_pod_is_debugged", run: a_running_pod_is_debugged },
-    Scenario { name: "kubelet::what_is_piped_in_reaches_a_container", run: piped },
-    Scenario { name: "kubelet::a_pod_has_its_volumes_and_the_nodes_port", run: volumes_and_a_port },
+    Scenario { name: "kubelet::port_forward_with_kubectl_1_36", run: || ports_are_forwarded("1.36") },
+    Scenario { name: "kubelet::port_forward_with_kubectl_1_32", run: || ports_are_forwarded("1.32") },
+    Scenario { name: "kubelet::ephemeral_debug_container", run: a_running_pod_is_debugged },
+    Scenario { name: "kubelet::stdin_is_attached", run: piped },
+    Scenario { name: "kubelet::volumes_and_host_port", run: volumes_and_a_port },
     Scenario { name: "kubelet::top_shows_nodes_and_pods", run: top_shows_nodes_and_pods },
-    Scenario { name: "kubelet::too_much_on_disk_is_evicted", run: too_much_on_disk_is_evicted },
-    Scenario { name: "kubelet::a_static_pod_comes_and_goes_with_its_file", run: a_static_pod },
-    Scenario { name: "kubelet::what_cannot_start_says_why", run: what_cannot_start_says_why },
-    Scenario { name: "kubelet::what_does_not_fit_is_refused", run: what_does_not_fit_is_refused },
-    Scenario { name: "kubelet::certificates_are_renewed_near_their_end", run: certificates_are_renewed },
-    Scenario { name: "kubelet::a_pod_is_resized_while_it_runs", run: a_pod_is_resized_while_it_runs },
+    Scenario { name: "kubelet::empty_dir_over_limit_is_evicted", run: too_much_on_disk_is_evicted },
+    Scenario { name: "kubelet::static_pod_follows_its_manifest", run: a_static_pod },
+    Scenario { name: "kubelet::start_failures_report_a_reason", run: what_cannot_start_says_why },
+    Scenario { name: "kubelet::pod_admission_rejects_unfit_pods", run: what_does_not_fit_is_refused },
+    Scenario { name: "kubelet::certificates_rotate_before_expiry", run: certificates_are_renewed },
+    Scenario { name: "kubelet::in_place_pod_resize", run: a_pod_is_resized_while_it_runs },
 ];
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A manifest of a pod with one container; what `spec` says is put over it.
+/// Returns the manifest of a single-container pod, with the fields of `spec` overriding the defaults.
 pub(crate) fn pod(name: &str, image: &str, command: &[&str], spec: &Value) -> String {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
@@ -46,11 +47,11 @@ pub(crate) fn pod(name: &str, image: &str, command: &[&str], spec: &Value) -> St
     pod.to_string()
 }
 
-/// A `kubectl port-forward` that goes on until this is dropped.
+/// A running `kubectl port-forward`, killed on drop.
 struct Forwarding {
     child: Child,
     port: u16,
-    /// Kept open: kubectl tells of every connection and ends if nobody hears it.
+    /// Kept open, because kubectl logs every connection and exits when its stdout is closed.
     _output: BufReader<ChildStdout>,
 }
 
@@ -61,7 +62,7 @@ impl Forwarding {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let mut output = BufReader::new(child.stdout.take().context("its output")?);
+        let mut output = BufReader::new(child.stdout.take().context("kubectl has no stdout")?);
         let mut line = String::new();
         // `Forwarding from 127.0.0.1:43210 -> 8080`
         output.read_line(&mut line)?;
@@ -81,7 +82,7 @@ impl Forwarding {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Ends it and returns what it said on standard error.
+    /// Kills kubectl and returns its standard error.
     fn end(&mut self) -> Result<String> {
         let _ = self.child.kill();
         let mut said = String::new();
@@ -104,7 +105,7 @@ fn ports_are_forwarded(version: &str) -> Result<()> {
     let image = cluster.registry()?;
     let namespace = format!("forward-{}", version.replace('.', "-"));
     let kubectl = in_namespace(&cluster.kubectl_version(version)?, &namespace)?;
-    // Only its own loopback interface: what comes must come from inside its network.
+    // Listen on loopback only, so that connections must originate in the pod's network namespace.
     let serve = ["httpd", "-f", "-p", "127.0.0.1:8080", "-h", "/var/www"];
     let spec = json!({ "containers": [{
         "name": "web", "image": image, "command": serve,
@@ -117,7 +118,7 @@ fn ports_are_forwarded(version: &str) -> Result<()> {
     let forwarding = Forwarding::start(&kubectl, "pod/web", 8080)?;
     let body = forwarding.fetch()?;
     ensure!(body.trim() == "busybox:1", "{body:?}");
-    // Several connections at once over the one that kubectl has.
+    // Multiplex several connections over kubectl's single tunnel.
     std::thread::scope(|scope| -> Result<()> {
         let fetches: Vec<_> = (0..8).map(|_| scope.spawn(|| forwarding.fetch())).collect();
         for fetch in fetches {
@@ -166,7 +167,7 @@ fn piped() -> Result<()> {
         let kubectl = cluster.kubectl_version(version)?;
         let run =
             ["run", "piped", "-i", "--rm", "--quiet", "--restart=Never", "--pod-running-timeout=90s", &image];
-        // It ends only when its input does.
+        // `wc` exits only when stdin is closed.
         let out = kubectl.run_with_input(&[&run[..], &["--", "wc", "-c"]].concat(), "12345")?;
         ensure!(out.code == 0 && out.out.trim() == "5", "{out:?}");
         eventually("the pod is gone", PATIENCE, || {
@@ -176,8 +177,8 @@ fn piped() -> Result<()> {
     Ok(())
 }
 
-/// One pod serves, on a port of its node and from a part of a disk that this node alone has, what it finds in its
-/// other volumes.
+/// A pod writes the contents of its projected and memory volumes to a subPath of a local volume and serves
+/// them on a host port.
 fn volumes_and_a_port() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -230,15 +231,15 @@ fn volumes_and_a_port() -> Result<()> {
         }],
     });
     kubectl.apply(&pod("serving", &image, &["true"], &spec))?;
-    let page = eventually("the node's port is the pod's", PATIENCE, || {
+    let page = eventually("the host port reaches the pod", PATIENCE, || {
         fetch(&format!("http://{}:8088/", get(&kubectl, &["pod", "serving"], ".status.hostIP")?))
     })?;
-    // What every token begins with.
+    // Every JWT starts with `eyJ`.
     ensure!(page == "red\nopen\nserving\neyJ\nread-only\ntmpfs /memory tmpfs\n", "{page}");
-    ensure!(std::fs::read_to_string(disk.join("part/index.html"))? == page, "it is not on the disk");
-    // The workers of one machine could all reach it.
+    ensure!(std::fs::read_to_string(disk.join("part/index.html"))? == page, "the page is not on the local volume");
+    // Workers share one host here, so any of them could have mounted the path.
     let node = get(&kubectl, &["pod", "serving"], ".spec.nodeName")?;
-    ensure!(node == worker, "the disk is {worker}'s, the pod is on {node}");
+    ensure!(node == worker, "the volume is on {worker} but the pod is on {node}");
     kubectl.ok(&["delete", "namespace", "volumes", "--wait=false"])?;
     all.ok(&["delete", "pv", "disk", "--wait=false"]).map(|_| ())
 }
@@ -251,13 +252,13 @@ fn top_shows_nodes_and_pods() -> Result<()> {
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/busy", "--timeout=90s"])?;
     for version in ["1.36", "1.32"] {
         let kubectl = cluster.kubectl_version(version)?.within("usage");
-        eventually("the busy pod uses a processor", PATIENCE, || {
+        eventually("the busy pod reports CPU usage", PATIENCE, || {
             let top = kubectl.ok(&["top", "pod", "busy", "--no-headers"])?;
             let milli = top.split_whitespace().nth(1).and_then(|cpu| cpu.strip_suffix('m')?.parse().ok());
             ensure!(milli.is_some_and(|milli: u32| milli >= 50), "{top}");
             Ok(())
         })?;
-        eventually("all nodes say what they use", SOON, || {
+        eventually("all nodes report their usage", SOON, || {
             let top = kubectl.ok(&["top", "node", "--no-headers"])?;
             ensure!(top.lines().count() == cluster.workers()?.len(), "{top}");
             Ok(())
@@ -265,7 +266,7 @@ fn top_shows_nodes_and_pods() -> Result<()> {
         let containers = kubectl.ok(&["top", "pod", "--containers", "--no-headers"])?;
         ensure!(containers.starts_with("busy"), "{containers}");
     }
-    // What others read who collect it themselves.
+    // The endpoint that metrics-server scrapes.
     let node = get(&kubectl, &["pod", "busy"], ".spec.nodeName")?;
     let metrics = kubectl.ok(&["get", "--raw", &format!("/api/v1/nodes/{node}/proxy/metrics/resource")])?;
     let of_pod = r#"container_cpu_usage_seconds_total{container="c",namespace="usage",pod="busy"} "#;
@@ -314,23 +315,23 @@ fn a_static_pod() -> Result<()> {
         ensure!(phase == "Running", "{phase}");
         Ok(())
     };
-    eventually("the static pod is shown", PATIENCE, running)?;
+    eventually("the mirror pod is running", PATIENCE, running)?;
     let container = ["get", "pod", &name, "-o", "jsonpath={.status.containerStatuses[0].containerID}"];
     let before = kubectl.ok(&container)?;
-    eventually("its logs are had", SOON, || {
+    eventually("the static pod's logs are available", SOON, || {
         let logs = kubectl.ok(&["logs", &name])?;
         ensure!(logs == "own\n", "{logs:?}");
         Ok(())
     })?;
     kubectl.ok(&["delete", "pod", &name, "--timeout=60s"])?;
-    eventually("it is shown again", PATIENCE, || {
+    eventually("the mirror pod is recreated", PATIENCE, || {
         running()?;
         let after = kubectl.ok(&container)?;
         ensure!(after == before, "{before} became {after}");
         Ok(())
     })?;
     std::fs::remove_file(&file)?;
-    eventually("it goes with its file", PATIENCE, || {
+    eventually("the pod is deleted with its manifest", PATIENCE, || {
         let gone = kubectl.run(&["get", "pod", &name])?.refused()?;
         ensure!(gone.contains("not found"), "{gone}");
         Ok(())
@@ -368,7 +369,7 @@ fn what_cannot_start_says_why() -> Result<()> {
         kubectl.apply(&pod(name, &image, &["true"], spec))?;
     }
     for (name, _, reasons) in &cases {
-        eventually(&format!("{name} says {}", reasons[0]), PATIENCE, || {
+        eventually(&format!("{name} reports {}", reasons[0]), PATIENCE, || {
             let shown = kubectl.ok(&["get", "pod", name, "--no-headers"])?;
             ensure!(reasons.iter().any(|reason| shown.contains(reason)), "{shown}");
             Ok(())
@@ -378,7 +379,7 @@ fn what_cannot_start_says_why() -> Result<()> {
     Ok(())
 }
 
-/// Pods that name their node pass the scheduler by: the kubelet refuses what it would not have bound.
+/// Pods with `nodeName` bypass the scheduler, so the kubelet must reject those that do not fit.
 fn what_does_not_fit_is_refused() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -402,7 +403,7 @@ fn what_does_not_fit_is_refused() -> Result<()> {
         kubectl.apply(&pod(name, &image, &["true"], spec))?;
     }
     for (name, _, reason, message) in &cases {
-        eventually(&format!("{name} is refused"), PATIENCE, || {
+        eventually(&format!("{name} is rejected"), PATIENCE, || {
             let shown = kubectl.ok(&["get", "pod", name, "--no-headers"])?;
             ensure!(shown.contains(reason), "{shown}");
             let described = kubectl.ok(&["describe", "pod", name])?;
@@ -415,7 +416,7 @@ fn what_does_not_fit_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// A certificate of a worker, with its key, that ends tomorrow after a long life.
+/// Returns a worker certificate and key, issued long ago, that expire tomorrow.
 fn ending_certificate(pki: &Path, worker: &str) -> Result<String> {
     let text = |file: &str| std::fs::read_to_string(pki.join(file));
     let authority = Issuer::from_ca_cert_pem(&text("ca.crt")?, KeyPair::from_pem(&text("ca.key")?)?)?;
@@ -443,9 +444,9 @@ fn certificates_are_renewed() -> Result<()> {
     let files = ["client.pem", "serving.pem"].map(|file| cluster.worker_folder(&worker).join(file));
     files.iter().try_for_each(|file| std::fs::write(file, &old))?;
     cluster.signal(&worker, "TERM")?;
-    eventually("both certificates are new", PATIENCE, || {
+    eventually("both certificates are rotated", PATIENCE, || {
         for file in &files {
-            ensure!(std::fs::read_to_string(file)? != old, "{} is the old one", file.display());
+            ensure!(std::fs::read_to_string(file)? != old, "{} has not been rotated", file.display());
         }
         Ok(())
     })?;
@@ -489,7 +490,7 @@ fn a_pod_is_resized_while_it_runs() -> Result<()> {
     let before = container()?;
 
     resize(json!({"limits": {"cpu": "200m"}}))?;
-    eventually("it may use more of a processor", PATIENCE, || {
+    eventually("the CPU limit is raised without a restart", PATIENCE, || {
         let now = container()?;
         ensure!(now["resources"]["limits"]["cpu"] == "200m", "{now}");
         ensure!(now["containerID"] == before["containerID"] && now["restartCount"] == 0, "{now}");
@@ -500,7 +501,7 @@ fn a_pod_is_resized_while_it_runs() -> Result<()> {
     })?;
 
     resize(json!({"requests": {"memory": "24Mi"}, "limits": {"memory": "48Mi"}}))?;
-    eventually("it is restarted for more memory", PATIENCE, || {
+    eventually("the container is restarted with the new memory limit", PATIENCE, || {
         let now = container()?;
         let is_done = now["resources"]["limits"]["memory"] == "48Mi" && now["ready"] == true;
         ensure!(is_done && now["restartCount"] == 1, "{now}");
@@ -508,7 +509,7 @@ fn a_pod_is_resized_while_it_runs() -> Result<()> {
     })?;
 
     resize(json!({"requests": {"cpu": "1k"}, "limits": {"cpu": "1k"}}))?;
-    eventually("what no node has is not tried", PATIENCE, || {
+    eventually("the resize is reported as infeasible", PATIENCE, || {
         let shown = kubectl.json(&["get", "pod", "elastic"])?["status"].clone();
         let mut conditions = shown["conditions"].as_array().into_iter().flatten();
         let pending = conditions.find(|condition| condition["type"] == "PodResizePending");
@@ -519,7 +520,7 @@ fn a_pod_is_resized_while_it_runs() -> Result<()> {
         Ok(())
     })?;
     resize(json!({"requests": {"cpu": "20m"}, "limits": {"cpu": "200m"}}))?;
-    eventually("nothing is left to be done", PATIENCE, || {
+    eventually("no resize is pending", PATIENCE, || {
         let shown = kubectl.json(&["get", "pod", "elastic"])?["status"].clone();
         ensure!(shown["containerStatuses"][0]["resources"]["requests"]["cpu"] == "20m", "{shown}");
         ensure!(!shown["conditions"].to_string().contains("PodResize"), "{shown}");

@@ -1,4 +1,4 @@
-//! Every end-to-end scenario, in an order in which later ones stand on what earlier ones showed.
+//! The end-to-end test binary. Scenarios run in a fixed order, basic ones first, and most share one cluster.
 
 mod admission;
 mod backups;
@@ -32,17 +32,17 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use e2e::{Cluster, Scenario, eventually, is_acceptance, machine, run_all};
 
-/// What the shared cluster is started with: two workers suffice to go from one to the other, the
-/// acceptance run has three.
+/// Returns the `xebec up` flags of the shared cluster. Two workers are enough for cross-node tests;
+/// acceptance runs use three.
 pub(crate) fn shared_flags() -> [&'static str; 4] {
     ["--masters", "3", "--workers", if is_acceptance() { "3" } else { "2" }]
 }
 
-/// The cluster that most scenarios share, started by the first that needs it.
+/// The shared cluster, started on first use.
 static SHARED: Mutex<Option<Arc<Cluster>>> = Mutex::new(None);
 static BEFORE: Mutex<Option<machine::Picture>> = Mutex::new(None);
 
-/// The shared cluster.
+/// Returns the shared cluster.
 pub(crate) fn shared() -> Result<Arc<Cluster>> {
     let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     match &*shared {
@@ -58,9 +58,9 @@ pub(crate) fn shared() -> Result<Arc<Cluster>> {
 fn down_leaves_nothing() -> Result<()> {
     SHARED.lock().unwrap_or_else(PoisonError::into_inner).take();
     let before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner);
-    let before = before.as_ref().ok_or_else(|| anyhow!("no picture of the machine was taken"))?;
-    // What was killed last may still be about to end.
-    eventually("the machine is as it was", Duration::from_secs(5), || {
+    let before = before.as_ref().ok_or_else(|| anyhow!("no initial host snapshot was taken"))?;
+    // Processes that were just killed may still be exiting.
+    eventually("the host is back in its initial state", Duration::from_secs(5), || {
         machine::compare(before, &machine::picture())
     })
 }
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
         scenarios.into_iter().map(|scenario| Scenario { name: scenario.name, run: scenario.run }).collect();
     scenarios.push(Scenario { name: "down_leaves_nothing", run: down_leaves_nothing });
     let code = run_all(&scenarios);
-    // Also when only some scenarios were asked for.
+    // Tear down the shared cluster even if a filter excluded the last scenario.
     SHARED.lock().unwrap_or_else(PoisonError::into_inner).take();
     code
 }

@@ -1,4 +1,4 @@
-//! The membership of real processes of `xebec store`, changed while they serve.
+//! Online membership changes and rolling upgrades of real member processes.
 
 use std::fs;
 use std::time::Duration;
@@ -8,17 +8,17 @@ use e2e::store::{Release, Stores};
 use e2e::store_load::Load;
 use e2e::{Cluster, Scenario, eventually, note};
 
-/// How long a master may take to be back; its supervisor waits longer after each end.
+/// Maximum wait for a master to restart; the supervisor backs off after each exit.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How many clients write while members are exchanged.
+/// Number of concurrent writers during a rolling upgrade.
 const WRITERS: usize = 16;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "membership::one_to_five_and_back", run: one_to_five_and_back },
-    Scenario { name: "membership::quorum_is_kept", run: quorum_is_kept },
-    Scenario { name: "membership::a_member_moves", run: a_member_moves },
+    Scenario { name: "membership::grow_to_five_and_shrink", run: one_to_five_and_back },
+    Scenario { name: "membership::changes_preserve_quorum", run: quorum_is_kept },
+    Scenario { name: "membership::peer_url_update", run: a_member_moves },
     Scenario { name: "membership::two_releases", run: two_releases },
-    Scenario { name: "membership::a_master_without_its_data", run: a_master_without_its_data },
+    Scenario { name: "membership::wiped_master_rejoins_under_new_id", run: a_master_without_its_data },
 ];
 
 fn one_to_five_and_back() -> Result<()> {
@@ -57,7 +57,7 @@ fn quorum_is_kept() -> Result<()> {
     for id in [&first, &second] {
         refused(&stores, &["member", "remove", id], "etcdserver: unhealthy cluster")?;
     }
-    // A member that comes without its data must not vote under its old id.
+    // A wiped member must not vote under its old ID.
     fs::remove_dir_all(stores.data("m3"))?;
     stores.restart("m3")?;
     let said = stores.ended("m3")?;
@@ -68,8 +68,8 @@ fn quorum_is_kept() -> Result<()> {
     stores.remove(&through, &third)?;
     stores.grow("m3")?;
     stores.wait_ready()?;
-    ensure!(stores.id("m3")? != third, "it came back under its old id");
-    // Two that were added and never started make a third impossible.
+    ensure!(stores.id("m3")? != third, "the wiped member kept its old ID");
+    // With two added members that never started, adding a third would lose the quorum.
     for (name, allowed) in [("m4", true), ("m5", true), ("m6", false)] {
         let url = format!("https://127.0.0.1:{}", 1000 + name.len() + usize::from(name.as_bytes()[1]));
         let args = ["member", "add", name, "--peer-urls", &url];
@@ -82,8 +82,7 @@ fn quorum_is_kept() -> Result<()> {
     Ok(())
 }
 
-/// The others find a member at one of the addresses at which they were told that it is, though they were started with
-/// another one.
+/// Members reach a peer through any of its updated URLs, even though they were started with the old one.
 fn a_member_moves() -> Result<()> {
     let mut stores = Stores::start(3)?;
     stores.ok(&["put", "k", "1"])?;
@@ -91,31 +90,31 @@ fn a_member_moves() -> Result<()> {
     stores.kill("m2")?;
     let peer = stores.move_peer("m2")?;
     let urls = format!("https://127.0.0.1:1,{peer}");
-    eventually("they are told", PATIENCE, || {
+    eventually("the peer URLs are updated", PATIENCE, || {
         let said = stores.ctl_with(&through, &["member", "update", &id, "--peer-urls", &urls], "")?.ok()?;
         ensure!(said.contains("updated in cluster"), "{said}");
         Ok(())
     })?;
     stores.restart("m2")?;
     stores.wait_ready()?;
-    // Now the two need each other.
+    // With m3 down, the quorum requires m1 to reach m2 at its new URL.
     stores.kill("m3")?;
-    eventually("they write", PATIENCE, || stores.ctl_with(&through, &["put", "k", "2"], "")?.ok())?;
+    eventually("a write succeeds", PATIENCE, || stores.ctl_with(&through, &["put", "k", "2"], "")?.ok())?;
     let members = stores.ctl_with(&through, &["member", "list"], "")?.ok()?;
     ensure!(members.contains(&urls), "{members}");
     Ok(())
 }
 
-/// Members of two releases, exchanged one after the other while clients write: the way back is open as long as one of
-/// them reads no more than the old release does.
+/// Upgrades and downgrades members one at a time under write load. Downgrades remain possible while at least
+/// one member is capped at the old release's feature level.
 fn two_releases() -> Result<()> {
     let new = Release::present()?;
     let old = Release::previous()?.unwrap_or_else(|| {
-        note("XEBEC_PREVIOUS names no earlier release: the present one stands in for it, a feature level below");
+        note("XEBEC_PREVIOUS is not set: using the current binary, one feature level lower, as the earlier release");
         new.below()
     });
     let folder = tempfile::Builder::new().prefix("xebec-releases-").tempdir()?;
-    // No compaction, so that the watcher may ask for everything.
+    // Disable compaction so that the watcher can replay the whole history.
     let flags = ["--auto-compaction-retention", "0"];
     let mut stores = Stores::start_release(folder.path(), 3, &flags, &old)?;
     let mut load = Load::start(&stores.endpoints(), WRITERS)?;
@@ -124,31 +123,32 @@ fn two_releases() -> Result<()> {
     let all_but_decided = [("m3", &careful), ("m2", &old), ("m2", &new), ("m3", &new)];
     for (name, release) in forth_and_back.into_iter().chain(all_but_decided) {
         let before = load.acknowledged();
-        stores.exchange(name, release).with_context(|| format!("{name} is to run {release:?}"))?;
-        eventually("clients write", PATIENCE, || {
-            ensure!(load.acknowledged() > before, "nothing more than {before} writes");
+        stores.exchange(name, release).with_context(|| format!("failed to switch {name} to {release:?}"))?;
+        eventually("writes make progress", PATIENCE, || {
+            ensure!(load.acknowledged() > before, "still at {before} acknowledged writes");
             Ok(())
         })?;
     }
     load.end_writing();
-    note(format!("{} acknowledged writes there", load.check(PATIENCE)?));
+    note(format!("{} acknowledged writes verified", load.check(PATIENCE)?));
     Ok(())
 }
 
-/// It must not vote under its old id: it comes back as another member, and counts for the quorum again.
+/// A wiped master must not vote under its old ID. It rejoins as a new member and counts toward the quorum
+/// again.
 fn a_master_without_its_data() -> Result<()> {
     let cluster = Cluster::up(&["--masters", "3", "--workers", "0"])?;
     let kubectl = cluster.kubectl()?;
     kubectl.ok(&["create", "configmap", "before"])?;
-    // While it cannot write, and before it is started again.
+    // Pause the master so that it cannot write while its data directory is moved.
     cluster.pause("master-2")?;
     let folder = cluster.dir().join("masters/master-2");
     fs::rename(folder.join("data"), folder.join("lost"))?;
     cluster.signal("master-2", "KILL")?;
-    eventually("it is back with everything", PATIENCE, || {
+    eventually("the master has caught up", PATIENCE, || {
         kubectl.at("master-2").ok(&["get", "configmap", "before"])
     })?;
-    eventually("it votes", PATIENCE, || {
+    eventually("the master is a voter", PATIENCE, || {
         let log = fs::read_to_string(cluster.dir().join("logs/master-2.log"))?;
         ensure!(log.contains("it comes back as another member"), "{log}");
         let status = cluster.status()?;
@@ -162,10 +162,10 @@ fn a_master_without_its_data() -> Result<()> {
         ensure!((count("Leader"), count("Follower")) == (1, 2), "{status}");
         Ok(())
     })?;
-    // Without the third, the quorum is the one that never left and the one that came back.
+    // With master-3 paused, the quorum depends on the rejoined master.
     cluster.pause("master-3")?;
     let written =
-        eventually("two of them write", PATIENCE, || kubectl.at("master-2").create_config_map("after"));
+        eventually("the remaining two masters commit a write", PATIENCE, || kubectl.at("master-2").create_config_map("after"));
     cluster.signal("master-3", "CONT")?;
     written
 }

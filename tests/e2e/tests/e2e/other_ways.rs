@@ -1,4 +1,4 @@
-//! Clusters that are started in another way than most: with ranges of their own, and without root.
+//! Non-default `xebec up` configurations: custom CIDRs and rootless operation.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -14,20 +14,20 @@ use serde_json::Value;
 use crate::walk::server;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "other_ways::with_ranges_of_its_own", run: with_ranges_of_its_own },
-    Scenario { name: "other_ways::without_root", run: without_root },
+    Scenario { name: "up_options::custom_cidrs_and_domain", run: with_ranges_of_its_own },
+    Scenario { name: "up_options::without_root", run: without_root },
 ];
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// What was wrong leaves the folder to the right command. Services and pods are where they were asked to be,
-/// and what ran runs again after `xebec down` and an `up` that says nothing of all this.
+/// Invalid CIDRs leave the directory usable. Valid ones apply to Services and pods, and persist across `xebec
+/// down` and an `xebec up` without flags.
 fn with_ranges_of_its_own() -> Result<()> {
     let folder = tempfile::Builder::new().prefix("xebec-ranges-").tempdir()?;
     let dir = folder.path().join("cluster");
     let path = dir.display().to_string();
     let small = ["--masters", "1", "--workers", "1"];
-    // No network that this machine could be in: they are kept for measurements.
+    // The benchmarking range of RFC 2544, which no real network uses.
     let (services, pods) = ("198.18.0.0/16", "198.19.0.0/16");
     for (wrong, said) in [
         (["--service-cidr", "nonsense", "--pod-cidr", pods], "is no IPv4 range"),
@@ -55,9 +55,9 @@ fn with_ranges_of_its_own() -> Result<()> {
     answers(&kubectl)
 }
 
-/// The Deployment's pods have addresses of the range, and one of them reaches the Service by its full name.
+/// Checks that the pods have addresses in the pod CIDR and can reach the Service by its FQDN.
 fn answers(kubectl: &Kubectl) -> Result<()> {
-    eventually("the application answers", PATIENCE, || {
+    eventually("the application responds", PATIENCE, || {
         let ready = kubectl.ok(&["get", "deployment", "web", "-o", "jsonpath={.status.readyReplicas}"])?;
         ensure!(ready == "2", "{ready} pods are ready");
         let addresses = kubectl.ok(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"])?;
@@ -69,13 +69,13 @@ fn answers(kubectl: &Kubectl) -> Result<()> {
     })
 }
 
-/// Debian's `nobody`.
+/// The UID of Debian's `nobody` user.
 const NOBODY: u32 = 65534;
 
-/// Masters run, and whoever asks for more is told that it takes root.
+/// Masters run without root; commands that require root fail with a clear error.
 fn without_root() -> Result<()> {
     let folder = tempfile::Builder::new().prefix("xebec-nobody-").tempdir()?;
-    // The build folder may be closed to others.
+    // The target directory may not be readable by other users.
     let program = folder.path().join("xebec");
     fs::copy(binary()?, &program)?;
     fs::set_permissions(folder.path(), Permissions::from_mode(0o755))?;
@@ -88,7 +88,7 @@ fn without_root() -> Result<()> {
     let more = as_nobody(&["up", "--workers", "1", "--dir", "more"])?.refused()?;
     ensure!(more.contains("a worker needs root"), "{more}");
 
-    // However it ends, what it started ends with this.
+    // Tears the cluster down on every exit path.
     let cluster = Cluster::found_in(&folder.path().join("cluster"));
     let said = as_nobody(&["up", "--detach", "--dir", "cluster"])?.ok()?;
     ensure!(said.contains("masters only, since a worker needs root"), "{said}");
@@ -99,12 +99,12 @@ fn without_root() -> Result<()> {
     let read: Value = kubectl.at("master-3").json(&["get", "configmap", "written"])?;
     ensure!(read["metadata"]["name"] == "written", "{read}");
 
-    // A dead master is started again although the program's file is gone, as after `cargo clean`.
+    // The supervisor can restart a master after the binary has been deleted, as by `cargo clean`.
     fs::remove_file(&program)?;
     let killed = cluster.pid("master-1")?;
     cluster.signal("master-1", "KILL")?;
-    eventually("master-1 is started again", PATIENCE, || {
-        ensure!(cluster.pid("master-1")? != killed, "it is not");
+    eventually("master-1 is restarted", PATIENCE, || {
+        ensure!(cluster.pid("master-1")? != killed, "the PID is unchanged");
         Ok(())
     })?;
     cluster.wait_ready("master-1", PATIENCE)
@@ -118,7 +118,7 @@ fn run_as_nobody(program: &Path, folder: &Path, args: &[&str]) -> Result<Output>
         .args(args)
         .current_dir(folder)
         .output()
-        .context("setpriv cannot be started")?;
+        .context("failed to start setpriv")?;
     Ok(Output {
         code: output.status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -1,5 +1,5 @@
-//! Looking back: what became of an object and who did it, the object as it was, and the same of a key of
-//! the store behind it, through etcd's API.
+//! History queries: the changes and authors of an object, point-in-time reads, and the same for store keys
+//! through the etcd API.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use e2e::{Cluster, Output, Scenario, eventually};
 use serde_json::Value;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "past::objects", run: objects },
-    Scenario { name: "past::etcd_api_of_a_master", run: etcd_api_of_a_master },
+    Scenario { name: "history::objects", run: objects },
+    Scenario { name: "history::etcd_api_of_a_master", run: etcd_api_of_a_master },
 ];
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Three masters that serve etcd's API as well.
+/// Starts three masters that also serve the etcd API.
 fn cluster() -> Result<Cluster> {
     Cluster::up(&["--masters", "3", "--workers", "0", "--etcd"])
 }
 
-/// One verb of the binary with the administrator's kubeconfig, or another one.
+/// The `xebec` CLI bound to a kubeconfig.
 struct Cli {
     kubeconfig: String,
 }
@@ -42,7 +42,7 @@ fn objects() -> Result<()> {
     let kubectl = cluster.kubectl()?;
     let admin = Cli { kubeconfig: cluster.dir().join("admin.kubeconfig").display().to_string() };
     kubectl.ok(&["create", "configmap", "a", "--from-literal=k=1"])?;
-    // Through another master: the history is everybody's.
+    // Use a different master, since history is replicated.
     kubectl.at("master-2").ok(&["patch", "configmap", "a", "-p", r#"{"data":{"k":"2"}}"#])?;
     ensure!(admin.run(&["get", "configmap", "a", "-o", "yaml"])?.ok()?.contains("k: '2'"));
     kubectl.at("master-3").ok(&["delete", "configmap", "a"])?;
@@ -75,7 +75,7 @@ fn objects() -> Result<()> {
     who_may(&cluster, &admin)
 }
 
-/// The past is for who may read the object today.
+/// Reading an object's history requires permission to read the object now.
 fn who_may(cluster: &Cluster, admin: &Cli) -> Result<()> {
     let kubectl = cluster.kubectl()?;
     let reader = Cli { kubeconfig: cluster.dir().join("reader.kubeconfig").display().to_string() };
@@ -91,7 +91,7 @@ fn who_may(cluster: &Cluster, admin: &Cli) -> Result<()> {
     ensure!(refused.code == 1 && refused.err.contains("(Forbidden)"), "{} {}", refused.code, refused.err);
     let view = "--clusterrole=view";
     kubectl.ok(&["create", "rolebinding", "reader", view, "--serviceaccount=default:reader"])?;
-    eventually("the binding counts", PATIENCE, || reader.run(&["history", "configmap", "a"])?.ok())?;
+    eventually("the RoleBinding takes effect", PATIENCE, || reader.run(&["history", "configmap", "a"])?.ok())?;
     for args in [["history", "secret", "s"], ["get", "secret", "s"]] {
         let refused =
             reader.run(&[&args[..], if args[0] == "get" { &["--at", "0s"] } else { &[] }].concat())?;
@@ -121,22 +121,22 @@ fn etcd_api_of_a_master() -> Result<()> {
     let revision = history["changes"][0]["revision"].as_str().context("a revision")?;
     kubectl.ok(&["delete", "configmap", "b"])?;
     ensure!(ask(&["get", key, "--at-revision", revision], "etcd-client")?.ok()?.contains("\"k\":\"1\""));
-    ensure!(ask(&["get", key], "etcd-client")?.code == 1, "it is gone");
-    // The administrator of the cluster is nobody to the store.
+    ensure!(ask(&["get", key], "etcd-client")?.code == 1, "the deleted key is still readable");
+    // The Kubernetes admin certificate grants no access to the store.
     let refused = ask(&["get", key, "--at-revision", revision], "admin")?;
     ensure!(refused.code == 1 && !refused.out.contains("\"k\""), "{} {}", refused.code, refused.out);
 
-    // The masters take another election time in turn, each by beginning anew in its process.
+    // Masters adopt a new election timeout one at a time, each by re-executing in place.
     let pids = || cluster.masters()?.iter().map(|master| cluster.pid(master)).collect::<Result<Vec<_>>>();
     let before = pids()?;
     let told = ask(&["profile", "--election", "400ms"], "etcd-client")?.ok()?;
     ensure!(told.contains("400 ms"), "{told}");
-    eventually("all masters run it", PATIENCE, || {
+    eventually("all masters use the new election timeout", PATIENCE, || {
         let status = cluster.status()?;
         let members = status["members"].as_array().context("members")?;
         ensure!(members.iter().all(|member| member["electionMilliseconds"] == 400), "{status}");
         Ok(())
     })?;
-    ensure!(pids()? == before, "a master ended");
-    eventually("they serve", PATIENCE, || kubectl.create_config_map("after"))
+    ensure!(pids()? == before, "a master exited");
+    eventually("the masters serve writes", PATIENCE, || kubectl.create_config_map("after"))
 }

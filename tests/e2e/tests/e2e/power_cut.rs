@@ -1,4 +1,4 @@
-//! The power goes: everything acknowledged is there when it is back.
+//! Durability: every acknowledged write survives a simulated power loss.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,46 +16,46 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "power_cut::everything_acknowledged_is_there", run: everything_acknowledged },
-    Scenario { name: "power_cut::a_disk_that_does_not_sync_is_caught", run: no_sync_is_caught },
+    Scenario { name: "power_loss::acknowledged_writes_survive", run: everything_acknowledged },
+    Scenario { name: "power_loss::missing_fsync_is_detected", run: no_sync_is_caught },
 ];
 
 const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
 const FLAGS: [&str; 4] = ["--masters", "3", "--workers", "0"];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const WRITERS_PER_MASTER: usize = 2;
-/// How long writes run before the power goes.
+/// Duration of the write load before the power loss.
 const WRITING: Duration = Duration::from_secs(3);
-/// A writer gives up on a master that was stopped.
+/// Timeout after which a writer gives up on a paused master.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What was acknowledged: of each object the number written last, and its resourceVersion then.
+/// The last acknowledged counter value and resourceVersion of each object.
 type Acknowledged = BTreeMap<String, (u64, u64)>;
 
 fn everything_acknowledged() -> Result<()> {
     let rounds = rounds(1, 5);
     let objects = cut_power(rounds, None)?;
-    note(format!("{rounds} power cuts, {objects} acknowledged objects there"));
+    note(format!("{rounds} power losses, {objects} acknowledged objects verified"));
     Ok(())
 }
 
-/// The tester is tested: to the store, everything it syncs seems to be on the disk, and nothing is.
+/// Proves that the test can fail, by turning `fdatasync` into a no-op.
 fn no_sync_is_caught() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (source, library) = (folder.path().join("nosync.c"), folder.path().join("nosync.so"));
     std::fs::write(&source, "int fdatasync(int fd) { (void)fd; return 0; }\n")?;
     let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
-    ensure!(compiled.context("cc cannot be started")?.success(), "the library was not compiled");
+    ensure!(compiled.context("failed to start cc")?.success(), "failed to compile the preload library");
     let Err(caught) = cut_power(1, Some(&library)) else {
-        bail!("nothing was synced, and the power cut lost nothing: it is none");
+        bail!("no data was lost although fdatasync was disabled: the power loss simulation is ineffective");
     };
     let text = format!("{caught:#}");
     let loss = text.contains("was acknowledged as") || text.contains("cannot start on the data folder");
-    ensure!(loss, "something else than lost data was found: {text}");
+    ensure!(loss, "expected data loss, got: {text}");
     Ok(())
 }
 
-/// Cuts the power so many times, and returns how many objects were acknowledged, and are there.
+/// Simulates `rounds` power losses and returns the number of acknowledged objects verified.
 fn cut_power(rounds: usize, preload: Option<&Path>) -> Result<usize> {
     let folder = tempfile::Builder::new().prefix("xebec-power-").tempdir()?;
     let mut image = Image::create(folder.path(), "round-0")?;
@@ -66,20 +66,20 @@ fn cut_power(rounds: usize, preload: Option<&Path>) -> Result<usize> {
         let before = acknowledged.len();
         let writing = Writing::start(&cluster, round)?;
         std::thread::sleep(WRITING);
-        eventually("something is acknowledged", PATIENCE, || {
-            ensure!(writing.count.load(Ordering::Relaxed) > 0, "nothing is");
+        eventually("a write is acknowledged", PATIENCE, || {
+            ensure!(writing.count.load(Ordering::Relaxed) > 0, "no write was acknowledged");
             Ok(())
         })?;
         for master in MASTERS {
             cluster.pause(master)?;
         }
         let cut = image.cut_power(&format!("round-{}", round + 1))?;
-        // From here on the old processes are ghosts: they end without another word.
+        // Kill the paused processes so that they acknowledge nothing after the disk was copied.
         for process in ["supervisor"].into_iter().chain(MASTERS) {
             cluster.signal(process, "KILL")?;
         }
         writing.end(&mut acknowledged)?;
-        ensure!(acknowledged.len() > before, "nothing was acknowledged before the power went");
+        ensure!(acknowledged.len() > before, "no write was acknowledged before the power loss");
         drop(cluster);
         drop(image);
         image = cut.mount()?;
@@ -89,12 +89,12 @@ fn cut_power(rounds: usize, preload: Option<&Path>) -> Result<usize> {
     Ok(acknowledged.len())
 }
 
-/// Clients of every master that write until they are told to end.
+/// Writers for every master that run until canceled.
 struct Writing {
     runtime: tokio::runtime::Runtime,
     tasks: JoinSet<Result<Acknowledged>>,
     stop: CancellationToken,
-    /// What has been acknowledged so far.
+    /// The number of writes acknowledged so far.
     count: Arc<AtomicU64>,
 }
 
@@ -121,7 +121,7 @@ impl Writing {
         Ok(Writing { runtime, tasks, stop, count })
     }
 
-    /// Ends them, and adds what was acknowledged to them.
+    /// Stops the writers and merges their acknowledged writes into `acknowledged`.
     fn end(mut self, acknowledged: &mut Acknowledged) -> Result<()> {
         self.stop.cancel();
         while let Some(ended) = self.runtime.block_on(self.tasks.join_next()) {
@@ -131,7 +131,7 @@ impl Writing {
     }
 }
 
-/// Creates object after object, and counts in one more; ends when the master answers no more.
+/// Creates objects and increments a counter object until the master stops responding.
 async fn write(
     cluster: &Cluster,
     master: &str,
@@ -165,11 +165,11 @@ async fn write(
 
 fn version_of(object: &Value) -> Result<u64> {
     let version = object["metadata"]["resourceVersion"].as_str();
-    Ok(version.context("an object has a resourceVersion")?.parse()?)
+    Ok(version.context("missing resourceVersion")?.parse()?)
 }
 
-/// Every master has every object as it was acknowledged, or as a later write left it whose answer the
-/// power cut took.
+/// Checks that every master has each object at its acknowledged version, or at a later one whose response was
+/// lost.
 fn check(cluster: &Cluster, acknowledged: &Acknowledged) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for master in MASTERS {
@@ -177,7 +177,7 @@ fn check(cluster: &Cluster, acknowledged: &Acknowledged) -> Result<()> {
         ensure!(status == StatusCode::OK, "{master}: {status} {list}");
         let mut there = Acknowledged::new();
         for item in list["items"].as_array().into_iter().flatten() {
-            let name = item["metadata"]["name"].as_str().context("an object has a name")?;
+            let name = item["metadata"]["name"].as_str().context("missing object name")?;
             let Some(number) = item["data"]["number"].as_str() else { continue };
             there.insert(name.to_owned(), (number.parse()?, version_of(item)?));
         }
@@ -185,7 +185,7 @@ fn check(cluster: &Cluster, acknowledged: &Acknowledged) -> Result<()> {
             let found = there.get(name);
             let kept = found
                 .is_some_and(|(now, at)| (now, at) == (number, version) || (now > number && at > version));
-            ensure!(kept, "{master}: {name} was acknowledged as {number} in {version}, it is {found:?}");
+            ensure!(kept, "{master}: {name} was acknowledged as {number} at {version}, found {found:?}");
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `xebec recover` after two of three real members lost their data for good.
+//! `xebec recover` after two of three members have permanently lost their data.
 
 use std::fs;
 use std::process::Command;
@@ -8,9 +8,9 @@ use e2e::Scenario;
 use e2e::cluster::binary;
 use e2e::store::Stores;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "recover::a_lost_quorum", run: a_lost_quorum }];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "recover::lost_quorum", run: a_lost_quorum }];
 
-/// `xebec recover` with these arguments: whether it succeeded, and all that it said.
+/// Runs `xebec recover` and returns whether it succeeded and its combined output.
 fn recover(args: &[&str]) -> Result<(bool, String)> {
     let output = Command::new(binary()?).arg("recover").args(args).output()?;
     let said = [output.stdout, output.stderr].concat();
@@ -33,15 +33,15 @@ fn a_lost_quorum() -> Result<()> {
     let folder = |stores: &Stores, name: &str| stores.data(name).to_string_lossy().into_owned();
     let [one, two] = [folder(&stores, "m1"), folder(&stores, "m2")];
 
-    // While it runs, nobody may.
+    // Recovery is rejected while a member is running.
     refused(&["--plan", "--data-dir", &one], "a member runs on it: stop the survivors first")?;
     stores.kill("m1")?;
     refused(&["--plan", "--data-dir", &one], "answers at")?;
     stores.kill("m2")?;
     stores.kill("m3")?;
-    // Two of three lose nothing.
+    // Two of three members still form a quorum, so recovery is rejected.
     refused(&["--plan", "--data-dir", &one, "--data-dir", &two], "2 of 3 voters are here")?;
-    // On two hosts, it is the same.
+    // The same holds when the survivors are on different hosts.
     let file = stores.folder().join("host-2.json").to_string_lossy().into_owned();
     let (_, said) = recover(&["--plan", "--data-dir", &two, "--output", &file])?;
     ensure!(said.contains("1 survivors of this host") && said.contains("best: m2"), "{said}");
@@ -53,7 +53,7 @@ fn a_lost_quorum() -> Result<()> {
     let (success, said) = recover(&["--plan", "--data-dir", &one])?;
     ensure!(success && said.contains("best: m1, because it is the only one"), "{said}");
     ensure!(said.contains("--lost m2 --lost m3"), "{said}");
-    ensure!(said.contains(&before.to_string()), "the revision {before} is shown: {said}");
+    ensure!(said.contains(&before.to_string()), "revision {before} is missing from the plan: {said}");
     refused(&["--execute", "--data-dir", &one, "--lost", "m2"], "m3 is not among the survivors")?;
     refused(
         &["--execute", "--data-dir", &one, "--lost", "m2", "--lost", "m3", "--lost", "m9"],
@@ -62,12 +62,12 @@ fn a_lost_quorum() -> Result<()> {
     let executed = recover(&["--execute", "--data-dir", &one, "--lost", "m2", "--lost", "m3"])?;
     ensure!(executed.0 && executed.1.contains("begins cluster"), "{}", executed.1);
 
-    // It goes on alone, and the others come back as new members.
+    // The survivor continues alone, and replacements join as new members.
     stores.forget("m2")?;
     stores.forget("m3")?;
     stores.restart("m1")?;
     stores.wait_ready()?;
-    ensure!(stores.id("m1")? != old_id, "it has its old id");
+    ensure!(stores.id("m1")? != old_id, "the recovered member kept its old ID");
     ensure!(stores.ok(&["get", "k1"])? == "k1\n15\n");
     let old = before.to_string();
     stores.refused(&["get", "k1", "--rev", &old], "required revision has been compacted")?;

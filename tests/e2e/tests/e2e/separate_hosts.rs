@@ -1,6 +1,6 @@
-//! Masters and a worker on hosts of their own, each started by hand as an operator does it: the first
-//! master makes what all share, the others get a copy, the worker joins with a token. Then two masters are
-//! lost for good; and all go back to a backup.
+//! A multi-host deployment set up as an operator would: the first master creates the shared PKI, the others
+//! receive a copy, and the worker joins with a token. The scenario then recovers from the permanent loss of
+//! two masters and restores a backup.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -20,21 +20,21 @@ use serde_json::{Value, json};
 use crate::kubelet::pod;
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "separate_hosts::three_masters_and_a_worker", run: three_masters_and_a_worker }];
+    &[Scenario { name: "multi_host::three_masters_and_a_worker", run: three_masters_and_a_worker }];
 
 const BRIDGE: &str = "xsep";
 const NETWORK: &str = "10.98.0";
 const READY: Duration = Duration::from_secs(20);
-/// When a worker evicts on a machine whose disk is its owner's affair.
+/// A memory-only eviction threshold, so that the host's disk usage does not affect the test.
 const ENOUGH_MEMORY: &str = "--eviction-hard 'memory.available<100Mi'";
-/// No image is too young to go.
+/// Makes images of any age eligible for garbage collection.
 const ANY_AGE: &str = "--minimum-image-ttl-duration 0s";
 
-/// A wire between hosts; this machine is on it as number 254.
+/// A bridge that connects simulated hosts. The test host has address `.254` on it.
 pub(crate) struct Wire(&'static str);
 
 impl Wire {
-    /// A bridge of this name with a /24 that begins with `network`, as `10.98.0`.
+    /// Creates `bridge` for the /24 with the prefix `network`, such as `10.98.0`.
     pub(crate) fn new(bridge: &'static str, network: &str) -> Result<Wire> {
         ip(&["link", "add", bridge, "type", "bridge"])?;
         let wire = Wire(bridge);
@@ -46,7 +46,7 @@ impl Wire {
 
 impl Drop for Wire {
     fn drop(&mut self) {
-        // What stays is named by the comparison of the machine before and after.
+        // The final host state comparison reports whatever is left behind.
         let _ = ip(&["link", "del", self.0]);
     }
 }
@@ -58,7 +58,7 @@ fn spawn(command: &mut Command, log: &Path) -> Result<Running> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .context("xebec cannot be started")?;
+        .context("failed to start xebec")?;
     Ok(Running(child))
 }
 
@@ -71,7 +71,7 @@ fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A master as its operator starts it, with a folder of its name.
+/// Starts a master with a directory named after it.
 fn master(folder: &Path, name: &str, host: &Host, more: &[&str]) -> Result<Running> {
     let dir = folder.join(name).display().to_string();
     let common = ["master", "--name", name, "--dir", &dir, "--netns", host.netns()];
@@ -79,15 +79,14 @@ fn master(folder: &Path, name: &str, host: &Host, more: &[&str]) -> Result<Runni
     spawn(Command::new(binary()?).args([&common[..], more].concat()), &log)
 }
 
-/// Where a worker keeps its data and its sockets unless it is told otherwise.
+/// The worker's default data and runtime directories.
 const WORKER_FOLDERS: [&str; 2] = ["/var/lib/xebec/worker", "/run/xebec/default"];
 
-/// A worker as its operator starts it: with the line that the cluster printed, in a shell of its host, whose
-/// name is worker-1. Torn down when dropped.
+/// A worker started with the printed join command, in a shell on a host named worker-1. Torn down on drop.
 struct Worker<'a> {
     host: &'a Host,
     line: String,
-    /// Has the binary under its name.
+    /// A directory that contains the `xebec` binary, prepended to `PATH`.
     path: &'a Path,
 }
 
@@ -106,11 +105,11 @@ impl Worker<'_> {
 
 impl Drop for Worker<'_> {
     fn drop(&mut self) {
-        // What stays is named by the comparison of the machine before and after.
+        // The final host state comparison reports whatever is left behind.
         let _ = self.command("--teardown").output();
         for folder in WORKER_FOLDERS.map(Path::new) {
             let _ = fs::remove_dir_all(folder);
-            // Unless others use it.
+            // Fails harmlessly if the parent is not empty.
             let _ = folder.parent().map(fs::remove_dir);
         }
     }
@@ -134,7 +133,7 @@ fn three_masters_and_a_worker() -> Result<()> {
 
     let first = start_master(0, &["--new-cluster", "--masters", &named.join(",")])?;
     let shared = place("master-1").join("cluster");
-    eventually("the first master has made what all share", READY, || {
+    eventually("the first master has created the cluster directory", READY, || {
         ensure!(shared.join("cluster.json").exists(), "{} is missing", shared.display());
         Ok(())
     })?;
@@ -150,7 +149,7 @@ fn three_masters_and_a_worker() -> Result<()> {
     let join =
         xebec(&["token", "create", "--dir", &text(place("master-2")), "--print-join-command"])?.ok()?;
     for folder in WORKER_FOLDERS {
-        ensure!(!Path::new(folder).exists(), "{folder} is there: this machine is a worker already");
+        ensure!(!Path::new(folder).exists(), "{folder} exists: this host is already a worker");
     }
     let path = place("bin");
     fs::create_dir(&path)?;
@@ -161,8 +160,8 @@ fn three_masters_and_a_worker() -> Result<()> {
         kubectl.ok(&["wait", "--for=condition=Ready", "node/worker-1", "--timeout=1s"])
     })?;
     let address = kubectl.ok(&["get", "nodes", "-o", "jsonpath={.items[*].status.addresses[0].address}"])?;
-    ensure!(address == worker.host.address(), "its address is {address}");
-    eventually("one of them tells of all", READY, || {
+    ensure!(address == worker.host.address(), "unexpected node address {address}");
+    eventually("status lists all masters and the node", READY, || {
         let status = xebec(&["status", "--dir", &text(place("master-3"))])?.ok()?;
         let all = names.iter().all(|name| status.contains(name)) && !status.contains("Unreachable");
         ensure!(all && status.contains("node worker-1: Ready"), "{status}");
@@ -172,7 +171,7 @@ fn three_masters_and_a_worker() -> Result<()> {
     let refused = xebec(&["snapshot", "save", "--dir", &of_one, &file])?.refused()?;
     ensure!(refused.contains("--endpoints") && refused.contains("--data-dir"), "{refused}");
 
-    // Started again, it has joined already; and it may learn of a registry without TLS.
+    // A restarted worker reuses its credentials and accepts new flags, here for a plain-HTTP registry.
     drop(running);
     let registry = format!("{NETWORK}.254:5000");
     let images = Registry::start(place("registry"), &registry)?;
@@ -199,9 +198,9 @@ fn three_masters_and_a_worker() -> Result<()> {
         Ok(())
     })?;
 
-    // The first master is gone: the others go on, and it comes back with the same command.
+    // The cluster survives the loss of the first master, which rejoins with its original command line.
     drop(first);
-    eventually("the others go on", READY, || kubectl.at("master-2").create_config_map("kept"))?;
+    eventually("the remaining masters accept writes", READY, || kubectl.at("master-2").create_config_map("kept"))?;
     let again = start_master(0, &["--new-cluster", "--masters", &named.join(",")])?;
     eventually("the first master is back", READY, || {
         kubectl.at("master-1").ok(&["get", "configmap", "kept"])
@@ -210,7 +209,7 @@ fn three_masters_and_a_worker() -> Result<()> {
     drop((others, again));
     let running_masters = two_hosts_are_lost(folder.path(), masters, &kubectl)?;
     let _masters = back_to_a_backup(folder.path(), masters, &kubectl, running_masters)?;
-    // The worker has followed.
+    // The worker has followed the recovered cluster.
     kubectl.ok(&["delete", "pod", "hello", "--grace-period=1", "--timeout=60s"])?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/stays", "--timeout=60s"])?;
     drop(running);
@@ -219,8 +218,8 @@ fn three_masters_and_a_worker() -> Result<()> {
     Ok(())
 }
 
-/// The cluster goes on from the one master that is left. Two join it: one under its old name, one under a new
-/// name, which leaves again.
+/// Recovers the cluster from its one remaining master. Two masters then join, one under its old name and one
+/// under a new name; the latter is removed again.
 fn two_hosts_are_lost(folder: &Path, hosts: &[Host], kubectl: &Kubectl) -> Result<Vec<Running>> {
     let first = folder.join("master-1").display().to_string();
     let lost = ["--lost", "master-2", "--lost", "master-3"];
@@ -236,7 +235,7 @@ fn two_hosts_are_lost(folder: &Path, hosts: &[Host], kubectl: &Kubectl) -> Resul
     }
 
     let mut running = vec![master(folder, "master-1", &hosts[0], &[])?];
-    eventually("the cluster goes on", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
+    eventually("the recovered cluster serves", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
     for (name, host) in joining {
         running.push(master(folder, name, host, &["--address", host.address()])?);
         eventually(&format!("{name} has joined"), READY, || {
@@ -245,7 +244,7 @@ fn two_hosts_are_lost(folder: &Path, hosts: &[Host], kubectl: &Kubectl) -> Resul
         })?;
     }
     let take_part = |count: usize| {
-        eventually(&format!("{count} masters take part"), READY, || {
+        eventually(&format!("{count} masters are voters"), READY, || {
             let members = xebec(&["member", "list", "--dir", &first])?.ok()?;
             ensure!(members.matches("takes part").count() == count, "{members}");
             Ok(())
@@ -258,7 +257,7 @@ fn two_hosts_are_lost(folder: &Path, hosts: &[Host], kubectl: &Kubectl) -> Resul
     Ok(running)
 }
 
-/// One master begins again with a backup, alone, and the other one joins it anew.
+/// Restores one master from a backup and has a second one join it.
 fn back_to_a_backup(
     folder: &Path,
     hosts: &[Host],
@@ -280,7 +279,7 @@ fn back_to_a_backup(
     fs::remove_dir_all(folder.join("master-2"))?;
     copy_folder(&folder.join("master-1/cluster"), &folder.join("master-2/cluster"))?;
     let mut running = vec![master(folder, "master-1", &hosts[0], &[])?];
-    eventually("the backup is there", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
+    eventually("the restored data is served", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
     running.push(master(folder, "master-2", &hosts[1], &["--address", hosts[1].address()])?);
     eventually("master-2 has joined", READY, || {
         let own = Kubectl::new("1.36", &folder.join("master-2/admin.kubeconfig"))?;
@@ -289,9 +288,9 @@ fn back_to_a_backup(
     Ok(running)
 }
 
-/// After a power cut its pod runs again; when the worker alone is started anew the pod does not notice. Above a
-/// threshold of the disk the images go that nobody uses, as the `other` one. Where that is not enough, the pod does,
-/// and the Node is tainted.
+/// A pod restarts after a power loss but not after a restart of the worker process. Above the image GC
+/// threshold, unused images such as `other` are removed. If that does not relieve disk pressure, the pod is
+/// evicted and the node is tainted.
 fn a_worker_comes_back(
     kubectl: &Kubectl,
     other: &str,
@@ -311,20 +310,21 @@ fn a_worker_comes_back(
         Ok(container)
     })?;
     ensure!(again["restartCount"] == 1, "{again}");
-    eventually("an image that nobody uses is gone", READY, || {
+    eventually("the unused image is removed", READY, || {
         let images = ctr(&socket, &["images", "list", "--quiet"]);
         let is_there = |name: &str| images.iter().any(|image| image.ends_with(name));
         ensure!(is_there("busybox:1") && !is_there("busybox:2"), "{images:?}");
         Ok(())
     })?;
     kubectl.ok(&["run", "another", "--image", other, "--restart=Never", "--", "true"])?;
-    eventually("another pod has brought it back", READY, || {
+    eventually("a new pod has pulled the image again", READY, || {
         let phase = kubectl.ok(&["get", "pod", "another", "-o", "jsonpath={.status.phase}"])?;
         ensure!(phase == "Succeeded", "{phase}");
         Ok(())
     })?;
     kubectl.ok(&["delete", "pod", "another", "--timeout=60s"])?;
-    // The object of a pod that has ended goes at once, and its container, which holds the image, a moment later.
+    // A terminated pod's object is deleted immediately, but its container keeps the image in use slightly
+    // longer.
     eventually("the image is not in use", READY, || {
         let containers = ctr(&socket, &["containers", "list"]);
         ensure!(containers.iter().all(|line| !line.contains("busybox:2")), "{containers:?}");
@@ -332,9 +332,9 @@ fn a_worker_comes_back(
     })?;
     drop(running);
 
-    // No disk has that much room.
+    // This threshold is always exceeded.
     let _running = start(&format!("--eviction-hard 'nodefs.available<100%' {ANY_AGE}"))?;
-    let evicted = eventually("the pod has ended", READY, || {
+    let evicted = eventually("the pod is evicted", READY, || {
         let status = status()?;
         ensure!(status["containerStatuses"][0]["state"]["terminated"].is_object(), "{status}");
         Ok(status)
@@ -345,8 +345,8 @@ fn a_worker_comes_back(
     let container = &evicted["containerStatuses"][0];
     ensure!(container["containerID"] == again["containerID"], "{again} became {container}");
     let images = ctr(&socket, &["images", "list", "--quiet"]);
-    ensure!(!images.contains(other), "the pod went before an image that nobody uses: {images:?}");
-    eventually("the Node is tainted for it", READY, || {
+    ensure!(!images.contains(other), "the pod was evicted before unused images were removed: {images:?}");
+    eventually("the node has the disk-pressure taint", READY, || {
         let taints = kubectl.ok(&["get", "node", "worker-1", "-o", "jsonpath={.spec.taints[*].key}"])?;
         ensure!(taints.contains("node.kubernetes.io/disk-pressure"), "{taints:?}");
         Ok(())

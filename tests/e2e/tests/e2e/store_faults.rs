@@ -1,5 +1,5 @@
-//! The store alone under load, killed and cut off from power at random moments: nothing acknowledged is
-//! lost, nothing half done.
+//! The standalone store under load with random kills and power losses: no acknowledged write is lost and
+//! transactions stay atomic.
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use e2e::{Scenario, eventually, note, rounds};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "store_faults::kills", run: kills },
-    Scenario { name: "store_faults::power_cuts", run: power_cuts },
+    Scenario { name: "store_faults::power_losses", run: power_cuts },
 ];
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const WRITERS: usize = 16;
-/// After the last fault, the watcher has been told everything within this.
+/// Maximum time after the last fault for the watcher to receive all events.
 const TOLD: Duration = Duration::from_secs(20);
-/// How often all is compared while rounds go on.
+/// Number of rounds between intermediate checks.
 const CHECK_EVERY: usize = 20;
-/// No compaction, so that the watcher may ask for everything.
+/// Disables compaction so that the watcher can replay the whole history.
 const FLAGS: [&str; 2] = ["--auto-compaction-retention", "0"];
 
-/// Numbers that look random, the same in every run. Numerical Recipes' linear congruential generator.
+/// A deterministic linear congruential generator with Knuth's MMIX constants.
 struct Chance(u64);
 
 impl Chance {
-    /// A number below `end`.
+    /// Returns a number in `0..end`.
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
@@ -42,11 +42,11 @@ fn kills() -> Result<()> {
     let mut chance = Chance(7);
     for round in 1..=rounds {
         std::thread::sleep(Duration::from_millis(200 + chance.below(1300)));
-        eventually("something is acknowledged", TOLD, || {
-            ensure!(load.acknowledged() > 0, "nothing by round {round}");
+        eventually("a write is acknowledged", TOLD, || {
+            ensure!(load.acknowledged() > 0, "no write was acknowledged by round {round}");
             Ok(())
         })?;
-        // One member more often than two or all.
+        // Kill a single member more often than two or three.
         let victims = [1, 1, 2, 3][usize::try_from(chance.below(4))?];
         let first = usize::try_from(chance.below(3))?;
         let victims: Vec<&str> = (0..victims).map(|n| MEMBERS[(first + n) % 3]).collect();
@@ -65,7 +65,7 @@ fn kills() -> Result<()> {
         }
     }
     load.end_writing();
-    note(format!("{rounds} rounds, {} acknowledged writes there", load.check(TOLD)?));
+    note(format!("{rounds} rounds, {} acknowledged writes verified", load.check(TOLD)?));
     Ok(())
 }
 
@@ -90,7 +90,7 @@ fn power_cuts() -> Result<()> {
         load.go_on(WRITERS);
     }
     load.end_writing();
-    note(format!("{rounds} power cuts, {} acknowledged writes there", load.check(TOLD)?));
+    note(format!("{rounds} power losses, {} acknowledged writes verified", load.check(TOLD)?));
     drop(stores);
     drop(image);
     Ok(())

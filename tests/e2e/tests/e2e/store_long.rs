@@ -1,5 +1,5 @@
-//! The store alone for long: a member that was away longer than the log is kept comes back while clients
-//! write, and nothing grows in an hour of writes and compactions.
+//! Long-running store tests: a member catches up from a snapshot under write load, and memory and disk usage
+//! stay flat during a soak test.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -15,25 +15,25 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "store_long::away", run: away }, Scenario { name: "store_long::soak", run: soak }];
+    &[Scenario { name: "store_soak::snapshot_catch_up", run: away }, Scenario { name: "store_soak::steady_state", run: soak }];
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const VALUE_BYTES: usize = 256;
 const KEYS: usize = 10_000;
-/// Clients that share one connection.
+/// Number of clients that share one connection.
 const CLIENTS_PER_CONNECTION: usize = 50;
 const WAIT: Duration = Duration::from_secs(60);
 
-/// Clients that put as fast as they are answered, or at a rate.
+/// Clients that write continuously, either closed-loop or at a fixed rate.
 struct Putting {
     runtime: Runtime,
     answered: Arc<AtomicU64>,
-    // They end with this.
+    // Aborted on drop.
     _tasks: JoinSet<()>,
 }
 
 impl Putting {
-    /// `period` is the time between two puts of one client.
+    /// Starts the clients. `period` is the interval between two puts of one client.
     fn start(endpoint: &str, clients: usize, period: Option<Duration>) -> Result<Putting> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let answered = Arc::new(AtomicU64::new(0));
@@ -53,7 +53,7 @@ impl Putting {
     }
 }
 
-/// Client `number` of `clients` puts its share of the keys, round and round.
+/// Writes this client's share of the keys in an endless loop.
 async fn put(
     mut client: Client,
     number: usize,
@@ -75,14 +75,14 @@ async fn put(
     }
 }
 
-/// What one member answers for its status.
+/// Returns one member's endpoint status.
 fn status(stores: &Stores, name: &str) -> Result<serde_json::Value> {
     let said = stores.ctl_with(stores.endpoint(name)?, &["endpoint", "status", "-w", "json"], "")?.ok()?;
     let said: serde_json::Value = serde_json::from_str(&said)?;
     Ok(said[0]["Status"].clone())
 }
 
-/// The newest revision that one member has.
+/// Returns one member's current revision.
 fn revision(stores: &Stores, name: &str) -> Result<u64> {
     status(stores, name)?["header"]["revision"].as_u64().context("a revision")
 }
@@ -91,7 +91,7 @@ fn away() -> Result<()> {
     let (clients, snapshot_count) = if is_acceptance() { (1000, 50_000_u64) } else { (100, 2000) };
     let folder = tempfile::Builder::new().prefix("xebec-away-").tempdir()?;
     let count = snapshot_count.to_string();
-    // An entry carries what many clients write at a time, so that few entries are a long time.
+    // Each Raft entry batches many writes, so even a few entries cover a long time.
     let flags = ["--snapshot-count", &count, "--snapshot-catchup-entries", "10"];
     let mut stores = Stores::start_plain(folder.path(), MEMBERS.len(), &flags)?;
     let leader = status(&stores, "m1")?["leader"].clone();
@@ -102,10 +102,10 @@ fn away() -> Result<()> {
             followers.push(name);
         }
     }
-    let [stays, leaves] = followers[..] else { anyhow::bail!("two of three follow: {followers:?}") };
+    let [stays, leaves] = followers[..] else { anyhow::bail!("expected two followers, found {followers:?}") };
     let putting = Putting::start(stores.endpoint(stays)?, clients, None)?;
     eventually("the clients write", WAIT, || {
-        ensure!(putting.answered() > 0, "nothing was put");
+        ensure!(putting.answered() > 0, "no put was acknowledged");
         Ok(())
     })?;
     let last = revision(&stores, leaves)?;
@@ -128,7 +128,7 @@ fn away() -> Result<()> {
     let counts = seconds.counts;
     drop(putting);
     let log = fs::read_to_string(folder_of)?;
-    ensure!(log.contains("caught up by a snapshot"), "{leaves} came back without a snapshot:\n{log}");
+    ensure!(log.contains("caught up by a snapshot"), "{leaves} caught up without a snapshot:\n{log}");
     eventually("all members agree", WAIT, || {
         let revision = revision(&stores, stays)?.to_string();
         let mut hashes = Vec::new();
@@ -148,18 +148,18 @@ fn away() -> Result<()> {
     })?;
     let (least, most) = (counts.iter().min(), counts.iter().max());
     note(format!(
-        "{clients} clients put for {} s, in the worst second {} and in the best {} times; caught up after {:.1} s",
+        "{clients} clients for {} s, between {} and {} puts/s; caught up after {:.1} s",
         counts.len(),
         least.copied().unwrap_or_default(),
         most.copied().unwrap_or_default(),
         took.as_secs_f64()
     ));
-    // A machine that many tests share stands still for seconds by itself.
+    // Acceptance runs only, because a shared CI host can stall for seconds.
     ensure!(!is_acceptance() || least.is_some_and(|least| *least > 0), "seconds without a put: {counts:?}");
     Ok(())
 }
 
-/// How much was put in each second.
+/// Counts acknowledged puts per second.
 struct Seconds<'a> {
     putting: &'a Putting,
     began: Instant,
@@ -172,7 +172,7 @@ impl<'a> Seconds<'a> {
         Seconds { putting, began: Instant::now(), before: putting.answered(), counts: Vec::new() }
     }
 
-    /// Waits for the end of a second.
+    /// Waits for the current second to end and records its count.
     fn next(&mut self) {
         self.began += Duration::from_secs(1);
         std::thread::sleep(self.began.saturating_duration_since(Instant::now()));
@@ -182,8 +182,7 @@ impl<'a> Seconds<'a> {
     }
 }
 
-/// Of one moment: seconds since the start, the largest member's resident memory and all members' disk, in
-/// MiB.
+/// One sample: elapsed seconds, the largest member RSS in MiB, and total disk usage in MiB.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     seconds: f64,
@@ -191,7 +190,7 @@ struct Sample {
     disk: f64,
 }
 
-/// Which of a sample's numbers is meant.
+/// Selects one value from a sample.
 type Reading = fn(&Sample) -> f64;
 
 const SOAK_RATE: u32 = 2000;
@@ -248,8 +247,8 @@ fn soak() -> Result<()> {
     ));
     if is_acceptance() {
         ensure!(rate > 0.95 * f64::from(SOAK_RATE), "only {rate:.0} puts/s");
-        ensure!(peak(end, rss) <= 1.1 * peak(middle, rss), "memory grows");
-        ensure!(peak(end, disk) <= 1.1 * peak(middle, disk), "the disk fills");
+        ensure!(peak(end, rss) <= 1.1 * peak(middle, rss), "memory usage keeps growing");
+        ensure!(peak(end, disk) <= 1.1 * peak(middle, disk), "disk usage keeps growing");
     }
     Ok(())
 }
@@ -263,13 +262,13 @@ fn resident_mib(pid: u32) -> Result<f64> {
 
 fn disk_mib(folder: &std::path::Path) -> Result<f64> {
     let output = std::process::Command::new("du").arg("-sk").arg(folder).output()?;
-    // A file that went away meanwhile is no failure: what is left is what counts.
+    // Ignore the exit code: du fails if a file is deleted during the scan.
     let text = String::from_utf8_lossy(&output.stdout);
-    let kib: f64 = text.split_whitespace().next().context("du says a number")?.parse()?;
+    let kib: f64 = text.split_whitespace().next().context("du printed no size")?.parse()?;
     Ok(kib / 1024.0)
 }
 
-/// Two curves over time, each in its own half of the picture.
+/// Plots memory and disk usage over time as an SVG.
 fn plot(samples: &[Sample]) -> String {
     let mut svg = String::from(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 800 420\" font-family=\"sans-serif\" \

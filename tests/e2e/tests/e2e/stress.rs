@@ -1,4 +1,4 @@
-//! Operations under stress: what happens is what is stated, and nothing is leaked.
+//! Behavior under stress and infrastructure failures. Each scenario also checks for leaked resources.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,18 +20,18 @@ mod many_pods;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "stress::containerd_is_killed", run: containerd_is_killed },
-    Scenario { name: "stress::a_node_is_deleted_while_it_runs", run: a_node_is_deleted },
+    Scenario { name: "stress::node_is_deleted", run: a_node_is_deleted },
     Scenario { name: "stress::many_pods_at_once", run: many_pods::at_once },
-    Scenario { name: "stress::a_worker_is_cut_off", run: cut_off::a_worker_is_cut_off },
-    Scenario { name: "stress::a_workers_disk_is_full", run: disk::of_a_worker },
-    Scenario { name: "stress::the_masters_disk_is_full", run: disk::of_the_masters },
-    Scenario { name: "stress::a_clock_is_far_off", run: far_off_clock::of_a_master_and_a_worker },
-    Scenario { name: "stress::a_pod_crashes_again_and_again", run: crash_loop },
+    Scenario { name: "stress::worker_is_partitioned", run: cut_off::a_worker_is_cut_off },
+    Scenario { name: "stress::worker_disk_is_full", run: disk::of_a_worker },
+    Scenario { name: "stress::master_disk_is_full", run: disk::of_the_masters },
+    Scenario { name: "stress::clock_skew", run: far_off_clock::of_a_master_and_a_worker },
+    Scenario { name: "stress::crash_loop", run: crash_loop },
 ];
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A pod that is a container with one script.
+/// Returns a pod with one container that runs `script`.
 fn pod(name: &str, image: &str, script: &str, spec: &Value) -> Value {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
@@ -46,21 +46,21 @@ fn pod(name: &str, image: &str, script: &str, spec: &Value) -> Value {
     pod
 }
 
-/// The id and the restarts of each container of a namespace's pods, by its pod.
+/// Returns the container ID and restart count of each pod in the namespace.
 fn containers(kubectl: &Kubectl) -> Result<BTreeMap<String, (String, u64)>> {
     let pods = kubectl.json(&["get", "pods"])?;
     let mut found = BTreeMap::new();
     for pod in pods["items"].as_array().into_iter().flatten() {
         let status = &pod["status"]["containerStatuses"][0];
-        let name = pod["metadata"]["name"].as_str().context("a pod has a name")?;
+        let name = pod["metadata"]["name"].as_str().context("missing pod name")?;
         let id = status["containerID"].as_str().unwrap_or_default();
         found.insert(name.to_owned(), (id.to_owned(), status["restartCount"].as_u64().unwrap_or(0)));
     }
     Ok(found)
 }
 
-/// How many pods that ran before are still there, each of which must have the very container that it had. Of
-/// others a start that was cut off may count as a restart.
+/// Checks that every surviving pod from `before` still has the same container, and returns their number. New
+/// pods are ignored, because an interrupted start may count as a restart.
 fn untouched(
     before: &BTreeMap<String, (String, u64)>,
     now: &BTreeMap<String, (String, u64)>,
@@ -75,7 +75,7 @@ fn untouched(
     Ok(kept)
 }
 
-/// Whether a node says that it is ready.
+/// Checks that the node's Ready condition is true.
 fn node_is_ready(kubectl: &Kubectl, node: &str) -> Result<()> {
     let path = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
     let ready = kubectl.ok(&["get", "node", node, "-o", path])?;
@@ -87,16 +87,17 @@ fn delete_namespace(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     kubectl.ok(&["delete", "namespace", namespace, "--timeout=120s"]).map(|_| ())
 }
 
-/// Kills the containerd of a worker, and returns the pid that it had.
+/// Kills a worker's containerd and returns its PID.
 fn kill_containerd(cluster: &Cluster, worker: &str) -> Result<String> {
     let file = cluster.run_folder(worker)?.join("containerd.pid");
     let pid = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
     let status = Command::new("kill").args(["-KILL", pid.trim()]).status()?;
-    ensure!(status.success(), "containerd of {worker} ({pid}) was not killed");
+    ensure!(status.success(), "failed to kill containerd of {worker} ({pid})");
     Ok(pid)
 }
 
-/// Stated: what runs does not notice; what is under way is done by the next containerd, which the kubelet starts.
+/// Running containers are unaffected when containerd dies. The kubelet restarts it and completes pending
+/// operations.
 fn containerd_is_killed() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -108,14 +109,14 @@ fn containerd_is_killed() -> Result<()> {
     let rounds = rounds(2, 20);
     beside(&cluster, || {
         for round in 0..rounds {
-            // Half of the time it has pods to make, or to take away.
+            // Alternate between creating and deleting pods.
             let replicas = if round % 2 == 0 { "--replicas=10" } else { "--replicas=4" };
             kubectl.ok(&["scale", "deployment/web", replicas])?;
             std::thread::sleep(Duration::from_millis(300));
             for worker in cluster.workers()? {
                 let old = kill_containerd(&cluster, &worker)?;
                 let file = cluster.run_folder(&worker)?.join("containerd.pid");
-                eventually(&format!("another containerd runs on {worker}"), PATIENCE, || {
+                eventually(&format!("containerd is restarted on {worker}"), PATIENCE, || {
                     let new = std::fs::read_to_string(&file)?;
                     ensure!(new != old && Path::new("/proc").join(&new).exists(), "{new} was {old}");
                     Ok(())
@@ -123,7 +124,7 @@ fn containerd_is_killed() -> Result<()> {
             }
             kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
             if round == 0 {
-                // So far pods came, and none went.
+                // No pod has been deleted yet.
                 let kept = untouched(&running, &containers(&kubectl)?)?;
                 ensure!(kept == running.len(), "{kept} pods are left of {running:?}");
             }
@@ -133,7 +134,7 @@ fn containerd_is_killed() -> Result<()> {
     for worker in cluster.workers()? {
         eventually(&format!("{worker} is ready"), PATIENCE, || node_is_ready(&kubectl, &worker))?;
     }
-    let now = eventually("what was too much is gone", PATIENCE, || {
+    let now = eventually("the surplus pods are deleted", PATIENCE, || {
         let now = containers(&kubectl)?;
         ensure!(now.len() == 4, "{} pods", now.len());
         Ok(now)
@@ -147,12 +148,12 @@ fn containerd_is_killed() -> Result<()> {
     }
     delete_namespace(&kubectl, "stress-containerd")?;
     before.nothing_leaked(&cluster)?;
-    note(format!("{rounds} rounds, the containers that ran before are the same"));
+    note(format!("{rounds} rounds, existing containers unaffected"));
     Ok(())
 }
 
-/// Stated: the kubelet registers its Node again, its pods go on. (Upstream's kubelet would have to be
-/// restarted for that.) One that does not come back loses its pods after 40 s, as upstream.
+/// The kubelet re-registers its deleted Node and its pods keep running (upstream's kubelet needs a restart
+/// for this). As upstream, the pods of a node that does not return are deleted after 40 s.
 fn a_node_is_deleted() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -169,8 +170,8 @@ fn a_node_is_deleted() -> Result<()> {
         kubectl.ok(&["delete", "node", &worker])?;
         eventually("the node is registered again and ready", PATIENCE, || {
             let now = kubectl.json(&["get", "node", &worker])?;
-            ensure!(now["metadata"]["uid"] != known["metadata"]["uid"], "it is not deleted yet");
-            ensure!(now["spec"]["podCIDR"] == known["spec"]["podCIDR"], "its range is {}", now["spec"]);
+            ensure!(now["metadata"]["uid"] != known["the node has not been deleted yet"]["uid"], "it is not deleted yet");
+            ensure!(now["spec"]["podCIDR"] == known["spec"]["podCIDR"], "the pod CIDR changed: {}", now["spec"]);
             node_is_ready(&kubectl, &worker)
         })?;
         eventually("its pods are ready", PATIENCE, || {
@@ -185,10 +186,10 @@ fn a_node_is_deleted() -> Result<()> {
     kubectl.apply(&pod("three", &image, "sleep 3600", &here).to_string())?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/three", "--timeout=120s"])?;
     if is_acceptance() {
-        // It does not come back for a while.
+        // Keep the worker from re-registering.
         cluster.pause(&worker)?;
         kubectl.ok(&["delete", "node", &worker])?;
-        let gone = eventually("its pods are taken away", Duration::from_secs(90), || {
+        let gone = eventually("the node's pods are deleted", Duration::from_secs(90), || {
             let left = kubectl.ok(&["get", "pods", "-o", "name"])?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
@@ -202,15 +203,15 @@ fn a_node_is_deleted() -> Result<()> {
     before.nothing_leaked(&cluster)
 }
 
-/// How long it crashes in an acceptance run.
+/// Duration of the crash loop in an acceptance run.
 const CRASHING: Duration = Duration::from_secs(60 * 60);
-/// Delays of 10, 20, 40, 80, 160 and then 300 s make so many restarts in that time, and some for the time
-/// that starts take.
+/// Expected restarts within that time, given backoffs of 10, 20, 40, 80, 160 and then 300 s, with some
+/// allowance for startup time.
 const RESTARTS_MEANWHILE: std::ops::RangeInclusive<u64> = 13..=17;
-/// What the worker may have grown by then.
+/// Maximum growth of the worker's RSS during the crash loop.
 const GROWTH_KIB_MAX: u64 = 16 << 10;
 
-/// Stated: it is restarted with delays that double from 10 s to 5 min; of what ended, only the last is kept.
+/// The restart backoff doubles from 10 s to 5 min, and only the last terminated container is kept.
 fn crash_loop() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -228,7 +229,8 @@ fn crash_loop() -> Result<()> {
     };
     let mut memory = 0;
     beside(&cluster, || {
-        // Not before: the quiet cluster is measured first, and the first delays are short.
+        // Create the pod only after the idle baseline has been measured, or the first short backoffs would be
+        // missed.
         kubectl.apply(&crashing.to_string())?;
         let started = Instant::now();
         for delay in expected {
@@ -261,13 +263,13 @@ fn crash_loop() -> Result<()> {
     } else {
         ensure!(restarts >= 3, "{restarts} restarts");
     }
-    ensure!(kubectl.ok(&["logs", "crashing", "--previous"])? == "I crash\n", "the log of the one before");
+    ensure!(kubectl.ok(&["logs", "crashing", "--previous"])? == "I crash\n", "unexpected log of the previous container");
     kept_of_crashes(&cluster, &kubectl, &worker)?;
     delete_namespace(&kubectl, "stress-crash")?;
     before.nothing_leaked(&cluster)
 }
 
-/// However often it crashed: two containers with a log and a message each.
+/// Checks that at most two containers remain, each with one log and one termination message.
 fn kept_of_crashes(cluster: &Cluster, kubectl: &Kubectl, worker: &str) -> Result<()> {
     let uid = kubectl.ok(&["get", "pod", "crashing", "-o", "jsonpath={.metadata.uid}"])?;
     let socket = cluster.run_folder(worker)?.join("containerd.sock").display().to_string();
@@ -275,7 +277,7 @@ fn kept_of_crashes(cluster: &Cluster, kubectl: &Kubectl, worker: &str) -> Result
         format!("labels.\"io.kubernetes.pod.uid\"=={uid},labels.\"io.cri-containerd.kind\"==container");
     let own = cluster.worker_folder(worker).join("pods").join(&uid).join("containers/c");
     let logs = format!("/var/log/pods/stress-crash_crashing_{uid}/c");
-    eventually("no more than two of its containers are kept", PATIENCE, || {
+    eventually("at most two containers remain", PATIENCE, || {
         let listed = Command::new("ctr")
             .args(["--address", &socket, "--namespace", "k8s.io", "containers", "list", "--quiet", &filter])
             .output()?;
@@ -289,15 +291,15 @@ fn kept_of_crashes(cluster: &Cluster, kubectl: &Kubectl, worker: &str) -> Result
     })
 }
 
-/// The memory that a process of the cluster has now.
+/// Returns the current RSS of a cluster process in KiB.
 fn resident_kib(cluster: &Cluster, process: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(process)?))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("it has memory")?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("missing VmRSS")?;
     let kib = line.split_whitespace().next().context("a number")?;
     kib.parse().map_err(|error| anyhow!("{kib}: {error}"))
 }
 
-/// Runs a program that must succeed, and returns what it says.
+/// Runs a program, expects it to succeed, and returns its standard output.
 fn run(program: &str, args: &[&str]) -> Result<String> {
     let output = Command::new(program).args(args).output().with_context(|| program.to_owned())?;
     if !output.status.success() {

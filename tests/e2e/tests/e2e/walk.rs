@@ -1,4 +1,5 @@
-//! A user's walk: an application comes, is reached, grows, is updated, goes back, and goes.
+//! Everyday kubectl workflows: deploying, exposing, scaling, updating, rolling back and debugging an
+//! application.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -14,20 +15,20 @@ use crate::separate_hosts::Wire;
 use crate::shared;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "walk::an_application_with_kubectl_1_36", run: || application("1.36") },
-    Scenario { name: "walk::an_application_with_kubectl_1_32", run: || application("1.32") },
-    Scenario { name: "walk::logs_and_exec", run: logs_and_exec },
-    Scenario { name: "walk::logs_are_followed", run: logs_are_followed },
-    Scenario { name: "walk::mounted_configuration_follows", run: mounted_configuration_follows },
-    Scenario { name: "walk::probes_restart_and_gate", run: probes_restart_and_gate },
-    Scenario { name: "walk::a_pod_talks_to_the_api", run: a_pod_talks_to_the_api },
-    Scenario { name: "walk::an_image_that_does_not_exist", run: an_image_that_does_not_exist },
-    Scenario { name: "walk::a_pod_that_fits_nowhere", run: a_pod_that_fits_nowhere },
+    Scenario { name: "applications::lifecycle_with_kubectl_1_36", run: || application("1.36") },
+    Scenario { name: "applications::lifecycle_with_kubectl_1_32", run: || application("1.32") },
+    Scenario { name: "applications::logs_and_exec", run: logs_and_exec },
+    Scenario { name: "applications::logs_follow", run: logs_are_followed },
+    Scenario { name: "applications::mounted_configuration_is_updated", run: mounted_configuration_follows },
+    Scenario { name: "applications::liveness_and_readiness_probes", run: probes_restart_and_gate },
+    Scenario { name: "applications::in_cluster_api_access", run: a_pod_talks_to_the_api },
+    Scenario { name: "applications::missing_image", run: an_image_that_does_not_exist },
+    Scenario { name: "applications::unschedulable_pod", run: a_pod_that_fits_nowhere },
 ];
 
-/// Two cores, debug builds, ten pods at once.
+/// Long enough to start ten pods with a debug build on two cores.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// What is there at once, unless the machine stands still.
+/// Timeout for conditions that hold almost immediately.
 pub(crate) const SOON: Duration = Duration::from_secs(3);
 
 pub(crate) fn fetch(url: &str) -> Result<String> {
@@ -36,18 +37,18 @@ pub(crate) fn fetch(url: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// A namespace of its own for a scenario, ready to take pods.
+/// Creates a namespace for a scenario and waits until it accepts pods.
 pub(crate) fn in_namespace(kubectl: &Kubectl, namespace: &str) -> Result<Kubectl> {
     kubectl.ok(&["create", "namespace", namespace])?;
     let kubectl = kubectl.within(namespace);
-    // Without its account no pod is taken, and a controller makes it.
-    eventually("the namespace has its account", PATIENCE, || {
+    // Admission rejects pods until the controller has created the default ServiceAccount.
+    eventually("the default ServiceAccount exists", PATIENCE, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     Ok(kubectl)
 }
 
-/// A Deployment of web servers that tell their release.
+/// Returns a Deployment of web servers that respond with their image tag.
 pub(crate) fn server(name: &str, image: &str, replicas: u32) -> String {
     json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
@@ -70,7 +71,7 @@ pub(crate) fn server(name: &str, image: &str, replicas: u32) -> String {
     .to_string()
 }
 
-/// Runs a command in a pod that stays, since starting one takes longer than asking.
+/// Runs a command in the long-lived client pod, which is faster than starting a new pod.
 fn in_client(kubectl: &Kubectl, namespace: &str, command: &str) -> Result<String> {
     kubectl.ok(&["-n", namespace, "exec", "client", "--", "sh", "-c", command])
 }
@@ -183,7 +184,7 @@ fn logs_and_exec() -> Result<()> {
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/talker", "--timeout=60s"])?;
     for version in ["1.36", "1.32"] {
         let kubectl = cluster.kubectl_version(version)?;
-        eventually("the container has said both", SOON, || {
+        eventually("the container has logged both lines", SOON, || {
             let logs = kubectl.ok(&["logs", "talker"])?;
             ensure!(logs.contains("first\n") && logs.contains("second\n"), "{logs}");
             Ok(())
@@ -201,7 +202,7 @@ fn logs_and_exec() -> Result<()> {
     Ok(())
 }
 
-/// `kubectl cp` of a folder, whose file is no text and takes more than one message.
+/// Copies a directory with a binary file, larger than one stream frame, into the pod and back.
 fn copied_there_and_back(kubectl: &Kubectl) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let [sent, back] = ["sent", "back"].map(|name| folder.path().join(name));
@@ -210,12 +211,12 @@ fn copied_there_and_back(kubectl: &Kubectl) -> Result<()> {
     std::fs::write(sent.join("file"), &content)?;
     kubectl.ok(&["cp", &sent.display().to_string(), "talker:/tmp/copied"])?;
     kubectl.ok(&["cp", "talker:/tmp/copied", &back.display().to_string()])?;
-    ensure!(std::fs::read(back.join("file"))? == content, "another file came back");
-    // Copied to a folder that is there, the next one would be put into it.
+    ensure!(std::fs::read(back.join("file"))? == content, "the file changed in transit");
+    // Otherwise the next copy would be placed inside the existing directory.
     kubectl.ok(&["exec", "talker", "--", "rm", "-r", "/tmp/copied"]).map(|_| ())
 }
 
-/// `logs -f` tells each line when it is written, and ends when the container does.
+/// `logs -f` streams each line as it is written and exits with the container.
 fn logs_are_followed() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
@@ -236,14 +237,13 @@ fn logs_are_followed() -> Result<()> {
         std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
     let mut follower = Running(follower);
     for word in ["first", "second", "last"] {
-        let line = told.recv_timeout(PATIENCE).with_context(|| format!("{word} was not told"))?;
+        let line = told.recv_timeout(PATIENCE).with_context(|| format!("{word} was not streamed"))?;
         ensure!(line == word, "{line:?} instead of {word:?}");
-        // The container waits for this before it says more, or ends: the last one may not live to tell that
-        // it was done.
+        // Lets the container continue. The last exec may fail, because it makes the container exit.
         kubectl.run(&["exec", "teller", "--", "touch", &format!("/tmp/{word}")])?;
     }
     let end = told.recv_timeout(PATIENCE);
-    ensure!(end == Err(RecvTimeoutError::Disconnected), "it does not end with its container: {end:?}");
+    ensure!(end == Err(RecvTimeoutError::Disconnected), "logs -f did not exit with the container: {end:?}");
     reader.join().map_err(|_| anyhow!("the reader panicked"))??;
     ensure!(follower.0.wait()?.success(), "kubectl logs -f failed");
     kubectl.ok(&["delete", "pod", "teller", "--timeout=60s"])?;
@@ -301,7 +301,7 @@ fn mounted_configuration(version: &str) -> Result<()> {
     );
     kubectl.ok(&["patch", "configmap", "settings", "-p", r#"{"data":{"color":"blue"}}"#])?;
     kubectl.ok(&["patch", "secret", "password", "-p", r#"{"stringData":{"p":"sesame"}}"#])?;
-    eventually("the files follow", PATIENCE, || {
+    eventually("the mounted files are updated", PATIENCE, || {
         let seen = inside("cat /settings/color /password/p")?;
         ensure!(seen == "bluesesame", "{seen}");
         Ok(())
@@ -345,7 +345,7 @@ fn probes_restart_and_gate() -> Result<()> {
     is("{.status.containerStatuses[0].started}{.status.containerStatuses[0].ready}", "truefalse")?;
     kubectl.ok(&["exec", "probed", "--", "touch", "/tmp/ready"])?;
     is("{.status.containerStatuses[0].ready}", "true")?;
-    eventually("nobody opens", PATIENCE, || {
+    eventually("the TCP readiness probe fails", PATIENCE, || {
         let events = kubectl.ok(&["events", "--for=pod/probed"])?;
         let refused =
             events.contains("Readiness probe failed: dial tcp ") && events.contains(":8090: connect:");
@@ -354,14 +354,14 @@ fn probes_restart_and_gate() -> Result<()> {
     })?;
     kubectl.ok(&["exec", "probed", "--container=door", "--", "touch", "/tmp/open"])?;
     is("{.status.containerStatuses[1].ready}", "true")?;
-    // The command may not outlive the container that it ends.
+    // The exec may fail, because it terminates its own container.
     kubectl.run(&["exec", "probed", "--", "rm", "/tmp/alive"])?;
     is("{.status.containerStatuses[0].restartCount}", "1")?;
     kubectl.ok(&["delete", "pod", "probed", "--timeout=60s"])?;
     Ok(())
 }
 
-/// A pod with the host's own curl, which checks certificates: busybox's wget does not.
+/// Returns a pod that mounts the host's curl, because busybox wget does not verify certificates.
 fn pod_with_curl(image: &str) -> String {
     let folders = ["usr", "lib", "lib64"];
     let mounts: Vec<_> = folders
@@ -391,7 +391,7 @@ fn a_pod_talks_to_the_api() -> Result<()> {
         /usr/bin/curl -sS --max-time 5 --cacert ca.crt -H \"Authorization: Bearer $(cat token)\" \
         https://kubernetes.default.svc";
     let says = |path: &str, expected: &str| {
-        eventually(&format!("{path} says {expected}"), SOON, || {
+        eventually(&format!("{path} returns {expected}"), SOON, || {
             let said = in_client(&kubectl, "default", &format!("{ask}{path}"))?;
             ensure!(said.contains(expected), "{said}");
             Ok(())
@@ -412,17 +412,17 @@ fn a_pod_talks_to_the_api() -> Result<()> {
     Ok(())
 }
 
-/// A host that this machine reaches and that knows nobody behind it. Images come from such hosts, too.
+/// Checks SNAT: the pod reaches an external host that has no route back to the pod network.
 fn it_reaches_the_world(kubectl: &Kubectl) -> Result<()> {
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("index.html"), "the world\n")?;
-    // Declared first, so that it goes last.
+    // Declared first so that it is dropped last.
     let _wire = Wire::new("xworld", "198.51.100")?;
     let host = Host::on("xworld", "198.51.100", 1)?;
     let mut serve = Command::new("ip");
     serve.args(["netns", "exec", host.netns(), "busybox", "httpd", "-f", "-p", "80", "-h"]);
     let _server = Running(serve.arg(folder.path()).spawn()?);
-    eventually("the world answers a pod", PATIENCE, || {
+    eventually("the external host responds to the pod", PATIENCE, || {
         let fetch = format!("/usr/bin/curl -sS --max-time 5 http://{}/", host.address());
         let said = in_client(kubectl, "default", &fetch)?;
         ensure!(said == "the world\n", "{said}");
@@ -435,7 +435,7 @@ fn an_image_that_does_not_exist() -> Result<()> {
     let image = cluster.registry()?.replace("busybox:1", "nothing:1");
     let kubectl = cluster.kubectl()?;
     kubectl.ok(&["run", "nothing", &format!("--image={image}")])?;
-    eventually("the pod says why it waits", PATIENCE, || {
+    eventually("the pod reports the pull failure", PATIENCE, || {
         let reason = kubectl.ok(&[
             "get",
             "pod",
@@ -461,7 +461,7 @@ fn a_pod_that_fits_nowhere() -> Result<()> {
         "spec": {"containers": [{"name": "c", "image": image, "resources": {"requests": {"cpu": "1000"}}}]},
     });
     kubectl.apply(&pod.to_string())?;
-    eventually("the scheduler says why", PATIENCE, || {
+    eventually("the scheduler reports the reason", PATIENCE, || {
         let described = kubectl.ok(&["describe", "pod", "huge"])?;
         ensure!(
             described.contains("FailedScheduling") && described.contains("Insufficient cpu"),

@@ -1,4 +1,4 @@
-//! How workloads are replaced and where they may be: rollouts of sets, policies of Jobs, nodes taken out of use.
+//! Rollouts of DaemonSets and StatefulSets, Job policies, preemption and node drains.
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Kubectl, Scenario, eventually};
@@ -9,14 +9,14 @@ use crate::shared;
 use crate::walk::{in_namespace, server};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "workloads::a_daemon_set_rolls_and_surges", run: daemon_set },
-    Scenario { name: "workloads::a_stateful_set_is_updated_in_part", run: stateful_set },
-    Scenario { name: "workloads::jobs_end_as_their_policies_say", run: job_policies },
-    Scenario { name: "workloads::a_pod_of_high_priority_takes_a_place", run: preemption },
-    Scenario { name: "workloads::a_node_is_drained_and_comes_back", run: drain },
+    Scenario { name: "workloads::daemon_set_rolling_update_and_surge", run: daemon_set },
+    Scenario { name: "workloads::stateful_set_partitioned_update", run: stateful_set },
+    Scenario { name: "workloads::job_policies", run: job_policies },
+    Scenario { name: "workloads::preemption", run: preemption },
+    Scenario { name: "workloads::drain_and_uncordon", run: drain },
 ];
 
-/// A pod template of one release, whose pods become ready when somebody says so.
+/// Returns a pod template whose pods become ready once `/tmp/go` exists.
 fn gated(image: &str) -> Value {
     let mut pods = template(image, "sleep 3600", &json!({}));
     pods["spec"]["containers"][0]["readinessProbe"] =
@@ -24,7 +24,7 @@ fn gated(image: &str) -> Value {
     pods
 }
 
-/// The names of pods that run and are not ready.
+/// Returns the names of pods that are running but not ready.
 fn waiting(kubectl: &Kubectl) -> Result<Vec<String>> {
     let pods = kubectl.json(&["get", "pods", "--field-selector=status.phase=Running"])?;
     let waits = |pod: &&Value| {
@@ -55,14 +55,14 @@ fn daemon_set() -> Result<()> {
     apply(spec(one_by_one, template(&image, "sleep 3601", &json!({}))))?;
     rolled()?;
     becomes(&kubectl, &["ds", "agent"], ".status.numberAvailable", &nodes.to_string())?;
-    // A surge keeps the old pod until the new one beside it is ready.
+    // A surge keeps the old pod until its replacement on the same node is ready.
     apply(spec(json!({"maxUnavailable": 0, "maxSurge": 1}), gated(&image)))?;
     let mut released = Vec::new();
     for updated in 1..=nodes {
-        let new = eventually("a new pod waits", PATIENCE, || {
+        let new = eventually("a new pod is waiting for readiness", PATIENCE, || {
             let mut waiting = waiting(&kubectl)?;
             waiting.retain(|pod| !released.contains(pod));
-            waiting.pop().context("none waits")
+            waiting.pop().context("no unready pod")
         })?;
         let available = get(&kubectl, &["ds", "agent"], ".status.numberAvailable")?;
         ensure!(available == nodes.to_string(), "{available} available while {new} is not");
@@ -86,7 +86,7 @@ fn stateful_set() -> Result<()> {
         });
         kubectl.apply(&object("apps/v1", "StatefulSet", "db", spec))
     };
-    // None waits for the one before it to be ready.
+    // With the Parallel policy, no pod waits for its predecessor to become ready.
     apply(gated(&image), 0)?;
     becomes(&kubectl, &["pods"], ".items[*].metadata.name", "db-0 db-1 db-2")?;
     let second = template(&image, "sleep 3601", &json!({}));
@@ -97,12 +97,12 @@ fn stateful_set() -> Result<()> {
     apply(second.clone(), 0)?;
     kubectl.ok(&["rollout", "status", "statefulset/db", "--timeout=120s"])?;
     becomes(&kubectl, &["pods"], commands, "sleep 3601 sleep 3601 sleep 3601")?;
-    // A set that is made anew takes over the pods that the one before it has left, and restarts none.
+    // A recreated StatefulSet adopts the orphaned pods without restarting them.
     let pods = get(&kubectl, &["pods"], ".items[*].metadata.uid")?;
     kubectl.ok(&["delete", "statefulset", "db", "--cascade=orphan"])?;
     apply(second, 0)?;
     becomes(&kubectl, &["sts", "db"], ".status.updatedReplicas", "3")?;
-    ensure!(get(&kubectl, &["pods"], ".items[*].metadata.uid")? == pods, "the pods are others");
+    ensure!(get(&kubectl, &["pods"], ".items[*].metadata.uid")? == pods, "the pods were replaced");
     kubectl.ok(&["delete", "namespace", "ordinals", "--wait=false"]).map(|_| ())
 }
 
@@ -122,7 +122,7 @@ fn job_policies() -> Result<()> {
     indexed("by-index", "[ $JOB_COMPLETION_INDEX != 1 ]", json!({"backoffLimitPerIndex": 0}))?;
     let first_is_enough = json!({"successPolicy": {"rules": [{"succeededIndexes": "0"}]}});
     indexed("enough", "[ $JOB_COMPLETION_INDEX = 0 ] || sleep 3600", first_is_enough)?;
-    // A run that is still going on when the next one is due.
+    // A Job that is still active when the next run is due.
     let cron_job = json!({
         "schedule": "@every 1s", "suspend": true, "concurrencyPolicy": "Forbid",
         "jobTemplate": {"spec": {"template": template(&image, "sleep 3600", &never)}},
@@ -145,7 +145,7 @@ fn job_policies() -> Result<()> {
     has_event(&kubectl, "CronJob", "JobAlreadyActive")?;
     kubectl.ok(&["patch", "cronjob", "tick", "-p", r#"{"spec":{"concurrencyPolicy":"Replace"}}"#])?;
     kubectl.ok(&["wait", "--for=delete", "job/before", "--timeout=60s"])?;
-    eventually("another run takes its place", PATIENCE, || {
+    eventually("a new Job replaces the active one", PATIENCE, || {
         let active = get(&kubectl, &["cronjob", "tick"], ".status.active[*].name")?;
         ensure!(active.starts_with("tick-"), "{active:?}");
         Ok(())
@@ -176,7 +176,7 @@ fn preemption() -> Result<()> {
         json!({"selector": {"matchLabels": {"app": "a"}}, "template": template(&image, "sleep 3600", &more)});
     kubectl.apply(&object("apps/v1", "ReplicaSet", "usual", set))?;
     becomes(&kubectl, &["rs", "usual"], ".status.readyReplicas", "1")?;
-    // It bears none of the set's pods beside it, and the set replaces the one that goes at once.
+    // Anti-affinity forces preemption of the ReplicaSet's pod, whose replacement then stays pending.
     let apart =
         json!([{"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "a"}}}]);
     more["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}});
@@ -200,7 +200,7 @@ fn drain() -> Result<()> {
     kubectl.ok(&["rollout", "status", "deployment/leaving", "--timeout=120s"])?;
     let node = get(&kubectl, &["pods"], ".items[0].spec.nodeName")?;
     let outcome = taken_out(&kubectl, &node);
-    // Other scenarios need the node, whatever became of this one.
+    // Restore the node even on failure, because later scenarios need it.
     all.ok(&["uncordon", &node])?;
     all.run(&["taint", "node", &node, "e2e-"])?;
     outcome?;
@@ -227,7 +227,7 @@ fn taken_out(kubectl: &Kubectl, node: &str) -> Result<()> {
     kubectl.ok(&["uncordon", node])?;
     kubectl.ok(&["taint", "node", node, "e2e=busy:NoSchedule"])?;
     let labels = kubectl.json(&["get", "node", node])?["metadata"]["labels"].clone();
-    let host = labels["kubernetes.io/hostname"].as_str().context("a node has a host name")?.to_owned();
+    let host = labels["kubernetes.io/hostname"].as_str().context("missing hostname label")?.to_owned();
     let image = get(kubectl, &["deployment", "leaving"], ".spec.template.spec.containers[0].image")?;
     let here = json!({"nodeSelector": {"kubernetes.io/hostname": host}});
     let pod = template(&image, "sleep 3600", &here)["spec"].clone();

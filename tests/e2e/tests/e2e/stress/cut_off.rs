@@ -1,4 +1,4 @@
-//! A worker that nobody reaches for a while.
+//! A worker that is temporarily partitioned from the cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use super::{PATIENCE, containers, delete_namespace, node_is_ready, pod, run};
 use crate::walk::in_namespace;
 
-/// How long it is cut off in an acceptance run.
+/// Duration of the partition in an acceptance run.
 const CUT_OFF: Duration = Duration::from_secs(600);
 
-/// Cuts a worker off from everything, until dropped.
+/// Isolates a worker from the network until dropped.
 struct Cut {
     link: String,
 }
@@ -34,12 +34,13 @@ impl Drop for Cut {
     }
 }
 
-/// A Deployment of two pods that are never on one node, and that leave a silent node after a while.
+/// Returns a Deployment of two pods that prefer different nodes and are evicted from an unreachable node
+/// after `leave_after_seconds`.
 fn spread(image: &str, leave_after_seconds: u64) -> Value {
     let toleration =
         json!({"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": leave_after_seconds});
     let mut template = pod("web", image, "sleep 36000", &json!({"tolerations": [toleration]}));
-    // What has no time to end is forgotten at once, whether its node has heard of that or not.
+    // With a zero grace period the API server would delete the pod without waiting for its kubelet.
     template["spec"]["terminationGracePeriodSeconds"] = json!(2);
     template["spec"]["affinity"] = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{
         "weight": 1,
@@ -54,24 +55,24 @@ fn spread(image: &str, leave_after_seconds: u64) -> Value {
     })
 }
 
-/// Stated: it is marked unknown after the grace period, its pods leave when their tolerations end, and are
-/// replaced elsewhere; what tolerates it stays and runs on. When it is back, what was replaced is taken away,
-/// what stayed was never restarted.
+/// The node becomes Unknown after the grace period. Its pods are evicted when their tolerations expire and
+/// are replaced elsewhere, while a pod that tolerates the taint keeps running. After the partition heals, the
+/// evicted pods are removed and the tolerating pod has not restarted.
 pub(super) fn a_worker_is_cut_off() -> Result<()> {
     let flags: &[&str] = if is_acceptance() {
         &["--masters", "3", "--workers", "3"]
     } else {
-        // Twice as long as nodes take from one word to the next: who is late is not away.
+        // Twice the heartbeat interval, so that a late heartbeat does not mark a node unreachable.
         &["--masters", "1", "--workers", "2", "--node-monitor-grace-period", "20s"]
     };
-    // Not the shared one: its grace period is upstream's.
+    // The shared cluster cannot be used, because it has upstream's default grace period.
     let cluster = Arc::new(Cluster::up(flags)?);
     let image = cluster.registry()?;
     let before = Holdings::of(&cluster, "stress-cut")?;
     let kubectl = in_namespace(&cluster.kubectl()?, "stress-cut")?;
     kubectl.apply(&spread(&image, if is_acceptance() { 300 } else { 2 }).to_string())?;
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
-    // One of those that have a pod of the Deployment.
+    // Pick a worker that runs a pod of the Deployment.
     let worker = kubectl.ok(&["get", "pods", "-o", "jsonpath={.items[0].spec.nodeName}"])?;
     let index = cluster.workers()?.iter().position(|name| *name == worker).context("the pod's node")?;
     let stays = json!({"nodeName": worker, "tolerations": [{"operator": "Exists"}]});
@@ -82,7 +83,7 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
     beside(&cluster, || {
         let started = Instant::now();
         let cut = Cut::start(&cluster, index)?;
-        // Looking takes far longer than the half a minute that a grace period of upstream has.
+        // The timeout is far longer than upstream's default grace period.
         let unknown = "jsonpath={.status.conditions[?(@.type==\"Ready\")].reason}";
         eventually("the node is unknown", PATIENCE, || {
             let reason = kubectl.ok(&["get", "node", &worker, "-o", unknown])?;
@@ -98,28 +99,28 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
             let available = kubectl.ok(&["get", "deployment", "web", "-o", available])?;
             ensure!(available == "2", "{available} available");
             let left = pods_on(&kubectl, &worker)?;
-            ensure!(left.iter().all(|ending| *ending), "its pod there is not asked to go");
+            ensure!(left.iter().all(|ending| *ending), "the pod on the partitioned node is not terminating");
             Ok(())
         })?;
         let replaced = started.elapsed();
         if is_acceptance() {
             std::thread::sleep(CUT_OFF.saturating_sub(started.elapsed()));
         }
-        // Nobody could tell it anything: what it ran, it runs.
-        ensure!(pods_on(&kubectl, &worker)?.len() == 1, "what could not be ended was forgotten");
+        // The pod object must remain until the kubelet confirms termination.
+        ensure!(pods_on(&kubectl, &worker)?.len() == 1, "the pod was deleted without its kubelet's confirmation");
         drop(cut);
         let healed = Instant::now();
         eventually("the node is ready again", PATIENCE, || {
             node_is_ready(&kubectl, &worker)?;
             let left = pods_on(&kubectl, &worker)?;
-            ensure!(left.is_empty(), "{} pods are not taken away", left.len());
+            ensure!(left.is_empty(), "{} evicted pods remain", left.len());
             let ready = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
             let ready = kubectl.ok(&["get", "pod", "stays", "-o", ready])?;
-            ensure!(ready == "True", "what stayed is not ready");
+            ensure!(ready == "True", "the tolerating pod is not ready");
             Ok(())
         })?;
         note(format!(
-            "unknown after {:.0} s, replaced after {:.0} s, all in order {:.1} s after its return",
+            "Unknown after {:.0} s, replaced after {:.0} s, recovered {:.1} s after healing",
             noticed.as_secs_f64(),
             replaced.as_secs_f64(),
             healed.elapsed().as_secs_f64()
@@ -132,7 +133,7 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
     before.nothing_leaked(&cluster)
 }
 
-/// Of each pod of the Deployment on a node, whether it was asked to go.
+/// Returns, for each pod of the Deployment on `node`, whether it is terminating.
 fn pods_on(kubectl: &Kubectl, node: &str) -> Result<Vec<bool>> {
     let pods = kubectl.json(&[
         "get",

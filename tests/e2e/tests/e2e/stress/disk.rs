@@ -1,4 +1,4 @@
-//! No room left, for a worker and for the masters.
+//! Full disks on a worker and on the masters.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use super::{PATIENCE, containers, delete_namespace, node_is_ready, pod};
 use crate::walk::in_namespace;
 
 const WORKER_BYTES: u64 = 512 << 20;
-/// Less than the store keeps free.
+/// Less than the free space that the store reserves.
 const LEFT_BYTES: u64 = 64 << 20;
-/// How long the store may need to see that there is no room, or room again.
+/// Maximum time for the store to raise or clear its NOSPACE alarm.
 const SEEN: Duration = Duration::from_secs(30);
-/// How long the disk stays full while the API is measured.
+/// How long the disk stays full while API latency is measured.
 const FULL: Duration = Duration::from_secs(60);
 
-/// A cluster with a file system of its own somewhere in its folder: unmounted when the cluster is stopped
-/// and not yet deleted.
+/// A cluster with a dedicated file system mounted inside its directory. On drop, the file system is unmounted
+/// after the cluster stops and before its directory is deleted.
 pub(super) struct OnImage {
     image: Image,
     pub(super) cluster: Arc<Cluster>,
-    // Held for their Drop, which deletes the folders.
+    // Deletes the directories on drop.
     _folders: [tempfile::TempDir; 2],
 }
 
@@ -35,7 +35,7 @@ impl OnImage {
         OnImage::up_with(&std::env::temp_dir(), mounted_at, bytes, flags)
     }
 
-    /// The same with the file system's own file in a folder of `disk`.
+    /// Like [`OnImage::up`], but places the image file under `disk`.
     pub(super) fn up_with(disk: &Path, mounted_at: &str, bytes: u64, flags: &[&str]) -> Result<OnImage> {
         let folder = |parent: &Path| tempfile::Builder::new().prefix("xebec-disk-").tempdir_in(parent);
         let folders = [folder(&std::env::temp_dir())?, folder(disk)?];
@@ -48,12 +48,12 @@ impl OnImage {
 
 impl Drop for OnImage {
     fn drop(&mut self) {
-        // What it still runs keeps the file system busy.
+        // Running cluster processes would keep the file system busy.
         let _ = self.cluster.stop();
     }
 }
 
-/// Stated: what runs runs on, what is new waits and says why, and starts by itself when there is room.
+/// Running pods are unaffected. New pods report the error and start once space is freed.
 pub(super) fn of_a_worker() -> Result<()> {
     let own = OnImage::up("workers/worker-1", WORKER_BYTES, &["--masters", "1", "--workers", "1"])?;
     let cluster = &own.cluster;
@@ -71,7 +71,7 @@ pub(super) fn of_a_worker() -> Result<()> {
     beside(cluster, || {
         own.image.fill(0)?;
         kubectl.apply(&scratch("new"))?;
-        let why = eventually("the new pod says why it waits", PATIENCE, || {
+        let why = eventually("the new pod reports ENOSPC", PATIENCE, || {
             let events = ["get", "events", "--field-selector=involvedObject.name=new,type=Warning"];
             let events = kubectl.ok(&[&events[..], &["-o", "jsonpath={.items[*].message}"]].concat())?;
             ensure!(events.to_lowercase().contains("no space left on device"), "{events}");
@@ -82,7 +82,7 @@ pub(super) fn of_a_worker() -> Result<()> {
         ensure!(kubectl.ok(&["exec", "old", "--", "cat", "/etc/release"])? == "busybox:1\n", "exec");
         node_is_ready(&kubectl, "worker-1")?;
         if is_acceptance() {
-            // Of few answers the worst hundredth would be a single one.
+            // Collect enough samples for a meaningful p99.
             std::thread::sleep(FULL);
         }
         own.image.empty()?;
@@ -97,8 +97,8 @@ pub(super) fn of_a_worker() -> Result<()> {
     before.nothing_leaked(cluster)
 }
 
-/// Stated: what adds is refused before the last room is taken; reading and deleting go on, and so does
-/// everything when there is room again.
+/// Writes that add data are rejected before the disk is completely full. Reads and deletes keep working, and
+/// writes resume once space is freed.
 pub(super) fn of_the_masters() -> Result<()> {
     let own = OnImage::up("masters", 2 << 30, &["--masters", "3", "--workers", "0"])?;
     let cluster = &own.cluster;
@@ -109,7 +109,7 @@ pub(super) fn of_the_masters() -> Result<()> {
     beside(cluster, || {
         own.image.fill(LEFT_BYTES)?;
         let mut added = Vec::new();
-        eventually("what adds is refused", SEEN, || {
+        eventually("creates are rejected", SEEN, || {
             let name = format!("added-{}", added.len());
             let said = kubectl.run(&["create", "configmap", &name])?;
             if said.code == 0 {
@@ -126,12 +126,12 @@ pub(super) fn of_the_masters() -> Result<()> {
         }
         kubectl.ok(&["delete", "configmap", "kept-0"])?;
         own.image.empty()?;
-        eventually("what adds is taken again", SEEN, || kubectl.create_config_map("after"))?;
+        eventually("creates are accepted again", SEEN, || kubectl.create_config_map("after"))?;
         let names = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
         for name in (1..5).map(|number| format!("kept-{number}")).chain(added) {
             ensure!(names.contains(&format!("/{name}\n")), "{name} is lost:\n{names}");
         }
-        ensure!(!names.contains("kept-0"), "what was deleted is there:\n{names}");
+        ensure!(!names.contains("kept-0"), "the deleted object still exists:\n{names}");
         Ok(())
     })?;
     for master in cluster.masters()? {

@@ -1,5 +1,4 @@
-//! Wall clocks that are wrong by hours. The machine has one clock: what changes it for single processes is
-//! a library that they load first.
+//! Wall clock skew of several hours, injected into individual processes through `LD_PRELOAD`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,15 +12,15 @@ use e2e::{Cluster, Holdings, Kubectl, eventually, rounds};
 use super::{PATIENCE, containers, delete_namespace, node_is_ready};
 use crate::walk::{in_namespace, server};
 
-/// Those whose clock is ahead, and how far.
+/// The processes whose clock is ahead, and by how much.
 const AHEAD: [&str; 2] = ["master-2", "worker-1"];
 const AHEAD_SECONDS: u32 = 8 * 3600;
-/// So often another holder is killed at most until the one with the wrong clock holds the leader lease.
+/// Maximum number of lease holders to kill until the skewed master is elected.
 const KILLS_MAX: u32 = 20;
-/// How long everything goes on with wrong clocks.
+/// How long the cluster is observed with skewed clocks.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// Time for those processes whose command line has a folder of `AHEAD`, and no other clock than the wall's.
+/// Shifts the wall clock, and no other clock, of processes whose command line names a directory in `AHEAD`.
 const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -74,13 +73,13 @@ fn library(folder: &Path) -> Result<PathBuf> {
         .arg(&library)
         .arg(&source)
         .status();
-    ensure!(compiled.context("cc cannot be started")?.success(), "the library was not compiled");
+    ensure!(compiled.context("failed to start cc")?.success(), "failed to compile the preload library");
     Ok(library)
 }
 
-/// Stated: no wall clock decides who leads or which node is alive. A master whose clock is eight hours ahead
-/// may hold the leader lease, a worker with such a clock stays ready, and nothing is restarted or evicted
-/// when the lease moves from one clock to another.
+/// Neither leader election nor node health depends on wall clocks. A master that is eight hours ahead can
+/// hold the leader lease, a skewed worker stays ready, and moving the lease between clocks restarts or evicts
+/// nothing.
 pub(super) fn of_a_master_and_a_worker() -> Result<()> {
     let folder = tempfile::Builder::new().prefix("xebec-clock-").tempdir()?;
     let library = library(folder.path())?;
@@ -102,11 +101,11 @@ pub(super) fn of_a_master_and_a_worker() -> Result<()> {
         }
         Ok(())
     })?;
-    // The test tests something: the clock was wrong indeed.
+    // Confirm that the skew was actually injected.
     let log = std::fs::read_to_string(cluster.dir().join("logs/master-2.log"))?;
     let right = std::fs::read_to_string(cluster.dir().join("logs/master-1.log"))?;
     let hour = |log: &str| log.lines().next().and_then(|line| line.get(..13)).map(str::to_owned);
-    ensure!(hour(&log) != hour(&right), "{:?} is no wrong clock", hour(&log));
+    ensure!(hour(&log) != hour(&right), "the clock was not skewed: {:?}", hour(&log));
     let now = containers(&kubectl)?;
     let kept = now.iter().filter(|(pod, container)| running.get(*pod) == Some(container)).count();
     ensure!(kept >= 2, "{running:?} became {now:?}");
@@ -114,7 +113,7 @@ pub(super) fn of_a_master_and_a_worker() -> Result<()> {
     before.nothing_leaked(&cluster)
 }
 
-/// Kills holders of the leader lease until it is this one's.
+/// Kills lease holders until `wanted` is elected.
 fn lead(cluster: &Cluster, wanted: &str) -> Result<()> {
     for _ in 0..KILLS_MAX {
         let holder = cluster.holder()?;
@@ -124,10 +123,10 @@ fn lead(cluster: &Cluster, wanted: &str) -> Result<()> {
         cluster.signal(&holder, "KILL")?;
         cluster.wait_ready(&holder, PATIENCE)?;
     }
-    bail!("{wanted} never led")
+    bail!("{wanted} was never elected")
 }
 
-/// Nodes are ready and stay so, nothing is restarted, work is done.
+/// Checks that a Deployment scales, nodes stay ready and no container restarts.
 fn all_is_well(cluster: &Cluster, kubectl: &Kubectl, master: &str, replicas: u32) -> Result<()> {
     let kubectl = kubectl.at(master);
     let scale = ["scale", "deployment/web", &format!("--replicas={replicas}")];
@@ -137,7 +136,7 @@ fn all_is_well(cluster: &Cluster, kubectl: &Kubectl, master: &str, replicas: u32
     for worker in cluster.workers()? {
         node_is_ready(&kubectl, &worker)?;
     }
-    eventually("what is left runs", PATIENCE, || {
+    eventually("the expected pods are running", PATIENCE, || {
         let now = containers(&kubectl)?;
         ensure!(now.len() == usize::try_from(replicas)?, "{now:?}");
         ensure!(now.values().all(|(_, restarts)| *restarts == 0), "restarts: {now:?}");

@@ -1,4 +1,4 @@
-//! Hundreds of pods that are created at once.
+//! Creates hundreds of pods at once.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,15 +13,15 @@ use super::{PATIENCE, containers, delete_namespace, pod, run};
 use crate::shared;
 use crate::walk::in_namespace;
 
-/// Room for what hundreds of pods leave, in memory.
+/// Size of the workers' memory-backed disk.
 const DISK_BYTES: u64 = 2 << 30;
 
-/// Masters and workers as on machines of their own, as far as one machine can show that: the workers have a disk of
-/// their own, which lies in memory, and all processors but one, which is left to the masters and whoever asks them.
-/// What is measured then is what hundreds of pods cost the API, and not what they cost the machine.
+/// A cluster that approximates separate machines on one host. The workers get a memory-backed disk and all
+/// CPUs but one, which is reserved for the masters and the latency probe. The measurement then reflects the
+/// load on the API server rather than on the host.
 struct Apart {
     on_image: OnImage,
-    /// The workers' processors.
+    /// The workers' CPU list.
     others: String,
 }
 
@@ -45,8 +45,8 @@ impl Apart {
         Ok(Apart { on_image, others })
     }
 
-    /// The programs that the scenario starts from now on run beside the workers. Starting a kubectl takes a processor
-    /// for longer than ten answers of the API.
+    /// Moves processes that the scenario starts from now on to the workers' CPUs. Starting kubectl costs more
+    /// CPU time than ten API requests.
     fn step_aside(&self) -> Result<()> {
         run("taskset", &["--cpu-list", "--pid", &self.others, &std::process::id().to_string()]).map(|_| ())
     }
@@ -54,64 +54,64 @@ impl Apart {
 
 impl Drop for Apart {
     fn drop(&mut self) {
-        // Those that the machine does not have do not matter.
+        // taskset ignores CPUs that do not exist.
         let _ = keep_on("0-1023", std::process::id());
     }
 }
 
-/// The masters' processor and the others, out of `/proc/interrupts`. The masters get the one that devices call most:
-/// where the workers' processor is told that a write of the masters is on the disk, that waits for the workers.
+/// Splits the CPUs between masters and workers using `/proc/interrupts`. The masters get the CPU that handles
+/// the most device interrupts, so that their I/O completions do not queue behind the workers.
 fn share(interrupts: &str) -> Result<(String, String)> {
     let mut lines = interrupts.lines();
     let mut calls = vec![0_u64; lines.next().unwrap_or_default().split_whitespace().count()];
     for line in lines {
         let mut words = line.split_whitespace();
-        // Devices have numbers; timers and the like have names.
+        // Device interrupts are numbered; timers and IPIs are named.
         if words.next().is_some_and(|name| name.trim_end_matches(':').parse::<u32>().is_ok()) {
             for (sum, count) in calls.iter_mut().zip(words) {
                 *sum += count.parse::<u64>().unwrap_or(0);
             }
         }
     }
-    ensure!(calls.len() > 1, "masters and workers need a processor each");
+    ensure!(calls.len() > 1, "this scenario requires at least two CPUs");
     let own = (0..calls.len()).max_by_key(|processor| calls[*processor]).unwrap_or(0);
     let others: Vec<String> =
         (0..calls.len()).filter(|other| *other != own).map(|other| other.to_string()).collect();
     Ok((own.to_string(), others.join(",")))
 }
 
-/// Keeps all threads of a process on these processors, and whatever it starts.
+/// Pins all threads of a process, and its future children, to `cpus`.
 fn keep_on(processors: &str, pid: u32) -> Result<()> {
     run("taskset", &["--all-tasks", "--cpu-list", "--pid", processors, &pid.to_string()]).map(|_| ())
 }
 
-/// Has a process, and whatever it starts, give way to all others (`SCHED_IDLE`). Hundreds of pods make work for the
-/// kernel's own threads, too: their disk, their networks, their memory. These wake on a processor that is free, which
-/// would always be the masters'; one that runs only such processes counts as free as well.
+/// Puts a process and its future children under `SCHED_IDLE`. Starting hundreds of pods also wakes many
+/// kernel threads, which prefer an idle CPU and would otherwise always pick the masters'. A CPU that runs
+/// only `SCHED_IDLE` tasks counts as idle too.
 fn give_way(pid: u32) -> Result<()> {
     run("chrt", &["--all-tasks", "--idle", "--pid", "0", &pid.to_string()]).map(|_| ())
 }
 
-/// Stated: all pods run in the end, however many more there are than nodes have room for at a time.
+/// All pods eventually run, even if they exceed the nodes' combined capacity.
 pub(super) fn at_once() -> Result<()> {
     let apart = if is_acceptance() { Some(Apart::up()?) } else { None };
     let cluster = apart.as_ref().map_or_else(shared, |apart| Ok(apart.on_image.cluster.clone()))?;
     let image = cluster.registry()?;
     let before = Holdings::of(&cluster, "stress-many")?;
     let kubectl = in_namespace(&cluster.kubectl()?, "stress-many")?;
-    // The image is there when they come.
+    // Pull the image on every node first.
     for worker in cluster.workers()? {
         let first = json!({"restartPolicy": "Never", "nodeName": worker});
         kubectl.apply(&pod(&format!("first-on-{worker}"), &image, "true", &first).to_string())?;
     }
-    // Whoever is still asked for, of hundreds, costs the masters less than hundreds that are done.
+    // List only unfinished pods, which keeps polling cheap for the masters.
     let unfinished = ["get", "pods", "--field-selector=status.phase!=Succeeded", "-o", "name"];
     let all_are_done = || {
         let left = kubectl.ok(&unfinished)?.lines().count();
         ensure!(left == 0, "{left} pods have not succeeded");
         Ok(())
     };
-    eventually("the image is everywhere", PATIENCE, all_are_done)?;
+    eventually("every node has the image", PATIENCE, all_are_done)?;
     let count = rounds(60, 500);
     let one = pod("", &image, "sleep 3", &json!({"restartPolicy": "Never"}));
     let pods = (0..count).map(|number| {
