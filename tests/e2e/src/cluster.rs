@@ -13,14 +13,15 @@ use client::transport::request_once;
 use http::{Method, Request, StatusCode};
 use serde_json::Value;
 
+use crate::binary::{Output, binary, run, xebec};
 use crate::host;
-use crate::kubectl::{Kubectl, Output};
+use crate::kubectl::Kubectl;
 use crate::registry::Registry;
 use crate::scenario::eventually;
 
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// A master without a quorum takes eight seconds to reject a write.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for a leader lease holder.
 const HOLDER_WAIT: Duration = Duration::from_secs(20);
@@ -33,40 +34,6 @@ pub struct Cluster {
     registry: OnceLock<Registry>,
     // Deletes the temporary parent directory on drop; `None` if the caller owns the directory.
     _parent: Option<tempfile::TempDir>,
-}
-
-/// Returns Cargo's target directory, derived from the path of the test executable.
-pub(crate) fn target_folder() -> Result<PathBuf> {
-    let own = std::env::current_exe()?;
-    own.ancestors()
-        .find(|folder| folder.file_name().is_some_and(|name| name == "debug" || name == "release"))
-        .and_then(Path::parent)
-        .map(Path::to_path_buf)
-        .ok_or_else(|| anyhow!("{} is not inside a Cargo target directory", own.display()))
-}
-
-/// Returns the binary under test: `$XEBEC`, or the debug build in the target directory.
-pub fn binary() -> Result<PathBuf> {
-    let binary = match std::env::var_os("XEBEC") {
-        Some(path) => PathBuf::from(path),
-        None => target_folder()?.join("debug/xebec"),
-    };
-    ensure!(binary.exists(), "{} is missing: run `cargo build -p xebec` first", binary.display());
-    Ok(binary)
-}
-
-/// Runs the binary under test to completion.
-pub fn xebec(args: &[&str]) -> Result<Output> {
-    run(Command::new(binary()?).args(args))
-}
-
-fn run(command: &mut Command) -> Result<Output> {
-    let output = command.output().context("failed to start xebec")?;
-    Ok(Output {
-        code: output.status.code().unwrap_or(-1),
-        out: String::from_utf8_lossy(&output.stdout).into_owned(),
-        err: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
 }
 
 impl Cluster {
@@ -108,7 +75,7 @@ impl Cluster {
     }
 
     /// Runs `xebec up`, expects it to fail, and returns its output.
-    pub fn start_refused(&self, args: &[&str]) -> Result<String> {
+    pub fn start_rejected(&self, args: &[&str]) -> Result<String> {
         let output = self.run_up(args)?;
         ensure!(output.code != 0, "xebec up succeeded:\n{}", output.out);
         Ok(output.out + &output.err)
@@ -137,12 +104,12 @@ impl Cluster {
 
     /// Serves the same images on a second port that requires the credentials `reader:reader`, configures the
     /// workers to pull from it over plain HTTP, and returns the reference of `busybox:1`.
-    pub fn locked_registry(&self) -> Result<String> {
+    pub fn private_registry(&self) -> Result<String> {
         let address = self.open_registry()?.lock()?;
         for worker in self.workers()? {
-            let folder = self.worker_folder(&worker).join("containerd/certs.d").join(&address);
-            std::fs::create_dir_all(&folder)?;
-            std::fs::write(folder.join("hosts.toml"), format!("[host.\"http://{address}\"]\n"))?;
+            let dir = self.worker_dir(&worker).join("containerd/certs.d").join(&address);
+            std::fs::create_dir_all(&dir)?;
+            std::fs::write(dir.join("hosts.toml"), format!("[host.\"http://{address}\"]\n"))?;
         }
         Ok(format!("{address}/busybox:1"))
     }
@@ -229,12 +196,12 @@ impl Cluster {
     }
 
     /// Returns a worker's data directory.
-    pub fn worker_folder(&self, worker: &str) -> PathBuf {
+    pub fn worker_dir(&self, worker: &str) -> PathBuf {
         self.dir.join("workers").join(worker)
     }
 
     /// Returns a worker's runtime directory, which does not survive a reboot.
-    pub fn run_folder(&self, worker: &str) -> Result<PathBuf> {
+    pub fn run_dir(&self, worker: &str) -> Result<PathBuf> {
         Ok(Path::new("/run/xebec").join(self.id()?).join(worker))
     }
 
@@ -250,7 +217,8 @@ impl Cluster {
     fn names(&self, kind: &str) -> Result<Vec<String>> {
         let plan = self.plan()?;
         let all = plan[kind].as_array().into_iter().flatten();
-        all.map(|one| one["name"].as_str().map(str::to_owned).context("missing name in cluster.json")).collect()
+        all.map(|one| one["name"].as_str().map(str::to_owned).context("missing name in cluster.json"))
+            .collect()
     }
 
     /// Returns the API server URL of a master.
@@ -297,10 +265,10 @@ impl Cluster {
             .uri(format!("{}{path}", self.url(master)?))
             .header("content-type", "application/json")
             .body(Bytes::from(body))?;
-        let asked = request_once(&tls, None, request, ANSWER_BYTES_MAX);
-        let answered = tokio::time::timeout(ANSWER_TIMEOUT, asked).await.context("request timed out")?;
-        let (status, answer) = answered.map_err(|error| anyhow!("{error}"))?;
-        Ok((status, serde_json::from_slice(&answer).unwrap_or(Value::Null)))
+        let request = request_once(&tls, None, request, RESPONSE_BYTES_MAX);
+        let result = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.context("request timed out")?;
+        let (status, response) = result.map_err(|error| anyhow!("{error}"))?;
+        Ok((status, serde_json::from_slice(&response).unwrap_or(Value::Null)))
     }
 }
 

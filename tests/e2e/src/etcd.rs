@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cluster::target_folder;
+use crate::binary::target_dir;
+use crate::host::free_url;
 use crate::scenario::eventually;
-use crate::store::free_url;
 
 /// Maximum wait for etcd to become healthy.
 const READY: Duration = Duration::from_secs(20);
@@ -17,8 +17,12 @@ const READY: Duration = Duration::from_secs(20);
 /// Returns the path of `etcd`, `etcdctl` or `etcdutl`, downloading it on first use.
 pub fn program(name: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/etcd");
-    let output = Command::new(script).arg(target_folder()?.join("etcd")).arg(name).output()?;
-    ensure!(output.status.success(), "failed to download {name}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new(script).arg(target_dir()?.join("etcd")).arg(name).output()?;
+    ensure!(
+        output.status.success(),
+        "failed to download {name}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
 }
 

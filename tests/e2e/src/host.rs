@@ -1,5 +1,7 @@
 //! Simulated hosts (network namespaces on a bridge) and process control.
 
+use std::collections::BTreeSet;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,15 +10,37 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use network::Namespace;
 use network::namespace::DEFAULT_FOLDER;
+use parking_lot::Mutex;
 
+use crate::host_state;
 use crate::scenario::eventually;
-use crate::{holdings, machine};
 
 /// Maximum wait for a process to stop or exit.
 const PAUSE_WAIT: Duration = Duration::from_secs(5);
 
 /// Whether these tests created `/run/netns`, in which case it is removed with the last host.
-static MADE_FOLDER: AtomicBool = AtomicBool::new(false);
+static CREATED_NETNS_DIR: AtomicBool = AtomicBool::new(false);
+
+/// A bridge that connects simulated hosts. The test host has address `.254` on it.
+pub struct Bridge(&'static str);
+
+impl Bridge {
+    /// Creates `bridge` for the /24 with the prefix `network`, such as `10.98.0`.
+    pub fn new(bridge: &'static str, network: &str) -> Result<Bridge> {
+        ip(&["link", "add", bridge, "type", "bridge"])?;
+        let guard = Bridge(bridge);
+        ip(&["address", "add", &format!("{network}.254/24"), "dev", bridge])?;
+        ip(&["link", "set", bridge, "up"])?;
+        Ok(guard)
+    }
+}
+
+impl Drop for Bridge {
+    fn drop(&mut self) {
+        // The final host state comparison reports whatever is left behind.
+        let _ = ip(&["link", "del", self.0]);
+    }
+}
 
 /// A network namespace with one address on a bridge, deleted on drop.
 pub struct Host {
@@ -32,7 +56,7 @@ impl Host {
     pub fn on(bridge: &str, network: &str, number: u8) -> Result<Host> {
         let netns = format!("{bridge}-host-{number}");
         if !Path::new(DEFAULT_FOLDER).exists() {
-            MADE_FOLDER.store(true, Ordering::Relaxed);
+            CREATED_NETNS_DIR.store(true, Ordering::Relaxed);
         }
         let host = Host {
             namespace: Namespace::create(Path::new(DEFAULT_FOLDER), &netns)?,
@@ -66,7 +90,7 @@ impl Drop for Host {
         // The final host state comparison reports whatever is left behind.
         let _ = ip(&["link", "del", &self.link]);
         let _ = self.namespace.delete();
-        if MADE_FOLDER.load(Ordering::Relaxed) {
+        if CREATED_NETNS_DIR.load(Ordering::Relaxed) {
             // Fails harmlessly while other namespaces exist.
             let _ = std::fs::remove_dir(DEFAULT_FOLDER);
         }
@@ -74,9 +98,9 @@ impl Drop for Host {
 }
 
 /// A child process that is killed on drop.
-pub struct Running(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // The process may already have exited.
         let _ = self.0.kill();
@@ -84,11 +108,23 @@ impl Drop for Running {
     }
 }
 
+/// Returns a loopback URL whose port was free a moment ago.
+pub(crate) fn free_url(scheme: &str) -> Result<String> {
+    // The kernel may return the same port again until something listens on it.
+    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        if GIVEN.lock().insert(address.port()) {
+            return Ok(format!("{scheme}://{address}"));
+        }
+    }
+}
+
 /// Runs `ip` and expects it to succeed.
 pub fn ip(args: &[&str]) -> Result<()> {
     let output = Command::new("ip").args(args).output().context("failed to start ip")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "ip {}: {said}", args.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "ip {}: {stderr}", args.join(" "));
     Ok(())
 }
 
@@ -110,12 +146,12 @@ pub fn pause(pid: u32) -> Result<()> {
 
 /// Simulates a power loss on a killed worker: kills its remaining processes, unmounts its mounts and deletes
 /// `run_dir`. Data on disk is kept.
-pub fn cut_power(folder: &Path, run_folder: &Path, cgroup: &str) -> Result<()> {
-    let folders = [folder, run_folder];
-    let names = folders.map(|folder| folder.display().to_string());
+pub fn simulate_power_loss(dir: &Path, run_dir: &Path, cgroup: &str) -> Result<()> {
+    let dirs = [dir, run_dir];
+    let names = dirs.map(|dir| dir.display().to_string());
     eventually("all processes and mounts are gone", PAUSE_WAIT, || {
-        let running = machine::processes(&[], &names, cgroup);
-        let mounts = holdings::mounts(&folders);
+        let running = host_state::processes(&[], &names, cgroup);
+        let mounts = host_state::mounts_below(&dirs);
         if running.is_empty() && mounts.is_empty() {
             return Ok(());
         }
@@ -124,5 +160,5 @@ pub fn cut_power(folder: &Path, run_folder: &Path, cgroup: &str) -> Result<()> {
         let _ = Command::new("umount").arg("--lazy").args(mounts.iter().rev()).output();
         bail!("processes: {running:?}, mounts: {mounts:?}")
     })?;
-    std::fs::remove_dir_all(run_folder).with_context(|| run_folder.display().to_string())
+    std::fs::remove_dir_all(run_dir).with_context(|| run_dir.display().to_string())
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::scenario::patience;
+use crate::binary::Output;
+use crate::scenario::scaled_timeout;
 
 /// A kubectl binary bound to a kubeconfig, and optionally to a context and a namespace.
 #[derive(Clone, Debug)]
@@ -19,37 +20,12 @@ pub struct Kubectl {
     namespace: Option<String>,
 }
 
-/// The result of a finished command.
-#[derive(Clone, Debug)]
-pub struct Output {
-    /// The exit code, or -1 if the process was killed by a signal.
-    pub code: i32,
-    /// Standard output.
-    pub out: String,
-    /// Standard error.
-    pub err: String,
-}
-
-impl Output {
-    /// Expects the command to have succeeded and returns its standard output.
-    pub fn ok(self) -> Result<String> {
-        ensure!(self.code == 0, "exit code {}\n{}{}", self.code, self.out, self.err);
-        Ok(self.out)
-    }
-
-    /// Expects the command to have failed and returns its standard error.
-    pub fn refused(self) -> Result<String> {
-        ensure!(self.code != 0, "command succeeded unexpectedly:\n{}", self.out);
-        Ok(self.err)
-    }
-}
-
 /// Scales a `--timeout=Ns` argument like any other bound; see [`scaled_timeout`].
-fn with_patience(arg: &str) -> String {
+fn scale_timeout_flag(arg: &str) -> String {
     let seconds: Option<u64> =
         arg.strip_prefix("--timeout=").and_then(|time| time.strip_suffix('s')?.parse().ok());
     match seconds {
-        Some(seconds) => format!("--timeout={}s", patience(Duration::from_secs(seconds)).as_secs()),
+        Some(seconds) => format!("--timeout={}s", scaled_timeout(Duration::from_secs(seconds)).as_secs()),
         None => arg.to_owned(),
     }
 }
@@ -57,17 +33,16 @@ fn with_patience(arg: &str) -> String {
 impl Kubectl {
     /// Creates a wrapper for kubectl `version`, which is `1.36` or `1.32`.
     pub fn new(version: &str, kubeconfig: &Path) -> Result<Kubectl> {
-        let folder = std::env::var_os("KUBECTL_DIR").map_or_else(
-            || crate::cluster::target_folder().map(|target| target.join("kubectl")),
-            |folder| Ok(PathBuf::from(folder)),
+        let dir = std::env::var_os("KUBECTL_DIR").map_or_else(
+            || crate::binary::target_dir().map(|target| target.join("kubectl")),
+            |dir| Ok(PathBuf::from(dir)),
         )?;
-        let program = folder.join(format!("kubectl-{version}"));
-        ensure!(
-            program.exists(),
-            "{} is missing: run tests/e2e/scripts/kubectl {}",
-            program.display(),
-            folder.display()
-        );
+        let program = dir.join(format!("kubectl-{version}"));
+        if !program.exists() {
+            let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/kubectl");
+            let status = Command::new(script).arg(&dir).status()?;
+            ensure!(status.success(), "failed to download kubectl into {}", dir.display());
+        }
         Ok(Kubectl { program, kubeconfig: kubeconfig.to_owned(), context: None, namespace: None })
     }
 
@@ -93,7 +68,7 @@ impl Kubectl {
         if let Some(namespace) = &self.namespace {
             command.args(["--namespace", namespace]);
         }
-        command.args(args.iter().map(|arg| with_patience(arg)));
+        command.args(args.iter().map(|arg| scale_timeout_flag(arg)));
         command
     }
 
@@ -116,11 +91,7 @@ impl Kubectl {
             let _ = stdin.write_all(input.as_bytes());
         }
         let output = child.wait_with_output()?;
-        Ok(Output {
-            code: output.status.code().unwrap_or(-1),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err: String::from_utf8_lossy(&output.stderr).into_owned(),
-        })
+        Ok(output.into())
     }
 
     /// Runs kubectl, expects it to succeed, and returns its standard output.
@@ -130,8 +101,8 @@ impl Kubectl {
 
     /// Creates an empty ConfigMap. Safe to retry: `AlreadyExists` counts as success.
     pub fn create_config_map(&self, name: &str) -> Result<()> {
-        let said = self.run(&["create", "configmap", name])?;
-        ensure!(said.code == 0 || said.err.contains("already exists"), "{}", said.err);
+        let output = self.run(&["create", "configmap", name])?;
+        ensure!(output.code == 0 || output.err.contains("already exists"), "{}", output.err);
         Ok(())
     }
 
@@ -152,11 +123,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kubectl_waits_as_long_as_scenarios_do() {
-        let bound = patience(Duration::from_secs(90)).as_secs();
-        assert_eq!(with_patience("--timeout=90s"), format!("--timeout={bound}s"));
+    fn timeout_flag_is_scaled() {
+        let bound = scaled_timeout(Duration::from_secs(90)).as_secs();
+        assert_eq!(scale_timeout_flag("--timeout=90s"), format!("--timeout={bound}s"));
         for other in ["--request-timeout=2s", "--timeout=soon", "90s"] {
-            assert_eq!(with_patience(other), other);
+            assert_eq!(scale_timeout_flag(other), other);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use client::Connection;
 use client::k8s_openapi::api::core::v1::ConfigMap;
 use client::kube::Api;
@@ -20,16 +20,15 @@ use crate::{Cluster, eventually};
 const CONNECT_WAIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
 /// Duration of the idle baseline; long enough for a meaningful p99.
-const QUIET: Duration = Duration::from_secs(30);
+const BASELINE: Duration = Duration::from_secs(30);
 /// Number of requests between progress reports, roughly one minute.
-const TOLD_EVERY: usize = 2_500;
+const REPORT_EVERY: usize = 2_500;
 const NAME: &str = "latency";
 /// The nice value of the masters, also used for the measuring thread.
 const PRIORITY: i32 = -10;
-const FACTOR: u32 = 2;
 
 /// A client that alternates between reading and patching one object.
-struct Latency {
+struct Probe {
     runtime: Runtime,
     tasks: JoinSet<Vec<Duration>>,
     stop: CancellationToken,
@@ -39,36 +38,36 @@ struct Latency {
 
 /// Runs `work`. In an acceptance run, also reports the API's p99 latency during `work` next to an idle
 /// baseline.
-pub fn beside<T>(cluster: &Arc<Cluster>, work: impl FnOnce() -> Result<T>) -> Result<T> {
+pub fn with_latency_probe<T>(cluster: &Arc<Cluster>, work: impl FnOnce() -> Result<T>) -> Result<T> {
     if !is_acceptance() {
         return work();
     }
-    let quiet = Latency::start(cluster)?;
-    std::thread::sleep(QUIET);
-    let quiet = p99(quiet.end()?)?;
-    eprintln!("idle API p99: {quiet:.1?}");
-    let busy = Latency::start(cluster)?;
+    let idle = Probe::start(cluster)?;
+    std::thread::sleep(BASELINE);
+    let idle = p99(idle.end()?)?;
+    eprintln!("idle API p99: {idle:.1?}");
+    let busy = Probe::start(cluster)?;
     let done = work()?;
-    let answers = busy.end()?;
-    let count = answers.len();
-    let busy = p99(answers)?;
+    let samples = busy.end()?;
+    let count = samples.len();
+    let busy = p99(samples)?;
     note(format!(
         "API p99: {:.1} ms idle, {:.1} ms under stress ({count} requests)",
-        quiet.as_secs_f64() * 1000.0,
+        idle.as_secs_f64() * 1000.0,
         busy.as_secs_f64() * 1000.0
     ));
     Ok(done)
 }
 
-impl Latency {
-    fn start(cluster: &Arc<Cluster>) -> Result<Latency> {
+impl Probe {
+    fn start(cluster: &Arc<Cluster>) -> Result<Probe> {
         // Keep the client's scheduling delay on a loaded host out of the measurement.
-        let go_first = || {
+        let raise_priority = || {
             // Requires root, as do all scenarios that measure latency.
             let _ = setpriority_process(None, PRIORITY);
         };
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(1).on_thread_start(go_first).enable_all().build()?;
+        let runtime = runtime.worker_threads(1).on_thread_start(raise_priority).enable_all().build()?;
         let config = cluster.connect_config(&cluster.masters()?, true)?;
         let connection = runtime.block_on(client::transport::connect(config, CONNECT_WAIT))?;
         let api: Api<ConfigMap> = Api::namespaced(connection.client(), "default");
@@ -76,14 +75,14 @@ impl Latency {
         object.metadata.name = Some(NAME.to_owned());
         eventually("the probe object exists", CONNECT_WAIT, || {
             match runtime.block_on(api.create(&PostParams::default(), &object)) {
-                Err(client::kube::Error::Api(answer)) if answer.code == 409 => Ok(()),
+                Err(client::kube::Error::Api(response)) if response.code == 409 => Ok(()),
                 created => created.map(|_| ()).map_err(|error| anyhow!("{error}")),
             }
         })?;
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn_on(measure(api, stop.clone()), runtime.handle());
-        Ok(Latency { runtime, tasks, stop, _connection: connection })
+        Ok(Probe { runtime, tasks, stop, _connection: connection })
     }
 
     fn end(mut self) -> Result<Vec<Duration>> {
@@ -93,7 +92,7 @@ impl Latency {
 }
 
 async fn measure(api: Api<ConfigMap>, stop: CancellationToken) -> Vec<Duration> {
-    let mut answers = Vec::new();
+    let mut samples = Vec::new();
     for number in 0_u64.. {
         let started = Instant::now();
         let patch = json!({"data": {"number": number.to_string()}});
@@ -103,20 +102,20 @@ async fn measure(api: Api<ConfigMap>, stop: CancellationToken) -> Vec<Duration> 
         } else {
             let _ = api.patch(NAME, &PatchParams::default(), &Patch::Merge(&patch)).await;
         }
-        answers.push(started.elapsed());
-        if answers.len().is_multiple_of(TOLD_EVERY)
-            && let Ok(p99) = p99(answers[answers.len() - TOLD_EVERY..].to_vec())
+        samples.push(started.elapsed());
+        if samples.len().is_multiple_of(REPORT_EVERY)
+            && let Ok(p99) = p99(samples[samples.len() - REPORT_EVERY..].to_vec())
         {
-            eprintln!("API p99 over the last {TOLD_EVERY} requests: {p99:.1?}");
+            eprintln!("API p99 over the last {REPORT_EVERY} requests: {p99:.1?}");
         }
         if stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await.is_none() {
             break;
         }
     }
-    answers
+    samples
 }
 
-fn p99(mut answers: Vec<Duration>) -> Result<Duration> {
-    answers.sort_unstable();
-    answers.get(answers.len() * 99 / 100).copied().context("no latency samples")
+fn p99(mut samples: Vec<Duration>) -> Result<Duration> {
+    samples.sort_unstable();
+    samples.get(samples.len() * 99 / 100).copied().context("no latency samples")
 }

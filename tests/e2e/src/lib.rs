@@ -8,23 +8,26 @@
 //! # Non-goals
 //! There are no mocks, and the product has no test-only switches.
 
+pub mod binary;
 pub mod cluster;
+pub mod disk_image;
 pub mod etcd;
-pub mod holdings;
 pub mod host;
-pub mod image;
+pub mod host_state;
 pub mod kubectl;
 pub mod latency;
-pub mod machine;
+pub mod leaks;
 pub mod registry;
 pub mod scenario;
 pub mod store;
 pub mod store_load;
 pub mod watcher;
 
+pub use binary::Output;
 pub use cluster::Cluster;
-pub use holdings::Holdings;
-pub use kubectl::{Kubectl, Output};
+pub use kubectl::Kubectl;
+pub use leaks::PodResources;
 pub use scenario::{
-    Scenario, eventually, go_on, is_acceptance, note, p50_and_max, patience, report_file, rounds, run_all,
+    Scenario, check_interrupt, eventually, is_acceptance, note, p50_and_max, report_file, rounds, run_all,
+    scaled_timeout,
 };

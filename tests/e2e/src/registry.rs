@@ -7,14 +7,14 @@ use anyhow::{Context, Result, ensure};
 
 /// A plain-HTTP registry that serves `busybox:1` and `busybox:2`.
 pub struct Registry {
-    folder: PathBuf,
+    dir: PathBuf,
     address: String,
 }
 
 impl Registry {
     /// Starts a registry on `address`, such as `10.0.0.1:5000`, with its data in `dir`.
-    pub fn start(folder: PathBuf, address: &str) -> Result<Registry> {
-        let registry = Registry { folder, address: address.to_owned() };
+    pub fn start(dir: PathBuf, address: &str) -> Result<Registry> {
+        let registry = Registry { dir, address: address.to_owned() };
         registry.run("start", address)?;
         Ok(registry)
     }
@@ -36,7 +36,7 @@ impl Registry {
     /// Runs the script behind `make registry`.
     fn run(&self, action: &str, address: &str) -> Result<()> {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/registry");
-        let output = Command::new(script).arg(action).arg(&self.folder).arg(address).output();
+        let output = Command::new(script).arg(action).arg(&self.dir).arg(address).output();
         let output = output.context("failed to start the registry script")?;
         ensure!(output.status.success(), "registry: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())

@@ -7,10 +7,10 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// An end-to-end test case.
@@ -22,27 +22,27 @@ pub struct Scenario {
 }
 
 /// Upper limit to which [`scaled_timeout`] extends a timeout.
-const LONGEST_PATIENCE: Duration = Duration::from_secs(300);
+const SCALED_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
 /// Measurements recorded by the running scenario.
 static NOTES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Whether SIGINT or SIGTERM was received.
-static ASKED_TO_END: AtomicBool = AtomicBool::new(false);
+static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 /// The conventional exit code of a process interrupted by SIGINT.
-const ENDED_BY_SIGNAL: i32 = 130;
+const EXIT_INTERRUPTED: i32 = 130;
 /// Maximum length of an error message in the report, in characters.
 const REASON_CHARS_MAX: usize = 300;
 
 /// Returns an error once SIGINT or SIGTERM has been received. Propagating it fails the scenario, which tears
 /// down its clusters.
-pub fn go_on() -> Result<()> {
-    ensure!(!ASKED_TO_END.load(Ordering::Relaxed), "interrupted");
+pub fn check_interrupt() -> Result<()> {
+    ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
     Ok(())
 }
 
 /// Handles signals on a thread that lives as long as the process. A second signal exits immediately.
-fn hear_signals() -> Result<()> {
+fn handle_signals() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut interrupt, mut terminate) = {
         let _entered = runtime.enter();
@@ -55,8 +55,8 @@ fn hear_signals() -> Result<()> {
                     _ = interrupt.recv() => {}
                     _ = terminate.recv() => {}
                 }
-                if ASKED_TO_END.swap(true, Ordering::Relaxed) {
-                    std::process::exit(ENDED_BY_SIGNAL);
+                if INTERRUPTED.swap(true, Ordering::Relaxed) {
+                    std::process::exit(EXIT_INTERRUPTED);
                 }
             }
         });
@@ -66,7 +66,7 @@ fn hear_signals() -> Result<()> {
 
 /// Records a measurement for the running scenario.
 pub fn note(text: impl Into<String>) {
-    NOTES.lock().unwrap_or_else(PoisonError::into_inner).push(text.into());
+    NOTES.lock().push(text.into());
 }
 
 /// Returns the iteration count: `quick` in `make test`, `thorough` in `make acceptance`.
@@ -76,8 +76,8 @@ pub fn rounds(quick: usize, thorough: usize) -> usize {
 
 /// Returns the timeout for an operation that should finish within `bound`. `make acceptance` enforces the
 /// bound itself; `make test` extends it, because shared CI hosts can stall for seconds.
-pub fn patience(bound: Duration) -> Duration {
-    if is_acceptance() { bound } else { (bound * 6).min(bound.max(LONGEST_PATIENCE)) }
+pub fn scaled_timeout(bound: Duration) -> Duration {
+    if is_acceptance() { bound } else { (bound * 6).min(bound.max(SCALED_TIMEOUT_MAX)) }
 }
 
 /// Returns whether this is an acceptance run.
@@ -103,6 +103,8 @@ pub fn p50_and_max(durations: &[Duration]) -> String {
 
 /// Runs, in order, the scenarios whose name contains one of the command-line filters, or all if there is
 /// none. Supports `--list` and ignores other libtest flags.
+///
+/// Scenarios create network namespaces, mounts and containers. Without root, each is reported as skipped.
 pub fn run_all(scenarios: &[Scenario]) -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with("--")).collect();
     let mut out = std::io::stdout();
@@ -115,13 +117,25 @@ pub fn run_all(scenarios: &[Scenario]) -> ExitCode {
     let chosen = scenarios.iter().filter(|scenario| {
         words.is_empty() || words.iter().any(|word| scenario.name.contains(word.as_str()))
     });
+    if !rustix::process::geteuid().is_root() {
+        let mut skipped = 0;
+        for scenario in chosen {
+            skipped += 1;
+            let _ = writeln!(out, "test {} ... skipped (requires root)", scenario.name);
+        }
+        let _ = writeln!(out, "\n0 passed, 0 failed, {skipped} skipped");
+        return ExitCode::SUCCESS;
+    }
     let (mut passed, mut failed) = (0, 0);
-    if let Err(error) = hear_signals() {
-        let _ = writeln!(out, "failed to install signal handlers; an interrupted run will leak its clusters: {error:#}");
+    if let Err(error) = handle_signals() {
+        let _ = writeln!(
+            out,
+            "failed to install signal handlers; an interrupted run will leak its clusters: {error:#}"
+        );
     }
     let mut report = String::from("| scenario | verdict | seconds | figures |\n|---|---|---|---|\n");
     for scenario in chosen {
-        if go_on().is_err() {
+        if check_interrupt().is_err() {
             failed += 1;
             let _ = writeln!(out, "interrupted before {}", scenario.name);
             break;
@@ -129,12 +143,12 @@ pub fn run_all(scenarios: &[Scenario]) -> ExitCode {
         let started = Instant::now();
         let outcome = (scenario.run)();
         let seconds = started.elapsed().as_secs_f64();
-        let mut notes = std::mem::take(&mut *NOTES.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut notes = std::mem::take(&mut *NOTES.lock());
         for note in &notes {
             let _ = writeln!(out, "  {note}");
         }
         let verdict = if outcome.is_ok() { "pass" } else { "FAILED" };
-        notes.extend(outcome.as_ref().err().map(|error| in_short(&format!("{error:#}"))));
+        notes.extend(outcome.as_ref().err().map(|error| summarize(&format!("{error:#}"))));
         let figures = notes.join("; ").replace('|', "\\|");
         let _ = writeln!(report, "| {} | {verdict} | {seconds:.1} | {figures} |", scenario.name);
         match outcome {
@@ -160,7 +174,7 @@ pub fn run_all(scenarios: &[Scenario]) -> ExitCode {
 }
 
 /// Collapses `text` to a single line of bounded length.
-fn in_short(text: &str) -> String {
+fn summarize(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
     match line.char_indices().nth(REASON_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &line[..end]),
@@ -169,17 +183,19 @@ fn in_short(text: &str) -> String {
 }
 
 /// Polls `condition` until it returns `Ok`. After the [`scaled_timeout`] of `bound`, returns its last error.
-pub fn eventually<T>(what: &str, bound: Duration, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
-    let wait = patience(bound);
+pub fn eventually<T>(what: &str, bound: Duration, mut condition: impl FnMut() -> Result<T>) -> Result<T> {
+    let wait = scaled_timeout(bound);
     let started = Instant::now();
     loop {
-        match ask() {
-            Ok(answer) => return Ok(answer),
+        match condition() {
+            Ok(response) => return Ok(response),
             Err(error) if started.elapsed() >= wait => {
-                return Err(error).with_context(|| format!("timed out after {} s waiting until {what}", wait.as_secs_f64()));
+                return Err(error).with_context(|| {
+                    format!("timed out after {} s waiting until {what}", wait.as_secs_f64())
+                });
             }
             Err(_) => {
-                go_on().with_context(|| what.to_owned())?;
+                check_interrupt().with_context(|| what.to_owned())?;
                 std::thread::sleep(Duration::from_millis(50));
             }
         }
@@ -191,9 +207,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_is_one_line_of_bounded_length() {
-        assert_eq!(in_short("it failed:\n  exit code 1\n"), "it failed: exit code 1");
-        let long = in_short(&"ü".repeat(2 * REASON_CHARS_MAX));
+    fn summary_is_one_bounded_line() {
+        assert_eq!(summarize("it failed:\n  exit code 1\n"), "it failed: exit code 1");
+        let long = summarize(&"ü".repeat(2 * REASON_CHARS_MAX));
         assert_eq!(long.chars().count(), REASON_CHARS_MAX + 1);
     }
 }

@@ -1,28 +1,25 @@
 //! A cluster of `xebec store` processes with mutual TLS, driven by the real etcdctl.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 
-use crate::cluster::binary;
-use crate::kubectl::Output;
+use crate::binary::{Output, binary};
+use crate::etcd;
+use crate::host::{self, free_url};
 use crate::scenario::eventually;
-use crate::{etcd, host};
 
 /// Maximum wait for all members to become healthy.
 const READY: Duration = Duration::from_secs(20);
 
 /// A standalone store cluster. Dropping it kills the members and deletes their temporary directory.
-pub struct Stores {
+pub struct StoreCluster {
     dir: Dir,
     etcdctl: PathBuf,
     members: Vec<Store>,
@@ -32,18 +29,6 @@ pub struct Stores {
     flags: Vec<String>,
     /// Client credentials as `name:password`. If empty, the client certificate identifies the user.
     pub user: String,
-}
-
-/// Returns a loopback URL whose port was free a moment ago.
-pub(crate) fn free_url(scheme: &str) -> Result<String> {
-    // The kernel may return the same port again until something listens on it.
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    loop {
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        if GIVEN.lock().unwrap_or_else(PoisonError::into_inner).insert(address.port()) {
-            return Ok(format!("{scheme}://{address}"));
-        }
-    }
 }
 
 /// The parent of all members' data directories.
@@ -103,21 +88,22 @@ impl Release {
 
     /// Determines a binary's highest feature level from the error it prints for an unsupported level.
     fn of(binary: PathBuf) -> Result<Release> {
-        let (folder, client, peer) = (tempfile::tempdir()?, free_url("http")?, free_url("http")?);
+        let (dir, client, peer) = (tempfile::tempdir()?, free_url("http")?, free_url("http")?);
         let mut command = Command::new(&binary);
-        command.args(["store", "--feature-level", "1000000", "--data-dir"]).arg(folder.path());
+        command.args(["store", "--feature-level", "1000000", "--data-dir"]).arg(dir.path());
         command.args(["--listen-client-urls", &client, "--listen-peer-urls", &peer]);
         let output = command.args(["--initial-advertise-peer-urls", &peer]).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        let levels = said.split_once("this release has the levels 1 to ").map(|(_, newest)| newest);
+        let output = String::from_utf8_lossy(&output.stderr);
+        let levels = output.split_once("this release has the levels 1 to ").map(|(_, newest)| newest);
         let level =
             levels.and_then(|newest| newest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok());
-        let level = level.with_context(|| format!("{} did not report its feature levels: {said}", binary.display()))?;
+        let level = level
+            .with_context(|| format!("{} did not report its feature levels: {output}", binary.display()))?;
         Ok(Release { binary, level })
     }
 }
 
-impl Drop for Stores {
+impl Drop for StoreCluster {
     fn drop(&mut self) {
         for member in &mut self.members {
             member.kill();
@@ -139,23 +125,28 @@ impl Store {
     }
 }
 
-impl Stores {
+impl StoreCluster {
     /// Bootstraps a cluster of `count` members and waits until all are healthy.
-    pub fn start(count: usize) -> Result<Stores> {
+    pub fn start(count: usize) -> Result<StoreCluster> {
         let own = tempfile::Builder::new().prefix("xebec-store-").tempdir()?;
         write_certificates(own.path())?;
         let dir = Dir { path: own.path().to_owned(), _own: Some(own) };
-        Stores::start_all(dir, count, false, &[], None)
+        StoreCluster::start_all(dir, count, false, &[], None)
     }
 
     /// Like [`StoreCluster::start`], but without TLS, in `dir` and with extra `flags`.
-    pub fn start_plain(dir: &Path, count: usize, flags: &[&str]) -> Result<Stores> {
-        Stores::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, None)
+    pub fn start_plain(dir: &Path, count: usize, flags: &[&str]) -> Result<StoreCluster> {
+        StoreCluster::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, None)
     }
 
     /// Like [`StoreCluster::start_plain`], but runs `release`.
-    pub fn start_release(dir: &Path, count: usize, flags: &[&str], release: &Release) -> Result<Stores> {
-        Stores::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, Some(release))
+    pub fn start_release(
+        dir: &Path,
+        count: usize,
+        flags: &[&str],
+        release: &Release,
+    ) -> Result<StoreCluster> {
+        StoreCluster::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, Some(release))
     }
 
     fn start_all(
@@ -164,7 +155,7 @@ impl Stores {
         plain: bool,
         flags: &[&str],
         release: Option<&Release>,
-    ) -> Result<Stores> {
+    ) -> Result<StoreCluster> {
         let scheme = if plain { "http" } else { "https" };
         let member = |n: usize| -> Result<Store> {
             Ok(Store { release: release.cloned(), ..Store::new(&format!("m{n}"), scheme)? })
@@ -172,7 +163,7 @@ impl Stores {
         let members = (1..=count).map(member).collect::<Result<_>>()?;
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let (etcdctl, user) = (etcd::program("etcdctl")?, String::new());
-        let mut stores = Stores { dir, etcdctl, members, plain, flags, user };
+        let mut stores = StoreCluster { dir, etcdctl, members, plain, flags, user };
         for n in 0..count {
             stores.spawn(n, "new")?;
         }
@@ -265,9 +256,9 @@ impl Stores {
         let endpoints = endpoints.join(",");
         let peer = self.members[self.position(name)?].peer.clone();
         eventually("the member is added", READY, || {
-            let said = self.ctl_with(&endpoints, &["member", "add", name, "--peer-urls", &peer], "")?;
+            let output = self.ctl_with(&endpoints, &["member", "add", name, "--peer-urls", &peer], "")?;
             // An earlier attempt may have succeeded without its response arriving.
-            ensure!(said.code == 0 || said.err.contains("Peer URLs already exists"), "{said:?}");
+            ensure!(output.code == 0 || output.err.contains("Peer URLs already exists"), "{output:?}");
             Ok(())
         })?;
         self.join(name)?;
@@ -283,15 +274,16 @@ impl Stores {
     /// briefly appear unreachable and the request is rejected.
     pub fn remove(&self, endpoints: &str, id: &str) -> Result<()> {
         eventually("the member is removed", READY, || {
-            let said = self.ctl_with(endpoints, &["member", "remove", id], "")?;
-            let is_gone = said.out.contains("removed from cluster") || said.err.contains("member not found");
-            ensure!(is_gone, "{said:?}");
+            let output = self.ctl_with(endpoints, &["member", "remove", id], "")?;
+            let is_gone =
+                output.out.contains("removed from cluster") || output.err.contains("member not found");
+            ensure!(is_gone, "{output:?}");
             Ok(())
         })
     }
 
     /// Restarts a member with another release and waits until the cluster is healthy.
-    pub fn exchange(&mut self, name: &str, release: &Release) -> Result<()> {
+    pub fn switch_release(&mut self, name: &str, release: &Release) -> Result<()> {
         let n = self.position(name)?;
         self.members[n].kill();
         self.members[n].release = Some(release.clone());
@@ -373,7 +365,7 @@ impl Stores {
     }
 
     /// Returns the directory that holds `ca.crt`, `client.crt` and `client.key`.
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
@@ -390,11 +382,7 @@ impl Stores {
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
         let output = child.wait_with_output()?;
-        Ok(Output {
-            code: output.status.code().unwrap_or(-1),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err: String::from_utf8_lossy(&output.stderr).into_owned(),
-        })
+        Ok(output.into())
     }
 
     /// Builds an etcdctl command without starting it.
@@ -426,9 +414,9 @@ impl Stores {
     }
 
     /// Runs etcdctl and expects it to fail with an error that contains `expected`.
-    pub fn refused(&self, args: &[&str], expected: &str) -> Result<()> {
-        let said = self.ctl(args)?.refused().with_context(|| format!("etcdctl {args:?}"))?;
-        ensure!(said.contains(expected), "etcdctl {args:?}: expected {expected:?} in:\n{said}");
+    pub fn rejected(&self, args: &[&str], expected: &str) -> Result<()> {
+        let output = self.ctl(args)?.rejected().with_context(|| format!("etcdctl {args:?}"))?;
+        ensure!(output.contains(expected), "etcdctl {args:?}: expected {expected:?} in:\n{output}");
         Ok(())
     }
 }

@@ -6,11 +6,12 @@
 //! reordered event.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use etcd_client::{Client, ConnectOptions, GetOptions, PutOptions, Txn, TxnOp, WatchOptions};
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -18,12 +19,12 @@ use tokio_util::sync::CancellationToken;
 /// The prefix of all keys.
 const PREFIX: &str = "pair/";
 /// Request timeout. The outcome of a request that times out is unknown.
-const ANSWER: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The history of one writer.
 #[derive(Clone, Debug, Default)]
-struct Account {
+struct WriterHistory {
     /// Acknowledged counter values and their revisions.
     acknowledged: BTreeMap<u64, i64>,
     /// The last counter value sent.
@@ -36,20 +37,17 @@ type Change = (String, u64, i64);
 /// Writers and a watcher that keep running while members fail.
 pub struct Load {
     runtime: Runtime,
-    accounts: Arc<Mutex<BTreeMap<usize, Account>>>,
-    told: Arc<Mutex<Vec<Change>>>,
+    histories: Arc<Mutex<BTreeMap<usize, WriterHistory>>>,
+    received: Arc<Mutex<Vec<Change>>>,
     stop: CancellationToken,
     writers: JoinSet<()>,
     watcher: JoinSet<Result<()>>,
     endpoints: Vec<String>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn connect(endpoints: &[String]) -> Result<Client> {
-    let options = ConnectOptions::new().with_timeout(ANSWER).with_connect_timeout(Duration::from_secs(1));
+    let options =
+        ConnectOptions::new().with_timeout(REQUEST_TIMEOUT).with_connect_timeout(Duration::from_secs(1));
     Ok(Client::connect(endpoints, Some(options)).await?)
 }
 
@@ -59,26 +57,26 @@ impl Load {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let mut load = Load {
             runtime,
-            accounts: Arc::default(),
-            told: Arc::default(),
+            histories: Arc::default(),
+            received: Arc::default(),
             stop: CancellationToken::new(),
             writers: JoinSet::new(),
             watcher: JoinSet::new(),
             endpoints: endpoints.split(',').map(str::to_owned).collect(),
         };
-        load.watcher.spawn_on(watch(load.endpoints.clone(), load.told.clone()), load.runtime.handle());
-        load.go_on(writers);
+        load.watcher.spawn_on(watch(load.endpoints.clone(), load.received.clone()), load.runtime.handle());
+        load.resume(writers);
         Ok(load)
     }
 
     /// Resumes `writers` writers from their last counter values.
-    pub fn go_on(&mut self, writers: usize) {
+    pub fn resume(&mut self, writers: usize) {
         self.stop = CancellationToken::new();
         for writer in 0..writers {
-            let (endpoints, accounts, stop) =
-                (self.endpoints.clone(), self.accounts.clone(), self.stop.clone());
+            let (endpoints, histories, stop) =
+                (self.endpoints.clone(), self.histories.clone(), self.stop.clone());
             let work = async move {
-                stop.run_until_cancelled(Box::pin(write(writer, endpoints, accounts))).await;
+                stop.run_until_cancelled(Box::pin(write(writer, endpoints, histories))).await;
             };
             self.writers.spawn_on(work, self.runtime.handle());
         }
@@ -86,27 +84,27 @@ impl Load {
 
     /// Returns the number of writes acknowledged so far.
     pub fn acknowledged(&self) -> usize {
-        lock(&self.accounts).values().map(|account| account.acknowledged.len()).sum()
+        self.histories.lock().values().map(|history| history.acknowledged.len()).sum()
     }
 
     /// Stops the writers. The outcome of in-flight requests is unknown.
-    pub fn end_writing(&mut self) {
+    pub fn stop_writers(&mut self) {
         self.stop.cancel();
         self.runtime.block_on(async { while self.writers.join_next().await.is_some() {} });
     }
 
     /// Verifies each endpoint's data against the acknowledged writes, then waits for and verifies the watch
     /// events. Returns the number of acknowledged writes.
-    pub fn check(&mut self, told_within: Duration) -> Result<usize> {
-        let accounts = lock(&self.accounts).clone();
+    pub fn check(&mut self, delivery_timeout: Duration) -> Result<usize> {
+        let histories = self.histories.lock().clone();
         for endpoint in &self.endpoints {
             self.runtime
-                .block_on(check_keys(endpoint, &accounts))
+                .block_on(check_keys(endpoint, &histories))
                 .with_context(|| format!("data served by {endpoint}"))?;
         }
-        let last = accounts.values().filter_map(|account| account.acknowledged.values().max()).max();
-        let deadline = Instant::now() + told_within;
-        while lock(&self.told).last().map(|(_, _, revision)| *revision) < last.copied() {
+        let last = histories.values().filter_map(|history| history.acknowledged.values().max()).max();
+        let deadline = Instant::now() + delivery_timeout;
+        while self.received.lock().last().map(|(_, _, revision)| *revision) < last.copied() {
             if let Some(ended) = self.watcher.try_join_next() {
                 ended?.context("the watcher")?;
                 bail!("the watcher stopped");
@@ -114,9 +112,9 @@ impl Load {
             ensure!(Instant::now() < deadline, "timed out waiting for the watch event of revision {last:?}");
             std::thread::sleep(PAUSE);
         }
-        let told = lock(&self.told).clone();
-        check_told(&told, &accounts).context("watch events")?;
-        Ok(accounts.values().map(|account| account.acknowledged.len()).sum())
+        let received = self.received.lock().clone();
+        check_events(&received, &histories).context("watch events")?;
+        Ok(histories.values().map(|history| history.acknowledged.len()).sum())
     }
 }
 
@@ -124,7 +122,7 @@ fn keys(writer: usize) -> [String; 2] {
     ["a", "b"].map(|half| format!("{PREFIX}{writer:04}/{half}"))
 }
 
-async fn write(writer: usize, endpoints: Vec<String>, accounts: Arc<Mutex<BTreeMap<usize, Account>>>) {
+async fn write(writer: usize, endpoints: Vec<String>, histories: Arc<Mutex<BTreeMap<usize, WriterHistory>>>) {
     let [a, b] = keys(writer);
     loop {
         // Reconnect, in case the previous member is down.
@@ -134,17 +132,17 @@ async fn write(writer: usize, endpoints: Vec<String>, accounts: Arc<Mutex<BTreeM
         };
         loop {
             let number = {
-                let mut accounts = lock(&accounts);
-                let account = accounts.entry(writer).or_default();
-                account.sent += 1;
-                account.sent
+                let mut histories = histories.lock();
+                let history = histories.entry(writer).or_default();
+                history.sent += 1;
+                history.sent
             };
             let put = |key: &str| TxnOp::put(key, number.to_string(), None::<PutOptions>);
-            let asked = client.txn(Txn::new().and_then([put(&a), put(&b)]));
-            match tokio::time::timeout(ANSWER, asked).await {
-                Ok(Ok(answer)) => {
-                    let revision = answer.header().map_or(0, |header| header.revision());
-                    lock(&accounts).entry(writer).or_default().acknowledged.insert(number, revision);
+            let request = client.txn(Txn::new().and_then([put(&a), put(&b)]));
+            match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+                Ok(Ok(response)) => {
+                    let revision = response.header().map_or(0, |header| header.revision());
+                    histories.lock().entry(writer).or_default().acknowledged.insert(number, revision);
                 }
                 Ok(Err(_)) | Err(_) => {
                     tokio::time::sleep(PAUSE).await;
@@ -156,7 +154,7 @@ async fn write(writer: usize, endpoints: Vec<String>, accounts: Arc<Mutex<BTreeM
 }
 
 /// Watches from revision 1 and resumes after the last received revision when the connection breaks.
-async fn watch(endpoints: Vec<String>, told: Arc<Mutex<Vec<Change>>>) -> Result<()> {
+async fn watch(endpoints: Vec<String>, received: Arc<Mutex<Vec<Change>>>) -> Result<()> {
     let mut next = 1;
     loop {
         let Ok(mut client) = connect(&endpoints).await else {
@@ -165,36 +163,36 @@ async fn watch(endpoints: Vec<String>, told: Arc<Mutex<Vec<Change>>>) -> Result<
         };
         let options = WatchOptions::new().with_prefix().with_start_revision(next);
         let Ok(mut stream) = client.watch(PREFIX, Some(options)).await else { continue };
-        while let Ok(Some(answer)) = stream.message().await {
-            ensure!(answer.compact_revision() == 0, "revisions from {next} on are compacted");
-            for event in answer.events() {
+        while let Ok(Some(response)) = stream.message().await {
+            ensure!(response.compact_revision() == 0, "revisions from {next} on are compacted");
+            for event in response.events() {
                 let kv = event.kv().context("event without a key")?;
                 let change = (kv.key_str()?.to_owned(), kv.value_str()?.parse()?, kv.mod_revision());
                 next = change.2 + 1;
-                lock(&told).push(change);
+                received.lock().push(change);
             }
-            if answer.canceled() {
+            if response.canceled() {
                 break;
             }
         }
     }
 }
 
-async fn check_keys(endpoint: &str, accounts: &BTreeMap<usize, Account>) -> Result<()> {
+async fn check_keys(endpoint: &str, histories: &BTreeMap<usize, WriterHistory>) -> Result<()> {
     let mut client = connect(&[endpoint.to_owned()]).await?;
     let found = client.get(PREFIX, Some(GetOptions::new().with_prefix())).await?;
     let mut there = BTreeMap::new();
     for kv in found.kvs() {
         there.insert(kv.key_str()?.to_owned(), (kv.value_str()?.parse::<u64>()?, kv.mod_revision()));
     }
-    for (writer, account) in accounts {
+    for (writer, history) in histories {
         let [a, b] = keys(*writer).map(|key| there.get(&key).copied());
         ensure!(a == b, "writer {writer}: transaction applied partially: {a:?} and {b:?}");
-        let last = account.acknowledged.last_key_value().map(|(number, revision)| (*number, *revision));
+        let last = history.acknowledged.last_key_value().map(|(number, revision)| (*number, *revision));
         let kept = match (a, last) {
             (found, Some(last)) if found == Some(last) => true,
             (Some((number, revision)), last) => {
-                number <= account.sent && last.is_none_or(|last| number > last.0 && revision > last.1)
+                number <= history.sent && last.is_none_or(|last| number > last.0 && revision > last.1)
             }
             (None, last) => last.is_none(),
         };
@@ -205,20 +203,23 @@ async fn check_keys(endpoint: &str, accounts: &BTreeMap<usize, Account>) -> Resu
 
 /// Checks that revisions never decrease, that both keys of a transaction arrive together, and that each
 /// acknowledged write was delivered once, at its acknowledged revision.
-fn check_told(told: &[Change], accounts: &BTreeMap<usize, Account>) -> Result<()> {
-    ensure!(told.is_sorted_by_key(|(_, _, revision)| revision), "events were delivered out of order");
+fn check_events(received: &[Change], histories: &BTreeMap<usize, WriterHistory>) -> Result<()> {
+    ensure!(received.is_sorted_by_key(|(_, _, revision)| revision), "events were delivered out of order");
     let mut seen: BTreeMap<&str, BTreeMap<u64, i64>> = BTreeMap::new();
     let mut once = BTreeSet::new();
-    for (key, number, revision) in told {
-        ensure!(once.insert((key, number)), "{key} = {number} was delivered twice, the second time at {revision}");
+    for (key, number, revision) in received {
+        ensure!(
+            once.insert((key, number)),
+            "{key} = {number} was delivered twice, the second time at {revision}"
+        );
         seen.entry(key).or_default().insert(*number, *revision);
     }
     let nothing = BTreeMap::new();
-    for (writer, account) in accounts {
+    for (writer, history) in histories {
         let [a, b] = keys(*writer);
         let [a, b] = [a, b].map(|key| seen.get(key.as_str()).unwrap_or(&nothing).clone());
         ensure!(a == b, "writer {writer}: transactions were delivered partially");
-        for (number, revision) in &account.acknowledged {
+        for (number, revision) in &history.acknowledged {
             let at = a.get(number);
             ensure!(
                 at == Some(revision),

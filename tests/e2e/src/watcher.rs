@@ -1,38 +1,41 @@
 //! kube-rs watchers and concurrent writers that verify watch continuity across master failures.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use client::Connection;
 use client::k8s_openapi::api::core::v1::ConfigMap;
 use client::kube::Api;
-use kube_runtime::{WatchStreamExt, watcher};
 use futures::StreamExt;
 use http::Method;
+use kube_runtime::{WatchStreamExt, watcher};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Cluster, Kubectl, eventually};
+use crate::cluster::Cluster;
+use crate::kubectl::Kubectl;
+use crate::scenario::eventually;
 
 /// The name prefix of the watched objects.
 const PREFIX: &str = "watched-";
 const OBJECTS: usize = 5;
 const CONNECT_WAIT: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
 /// Maximum delay between the last write and its delivery to all watchers.
-const TOLD_WAIT: Duration = Duration::from_secs(20);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An object name and its resourceVersion.
 type Change = (String, u64);
 
 /// The events that a watcher has received.
 #[derive(Default)]
-struct Told {
+struct Received {
     /// The number of completed lists.
     lists: usize,
     changes: Vec<Change>,
@@ -44,7 +47,7 @@ pub struct Watchers {
     runtime: Runtime,
     cluster: Arc<Cluster>,
     namespace: String,
-    told: Vec<(&'static str, Arc<Mutex<Told>>)>,
+    received: Vec<(&'static str, Arc<Mutex<Received>>)>,
     /// The resourceVersion up to which events have been verified.
     compared: u64,
     // Both are shut down on drop.
@@ -56,19 +59,19 @@ impl Watchers {
     /// Starts the watchers and waits for their initial list.
     pub fn start(cluster: &Arc<Cluster>, namespace: &str) -> Result<Watchers> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let (mut told, mut connections, mut tasks) = (Vec::new(), Vec::new(), JoinSet::new());
+        let (mut received, mut connections, mut tasks) = (Vec::new(), Vec::new(), JoinSet::new());
         for (name, follow_leader) in [("that follows the lease", true), ("that stays", false)] {
             let config = cluster.connect_config(&cluster.masters()?, follow_leader)?;
             let connection = runtime.block_on(client::transport::connect(config, CONNECT_WAIT))?;
             let api: Api<ConfigMap> = Api::namespaced(connection.client(), namespace);
-            let own = Arc::new(Mutex::new(Told::default()));
+            let own = Arc::new(Mutex::new(Received::default()));
             tasks.spawn_on(watch(api, own.clone()), runtime.handle());
-            told.push((name, own));
+            received.push((name, own));
             connections.push(connection);
         }
-        for (name, told) in &told {
+        for (name, received) in &received {
             eventually(&format!("the watcher {name} has listed"), CONNECT_WAIT, || {
-                ensure!(lock(told).lists == 1, "initial list is not complete");
+                ensure!(received.lock().lists == 1, "initial list is not complete");
                 Ok(())
             })?;
         }
@@ -76,7 +79,7 @@ impl Watchers {
             runtime,
             cluster: cluster.clone(),
             namespace: namespace.to_owned(),
-            told,
+            received,
             compared: 0,
             _connections: connections,
             _tasks: tasks,
@@ -115,12 +118,12 @@ impl Watchers {
         let mut true_changes = Vec::new();
         let mut now = compared;
         // A write with an unknown outcome may still commit, so recompute the expected events on every poll.
-        eventually("the watchers receive all events", TOLD_WAIT, || {
+        eventually("the watchers receive all events", DELIVERY_TIMEOUT, || {
             now = self.now(kubectl)?;
             true_changes = self.changes_since(kubectl, compared)?;
-            for (name, told) in &self.told {
-                let told = lock(told);
-                let seen: Vec<&Change> = told.changes.iter().filter(|(_, at)| *at > compared).collect();
+            for (name, received) in &self.received {
+                let received = received.lock();
+                let seen: Vec<&Change> = received.changes.iter().filter(|(_, at)| *at > compared).collect();
                 let wrong = first_difference(&seen, &true_changes);
                 ensure!(wrong.is_none(), "the watcher {name}: {}", wrong.unwrap_or_default());
             }
@@ -129,8 +132,8 @@ impl Watchers {
         if let Some(lost) = acknowledged.iter().find(|change| !true_changes.contains(change)) {
             bail!("the acknowledged change {lost:?} was never delivered");
         }
-        for (name, told) in &self.told {
-            ensure!(lock(told).lists == 1, "the watcher {name} listed {} times", lock(told).lists);
+        for (name, received) in &self.received {
+            ensure!(received.lock().lists == 1, "the watcher {name} listed {} times", received.lock().lists);
         }
         self.compared = now;
         Ok(true_changes.len())
@@ -168,16 +171,16 @@ pub struct Writers {
     stop: CancellationToken,
 }
 
-async fn watch(api: Api<ConfigMap>, told: Arc<Mutex<Told>>) {
+async fn watch(api: Api<ConfigMap>, received: Arc<Mutex<Received>>) {
     let mut events = watcher(api, watcher::Config::default()).default_backoff().boxed();
     while let Some(event) = events.next().await {
         match event {
-            Ok(watcher::Event::InitDone) => lock(&told).lists += 1,
+            Ok(watcher::Event::InitDone) => received.lock().lists += 1,
             Ok(watcher::Event::Apply(object)) => {
                 let name = object.metadata.name.unwrap_or_default();
                 let version = object.metadata.resource_version.and_then(|version| version.parse().ok());
                 if name.starts_with(PREFIX) {
-                    lock(&told).changes.push((name, version.unwrap_or(0)));
+                    received.lock().changes.push((name, version.unwrap_or(0)));
                 }
             }
             // Connection errors are expected; the watcher reconnects on its own.
@@ -196,12 +199,12 @@ async fn write(cluster: &Cluster, master: &str, path: &str, round: usize, acknow
         });
         let one = format!("{path}/{name}");
         let put = cluster.request(master, Method::PUT, &one, Some(&object));
-        let mut answer = tokio::time::timeout(PATIENCE, put).await;
-        if matches!(&answer, Ok(Ok((status, _))) if status.as_u16() == 404) {
+        let mut response = tokio::time::timeout(TIMEOUT, put).await;
+        if matches!(&response, Ok(Ok((status, _))) if status.as_u16() == 404) {
             let post = cluster.request(master, Method::POST, path, Some(&object));
-            answer = tokio::time::timeout(PATIENCE, post).await;
+            response = tokio::time::timeout(TIMEOUT, post).await;
         }
-        if let Ok(Ok((status, written))) = answer
+        if let Ok(Ok((status, written))) = response
             && status.is_success()
             && let Ok(version) = version_of(&written)
         {
@@ -236,17 +239,12 @@ fn first_difference(seen: &[&Change], truth: &[Change]) -> Option<String> {
     ))
 }
 
-fn lock(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    // Consistent between any two statements that could panic.
-    told.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn gaps_duplicates_and_disorder_are_seen() {
+    fn detects_gaps_duplicates_and_reordering() {
         let truth: Vec<Change> = (1..=4).map(|at| ("x".to_owned(), at)).collect();
         let check = |order: &[usize], same: bool| {
             let seen: Vec<&Change> = order.iter().map(|index| &truth[*index]).collect();

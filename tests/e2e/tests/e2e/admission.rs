@@ -4,20 +4,24 @@ use anyhow::{Result, ensure};
 use e2e::{Cluster, Kubectl, Scenario, eventually};
 use serde_json::json;
 
-use crate::controllers::{PATIENCE, certificate_request, object};
-use crate::shared;
-use crate::walk::in_namespace;
+use crate::fixtures::{TIMEOUT, certificate_request, create_namespace, object, shared};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "admission::pod_security_rejects_privileged_pods", run: pod_security },
-    Scenario { name: "admission::plugins_apply_defaults", run: defaults },
-    Scenario { name: "admission::node_restriction_confines_a_kubelet", run: node },
+    Scenario {
+        name: "admission::pod_security_rejects_privileged_pods",
+        run: pod_security_rejects_privileged_pods,
+    },
+    Scenario { name: "admission::plugins_apply_defaults", run: plugins_apply_defaults },
+    Scenario {
+        name: "admission::node_restriction_confines_a_kubelet",
+        run: node_restriction_confines_a_kubelet,
+    },
 ];
 
-fn pod_security() -> Result<()> {
+fn pod_security_rejects_privileged_pods() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "strict")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "strict")?;
     let run = |name: &str| {
         let image = format!("--image={image}");
         kubectl.run(&["run", name, &image, "--restart=Never", "--", "sleep", "3600"])
@@ -41,13 +45,13 @@ fn pod_security() -> Result<()> {
         "{}",
         labelled.err
     );
-    let refused = run("bold")?.refused()?;
+    let rejected = run("bold")?.rejected()?;
     ensure!(
-        refused.contains(
+        rejected.contains(
             "pods \"bold\" is forbidden: violates PodSecurity \"restricted:latest\": allowPrivilegeEscalation != false \
              (container \"bold\" must set securityContext.allowPrivilegeEscalation=false)"
         ),
-        "{refused}"
+        "{rejected}"
     );
     let created = kubectl.run(&["create", "deployment", "web", &format!("--image={image}")])?;
     ensure!(
@@ -55,16 +59,16 @@ fn pod_security() -> Result<()> {
         "{}",
         created.err
     );
-    let wrong = label("strict")?.refused()?;
+    let wrong = label("strict")?.rejected()?;
     ensure!(wrong.contains("must be one of privileged, baseline, restricted"), "{wrong}");
     kubectl.ok(&["delete", "namespace", "strict", "--wait=false"])?;
     Ok(())
 }
 
-fn defaults() -> Result<()> {
+fn plugins_apply_defaults() -> Result<()> {
     let cluster = shared()?;
     let all = cluster.kubectl()?;
-    let kubectl = in_namespace(&all, "defaults")?;
+    let kubectl = create_namespace(&all, "defaults")?;
     let limits = json!({"limits": [{"type": "Container", "default": {"cpu": "50m"}, "max": {"cpu": "1"}}]});
     kubectl.apply(&object("v1", "LimitRange", "limits", limits))?;
     let classes = json!({"apiVersion": "v1", "kind": "List", "items": [
@@ -94,8 +98,8 @@ fn defaults() -> Result<()> {
     }
     let large = json!({"name": "c", "image": "none", "resources": {"limits": {"cpu": "2"}}});
     let large = object("v1", "Pod", "large", json!({"containers": [large]}));
-    let refused = kubectl.run_with_input(&["apply", "-f", "-"], &large)?.refused()?;
-    ensure!(refused.contains("maximum cpu usage per Container is 1, but limit is 2"), "{refused}");
+    let rejected = kubectl.run_with_input(&["apply", "-f", "-"], &large)?.rejected()?;
+    ensure!(rejected.contains("maximum cpu usage per Container is 1, but limit is 2"), "{rejected}");
     let backend = json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}});
     kubectl.apply(&object("networking.k8s.io/v1", "Ingress", "web", backend))?;
     let ingress = kubectl.json(&["get", "ingress", "web"])?;
@@ -111,9 +115,9 @@ fn defaults() -> Result<()> {
 
 /// Returns a kubectl that authenticates with a worker's client certificate.
 fn as_node(cluster: &Cluster, worker: &str) -> Result<Kubectl> {
-    let folder = cluster.worker_folder(worker);
+    let dir = cluster.worker_dir(worker);
     let (server, ca) = (cluster.url("master-1")?, cluster.dir().join("pki/ca.crt"));
-    let own = folder.join("client.pem");
+    let own = dir.join("client.pem");
     let user = json!({"client-certificate": own, "client-key": own});
     let config = json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "node",
@@ -121,30 +125,30 @@ fn as_node(cluster: &Cluster, worker: &str) -> Result<Kubectl> {
         "users": [{"name": "node", "user": user}],
         "contexts": [{"name": "node", "context": {"cluster": "it", "user": "node"}}],
     });
-    let path = folder.join("kubeconfig");
+    let path = dir.join("kubeconfig");
     std::fs::write(&path, config.to_string())?;
     Kubectl::new("1.36", &path)
 }
 
-fn node() -> Result<()> {
+fn node_restriction_confines_a_kubelet() -> Result<()> {
     let cluster = shared()?;
     let all = cluster.kubectl()?;
     let workers = cluster.workers()?;
     let (own, other) = (&workers[0], &workers[1]);
     let kubectl = as_node(&cluster, own)?;
-    let refused = kubectl.run(&["label", "node", other, "e2e=mine"])?.refused()?;
+    let rejected = kubectl.run(&["label", "node", other, "e2e=mine"])?.rejected()?;
     let why = format!(
         "(Forbidden): nodes \"{other}\" is forbidden: node \"{own}\" is not allowed to modify node \"{other}\""
     );
-    ensure!(refused.contains(&why), "{refused}");
+    ensure!(rejected.contains(&why), "{rejected}");
     // No pod references this Secret.
     all.ok(&["create", "secret", "generic", "unused"])?;
-    let refused = kubectl.run(&["get", "secret", "unused"])?.refused()?;
+    let rejected = kubectl.run(&["get", "secret", "unused"])?.rejected()?;
     let why = format!(
         "(Forbidden): secrets \"unused\" is forbidden: User \"system:node:{own}\" cannot get resource \"secrets\" in \
          API group \"\" in the namespace \"default\": no relationship found between node '{own}' and this object"
     );
-    ensure!(refused.contains(&why), "{refused}");
+    ensure!(rejected.contains(&why), "{rejected}");
 
     // A node's CSR for its own client certificate is approved automatically.
     let request = certificate_request(&format!("/O=system:nodes/CN=system:node:{own}"))?;
@@ -153,7 +157,7 @@ fn node() -> Result<()> {
         "usages": ["digital signature", "client auth"],
     });
     kubectl.apply(&object("certificates.k8s.io/v1", "CertificateSigningRequest", "renewal", spec))?;
-    eventually("the CSR is approved and signed", PATIENCE, || {
+    eventually("the CSR is approved and signed", TIMEOUT, || {
         let shown = kubectl.ok(&["get", "csr", "renewal", "--no-headers"])?;
         ensure!(shown.contains("Approved,Issued"), "{shown}");
         Ok(())

@@ -2,24 +2,24 @@
 
 use anyhow::{Result, ensure};
 use e2e::Scenario;
-use e2e::cluster::xebec;
+use e2e::binary::xebec;
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use crate::shared;
+use crate::fixtures::shared;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "bad_input::manifests", run: manifests },
-    Scenario { name: "bad_input::oversized_request_body", run: a_large_body },
-    Scenario { name: "bad_input::second_cluster_in_same_directory", run: a_second_cluster_in_the_folder },
-    Scenario { name: "bad_input::invalid_join_token", run: a_worker_with_a_wrong_token },
+    Scenario { name: "bad_input::oversized_request_body", run: oversized_request_body },
+    Scenario { name: "bad_input::second_cluster_in_same_directory", run: second_cluster_in_same_directory },
+    Scenario { name: "bad_input::invalid_join_token", run: invalid_join_token },
 ];
 
 fn manifests() -> Result<()> {
     let kubectl = shared()?.kubectl()?;
     let check = |manifest: &str, expected: &str| -> Result<()> {
-        let refused = kubectl.run_with_input(&["create", "-f", "-"], manifest)?.refused()?;
-        ensure!(refused.contains(expected), "expected {expected:?} in:\n{refused}");
+        let rejected = kubectl.run_with_input(&["create", "-f", "-"], manifest)?.rejected()?;
+        ensure!(rejected.contains(expected), "expected {expected:?} in:\n{rejected}");
         Ok(())
     };
     check(
@@ -41,7 +41,7 @@ fn manifests() -> Result<()> {
     Ok(())
 }
 
-fn a_large_body() -> Result<()> {
+fn oversized_request_body() -> Result<()> {
     let cluster = shared()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -49,33 +49,33 @@ fn a_large_body() -> Result<()> {
         let object = |bytes: usize| {
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "large"}, "data": {"x": "y".repeat(bytes)}})
         };
-        let (status, answer) =
+        let (status, response) =
             cluster.request("master-1", Method::POST, path, Some(&object(3 * 1024 * 1024))).await?;
-        ensure!(status == StatusCode::PAYLOAD_TOO_LARGE, "{status} {answer}");
-        let message = answer["message"].as_str().unwrap_or_default();
-        ensure!(message.contains("limit is 3145728"), "{answer}");
-        let (status, answer) =
+        ensure!(status == StatusCode::PAYLOAD_TOO_LARGE, "{status} {response}");
+        let message = response["message"].as_str().unwrap_or_default();
+        ensure!(message.contains("limit is 3145728"), "{response}");
+        let (status, response) =
             cluster.request("master-1", Method::POST, path, Some(&object(1024 * 1024 + 1))).await?;
-        ensure!(status == StatusCode::UNPROCESSABLE_ENTITY, "{status} {answer}");
+        ensure!(status == StatusCode::UNPROCESSABLE_ENTITY, "{status} {response}");
         Ok(())
     })
 }
 
-fn a_second_cluster_in_the_folder() -> Result<()> {
+fn second_cluster_in_same_directory() -> Result<()> {
     let cluster = shared()?;
     let dir = cluster.dir().display().to_string();
-    let refused = xebec(&["up", "--dir", &dir, "--workers", "0"])?.refused()?;
-    ensure!(refused.contains("runs in") && refused.contains("xebec down"), "{refused}");
+    let rejected = xebec(&["up", "--dir", &dir, "--workers", "0"])?.rejected()?;
+    ensure!(rejected.contains("runs in") && rejected.contains("xebec down"), "{rejected}");
     // A user in the wrong directory must not be led to believe that the cluster was stopped.
-    let said = xebec(&["down", "--dir", &format!("{dir}/nowhere")])?.ok()?;
-    ensure!(said.contains("nowhere is not there: nothing to stop"), "{said}");
+    let output = xebec(&["down", "--dir", &format!("{dir}/nowhere")])?.ok()?;
+    ensure!(output.contains("nowhere is not there: nothing to stop"), "{output}");
     Ok(())
 }
 
-fn a_worker_with_a_wrong_token() -> Result<()> {
+fn invalid_join_token() -> Result<()> {
     let cluster = shared()?;
-    let folder = tempfile::tempdir()?;
-    let dir = folder.path().display().to_string();
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display().to_string();
     let url = cluster.url("master-1")?;
     let token = std::fs::read_to_string(cluster.dir().join("join-token"))?;
     let join = |token: &str| {
@@ -93,16 +93,16 @@ fn a_worker_with_a_wrong_token() -> Result<()> {
             "127.0.0.1",
         ])
     };
-    let malformed = join("nonsense")?.refused()?;
+    let malformed = join("nonsense")?.rejected()?;
     ensure!(malformed.contains("a join token has the form"), "{malformed}");
     let mut parts: Vec<&str> = token.trim().split('.').collect();
     let secret = "a".repeat(16);
     parts[3] = &secret;
-    let wrong = join(&parts.join("."))?.refused()?;
+    let wrong = join(&parts.join("."))?.rejected()?;
     ensure!(wrong.contains("refuses the join token") && wrong.contains("copy the whole token"), "{wrong}");
     let zeros = "0".repeat(64);
     parts[1] = &zeros;
-    let elsewhere = join(&parts.join("."))?.refused()?;
+    let elsewhere = join(&parts.join("."))?.rejected()?;
     ensure!(elsewhere.contains("is not the one that the token names"), "{elsewhere}");
     Ok(())
 }

@@ -5,46 +5,43 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Kubectl, Scenario, cluster, eventually};
+use e2e::{Kubectl, Scenario, binary, eventually};
 use network::namespace::DEFAULT_FOLDER;
 use serde_json::{Value, json};
 
-use crate::controllers::becomes;
-use crate::kubelet::pod;
-use crate::shared;
-use crate::walk::in_namespace;
+use crate::fixtures::{create_namespace, pod, shared, wait_for_value};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "containers::deleted_pod_terminates", run: a_deleted_pod_comes_to_an_end },
-    Scenario { name: "containers::hung_container_becomes_unready", run: one_that_hangs_is_not_ready },
-    Scenario { name: "containers::init_and_sidecar_ordering", run: they_begin_and_end_in_order },
-    Scenario { name: "containers::hooks_probes_and_termination_messages", run: hooks_probes_and_last_words },
+    Scenario { name: "containers::deleted_pod_terminates", run: deleted_pod_terminates },
+    Scenario { name: "containers::hung_container_becomes_unready", run: hung_container_becomes_unready },
+    Scenario { name: "containers::init_and_sidecar_ordering", run: init_and_sidecar_ordering },
     Scenario {
-        name: "containers::security_context_is_applied",
-        run: what_they_are_allowed_is_as_asked,
+        name: "containers::hooks_probes_and_termination_messages",
+        run: hooks_probes_and_termination_messages,
     },
-    Scenario { name: "containers::image_pull_secret", run: a_pull_secret_opens_a_registry },
+    Scenario { name: "containers::security_context_is_applied", run: security_context_is_applied },
+    Scenario { name: "containers::image_pull_secret", run: image_pull_secret },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns a command that runs `before`, then waits for SIGTERM, runs `on_term` and exits.
-fn until_asked(before: &str, at_the_end: &str) -> Value {
-    json!(["sh", "-c", format!("{before}; trap '{at_the_end}; exit 0' TERM; while :; do sleep 0.1; done")])
+fn run_until_sigterm(before: &str, on_term: &str) -> Value {
+    json!(["sh", "-c", format!("{before}; trap '{on_term}; exit 0' TERM; while :; do sleep 0.1; done")])
 }
 
 fn wait_for_phase(kubectl: &Kubectl, name: &str, phase: &str) -> Result<()> {
-    eventually(&format!("{name} is {phase}"), PATIENCE, || {
+    eventually(&format!("{name} is {phase}"), TIMEOUT, || {
         let shown = kubectl.json(&["get", "pod", name])?;
         ensure!(shown["status"]["phase"] == phase, "{}", shown["status"]);
         Ok(())
     })
 }
 
-fn a_deleted_pod_comes_to_an_end() -> Result<()> {
+fn deleted_pod_terminates() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "ending")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "ending")?;
     // The first pod sleeps; its replacement finds the ConfigMap and succeeds.
     let job = json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "replaced"},
@@ -61,20 +58,20 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
     });
     kubectl.apply(&job.to_string())?;
     // A finalizer keeps the pod observable after deletion, as it does for Job pods.
-    let mut homeless: Value = serde_json::from_str(&pod(
+    let mut unschedulable: Value = serde_json::from_str(&pod(
         "homeless",
         &image,
         &["true"],
         &json!({"nodeSelector": {"on": "the-moon"}}),
     ))?;
-    homeless["metadata"]["finalizers"] = json!(["example.com/look"]);
-    kubectl.apply(&homeless.to_string())?;
+    unschedulable["metadata"]["finalizers"] = json!(["example.com/look"]);
+    kubectl.apply(&unschedulable.to_string())?;
     kubectl.ok(&["delete", "pod", "homeless", "--wait=false"])?;
 
     let serving = json!({
         "terminationGracePeriodSeconds": 60,
         "containers": [{
-            "name": "c", "image": image, "command": until_asked("touch /tmp/ready", "true"),
+            "name": "c", "image": image, "command": run_until_sigterm("touch /tmp/ready", "true"),
             "readinessProbe": {"exec": {"command": ["test", "-e", "/tmp/ready"]}, "periodSeconds": 1, "failureThreshold": 1},
             "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", "until [ -e /tmp/end ]; do sleep 0.1; done"]}}},
         }],
@@ -83,10 +80,15 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
     kubectl.ok(&["label", "pod", "serving", "app=serving"])?;
     kubectl.ok(&["create", "service", "clusterip", "serving", "--tcp=80"])?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/serving", "--timeout=90s"])?;
-    becomes(&kubectl, &["endpoints", "serving"], ".subsets[*].addresses[*].targetRef.name", "serving")?;
+    wait_for_value(
+        &kubectl,
+        &["endpoints", "serving"],
+        ".subsets[*].addresses[*].targetRef.name",
+        "serving",
+    )?;
     kubectl.ok(&["delete", "pod", "serving", "--wait=false"])?;
     let conditions = |what: &str, expected: &Value| {
-        eventually(what, PATIENCE, || {
+        eventually(what, TIMEOUT, || {
             let slices =
                 kubectl.json(&["get", "endpointslices", "-l", "kubernetes.io/service-name=serving"])?;
             let found = &slices["items"][0]["endpoints"][0]["conditions"];
@@ -97,14 +99,14 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
     let still = json!({"ready": false, "serving": true, "terminating": true});
     conditions("the terminating pod is still serving", &still)?;
     // Endpoints have no terminating condition, so the pod is removed from them.
-    becomes(&kubectl, &["endpoints", "serving"], ".subsets", "")?;
+    wait_for_value(&kubectl, &["endpoints", "serving"], ".subsets", "")?;
     kubectl.ok(&["exec", "serving", "--", "rm", "/tmp/ready"])?;
     let no_longer = json!({"ready": false, "serving": false, "terminating": true});
     conditions("the pod stops serving when its readiness probe fails", &no_longer)?;
     // The exec may fail, because it terminates its own container.
     kubectl.run(&["exec", "serving", "--", "touch", "/tmp/end"])?;
 
-    let first = eventually("the job's first pod runs", PATIENCE, || {
+    let first = eventually("the job's first pod runs", TIMEOUT, || {
         let pods = kubectl.json(&["get", "pods", "-l", "job-name=replaced"])?;
         ensure!(pods["items"][0]["status"]["phase"] == "Running", "{pods}");
         pods["items"][0]["metadata"]["name"].as_str().map(str::to_owned).context("missing pod name")
@@ -124,10 +126,10 @@ fn a_deleted_pod_comes_to_an_end() -> Result<()> {
 
 /// A container that fails its liveness probe and ignores SIGTERM becomes unready during its one-hour grace
 /// period.
-fn one_that_hangs_is_not_ready() -> Result<()> {
+fn hung_container_becomes_unready() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "hanging")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "hanging")?;
     let unless = |file: &str| json!({"exec": {"command": ["test", "!", "-e", file]}, "periodSeconds": 1, "timeoutSeconds": 30});
     let spec = json!({
         "terminationGracePeriodSeconds": 3600,
@@ -139,17 +141,17 @@ fn one_that_hangs_is_not_ready() -> Result<()> {
         }],
     });
     kubectl.apply(&pod("hangs", &image, &["true"], &spec))?;
-    becomes(&kubectl, &["pod", "hangs"], ".status.containerStatuses[0].ready", "true")?;
+    wait_for_value(&kubectl, &["pod", "hangs"], ".status.containerStatuses[0].ready", "true")?;
     kubectl.ok(&["exec", "hangs", "--", "touch", "/tmp/dead"])?;
-    becomes(&kubectl, &["pod", "hangs"], ".status.containerStatuses[0].ready", "false")?;
+    wait_for_value(&kubectl, &["pod", "hangs"], ".status.containerStatuses[0].ready", "false")?;
     kubectl.ok(&["delete", "pod", "hangs", "--now", "--timeout=90s"])?;
     kubectl.ok(&["delete", "namespace", "hanging", "--wait=false"]).map(drop)
 }
 
-fn they_begin_and_end_in_order() -> Result<()> {
+fn init_and_sidecar_ordering() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "order")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "order")?;
     // All containers append to one file, which the last one to exit prints.
     let mounts = json!([{"name": "s", "mountPath": "/s"}]);
     let step = |name: &str| {
@@ -159,7 +161,7 @@ fn they_begin_and_end_in_order() -> Result<()> {
     let sidecar = |name: &str| {
         json!({
             "name": name, "image": image, "restartPolicy": "Always", "volumeMounts": mounts,
-            "command": until_asked(
+            "command": run_until_sigterm(
                 &format!("echo {name} >>/s/order"),
                 &format!("echo {name} ends >>/s/order; cat /s/order"),
             ),
@@ -201,8 +203,8 @@ fn they_begin_and_end_in_order() -> Result<()> {
     let expected = ["first", "early", "second", "late", "main", "late ends", "early ends"];
     ensure!(order.lines().eq(expected), "{order}");
     wait_for_phase(&kubectl, "again", "Succeeded")?;
-    let said = kubectl.ok(&["logs", "again"])?;
-    ensure!(said == "hello from another.name\n", "{said}");
+    let output = kubectl.ok(&["logs", "again"])?;
+    ensure!(output == "hello from another.name\n", "{output}");
     let restarts =
         kubectl.ok(&["get", "pod", "again", "-o", "jsonpath={.status.containerStatuses[0].restartCount}"])?;
     ensure!(restarts == "1", "{restarts} restarts");
@@ -210,14 +212,14 @@ fn they_begin_and_end_in_order() -> Result<()> {
     Ok(())
 }
 
-fn hooks_probes_and_last_words() -> Result<()> {
+fn hooks_probes_and_termination_messages() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "hooks")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "hooks")?;
     let talkative =
         "yes this is one of very many lines | head -c 11000000; while :; do echo on; sleep 1; done";
     kubectl.apply(&pod("talkative", &image, &["sh", "-c", talkative], &json!({})))?;
-    kubectl.apply(&health_of_a_store(&image)?)?;
+    kubectl.apply(&grpc_probe_pod(&image)?)?;
     let words = |name: &str, script: &str, policy: &str| {
         json!({
             "name": name, "image": image, "command": ["sh", "-c", script], "terminationMessagePolicy": policy,
@@ -236,7 +238,7 @@ fn hooks_probes_and_last_words() -> Result<()> {
         "terminationGracePeriodSeconds": 30,
         "volumes": [{"name": "s", "emptyDir": {}}],
         "containers": [{
-            "name": "c", "image": image, "command": until_asked("rm -f /s/sick", "true"),
+            "name": "c", "image": image, "command": run_until_sigterm("rm -f /s/sick", "true"),
             "volumeMounts": [{"name": "s", "mountPath": "/s"}],
             "lifecycle": {"postStart": exec("touch /s/started"), "preStop": exec("touch /s/stopped")},
             "startupProbe": probe("test -e /s/up", 1000),
@@ -245,11 +247,11 @@ fn hooks_probes_and_last_words() -> Result<()> {
     });
     kubectl.apply(&pod("hooked", &image, &["true"], &spec))?;
     let inside = |args: &[&str]| kubectl.ok(&[&["exec", "hooked", "--"], args].concat());
-    eventually("the postStart hook has run", PATIENCE, || inside(&["ls", "/s/started"]).map(drop))?;
+    eventually("the postStart hook has run", TIMEOUT, || inside(&["ls", "/s/started"]).map(drop))?;
     let container = || -> Result<Value> {
         Ok(kubectl.json(&["get", "pod", "hooked"])?["status"]["containerStatuses"][0].clone())
     };
-    let status = eventually("the container is reported as running", PATIENCE, || {
+    let status = eventually("the container is reported as running", TIMEOUT, || {
         let status = container()?;
         ensure!(status["state"]["running"].is_object(), "{status}");
         Ok(status)
@@ -259,7 +261,7 @@ fn hooks_probes_and_last_words() -> Result<()> {
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/hooked", "--timeout=90s"])?;
     // The exec may fail, because it terminates its own container.
     kubectl.run(&["exec", "hooked", "--", "touch", "/s/sick"])?;
-    eventually("the container is restarted after its liveness probe fails", PATIENCE, || {
+    eventually("the container is restarted after its liveness probe fails", TIMEOUT, || {
         let status = container()?;
         ensure!(status["restartCount"] == 1 && status["ready"] == true, "{status}");
         Ok(())
@@ -272,7 +274,7 @@ fn hooks_probes_and_last_words() -> Result<()> {
         |n: usize| shown["status"]["containerStatuses"][n]["state"]["terminated"]["message"].clone();
     ensure!(message(0) == "from the file\n" && message(1) == "from the log\n", "{}", shown["status"]);
 
-    eventually("the known gRPC service is ready and the unknown one is not", PATIENCE, || {
+    eventually("the known gRPC service is ready and the unknown one is not", TIMEOUT, || {
         let shown = kubectl.json(&["get", "pod", "health"])?;
         let ready = |n: usize| shown["status"]["containerStatuses"][n]["ready"].clone();
         ensure!(ready(0) == true && ready(1) == false, "{}", shown["status"]);
@@ -282,9 +284,9 @@ fn hooks_probes_and_last_words() -> Result<()> {
     })?;
 
     let uid = kubectl.ok(&["get", "pod", "talkative", "-o", "jsonpath={.metadata.uid}"])?;
-    let folder = format!("/var/log/pods/hooks_talkative_{uid}/c");
-    eventually("the container log is rotated", PATIENCE, || {
-        let files: Vec<_> = std::fs::read_dir(&folder)?.flatten().map(|entry| entry.file_name()).collect();
+    let dir = format!("/var/log/pods/hooks_talkative_{uid}/c");
+    eventually("the container log is rotated", TIMEOUT, || {
+        let files: Vec<_> = std::fs::read_dir(&dir)?.flatten().map(|entry| entry.file_name()).collect();
         ensure!(files.len() > 1, "{files:?}");
         let last = kubectl.ok(&["logs", "talkative", "--tail=1"])?;
         ensure!(last == "on\n", "{last:?}");
@@ -296,10 +298,10 @@ fn hooks_probes_and_last_words() -> Result<()> {
 
 /// Returns a pod that runs a real gRPC server: `xebec store` with the host's libraries. The store listens on
 /// loopback only; the second container forwards a port to it and probes an unknown service.
-fn health_of_a_store(image: &str) -> Result<String> {
+fn grpc_probe_pod(image: &str) -> Result<String> {
     let loader = std::fs::canonicalize("/lib64/ld-linux-x86-64.so.2")?;
     let libraries = loader.parent().context("the loader has no parent directory")?;
-    let program = cluster::binary()?.canonicalize()?;
+    let program = binary::binary()?.canonicalize()?;
     let probe = |service: &str| json!({"grpc": {"port": 8080, "service": service}, "periodSeconds": 1});
     let spec = json!({
         "volumes": [
@@ -326,10 +328,10 @@ fn health_of_a_store(image: &str) -> Result<String> {
     Ok(pod("health", image, &["true"], &spec))
 }
 
-fn what_they_are_allowed_is_as_asked() -> Result<()> {
+fn security_context_is_applied() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "allowed")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "allowed")?;
     let script = "id -u; id -g; id -G; touch /x 2>&1; touch /s/own; stat -c %g /s/own; \
                   cat /proc/sys/net/ipv4/ip_unprivileged_port_start; \
                   sed -n 's/^\\(CapBnd\\|NoNewPrivs\\|Seccomp\\):[^0-9]*/\\1 /p' /proc/self/status; \
@@ -358,12 +360,12 @@ fn what_they_are_allowed_is_as_asked() -> Result<()> {
         ],
     });
     kubectl.apply(&pod("confined", &image, &["true"], &confined))?;
-    let bold = "for kind in pid ipc net; do readlink /proc/self/ns/$kind; done; \
+    let privileged = "for kind in pid ipc net; do readlink /proc/self/ns/$kind; done; \
                 mount -t tmpfs none /tmp && echo mounts";
     let open = json!({
         "restartPolicy": "Never", "hostPID": true, "hostIPC": true, "hostNetwork": true,
         "containers": [{
-            "name": "c", "image": image, "command": ["sh", "-c", bold], "securityContext": {"privileged": true},
+            "name": "c", "image": image, "command": ["sh", "-c", privileged], "securityContext": {"privileged": true},
         }],
     });
     kubectl.apply(&pod("open", &image, &["true"], &open))?;
@@ -386,7 +388,7 @@ fn what_they_are_allowed_is_as_asked() -> Result<()> {
     kubectl.apply(&pod("root", &image, &["true"], &not_root))?;
 
     let logs = |name: &str, last: &str| {
-        eventually(&format!("{name} has finished logging"), PATIENCE, || {
+        eventually(&format!("{name} has finished logging"), TIMEOUT, || {
             let logs = kubectl.ok(&["logs", name, "-c", "c"])?;
             ensure!(logs.contains(last), "{logs}");
             Ok(logs)
@@ -424,24 +426,24 @@ fn what_they_are_allowed_is_as_asked() -> Result<()> {
         ("deep", "requested recursive read-only mode, but it is not supported by the runtime"),
         ("root", "container has runAsNonRoot and image will run as root (pod: \"root_allowed("),
     ] {
-        eventually(&format!("{name} is rejected"), PATIENCE, || {
+        eventually(&format!("{name} is rejected"), TIMEOUT, || {
             let described = kubectl.ok(&["describe", "pod", name])?;
             ensure!(described.contains(why), "{described}");
             Ok(())
         })?;
     }
-    let refused = kubectl.run(&["logs", "root"])?.refused()?;
-    ensure!(refused.contains("container \"c\" in pod \"root\" is waiting to start: "), "{refused}");
+    let rejected = kubectl.run(&["logs", "root"])?.rejected()?;
+    ensure!(rejected.contains("container \"c\" in pod \"root\" is waiting to start: "), "{rejected}");
     kubectl.ok(&["delete", "namespace", "allowed", "--wait=false"])?;
     Ok(())
 }
 
-fn a_pull_secret_opens_a_registry() -> Result<()> {
+fn image_pull_secret() -> Result<()> {
     let cluster = shared()?;
-    let image = cluster.locked_registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "locked")?;
+    let image = cluster.private_registry()?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "locked")?;
     kubectl.apply(&pod("out", &image, &["sleep", "3600"], &json!({})))?;
-    eventually("the pull fails without a secret", PATIENCE, || {
+    eventually("the pull fails without a secret", TIMEOUT, || {
         let shown = kubectl.ok(&["get", "pod", "out", "--no-headers"])?;
         ensure!(shown.contains("ErrImagePull") || shown.contains("ImagePullBackOff"), "{shown}");
         Ok(())

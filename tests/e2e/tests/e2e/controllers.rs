@@ -1,78 +1,40 @@
 //! Controller behavior for workloads, volumes, quotas and disruption budgets, as seen through kubectl.
 
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Kubectl, Scenario, eventually};
+use e2e::{Scenario, eventually};
 use serde_json::{Value, json};
 
-use crate::shared;
-use crate::walk::in_namespace;
+use crate::fixtures::{
+    TIMEOUT, certificate_request, create_namespace, get, object, shared, template, wait_for_event,
+    wait_for_value,
+};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "controllers::job_completion_failure_and_suspension", run: jobs },
-    Scenario { name: "controllers::cron_job_schedule", run: cron_job },
-    Scenario { name: "controllers::stateful_set_volume_claims", run: stateful_volumes },
-    Scenario { name: "controllers::static_persistent_volumes", run: volumes_by_hand },
-    Scenario { name: "controllers::csi_volume_attachment", run: attached_volume },
-    Scenario { name: "controllers::disruption_budget_blocks_eviction", run: budget },
-    Scenario { name: "controllers::quota_usage_is_released", run: quota },
-    Scenario { name: "controllers::autoscaler_scales_up", run: autoscaler },
-    Scenario { name: "controllers::endpoint_slice_mirroring", run: mirrored_endpoints },
-    Scenario { name: "controllers::csr_is_approved_and_signed", run: certificate },
-    Scenario { name: "controllers::service_account_token_secret", run: token_secret },
+    Scenario {
+        name: "controllers::job_completion_failure_and_suspension",
+        run: job_completion_failure_and_suspension,
+    },
+    Scenario { name: "controllers::cron_job_schedule", run: cron_job_schedule },
+    Scenario { name: "controllers::stateful_set_volume_claims", run: stateful_set_volume_claims },
+    Scenario { name: "controllers::static_persistent_volumes", run: static_persistent_volumes },
+    Scenario { name: "controllers::csi_volume_attachment", run: csi_volume_attachment },
+    Scenario {
+        name: "controllers::disruption_budget_blocks_eviction",
+        run: disruption_budget_blocks_eviction,
+    },
+    Scenario { name: "controllers::quota_usage_is_released", run: quota_usage_is_released },
+    Scenario { name: "controllers::autoscaler_scales_up", run: autoscaler_scales_up },
+    Scenario { name: "controllers::endpoint_slice_mirroring", run: endpoint_slice_mirroring },
+    Scenario { name: "controllers::csr_is_approved_and_signed", run: csr_is_approved_and_signed },
+    Scenario { name: "controllers::service_account_token_secret", run: service_account_token_secret },
 ];
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-
-pub(crate) fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> String {
-    json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string()
-}
-
-/// Returns a pod template with one container.
-pub(crate) fn template(image: &str, script: &str, more: &Value) -> Value {
-    let mut template = json!({
-        "metadata": {"labels": {"app": "a"}},
-        "spec": {
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{"name": "c", "image": image, "command": ["sh", "-c", script]}],
-        },
-    });
-    for (key, value) in more.as_object().into_iter().flatten() {
-        template["spec"][key] = value.clone();
-    }
-    template
-}
-
-/// Returns the result of a JSONPath query.
-pub(crate) fn get(kubectl: &Kubectl, what: &[&str], path: &str) -> Result<String> {
-    let output = format!("jsonpath={{{path}}}");
-    kubectl.ok(&[&["get"], what, &["-o", &output]].concat())
-}
-
-pub(crate) fn becomes(kubectl: &Kubectl, what: &[&str], path: &str, expected: &str) -> Result<()> {
-    eventually(&format!("{} {path} is {expected:?}", what.join(" ")), PATIENCE, || {
-        let found = get(kubectl, what, path)?;
-        ensure!(found == expected, "{found:?}");
-        Ok(())
-    })
-}
-
-pub(crate) fn has_event(kubectl: &Kubectl, kind: &str, reason: &str) -> Result<()> {
-    let selector = format!("involvedObject.kind={kind},reason={reason}");
-    eventually(&format!("an event {reason} of a {kind}"), PATIENCE, || {
-        let found = kubectl.ok(&["get", "events", "--field-selector", &selector, "-o", "name"])?;
-        ensure!(!found.trim().is_empty(), "none");
-        Ok(())
-    })
-}
-
-fn jobs() -> Result<()> {
+fn job_completion_failure_and_suspension() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "jobs")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "jobs")?;
     let never = json!({"restartPolicy": "Never"});
     let job = |name: &str, script: &str, more: Value| -> Result<()> {
         let mut spec = json!({"template": template(&image, script, &never)});
@@ -88,7 +50,7 @@ fn jobs() -> Result<()> {
     job("suspended", "true", json!({"suspend": true}))?;
     job("passing", "true", json!({"ttlSecondsAfterFinished": 1}))?;
     kubectl.ok(&["wait", "--for=condition=Complete", "job/indexed", "--timeout=120s"])?;
-    becomes(&kubectl, &["job", "indexed"], ".status.completedIndexes", "0-2")?;
+    wait_for_value(&kubectl, &["job", "indexed"], ".status.completedIndexes", "0-2")?;
     let index_two = ["logs", "-l", "batch.kubernetes.io/job-completion-index=2,job-name=indexed"];
     let log = kubectl.ok(&index_two)?;
     ensure!(log.trim() == "2 of indexed-2", "{log}");
@@ -99,17 +61,17 @@ fn jobs() -> Result<()> {
     kubectl.ok(&["patch", "job", "suspended", "-p", r#"{"spec":{"suspend":false}}"#])?;
     kubectl.ok(&["wait", "--for=condition=Complete", "job/suspended", "--timeout=120s"])?;
     kubectl.ok(&["wait", "--for=delete", "job/passing", "--timeout=120s"])?;
-    has_event(&kubectl, "Job", "Completed")?;
+    wait_for_event(&kubectl, "Job", "Completed")?;
     // No job tracking finalizer remains.
-    becomes(&kubectl, &["pods"], ".items[*].metadata.finalizers", "")?;
+    wait_for_value(&kubectl, &["pods"], ".items[*].metadata.finalizers", "")?;
     kubectl.ok(&["delete", "job", "--all", "--wait=true"])?;
-    becomes(&kubectl, &["pods"], ".items[*].metadata.name", "")
+    wait_for_value(&kubectl, &["pods"], ".items[*].metadata.name", "")
 }
 
-fn cron_job() -> Result<()> {
+fn cron_job_schedule() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "cron")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "cron")?;
     let pods = template(&image, "date", &json!({"restartPolicy": "Never"}));
     // Standard cron syntax cannot express intervals below one minute.
     let spec = json!({
@@ -117,16 +79,16 @@ fn cron_job() -> Result<()> {
         "jobTemplate": {"spec": {"template": pods}},
     });
     kubectl.apply(&object("batch/v1", "CronJob", "tick", spec))?;
-    becomes(&kubectl, &["jobs"], ".items[0].status.succeeded", "1")?;
+    wait_for_value(&kubectl, &["jobs"], ".items[0].status.succeeded", "1")?;
     let name = get(&kubectl, &["jobs"], ".items[0].metadata.name")?;
     let minutes: u64 = name.strip_prefix("tick-").context("unexpected Job name")?.parse()?;
     let annotations = get(&kubectl, &["jobs"], ".items[0].metadata.annotations")?;
     ensure!(annotations.contains("+09:00"), "{annotations}");
     ensure!(minutes > 29_000_000, "{minutes} minutes since 1970");
-    has_event(&kubectl, "CronJob", "SawCompletedJob")?;
+    wait_for_event(&kubectl, "CronJob", "SawCompletedJob")?;
     kubectl.ok(&["patch", "cronjob", "tick", "-p", r#"{"spec":{"suspend":true}}"#])?;
     kubectl.ok(&["delete", "cronjob", "tick"])?;
-    becomes(&kubectl, &["jobs"], ".items[*].metadata.name", "")?;
+    wait_for_value(&kubectl, &["jobs"], ".items[*].metadata.name", "")?;
 
     // Of several missed runs only the latest is started, and only within the starting deadline.
     let missed = r#"{"status":{"lastScheduleTime":"2020-01-01T00:00:00Z"}}"#;
@@ -138,14 +100,14 @@ fn cron_job() -> Result<()> {
         kubectl.apply(&object("batch/v1", "CronJob", name, spec))?;
         kubectl.ok(&["patch", "cronjob", name, "--subresource=status", "--type=merge", "-p", missed])?;
     }
-    becomes(&kubectl, &["jobs"], ".items[*].metadata.ownerReferences[0].name", "late")?;
+    wait_for_value(&kubectl, &["jobs"], ".items[*].metadata.ownerReferences[0].name", "late")?;
     kubectl.ok(&["delete", "namespace", "cron", "--wait=false"]).map(|_| ())
 }
 
-fn stateful_volumes() -> Result<()> {
+fn stateful_set_volume_claims() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stateful")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stateful")?;
     let mounts = json!([{"name": "data", "mountPath": "/data"}]);
     let mut pods = template(&image, "hostname >> /data/log; sleep 3600", &json!({}));
     pods["spec"]["containers"][0]["volumeMounts"] = mounts;
@@ -161,7 +123,7 @@ fn stateful_volumes() -> Result<()> {
     kubectl.apply(&object("apps/v1", "StatefulSet", "db", spec))?;
     kubectl.ok(&["rollout", "status", "statefulset/db", "--timeout=120s"])?;
     let log = |pod: &str| kubectl.ok(&["exec", pod, "--", "cat", "/data/log"]);
-    eventually("the first pod wrote to its volume", PATIENCE, || {
+    eventually("the first pod wrote to its volume", TIMEOUT, || {
         let found = log("db-0")?;
         ensure!(found == "db-0\n", "{found:?}");
         Ok(())
@@ -170,20 +132,20 @@ fn stateful_volumes() -> Result<()> {
     let home = place("db-0")?;
     kubectl.ok(&["delete", "pod", "db-0"])?;
     kubectl.ok(&["rollout", "status", "statefulset/db", "--timeout=120s"])?;
-    eventually("the replacement pod sees the old data on the same node", PATIENCE, || {
+    eventually("the replacement pod sees the old data on the same node", TIMEOUT, || {
         let (found, now) = (log("db-0")?, place("db-0")?);
         ensure!(found == "db-0\ndb-0\n" && now == home, "{found:?} on {now}");
         Ok(())
     })?;
     let volume = get(&kubectl, &["pvc", "data-db-1"], ".spec.volumeName")?;
-    let folder = get(&kubectl, &["pv", &volume], ".spec.hostPath.path")?;
-    ensure!(Path::new(&folder).is_dir(), "{folder}");
+    let dir = get(&kubectl, &["pv", &volume], ".spec.hostPath.path")?;
+    ensure!(Path::new(&dir).is_dir(), "{dir}");
     kubectl.ok(&["scale", "statefulset", "db", "--replicas=1"])?;
     kubectl.ok(&["wait", "--for=delete", "pvc/data-db-1", "--timeout=120s"])?;
     kubectl.ok(&["wait", "--for=delete", &format!("pv/{volume}"), "--timeout=120s"])?;
-    ensure!(!Path::new(&folder).exists(), "{folder} was not deleted");
+    ensure!(!Path::new(&dir).exists(), "{dir} was not deleted");
     kubectl.ok(&["delete", "statefulset", "db"])?;
-    becomes(&kubectl, &["pvc", "data-db-0"], ".status.phase", "Bound")?;
+    wait_for_value(&kubectl, &["pvc", "data-db-0"], ".status.phase", "Bound")?;
     // A claim is protected from deletion while a pod uses it.
     let uses = json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data-db-0"}}]});
     let user = template(&image, "sleep 3600", &uses)["spec"].clone();
@@ -196,15 +158,15 @@ fn stateful_volumes() -> Result<()> {
     kubectl.ok(&["wait", "--for=delete", "pvc/data-db-0", "--timeout=120s"]).map(|_| ())
 }
 
-fn volumes_by_hand() -> Result<()> {
+fn static_persistent_volumes() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "byhand")?;
-    let folder = cluster.dir().join("byhand");
+    let kubectl = create_namespace(&cluster.kubectl()?, "byhand")?;
+    let dir = cluster.dir().join("byhand");
     let volume = json!({
         "capacity": {"storage": "2Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "",
         "persistentVolumeReclaimPolicy": "Retain",
-        "hostPath": {"path": folder, "type": "DirectoryOrCreate"},
+        "hostPath": {"path": dir, "type": "DirectoryOrCreate"},
     });
     kubectl.apply(&object("v1", "PersistentVolume", "byhand", volume))?;
     let claim = |size: &str| {
@@ -213,29 +175,29 @@ fn volumes_by_hand() -> Result<()> {
     };
     kubectl.apply(&object("v1", "PersistentVolumeClaim", "fits", claim("1Gi")))?;
     kubectl.apply(&object("v1", "PersistentVolumeClaim", "too-large", claim("9Gi")))?;
-    becomes(&kubectl, &["pvc", "fits"], ".status.phase", "Bound")?;
-    becomes(&kubectl, &["pvc", "fits"], ".status.capacity.storage", "2Gi")?;
-    becomes(&kubectl, &["pvc", "too-large"], ".status.phase", "Pending")?;
-    has_event(&kubectl, "PersistentVolumeClaim", "FailedBinding")?;
+    wait_for_value(&kubectl, &["pvc", "fits"], ".status.phase", "Bound")?;
+    wait_for_value(&kubectl, &["pvc", "fits"], ".status.capacity.storage", "2Gi")?;
+    wait_for_value(&kubectl, &["pvc", "too-large"], ".status.phase", "Pending")?;
+    wait_for_event(&kubectl, "PersistentVolumeClaim", "FailedBinding")?;
     let lost = json!({"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "nowhere"}}]});
     let lost = template(&image, "true", &lost)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "lost", lost))?;
     let condition = ".status.conditions[?(@.type==\"PodScheduled\")].message";
-    eventually("the scheduler reports the missing claim", PATIENCE, || {
+    eventually("the scheduler reports the missing claim", TIMEOUT, || {
         let message = get(&kubectl, &["pod", "lost"], condition)?;
         ensure!(message.contains("persistentvolumeclaim \"nowhere\" not found"), "{message}");
         Ok(())
     })?;
     kubectl.ok(&["delete", "pvc", "--all"])?;
-    becomes(&kubectl, &["pv", "byhand"], ".status.phase", "Released")?;
+    wait_for_value(&kubectl, &["pv", "byhand"], ".status.phase", "Released")?;
     kubectl.ok(&["delete", "pv", "byhand"]).map(|_| ())
 }
 
 /// Uses kubectl in place of the CSI driver's external-attacher.
-fn attached_volume() -> Result<()> {
+fn csi_volume_attachment() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "attached")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "attached")?;
     let volume = json!({
         "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "",
         "csi": {"driver": "csi.example.com", "volumeHandle": "vol-1"},
@@ -250,84 +212,89 @@ fn attached_volume() -> Result<()> {
     let user = template(&image, "sleep 3600", &uses)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "user", user))?;
     let attachments = ".items[?(@.spec.source.persistentVolumeName==\"e2e-csi\")].metadata.name";
-    let attachment = eventually("a VolumeAttachment is created", PATIENCE, || {
+    let attachment = eventually("a VolumeAttachment is created", TIMEOUT, || {
         let name = get(&kubectl, &["volumeattachments"], attachments)?;
         ensure!(!name.is_empty(), "there is no VolumeAttachment");
         Ok(name)
     })?;
-    let says = |status: &str| {
+    let expect_output = |status: &str| {
         let patch = ["patch", "volumeattachment", &attachment, "--subresource=status", "--type=merge", "-p"];
         kubectl.ok(&[&patch[..], &[status]].concat())
     };
-    let hears = |event: &str| {
-        eventually(event, PATIENCE, || {
+    let wait_for_pod_event = |event: &str| {
+        eventually(event, TIMEOUT, || {
             let events = kubectl.ok(&["events", "--for=pod/user"])?;
             ensure!(events.contains(event), "{events}");
             Ok(())
         })
     };
-    says(r#"{"status":{"attached":false,"attachError":{"message":"no such disk"}}}"#)?;
-    hears("AttachVolume.Attach failed for volume \"e2e-csi\" : no such disk")?;
-    says(r#"{"status":{"attached":true,"attachError":null}}"#)?;
-    hears("AttachVolume.Attach succeeded for volume \"e2e-csi\"")?;
+    expect_output(r#"{"status":{"attached":false,"attachError":{"message":"no such disk"}}}"#)?;
+    wait_for_pod_event("AttachVolume.Attach failed for volume \"e2e-csi\" : no such disk")?;
+    expect_output(r#"{"status":{"attached":true,"attachError":null}}"#)?;
+    wait_for_pod_event("AttachVolume.Attach succeeded for volume \"e2e-csi\"")?;
     let node = get(&kubectl, &["pod", "user"], ".spec.nodeName")?;
     let shown = ["node", &node];
-    becomes(&kubectl, &shown, ".status.volumesAttached[*].name", "kubernetes.io/csi/csi.example.com^vol-1")?;
+    wait_for_value(
+        &kubectl,
+        &shown,
+        ".status.volumesAttached[*].name",
+        "kubernetes.io/csi/csi.example.com^vol-1",
+    )?;
     kubectl.ok(&["delete", "pod", "user", "--timeout=60s"])?;
     kubectl.ok(&["wait", "--for=delete", &format!("volumeattachment/{attachment}"), "--timeout=60s"])?;
-    becomes(&kubectl, &shown, ".status.volumesAttached", "")?;
+    wait_for_value(&kubectl, &shown, ".status.volumesAttached", "")?;
     kubectl.ok(&["delete", "namespace", "attached", "--wait=false"])?;
     kubectl.ok(&["delete", "pv", "e2e-csi", "--wait=false"]).map(|_| ())
 }
 
-fn budget() -> Result<()> {
+fn disruption_budget_blocks_eviction() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "budget")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "budget")?;
     let spec = json!({"replicas": 2, "selector": {"app": "a"}, "template": template(&image, "sleep 3600", &json!({}))});
     kubectl.apply(&object("v1", "ReplicationController", "rc", spec))?;
     let budget = json!({"minAvailable": 2, "selector": {"matchLabels": {"app": "a"}}});
     kubectl.apply(&object("policy/v1", "PodDisruptionBudget", "two", budget))?;
-    becomes(&kubectl, &["pdb", "two"], ".status.currentHealthy", "2")?;
-    becomes(&kubectl, &["pdb", "two"], ".status.disruptionsAllowed", "0")?;
+    wait_for_value(&kubectl, &["pdb", "two"], ".status.currentHealthy", "2")?;
+    wait_for_value(&kubectl, &["pdb", "two"], ".status.disruptionsAllowed", "0")?;
     let pod = get(&kubectl, &["pods"], ".items[0].metadata.name")?;
     let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod, "namespace": "budget"}});
     let evict = || {
         let path = format!("/api/v1/namespaces/budget/pods/{pod}/eviction");
         kubectl.run_with_input(&["create", "--raw", &path, "-f", "-"], &eviction.to_string())
     };
-    let refused = evict()?.refused()?;
-    ensure!(refused.contains("disruption budget"), "{refused}");
+    let rejected = evict()?.rejected()?;
+    ensure!(rejected.contains("disruption budget"), "{rejected}");
     kubectl.ok(&["scale", "rc", "rc", "--replicas=3"])?;
-    becomes(&kubectl, &["pdb", "two"], ".status.disruptionsAllowed", "1")?;
+    wait_for_value(&kubectl, &["pdb", "two"], ".status.disruptionsAllowed", "1")?;
     evict()?.ok()?;
-    becomes(&kubectl, &["rc", "rc"], ".status.readyReplicas", "3")?;
-    has_event(&kubectl, "ReplicationController", "SuccessfulCreate")
+    wait_for_value(&kubectl, &["rc", "rc"], ".status.readyReplicas", "3")?;
+    wait_for_event(&kubectl, "ReplicationController", "SuccessfulCreate")
 }
 
-fn quota() -> Result<()> {
+fn quota_usage_is_released() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "quota")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "quota")?;
     let hard = json!({"hard": {"pods": "1", "requests.cpu": "100m", "count/jobs.batch": "1"}});
     kubectl.apply(&object("v1", "ResourceQuota", "small", hard))?;
-    becomes(&kubectl, &["quota", "small"], ".status.used.pods", "0")?;
+    wait_for_value(&kubectl, &["quota", "small"], ".status.used.pods", "0")?;
     let mut pod = template(&image, "sleep 3600", &json!({}))["spec"].clone();
     pod["containers"][0]["resources"] = json!({"requests": {"cpu": "60m"}});
     kubectl.apply(&object("v1", "Pod", "first", pod.clone()))?;
-    becomes(&kubectl, &["quota", "small"], r".status.used.requests\.cpu", "60m")?;
+    wait_for_value(&kubectl, &["quota", "small"], r".status.used.requests\.cpu", "60m")?;
     let second = object("v1", "Pod", "second", pod);
-    let refused = kubectl.run_with_input(&["apply", "-f", "-"], &second)?.refused()?;
-    ensure!(refused.contains("exceeded quota: small"), "{refused}");
+    let rejected = kubectl.run_with_input(&["apply", "-f", "-"], &second)?.rejected()?;
+    ensure!(rejected.contains("exceeded quota: small"), "{rejected}");
     kubectl.ok(&["delete", "pod", "first"])?;
-    becomes(&kubectl, &["quota", "small"], ".status.used.pods", "0")?;
+    wait_for_value(&kubectl, &["quota", "small"], ".status.used.pods", "0")?;
     kubectl.apply(&second).map(|_| ())
 }
 
-fn autoscaler() -> Result<()> {
+fn autoscaler_scales_up() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "autoscaler")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "autoscaler")?;
     let mut pods = template(&image, "while :; do :; done", &json!({}));
     pods["spec"]["containers"][0]["resources"] =
         json!({"requests": {"cpu": "10m"}, "limits": {"cpu": "100m"}});
@@ -340,14 +307,14 @@ fn autoscaler() -> Result<()> {
         "metrics": [{"type": "Resource", "resource": {"name": "cpu", "target": target}}],
     });
     kubectl.apply(&object("autoscaling/v2", "HorizontalPodAutoscaler", "busy", autoscaler))?;
-    becomes(&kubectl, &["deployment", "busy"], ".spec.replicas", "2")?;
-    has_event(&kubectl, "HorizontalPodAutoscaler", "SuccessfulRescale")?;
+    wait_for_value(&kubectl, &["deployment", "busy"], ".spec.replicas", "2")?;
+    wait_for_event(&kubectl, "HorizontalPodAutoscaler", "SuccessfulRescale")?;
     kubectl.ok(&["delete", "namespace", "autoscaler", "--wait=false"]).map(|_| ())
 }
 
-fn mirrored_endpoints() -> Result<()> {
+fn endpoint_slice_mirroring() -> Result<()> {
     let cluster = shared()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "mirrored")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "mirrored")?;
     kubectl.apply(&object("v1", "Service", "outside", json!({"ports": [{"port": 80}]})))?;
     let endpoints = json!({
         "apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": "outside"},
@@ -355,20 +322,12 @@ fn mirrored_endpoints() -> Result<()> {
     });
     kubectl.apply(&endpoints.to_string())?;
     let slices = ["endpointslices", "-l", "kubernetes.io/service-name=outside"];
-    becomes(&kubectl, &slices, ".items[*].endpoints[*].addresses[*]", "192.0.2.7")?;
+    wait_for_value(&kubectl, &slices, ".items[*].endpoints[*].addresses[*]", "192.0.2.7")?;
     kubectl.ok(&["delete", "endpoints", "outside"])?;
-    becomes(&kubectl, &slices, ".items[*].metadata.name", "")
+    wait_for_value(&kubectl, &slices, ".items[*].metadata.name", "")
 }
 
-/// Returns a base64-encoded CSR for a new key.
-pub(crate) fn certificate_request(subject: &str) -> Result<String> {
-    let script = "openssl req -new -newkey rsa:2048 -nodes -keyout /dev/null -subj \"$0\" | base64 -w0";
-    let made = Command::new("sh").args(["-c", script, subject]).output()?;
-    ensure!(!made.stdout.is_empty(), "{}", String::from_utf8_lossy(&made.stderr));
-    Ok(String::from_utf8(made.stdout)?)
-}
-
-fn certificate() -> Result<()> {
+fn csr_is_approved_and_signed() -> Result<()> {
     let cluster = shared()?;
     let kubectl = cluster.kubectl()?;
     let spec = json!({
@@ -377,7 +336,7 @@ fn certificate() -> Result<()> {
     });
     kubectl.apply(&object("certificates.k8s.io/v1", "CertificateSigningRequest", "ann", spec))?;
     kubectl.ok(&["certificate", "approve", "ann"])?;
-    let signed = eventually("the certificate is signed", PATIENCE, || {
+    let signed = eventually("the certificate is signed", TIMEOUT, || {
         let found = get(&kubectl, &["csr", "ann"], ".status.certificate")?;
         ensure!(!found.is_empty(), "not yet");
         Ok(found)
@@ -390,16 +349,16 @@ fn certificate() -> Result<()> {
     Ok(())
 }
 
-fn token_secret() -> Result<()> {
+fn service_account_token_secret() -> Result<()> {
     let cluster = shared()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "tokens")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "tokens")?;
     kubectl.ok(&["create", "serviceaccount", "bot"])?;
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
         "metadata": {"name": "bot", "annotations": {"kubernetes.io/service-account.name": "bot"}},
     });
     kubectl.apply(&secret.to_string())?;
-    let token = eventually("the Secret holds a token", PATIENCE, || {
+    let token = eventually("the Secret holds a token", TIMEOUT, || {
         let output = "go-template={{.data.token | base64decode}} {{.data.namespace | base64decode}}";
         let found = kubectl.ok(&["get", "secret", "bot", "-o", output])?;
         let (token, namespace) = found.split_once(' ').context("token and namespace")?;
@@ -412,14 +371,14 @@ fn token_secret() -> Result<()> {
         let path = ["create", "-f", "-", "-o", "jsonpath={.status.user.username}"];
         kubectl.run_with_input(&path, &review.to_string())?.ok()
     };
-    eventually("the token authenticates", PATIENCE, || {
+    eventually("the token authenticates", TIMEOUT, || {
         let name = user()?;
         ensure!(name == "system:serviceaccount:tokens:bot", "{name:?}");
         Ok(())
     })?;
     kubectl.ok(&["delete", "serviceaccount", "bot"])?;
     kubectl.ok(&["wait", "--for=delete", "secret/bot", "--timeout=60s"])?;
-    eventually("the token is rejected", PATIENCE, || {
+    eventually("the token is rejected", TIMEOUT, || {
         let name = user()?;
         ensure!(name.is_empty(), "{name}");
         Ok(())

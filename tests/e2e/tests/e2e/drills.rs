@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Scenario, cluster, note, patience, rounds};
+use e2e::{Scenario, binary, note, rounds, scaled_timeout};
 use serde_json::{Value, json};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -31,15 +31,19 @@ fn split_brain() -> Result<()> {
 
 /// Also rechecks the recorded history with `xebec check`, unmodified and with injected violations.
 fn failover() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("history.json");
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("history.json");
     let path = file.display().to_string();
     drill(&["failover", "--seed", "2", "--runs", &runs(1, 20), "--history", &path])?;
-    let check = |history: Option<&Value>, code: i32, said: &str| -> Result<()> {
+    let check = |history: Option<&Value>, code: i32, expected: &str| -> Result<()> {
         history.map_or(Ok(()), |history| fs::write(&file, history.to_string()))?;
-        let output = cluster::xebec(&["check", "lin", &path])?;
+        let output = binary::xebec(&["check", "lin", &path])?;
         let all = output.out + &output.err;
-        ensure!(output.code == code && all.contains(said), "exit code {}, not {code}: {all}", output.code);
+        ensure!(
+            output.code == code && all.contains(expected),
+            "exit code {}, not {code}: {all}",
+            output.code
+        );
         Ok(())
     };
     let history: Value = serde_json::from_str(&fs::read_to_string(&file)?)?;
@@ -56,8 +60,8 @@ fn failover() -> Result<()> {
 }
 
 fn drill(args: &[&str]) -> Result<()> {
-    let converge = patience(CONVERGE).as_secs().to_string();
-    let output = cluster::xebec(&[&["drill", "run", "--converge-seconds", &converge], args].concat())?;
+    let converge = scaled_timeout(CONVERGE).as_secs().to_string();
+    let output = binary::xebec(&[&["drill", "run", "--converge-seconds", &converge], args].concat())?;
     ensure!(output.code == 0, "exit code {}:\n{}{}", output.code, output.out, output.err);
     for line in output
         .out

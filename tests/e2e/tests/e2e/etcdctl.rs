@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::Scenario;
 use e2e::scenario::{eventually, is_acceptance, note};
-use e2e::store::Stores;
+use e2e::store::StoreCluster;
 use serde_json::Value;
 
 pub(crate) const SCENARIOS: &[Scenario] =
@@ -18,8 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] =
 const CHANGE: Duration = Duration::from_secs(20);
 
 fn keys() -> Result<()> {
-    let stores = Stores::start(3)?;
-    admit_the_certificate(&stores)?;
+    let stores = StoreCluster::start(3)?;
+    enable_certificate_auth(&stores)?;
     key_values(&stores)?;
     transactions(&stores)?;
     watches(&stores)?;
@@ -39,7 +39,7 @@ fn keys() -> Result<()> {
 }
 
 /// Enables authentication and grants the root role to the user named in the client certificate.
-fn admit_the_certificate(stores: &Stores) -> Result<()> {
+fn enable_certificate_auth(stores: &StoreCluster) -> Result<()> {
     stores.ok(&["user", "add", "root:top"])?;
     stores.ok(&["user", "add", "client", "--no-password"])?;
     for user in ["root", "client"] {
@@ -49,9 +49,9 @@ fn admit_the_certificate(stores: &Stores) -> Result<()> {
 }
 
 /// Exercises the JSON gateway and the HTTP endpoints on the client port.
-fn gateway(stores: &Stores) -> Result<()> {
+fn gateway(stores: &StoreCluster) -> Result<()> {
     let curl = |path: &str, body: Option<&str>| -> Result<String> {
-        let dir = stores.folder();
+        let dir = stores.dir();
         let mut command = Command::new("curl");
         command.args(["-sS", "--max-time", "10", &format!("{}{path}", stores.endpoint("m2")?)]);
         for (flag, file) in [("--cacert", "ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")] {
@@ -65,8 +65,8 @@ fn gateway(stores: &Stores) -> Result<()> {
     ensure!(stores.ok(&["get", "foo"])? == "foo\nbar\n");
     let read: Value = serde_json::from_str(&curl("/v3/kv/range", Some(r#"{"key":"Zm9v"}"#))?)?;
     ensure!(read["kvs"][0]["value"] == "YmFy" && read["count"] == "1", "{read}");
-    let refused: Value = serde_json::from_str(&curl("/v3/kv/put", Some("{}"))?)?;
-    ensure!(refused["error"] == "etcdserver: key is not provided" && refused["code"] == 3, "{refused}");
+    let rejected: Value = serde_json::from_str(&curl("/v3/kv/put", Some("{}"))?)?;
+    ensure!(rejected["error"] == "etcdserver: key is not provided" && rejected["code"] == 3, "{rejected}");
     let health: Value = serde_json::from_str(&curl("/health", None)?)?;
     ensure!(health["health"] == "true", "{health}");
     let version: Value = serde_json::from_str(&curl("/version", None)?)?;
@@ -85,7 +85,7 @@ fn gateway(stores: &Stores) -> Result<()> {
 }
 
 /// Runs `etcdctl check`. Its throughput verdict is ignored, because it depends on the host.
-fn checks(stores: &Stores) -> Result<()> {
+fn checks(stores: &StoreCluster) -> Result<()> {
     let perf = stores.ctl(&["check", "perf"])?;
     let throughput = perf.out.lines().find(|line| line.contains("writes/s"));
     ensure!(throughput.is_some() && !perf.out.contains("too many errors"), "{perf:?}");
@@ -97,7 +97,7 @@ fn checks(stores: &Stores) -> Result<()> {
     Ok(())
 }
 
-fn key_values(stores: &Stores) -> Result<()> {
+fn key_values(stores: &StoreCluster) -> Result<()> {
     ensure!(stores.ok(&["put", "a", "1"])? == "OK\n");
     ensure!(stores.ok(&["put", "a", "2", "--prev-kv"])?.contains("a\n1"));
     for name in ["m1", "m2", "m3"] {
@@ -116,43 +116,43 @@ fn key_values(stores: &Stores) -> Result<()> {
     ensure!(stores.ok(&["get", "a", "--consistency", "s"])?.starts_with("a\n"));
     let first = stores.json(&["get", "a"])?["kvs"][0]["create_revision"].to_string();
     ensure!(stores.ok(&["get", "a", "--rev", &first])? == "a\n1\n");
-    stores.refused(
+    stores.rejected(
         &["get", "a", "--rev", "999999"],
         "etcdserver: mvcc: required revision is a future revision",
     )?;
-    stores.refused(&["put", "--ignore-value", "nothing"], "etcdserver: key not found")?;
+    stores.rejected(&["put", "--ignore-value", "nothing"], "etcdserver: key not found")?;
     ensure!(stores.ok(&["del", "--prefix", "p/", "--prev-kv"])?.starts_with("3\np/1\nc\n"));
     let large = "x".repeat(2 * 1024 * 1024);
-    let refused = stores.ctl_with(&stores.endpoints(), &["put", "large"], &large)?.refused()?;
-    ensure!(refused.contains("request is too large") || refused.contains("larger than max"), "{refused}");
+    let rejected = stores.ctl_with(&stores.endpoints(), &["put", "large"], &large)?.rejected()?;
+    ensure!(rejected.contains("request is too large") || rejected.contains("larger than max"), "{rejected}");
     Ok(())
 }
 
-fn transactions(stores: &Stores) -> Result<()> {
+fn transactions(stores: &StoreCluster) -> Result<()> {
     let run = |text: &str| stores.ctl_with(&stores.endpoints(), &["txn"], text);
     let put = run("mod(\"t\") = \"0\"\nver(\"t\") < \"1\"\n\nput t then\nget t\n\nput t else\n\n")?.ok()?;
     ensure!(put.contains("SUCCESS") && put.contains("then"), "{put}");
     let other = run("val(\"t\") > \"zzz\"\n\nput t then\n\nget t\n\n")?.ok()?;
     ensure!(other.contains("FAILURE") && other.contains("then"), "{other}");
-    let twice = run("\nput t 1\nput t 2\n\n\n")?.refused()?;
+    let twice = run("\nput t 1\nput t 2\n\n\n")?.rejected()?;
     ensure!(twice.contains("duplicate key given in txn request"), "{twice}");
     let many: String = (0..129).map(|n| format!("put t{n} x\n")).collect();
-    let refused = run(&format!("\n{many}\n\n"))?.refused()?;
-    ensure!(refused.contains("too many operations in txn request"), "{refused}");
+    let rejected = run(&format!("\n{many}\n\n"))?.rejected()?;
+    ensure!(rejected.contains("too many operations in txn request"), "{rejected}");
     Ok(())
 }
 
 /// A long-running etcdctl command whose output is read line by line.
-struct Following {
+struct Streaming {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
-impl Following {
-    fn start(stores: &Stores, args: &[&str]) -> Result<Following> {
+impl Streaming {
+    fn start(stores: &StoreCluster, args: &[&str]) -> Result<Streaming> {
         let mut child = stores.ctl_command(&stores.endpoints(), args).spawn()?;
         let out = child.stdout.take().context("etcdctl has no stdout")?;
-        Ok(Following { child, lines: BufReader::new(out).lines() })
+        Ok(Streaming { child, lines: BufReader::new(out).lines() })
     }
 
     fn expect(&mut self, expected: &[&str]) -> Result<()> {
@@ -164,16 +164,16 @@ impl Following {
     }
 }
 
-impl Drop for Following {
+impl Drop for Streaming {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-fn watches(stores: &Stores) -> Result<()> {
+fn watches(stores: &StoreCluster) -> Result<()> {
     let revision = stores.json(&["put", "w", "1"])?["header"]["revision"].to_string();
-    let mut past = Following::start(stores, &["watch", "w", "--rev", &revision, "--prev-kv"])?;
+    let mut past = Streaming::start(stores, &["watch", "w", "--rev", &revision, "--prev-kv"])?;
     past.expect(&["PUT", "w", "1"])?;
     stores.ok(&["put", "w", "2"])?;
     past.expect(&["PUT", "w", "1", "w", "2"])?;
@@ -181,12 +181,15 @@ fn watches(stores: &Stores) -> Result<()> {
     past.expect(&["DELETE", "w", "2", "w", ""])?;
     let now = stores.json(&["get", "w"])?["header"]["revision"].to_string();
     stores.ok(&["compaction", &now])?;
-    stores.refused(&["compaction", &now], "etcdserver: mvcc: required revision has been compacted")?;
+    stores.rejected(&["compaction", &now], "etcdserver: mvcc: required revision has been compacted")?;
     // Watches are not linearizable: on a member that has not applied the compaction yet, the watch below
     // would never fail.
     for name in ["m1", "m2", "m3"] {
         let read = stores.ctl_with(stores.endpoint(name)?, &["get", "w", "--rev", &revision], "")?;
-        ensure!(read.refused()?.contains("required revision has been compacted"), "{name} has not compacted");
+        ensure!(
+            read.rejected()?.contains("required revision has been compacted"),
+            "{name} has not compacted"
+        );
     }
     let late = stores.ctl(&["watch", "w", "--rev", &revision])?;
     ensure!(late.code != 0 && late.err.contains("required revision has been compacted"), "{late:?}");
@@ -196,7 +199,7 @@ fn watches(stores: &Stores) -> Result<()> {
     Ok(())
 }
 
-fn leases(stores: &Stores) -> Result<()> {
+fn leases(stores: &StoreCluster) -> Result<()> {
     let granted = stores.json(&["lease", "grant", "600"])?;
     let id = granted["ID"].as_u64().map(|id| format!("{id:x}")).context("a lease id")?;
     stores.ok(&["put", "leased", "v", "--lease", &id])?;
@@ -207,8 +210,8 @@ fn leases(stores: &Stores) -> Result<()> {
     ensure!(stores.ok(&["lease", "revoke", &id])?.contains("revoked"));
     ensure!(stores.ok(&["get", "leased"])?.is_empty());
     ensure!(stores.ok(&["lease", "timetolive", &id])?.contains("already expired"));
-    stores.refused(&["lease", "revoke", &id], "etcdserver: requested lease not found")?;
-    stores.refused(&["put", "x", "y", "--lease", &id], "etcdserver: requested lease not found")?;
+    stores.rejected(&["lease", "revoke", &id], "etcdserver: requested lease not found")?;
+    stores.rejected(&["put", "x", "y", "--lease", &id], "etcdserver: requested lease not found")?;
     let short = stores.json(&["lease", "grant", "8"])?;
     let short = short["ID"].as_u64().map(|id| format!("{id:x}")).context("a lease id")?;
     stores.ok(&["put", "short", "v", "--lease", &short])?;
@@ -218,25 +221,25 @@ fn leases(stores: &Stores) -> Result<()> {
     })
 }
 
-fn locks_and_elections(stores: &Stores) -> Result<()> {
+fn locks_and_elections(stores: &StoreCluster) -> Result<()> {
     ensure!(stores.ok(&["lock", "l", "echo", "held"])?.contains("held"));
-    let mut leader = Following::start(stores, &["elect", "e", "first"])?;
+    let mut leader = Streaming::start(stores, &["elect", "e", "first"])?;
     let key = leader.lines.next().context("the leader's key")??;
     ensure!(key.starts_with("e/"), "{key}");
     leader.expect(&["first"])?;
-    let mut observer = Following::start(stores, &["elect", "--listen", "e"])?;
+    let mut observer = Streaming::start(stores, &["elect", "--listen", "e"])?;
     observer.expect(&[&key, "first"])
 }
 
 /// `make-mirror` copies existing keys and later writes to another prefix.
-fn mirror(stores: &Stores) -> Result<()> {
+fn mirror(stores: &StoreCluster) -> Result<()> {
     stores.ok(&["put", "source/1", "before"])?;
-    let file = |name: &str| stores.folder().join(name).display().to_string();
+    let file = |name: &str| stores.dir().join(name).display().to_string();
     let (ca, cert, key) = (file("ca.crt"), file("client.crt"), file("client.key"));
     let secure = ["--dest-cacert", &ca, "--dest-cert", &cert, "--dest-key", &key];
     let prefixes = ["make-mirror", "--prefix", "source/", "--dest-prefix", "mirror/"];
     let args = [&prefixes[..], &secure, &[stores.endpoint("m2")?]].concat();
-    let _running = Following::start(stores, &args)?;
+    let _running = Streaming::start(stores, &args)?;
     let shows = |expected: &str| {
         eventually("the mirror is up to date", CHANGE, || {
             let found = stores.ok(&["get", "--prefix", "mirror/", "--print-value-only"])?;
@@ -249,7 +252,7 @@ fn mirror(stores: &Stores) -> Result<()> {
     shows("before\nafter\n")
 }
 
-fn maintenance(stores: &Stores) -> Result<()> {
+fn maintenance(stores: &StoreCluster) -> Result<()> {
     let status = stores.json(&["endpoint", "status"])?;
     let all = status.as_array().context("one status a member")?;
     ensure!(all.len() == 3, "{status}");
@@ -274,7 +277,7 @@ fn maintenance(stores: &Stores) -> Result<()> {
     ensure!(stores.ok(&["alarm", "list"])?.is_empty());
     ensure!(stores.ok(&["alarm", "disarm"])?.is_empty());
     ensure!(stores.ok(&["version"])?.contains("etcdctl version"));
-    let file = |name: &str| stores.folder().join(name).display().to_string();
+    let file = |name: &str| stores.dir().join(name).display().to_string();
     let (snapshot, restored) = (file("snapshot.db"), file("restored"));
     // `snapshot save` requires a single endpoint.
     stores.ctl_with(stores.endpoint("m3")?, &["snapshot", "save", &snapshot], "")?.ok()?;
@@ -305,8 +308,8 @@ fn maintenance(stores: &Stores) -> Result<()> {
     stores.wait_ready()
 }
 
-fn users(stores: &Stores) -> Result<()> {
-    stores.refused(&["auth", "enable"], "root user")?;
+fn users(stores: &StoreCluster) -> Result<()> {
+    stores.rejected(&["auth", "enable"], "root user")?;
     stores.ok(&["user", "add", "root:top"])?;
     stores.ok(&["user", "grant-role", "root", "root"])?;
     stores.ok(&["role", "add", "app"])?;
@@ -320,25 +323,25 @@ fn users(stores: &Stores) -> Result<()> {
     ann(&["put", "app/1", "v"])?;
     ensure!(ann(&["get", "app/", "--prefix"])? == "app/1\nv\n");
     let denied = "etcdserver: permission denied";
-    stores.refused(&["--user", "ann:secret", "put", "x", "2"], denied)?;
-    stores.refused(&["--user", "ann:secret", "get", "", "--prefix"], denied)?;
-    stores.refused(&["--user", "ann:secret", "user", "list"], denied)?;
-    stores.refused(
+    stores.rejected(&["--user", "ann:secret", "put", "x", "2"], denied)?;
+    stores.rejected(&["--user", "ann:secret", "get", "", "--prefix"], denied)?;
+    stores.rejected(&["--user", "ann:secret", "user", "list"], denied)?;
+    stores.rejected(
         &["--user", "ann:wrong", "get", "app/1"],
         "authentication failed, invalid user ID or password",
     )?;
     // The common name in the client certificate is no longer a user.
-    stores.refused(&["get", "x"], denied)?;
+    stores.rejected(&["get", "x"], denied)?;
     ensure!(root(&["role", "get", "app"])?.contains("(prefix app/)"));
     ensure!(root(&["user", "get", "ann"])?.contains("Roles: app"));
     ensure!(root(&["user", "list"])? == "ann\nroot\n");
     ensure!(root(&["role", "list"])? == "app\n");
     ensure!(root(&["auth", "status"])?.contains("Authentication Status: true"));
     root(&["role", "revoke-permission", "app", "app/", "--prefix=true"])?;
-    stores.refused(&["--user", "ann:secret", "get", "app/1"], denied)?;
+    stores.rejected(&["--user", "ann:secret", "get", "app/1"], denied)?;
     let passwd = ["--user", "root:top", "user", "passwd", "ann", "--interactive=false"];
     stores.ctl_with(&stores.endpoints(), &passwd, "other\n")?.ok()?;
-    stores.refused(&["--user", "ann:secret", "get", "app/1"], "authentication failed")?;
+    stores.rejected(&["--user", "ann:secret", "get", "app/1"], "authentication failed")?;
     root(&["user", "revoke-role", "ann", "app"])?;
     root(&["user", "delete", "ann"])?;
     root(&["role", "delete", "app"])?;
@@ -348,15 +351,15 @@ fn users(stores: &Stores) -> Result<()> {
 }
 
 fn members() -> Result<()> {
-    let mut stores = Stores::start(3)?;
-    admit_the_certificate(&stores)?;
+    let mut stores = StoreCluster::start(3)?;
+    enable_certificate_auth(&stores)?;
     stores.ok(&["put", "before", "1"])?;
     let peer = stores.prepare("m4")?;
     // Use only an existing member until m4 has started.
     let three = stores.endpoint("m1")?.to_owned();
     let added = stores.ctl_with(&three, &["member", "add", "m4", "--peer-urls", &peer], "")?.ok()?;
     ensure!(added.contains("added to cluster"), "{added}");
-    let again = stores.ctl_with(&three, &["member", "add", "m4", "--peer-urls", &peer], "")?.refused()?;
+    let again = stores.ctl_with(&three, &["member", "add", "m4", "--peer-urls", &peer], "")?.rejected()?;
     ensure!(again.contains("Peer URLs already exists"), "{again}");
     stores.join("m4")?;
     stores.wait_ready()?;
@@ -383,11 +386,11 @@ fn members() -> Result<()> {
     stores.wait_ready()?;
     ensure!(stores.ok(&["get", "before"])? == "before\n1\n");
     learner(&mut stores)?;
-    stores.refused(&["member", "remove", "1234"], "etcdserver: member not found")
+    stores.rejected(&["member", "remove", "1234"], "etcdserver: member not found")
 }
 
 /// Adds a learner and promotes it.
-fn learner(stores: &mut Stores) -> Result<()> {
+fn learner(stores: &mut StoreCluster) -> Result<()> {
     let from = stores.endpoint("m4")?.to_owned();
     let peer = stores.prepare("m5")?;
     let add = ["member", "add", "m5", "--learner", "--peer-urls", &peer];
@@ -396,11 +399,11 @@ fn learner(stores: &mut Stores) -> Result<()> {
     stores.join("m5")?;
     stores.wait_ready()?;
     eventually("the learner is promoted", CHANGE, || {
-        let said = stores.ctl(&["member", "promote", &stores.id("m5")?])?;
+        let output = stores.ctl(&["member", "promote", &stores.id("m5")?])?;
         // An earlier attempt may have succeeded without its response arriving.
-        let votes = said.out.contains("promoted in cluster")
-            || said.err.ends_with("can only promote a learner member\n");
-        ensure!(votes, "{said:?}");
+        let votes = output.out.contains("promoted in cluster")
+            || output.err.ends_with("can only promote a learner member\n");
+        ensure!(votes, "{output:?}");
         Ok(())
     })?;
     let updated = stores.ok(&["member", "update", &stores.id("m5")?, "--peer-urls", &peer])?;

@@ -8,8 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use e2e::{Cluster, Kubectl, Scenario, eventually, is_acceptance, note, rounds};
 
-use crate::shared;
-use crate::walk::in_namespace;
+use crate::fixtures::{create_namespace, shared};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "examples::guestbook", run: guestbook },
@@ -19,12 +18,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "examples::blue_green", run: blue_green },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Applies an example in its own namespace, through an overlay that points its images at the local registry.
 fn apply(cluster: &Cluster, example: &str) -> Result<Kubectl> {
     let namespace = format!("example-{example}");
-    let kubectl = in_namespace(&cluster.kubectl()?, &namespace)?;
+    let kubectl = create_namespace(&cluster.kubectl()?, &namespace)?;
     let overlay = cluster.dir().join("examples").join(example);
     std::fs::create_dir_all(&overlay)?;
     let registry = cluster.registry()?.replace(":1", "");
@@ -73,13 +72,13 @@ fn guestbook() -> Result<()> {
     let node = kubectl.ok(&["get", "nodes", "-o", "jsonpath={.items[0].status.addresses[0].address}"])?;
     let url = format!("http://{node}:{port}/cgi-bin/index");
     let sign = |text: &str| curl(&["--data", &format!("text={text}"), &url]);
-    let page = eventually("the frontend accepts an entry", PATIENCE, || sign("Ann+was+here+%3C3"))?;
+    let page = eventually("the frontend accepts an entry", TIMEOUT, || sign("Ann+was+here+%3C3"))?;
     ensure!(page.contains("<li>Ann was here &lt;3\n"), "{page}");
     // The next request may reach a node whose proxy has not programmed the Services yet.
-    eventually("the frontend accepts a second entry", PATIENCE, || sign("Bob"))?;
+    eventually("the frontend accepts a second entry", TIMEOUT, || sign("Bob"))?;
     // Every frontend and backend replica returns the same entries.
     for _ in 0..5 {
-        let page = eventually("the frontend lists the entries", PATIENCE, || curl(&[&url]))?;
+        let page = eventually("the frontend lists the entries", TIMEOUT, || curl(&[&url]))?;
         let entries: Vec<&str> = page.lines().filter(|line| line.contains("<li>")).collect();
         ensure!(entries.len() >= 2 && entries[0].ends_with("<li>Bob"), "{page}");
     }
@@ -96,12 +95,12 @@ fn stateful_set() -> Result<()> {
     let uid = ["get", "pod", "web-0", "-o", "jsonpath={.metadata.uid}"];
     let before = kubectl.ok(&uid)?;
     kubectl.ok(&["delete", "pod", "web-0"])?;
-    eventually("web-0 is recreated", PATIENCE, || {
+    eventually("web-0 is recreated", TIMEOUT, || {
         ensure!(kubectl.ok(&uid)? != before, "the pod has not been replaced");
         Ok(())
     })?;
     rolled_out(&kubectl, "statefulset/web")?;
-    eventually("the new web-0 serves the old page under its DNS name", PATIENCE, || {
+    eventually("the new web-0 serves the old page under its DNS name", TIMEOUT, || {
         let page = kubectl.ok(&["exec", "web-1", "--", "wget", "-qO-", "http://web-0.web:8080/"])?;
         ensure!(page == "web-0\nkept\n", "{page:?}");
         Ok(())
@@ -121,11 +120,14 @@ fn cron_job() -> Result<()> {
         kubectl.ok(&["patch", "cronjob", "hello", "-p", r#"{"spec":{"schedule":"@every 5s"}}"#])?;
     }
     let jobs = rounds(1, 2);
-    eventually(&format!("{jobs} jobs say hello"), PATIENCE, || {
+    eventually(&format!("{jobs} jobs say hello"), TIMEOUT, || {
         let log = kubectl.ok(&["logs", "-l", "app=hello", "--tail=-1"])?;
         ensure!(log.matches("Hello from the cluster\n").count() >= jobs, "{log}");
         let successful = "jsonpath={.status.lastSuccessfulTime}";
-        ensure!(!kubectl.ok(&["get", "cronjob", "no Job has completed", "-o", successful])?.is_empty(), "none is done");
+        ensure!(
+            !kubectl.ok(&["get", "cronjob", "no Job has completed", "-o", successful])?.is_empty(),
+            "none is done"
+        );
         Ok(())
     })?;
     delete(&kubectl, "cron-job")
@@ -142,11 +144,11 @@ fn log_collector() -> Result<()> {
     let collectors = ["get", "pods", "-l", "app=log-collector", "--field-selector"];
     let of_node = format!("spec.nodeName={node}");
     let collector = kubectl.ok(&[&collectors[..], &[&of_node, "-o", "name"]].concat())?;
-    let line = eventually("the collector logs the line", PATIENCE, || {
+    let line = eventually("the collector logs the line", TIMEOUT, || {
         let log = kubectl.ok(&["logs", collector.trim(), "--tail=-1"])?;
-        let told: Vec<&str> = log.lines().filter(|line| line.contains("something to collect")).collect();
-        ensure!(told.len() == 1, "the line was logged {} times", told.len());
-        Ok(told[0].to_owned())
+        let received: Vec<&str> = log.lines().filter(|line| line.contains("something to collect")).collect();
+        ensure!(received.len() == 1, "the line was logged {} times", received.len());
+        Ok(received[0].to_owned())
     })?;
     let from = format!("{node} example-log-collector_speaker_");
     ensure!(line.starts_with(&from) && line.contains("/speaker ") && line.contains(" stdout F "), "{line}");
@@ -160,24 +162,24 @@ fn blue_green() -> Result<()> {
     rolled_out(&kubectl, "deployment/green")?;
     let address = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"])?;
     let url = format!("http://{address}/");
-    eventually("blue responds", PATIENCE, || {
+    eventually("blue responds", TIMEOUT, || {
         let body = curl(&[&url])?;
         ensure!(body.trim() == "busybox:1", "{body}");
         Ok(())
     })?;
     let stop = AtomicBool::new(false);
     let before = curl(&[&url])?.trim().to_owned();
-    let answers = std::thread::scope(|scope| -> Result<Vec<String>> {
+    let responses = std::thread::scope(|scope| -> Result<Vec<String>> {
         let asking = scope.spawn(|| -> Result<Vec<String>> {
-            let mut answers = vec![before];
+            let mut responses = vec![before];
             while !stop.load(Ordering::Relaxed) {
-                answers.push(curl(&[&url])?.trim().to_owned());
+                responses.push(curl(&[&url])?.trim().to_owned());
             }
-            Ok(answers)
+            Ok(responses)
         });
         let moved = (|| {
             kubectl.ok(&["patch", "service", "web", "-p", r#"{"spec":{"selector":{"release":"green"}}}"#])?;
-            eventually("green responds", PATIENCE, || {
+            eventually("green responds", TIMEOUT, || {
                 let body = curl(&[&url])?;
                 ensure!(body.trim() == "busybox:2", "{body}");
                 Ok(())
@@ -187,19 +189,22 @@ fn blue_green() -> Result<()> {
             kubectl.ok(&["wait", "--for=delete", "pod", "-l", "release=blue", "--timeout=60s"])
         })();
         stop.store(true, Ordering::Relaxed);
-        let answers = asking.join().map_err(|_| anyhow!("the client thread panicked"))?;
+        let responses = asking.join().map_err(|_| anyhow!("the client thread panicked"))?;
         moved?;
-        answers.context("a request failed during the cutover")
+        responses.context("a request failed during the cutover")
     })?;
     let last_blue =
-        answers.iter().rposition(|answer| answer == "busybox:1").context("blue never responded")?;
-    ensure!(answers.last().is_some_and(|answer| answer == "busybox:2"), "{answers:?}");
-    let first_green = answers.iter().position(|answer| answer == "busybox:2").unwrap_or(0);
+        responses.iter().rposition(|response| response == "busybox:1").context("blue never responded")?;
+    ensure!(responses.last().is_some_and(|response| response == "busybox:2"), "{responses:?}");
+    let first_green = responses.iter().position(|response| response == "busybox:2").unwrap_or(0);
     // Nodes update their rules independently, so both releases may respond briefly.
-    ensure!(answers.iter().all(|answer| answer == "busybox:1" || answer == "busybox:2"), "{answers:?}");
+    ensure!(
+        responses.iter().all(|response| response == "busybox:1" || response == "busybox:2"),
+        "{responses:?}"
+    );
     note(format!(
         "{} requests during the cutover, none failed; {} between the first green and the last blue",
-        answers.len(),
+        responses.len(),
         last_blue.saturating_sub(first_green)
     ));
     delete(&kubectl, "blue-green")

@@ -7,32 +7,35 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use e2e::watcher::Watchers;
 use e2e::{
-    Cluster, Kubectl, Scenario, eventually, go_on, is_acceptance, note, p50_and_max, patience, rounds,
+    Cluster, Kubectl, Scenario, check_interrupt, eventually, is_acceptance, note, p50_and_max, rounds,
+    scaled_timeout,
 };
 use futures::{StreamExt, stream};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::shared;
-use crate::walk::{in_namespace, server};
+use crate::fixtures::{create_namespace, server, shared};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "ha::agents_follow_the_lease_without_listing", run: agents_follow_the_lease },
-    Scenario { name: "ha::no_address_is_allocated_twice", run: no_address_is_granted_twice },
+    Scenario {
+        name: "ha::agents_follow_the_lease_without_listing",
+        run: agents_follow_the_lease_without_listing,
+    },
+    Scenario { name: "ha::no_address_is_allocated_twice", run: no_address_is_allocated_twice },
 ];
 
 const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
 /// A generous timeout. Acceptance runs check the actual failover times separately.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Retries a write through the surviving masters until it succeeds, and returns the elapsed time.
 pub(crate) fn outage(kubectl: &Kubectl, others: &[&str], name: &str) -> Result<Duration> {
     let started = Instant::now();
-    eventually("a write succeeds again", PATIENCE, || {
+    eventually("a write succeeds again", TIMEOUT, || {
         let master = others[usize::try_from(started.elapsed().subsec_micros())? % others.len()];
-        let said = kubectl.at(master).run(&["create", "configmap", name, "--request-timeout=2s"])?;
+        let output = kubectl.at(master).run(&["create", "configmap", name, "--request-timeout=2s"])?;
         // An earlier attempt may have succeeded after its client timed out.
-        ensure!(said.code == 0 || said.err.contains("already exists"), "{}", said.err);
+        ensure!(output.code == 0 || output.err.contains("already exists"), "{}", output.err);
         Ok(())
     })?;
     Ok(started.elapsed())
@@ -78,11 +81,11 @@ fn containers(kubectl: &Kubectl, app: &str) -> Result<BTreeMap<String, Value>> {
     containers.collect()
 }
 
-fn agents_follow_the_lease() -> Result<()> {
+fn agents_follow_the_lease_without_listing() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = cluster.kubectl()?;
-    let web = in_namespace(&kubectl, "ha")?;
+    let web = create_namespace(&kubectl, "ha")?;
     web.run_with_input(&["apply", "-f", "-"], &server("web", &image, 4))?.ok()?;
     // This Deployment is never updated, so its containers must survive every failover.
     web.run_with_input(&["apply", "-f", "-"], &server("bystander", &image, 3))?.ok()?;
@@ -94,13 +97,13 @@ fn agents_follow_the_lease() -> Result<()> {
 
     let workers = cluster.workers()?;
     let mut watchers = Watchers::start(&cluster, "ha")?;
-    let mut told = 0;
+    let mut received = 0;
     let (mut outages, mut moves) = (Vec::new(), Vec::new());
     for round in 0..rounds(2, 20) {
         for master in MASTERS {
-            cluster.wait_ready(master, PATIENCE)?;
+            cluster.wait_ready(master, TIMEOUT)?;
         }
-        let (holder, old_term) = eventually("a master holds the leader lease", PATIENCE, || {
+        let (holder, old_term) = eventually("a master holds the leader lease", TIMEOUT, || {
             let lease = cluster.status()?["leaderLease"].clone();
             let holder = lease["holder"].as_str().context("the leader lease has no holder")?.to_owned();
             Ok((holder, lease["term"].as_u64().context("a term")?))
@@ -116,7 +119,7 @@ fn agents_follow_the_lease() -> Result<()> {
         outages.push(outage(&kubectl, &others, &format!("ha-{round}"))?);
         // The killed master may restart and win again, so compare terms rather than names.
         let survivor = kubectl.at(others[0]);
-        eventually("every worker follows the new holder", PATIENCE, || {
+        eventually("every worker follows the new holder", TIMEOUT, || {
             let now = term(&survivor)?;
             ensure!(now > old_term, "the term is still {now}");
             for worker in &workers {
@@ -141,12 +144,12 @@ fn agents_follow_the_lease() -> Result<()> {
         ensure!(now == bystanders, "{bystanders:?} became {now:?}");
         let listed = lists_by_workers(&kubectl, &others, &workers)? - before;
         ensure!(listed == 0, "workers listed {listed} times");
-        told += watchers.compare(writers, &survivor)?;
+        received += watchers.compare(writers, &survivor)?;
     }
     for master in MASTERS {
-        cluster.wait_ready(master, PATIENCE)?;
+        cluster.wait_ready(master, TIMEOUT)?;
     }
-    note(format!("{told} events delivered to each kube-rs watcher without a gap, duplicate or relist"));
+    note(format!("{received} events delivered to each kube-rs watcher without a gap, duplicate or relist"));
     note(format!("{} unrelated containers survived all rounds", bystanders.len()));
     note(format!("write outage: {}", p50_and_max(&outages)));
     note(format!("worker failover: {}", p50_and_max(&moves)));
@@ -168,7 +171,7 @@ fn agents_follow_the_lease() -> Result<()> {
 const SERVICES: usize = 60;
 const AT_A_TIME: usize = 12;
 /// Timeout after which a request is retried.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a NodePort Service, trying the masters in rotation until one succeeds.
 async fn create_service(cluster: &Cluster, number: usize) -> Result<()> {
@@ -180,28 +183,28 @@ async fn create_service(cluster: &Cluster, number: usize) -> Result<()> {
     for turn in number.. {
         let master = MASTERS[turn % MASTERS.len()];
         let path = "/api/v1/namespaces/grants/services";
-        let asked = cluster.request(master, Method::POST, path, Some(&object));
-        let answer = tokio::time::timeout(ANSWER_WAIT, asked).await;
+        let request = cluster.request(master, Method::POST, path, Some(&object));
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
         // An earlier attempt may have succeeded without its response arriving.
-        if let Ok(Ok((status, said))) = &answer
-            && (*status == StatusCode::CREATED || said["reason"] == "AlreadyExists")
+        if let Ok(Ok((status, output))) = &response
+            && (*status == StatusCode::CREATED || output["reason"] == "AlreadyExists")
         {
             break;
         }
-        ensure!(started.elapsed() < patience(PATIENCE), "failed to create s{number}: {answer:?}");
-        go_on()?;
+        ensure!(started.elapsed() < scaled_timeout(TIMEOUT), "failed to create s{number}: {response:?}");
+        check_interrupt()?;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())
 }
 
-fn no_address_is_granted_twice() -> Result<()> {
+fn no_address_is_allocated_twice() -> Result<()> {
     let cluster = shared()?;
     for master in MASTERS {
-        cluster.wait_ready(master, PATIENCE)?;
+        cluster.wait_ready(master, TIMEOUT)?;
     }
     let kubectl = cluster.kubectl()?;
-    let grants = in_namespace(&kubectl, "grants")?;
+    let grants = create_namespace(&kubectl, "grants")?;
     let holder = cluster.holder()?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let creating = stream::iter(0..SERVICES).map(|number| create_service(&cluster, number));
@@ -215,7 +218,7 @@ fn no_address_is_granted_twice() -> Result<()> {
         anyhow::Ok(())
     })?;
     // The restarted master must see the same allocations as the others.
-    cluster.wait_ready(&holder, PATIENCE)?;
+    cluster.wait_ready(&holder, TIMEOUT)?;
     let grants = grants.at(&holder);
     let mut services = grants.json(&["get", "services"])?;
     let (mut addresses, mut ports) = (BTreeMap::new(), BTreeSet::new());

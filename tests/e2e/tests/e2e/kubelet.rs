@@ -11,41 +11,24 @@ use e2e::{Kubectl, Scenario, eventually};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use serde_json::{Value, json};
 
-use crate::controllers::get;
-use crate::shared;
-use crate::walk::{SOON, fetch, in_namespace};
+use crate::fixtures::{SOON, create_namespace, fetch, get, pod, shared};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "kubelet::port_forward_with_kubectl_1_36", run: || ports_are_forwarded("1.36") },
     Scenario { name: "kubelet::port_forward_with_kubectl_1_32", run: || ports_are_forwarded("1.32") },
-    Scenario { name: "kubelet::ephemeral_debug_container", run: a_running_pod_is_debugged },
-    Scenario { name: "kubelet::stdin_is_attached", run: piped },
-    Scenario { name: "kubelet::volumes_and_host_port", run: volumes_and_a_port },
+    Scenario { name: "kubelet::ephemeral_debug_container", run: ephemeral_debug_container },
+    Scenario { name: "kubelet::stdin_is_attached", run: stdin_is_attached },
+    Scenario { name: "kubelet::volumes_and_host_port", run: volumes_and_host_port },
     Scenario { name: "kubelet::top_shows_nodes_and_pods", run: top_shows_nodes_and_pods },
-    Scenario { name: "kubelet::empty_dir_over_limit_is_evicted", run: too_much_on_disk_is_evicted },
-    Scenario { name: "kubelet::static_pod_follows_its_manifest", run: a_static_pod },
-    Scenario { name: "kubelet::start_failures_report_a_reason", run: what_cannot_start_says_why },
-    Scenario { name: "kubelet::pod_admission_rejects_unfit_pods", run: what_does_not_fit_is_refused },
-    Scenario { name: "kubelet::certificates_rotate_before_expiry", run: certificates_are_renewed },
-    Scenario { name: "kubelet::in_place_pod_resize", run: a_pod_is_resized_while_it_runs },
+    Scenario { name: "kubelet::empty_dir_over_limit_is_evicted", run: empty_dir_over_limit_is_evicted },
+    Scenario { name: "kubelet::static_pod_follows_its_manifest", run: static_pod_follows_its_manifest },
+    Scenario { name: "kubelet::start_failures_report_a_reason", run: start_failures_report_a_reason },
+    Scenario { name: "kubelet::pod_admission_rejects_unfit_pods", run: pod_admission_rejects_unfit_pods },
+    Scenario { name: "kubelet::certificates_rotate_before_expiry", run: certificates_rotate_before_expiry },
+    Scenario { name: "kubelet::in_place_pod_resize", run: in_place_pod_resize },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(90);
-
-/// Returns the manifest of a single-container pod, with the fields of `spec` overriding the defaults.
-pub(crate) fn pod(name: &str, image: &str, command: &[&str], spec: &Value) -> String {
-    let mut pod = json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
-        "spec": {
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{"name": "c", "image": image, "command": command}],
-        },
-    });
-    for (key, value) in spec.as_object().into_iter().flatten() {
-        pod["spec"][key] = value.clone();
-    }
-    pod.to_string()
-}
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A running `kubectl port-forward`, killed on drop.
 struct Forwarding {
@@ -69,8 +52,8 @@ impl Forwarding {
         let port = line.split("127.0.0.1:").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
         let mut forwarding = Forwarding { child, port: port.unwrap_or(0), _output: output };
         if port.is_none() {
-            let said = forwarding.end()?;
-            anyhow::bail!("{line:?}, {said}");
+            let output = forwarding.end()?;
+            anyhow::bail!("{line:?}, {output}");
         }
         Ok(forwarding)
     }
@@ -85,12 +68,12 @@ impl Forwarding {
     /// Kills kubectl and returns its standard error.
     fn end(&mut self) -> Result<String> {
         let _ = self.child.kill();
-        let mut said = String::new();
+        let mut output = String::new();
         if let Some(mut errors) = self.child.stderr.take() {
-            errors.read_to_string(&mut said)?;
+            errors.read_to_string(&mut output)?;
         }
         self.child.wait()?;
-        Ok(said)
+        Ok(output)
     }
 }
 
@@ -104,7 +87,7 @@ fn ports_are_forwarded(version: &str) -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let namespace = format!("forward-{}", version.replace('.', "-"));
-    let kubectl = in_namespace(&cluster.kubectl_version(version)?, &namespace)?;
+    let kubectl = create_namespace(&cluster.kubectl_version(version)?, &namespace)?;
     // Listen on loopback only, so that connections must originate in the pod's network namespace.
     let serve = ["httpd", "-f", "-p", "127.0.0.1:8080", "-h", "/var/www"];
     let spec = json!({ "containers": [{
@@ -131,28 +114,28 @@ fn ports_are_forwarded(version: &str) -> Result<()> {
 
     let mut closed = Forwarding::start(&kubectl, "pod/web", 81)?;
     ensure!(closed.fetch().is_err(), "nothing listens on port 81");
-    let said = closed.end()?;
-    ensure!(said.contains("connection refused") && said.contains("error forwarding port 81"), "{said}");
+    let output = closed.end()?;
+    ensure!(output.contains("connection refused") && output.contains("error forwarding port 81"), "{output}");
     kubectl.ok(&["delete", "namespace", &namespace, "--wait=false"])?;
     Ok(())
 }
 
-fn a_running_pod_is_debugged() -> Result<()> {
+fn ephemeral_debug_container() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "debug")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "debug")?;
     kubectl.apply(&pod("quiet", &image, &["sleep", "3456"], &json!({})))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/quiet", "--timeout=90s"])?;
     let image = format!("--image={image}");
     let debug = ["debug", "quiet", &image, "--target=c", "--container=debugger", "--profile=general"];
     kubectl.ok(&[&debug[..], &["--", "sh", "-c", "ps; sleep 3600"]].concat())?;
-    eventually("the debugger sees its target's processes", PATIENCE, || {
+    eventually("the debugger sees its target's processes", TIMEOUT, || {
         let logs = kubectl.ok(&["logs", "quiet", "-c", "debugger"])?;
         ensure!(logs.contains("sleep 3456"), "{logs}");
         Ok(())
     })?;
-    let said = kubectl.ok(&["exec", "quiet", "-c", "debugger", "--", "cat", "/etc/release"])?;
-    ensure!(said.trim() == "busybox:1", "{said}");
+    let output = kubectl.ok(&["exec", "quiet", "-c", "debugger", "--", "cat", "/etc/release"])?;
+    ensure!(output.trim() == "busybox:1", "{output}");
     let shown = kubectl.json(&["get", "pod", "quiet"])?;
     ensure!(shown["status"]["containerStatuses"][0]["restartCount"] == 0, "{shown}");
     ensure!(kubectl.ok(&["describe", "pod", "quiet"])?.contains("Ephemeral Containers:"), "describe");
@@ -160,7 +143,7 @@ fn a_running_pod_is_debugged() -> Result<()> {
     Ok(())
 }
 
-fn piped() -> Result<()> {
+fn stdin_is_attached() -> Result<()> {
     let cluster = shared()?;
     let image = format!("--image={}", cluster.registry()?);
     for version in ["1.36", "1.32"] {
@@ -170,8 +153,8 @@ fn piped() -> Result<()> {
         // `wc` exits only when stdin is closed.
         let out = kubectl.run_with_input(&[&run[..], &["--", "wc", "-c"]].concat(), "12345")?;
         ensure!(out.code == 0 && out.out.trim() == "5", "{out:?}");
-        eventually("the pod is gone", PATIENCE, || {
-            kubectl.run(&["get", "pod", "piped"])?.refused().map(|_| ())
+        eventually("the pod is gone", TIMEOUT, || {
+            kubectl.run(&["get", "pod", "piped"])?.rejected().map(|_| ())
         })?;
     }
     Ok(())
@@ -179,13 +162,13 @@ fn piped() -> Result<()> {
 
 /// A pod writes the contents of its projected and memory volumes to a subPath of a local volume and serves
 /// them on a host port.
-fn volumes_and_a_port() -> Result<()> {
+fn volumes_and_host_port() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let all = cluster.kubectl()?;
-    let kubectl = in_namespace(&all, "volumes")?;
+    let kubectl = create_namespace(&all, "volumes")?;
     let worker = cluster.workers()?.pop().context("a worker")?;
-    let disk = cluster.worker_folder(&worker).join("disk");
+    let disk = cluster.worker_dir(&worker).join("disk");
     std::fs::create_dir_all(&disk)?;
     let here = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [worker]});
     let volume = json!({
@@ -231,12 +214,15 @@ fn volumes_and_a_port() -> Result<()> {
         }],
     });
     kubectl.apply(&pod("serving", &image, &["true"], &spec))?;
-    let page = eventually("the host port reaches the pod", PATIENCE, || {
+    let page = eventually("the host port reaches the pod", TIMEOUT, || {
         fetch(&format!("http://{}:8088/", get(&kubectl, &["pod", "serving"], ".status.hostIP")?))
     })?;
     // Every JWT starts with `eyJ`.
     ensure!(page == "red\nopen\nserving\neyJ\nread-only\ntmpfs /memory tmpfs\n", "{page}");
-    ensure!(std::fs::read_to_string(disk.join("part/index.html"))? == page, "the page is not on the local volume");
+    ensure!(
+        std::fs::read_to_string(disk.join("part/index.html"))? == page,
+        "the page is not on the local volume"
+    );
     // Workers share one host here, so any of them could have mounted the path.
     let node = get(&kubectl, &["pod", "serving"], ".spec.nodeName")?;
     ensure!(node == worker, "the volume is on {worker} but the pod is on {node}");
@@ -247,12 +233,12 @@ fn volumes_and_a_port() -> Result<()> {
 fn top_shows_nodes_and_pods() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "usage")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "usage")?;
     kubectl.apply(&pod("busy", &image, &["sh", "-c", "while :; do :; done"], &json!({})))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/busy", "--timeout=90s"])?;
     for version in ["1.36", "1.32"] {
         let kubectl = cluster.kubectl_version(version)?.within("usage");
-        eventually("the busy pod reports CPU usage", PATIENCE, || {
+        eventually("the busy pod reports CPU usage", TIMEOUT, || {
             let top = kubectl.ok(&["top", "pod", "busy", "--no-headers"])?;
             let milli = top.split_whitespace().nth(1).and_then(|cpu| cpu.strip_suffix('m')?.parse().ok());
             ensure!(milli.is_some_and(|milli: u32| milli >= 50), "{top}");
@@ -275,10 +261,10 @@ fn top_shows_nodes_and_pods() -> Result<()> {
     Ok(())
 }
 
-fn too_much_on_disk_is_evicted() -> Result<()> {
+fn empty_dir_over_limit_is_evicted() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "evict")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "evict")?;
     let fill = ["sh", "-c", "dd if=/dev/zero of=/s/big bs=1M count=8; sleep 3600"];
     let spec = json!({
         "volumes": [{"name": "s", "emptyDir": {"sizeLimit": "2Mi"}}],
@@ -288,7 +274,7 @@ fn too_much_on_disk_is_evicted() -> Result<()> {
         }],
     });
     kubectl.apply(&pod("hoarder", &image, &fill, &spec))?;
-    eventually("the pod is evicted", PATIENCE, || {
+    eventually("the pod is evicted", TIMEOUT, || {
         let reason = kubectl.ok(&["get", "pod", "hoarder", "-o", "jsonpath={.status.reason}"])?;
         ensure!(reason == "Evicted", "{reason}");
         Ok(())
@@ -300,14 +286,14 @@ fn too_much_on_disk_is_evicted() -> Result<()> {
     Ok(())
 }
 
-fn a_static_pod() -> Result<()> {
+fn static_pod_follows_its_manifest() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = cluster.kubectl()?;
     let worker = cluster.workers()?.into_iter().next().context("a worker")?;
-    let folder = cluster.dir().join("workers").join(&worker).join("static-pods");
-    std::fs::create_dir_all(&folder)?;
-    let file = folder.join("own.yaml");
+    let dir = cluster.dir().join("workers").join(&worker).join("static-pods");
+    std::fs::create_dir_all(&dir)?;
+    let file = dir.join("own.yaml");
     std::fs::write(&file, pod("own", &image, &["sh", "-c", "echo own; sleep 3600"], &json!({})))?;
     let name = format!("own-{worker}");
     let running = || {
@@ -315,7 +301,7 @@ fn a_static_pod() -> Result<()> {
         ensure!(phase == "Running", "{phase}");
         Ok(())
     };
-    eventually("the mirror pod is running", PATIENCE, running)?;
+    eventually("the mirror pod is running", TIMEOUT, running)?;
     let container = ["get", "pod", &name, "-o", "jsonpath={.status.containerStatuses[0].containerID}"];
     let before = kubectl.ok(&container)?;
     eventually("the static pod's logs are available", SOON, || {
@@ -324,24 +310,24 @@ fn a_static_pod() -> Result<()> {
         Ok(())
     })?;
     kubectl.ok(&["delete", "pod", &name, "--timeout=60s"])?;
-    eventually("the mirror pod is recreated", PATIENCE, || {
+    eventually("the mirror pod is recreated", TIMEOUT, || {
         running()?;
         let after = kubectl.ok(&container)?;
         ensure!(after == before, "{before} became {after}");
         Ok(())
     })?;
     std::fs::remove_file(&file)?;
-    eventually("the pod is deleted with its manifest", PATIENCE, || {
-        let gone = kubectl.run(&["get", "pod", &name])?.refused()?;
+    eventually("the pod is deleted with its manifest", TIMEOUT, || {
+        let gone = kubectl.run(&["get", "pod", &name])?.rejected()?;
         ensure!(gone.contains("not found"), "{gone}");
         Ok(())
     })
 }
 
-fn what_cannot_start_says_why() -> Result<()> {
+fn start_failures_report_a_reason() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "cannot-start")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "cannot-start")?;
     let none = image.replace("busybox:1", "none:1");
     let container = |change: Value| {
         let mut container = json!({"name": "c", "image": image, "command": ["sleep", "3600"]});
@@ -369,7 +355,7 @@ fn what_cannot_start_says_why() -> Result<()> {
         kubectl.apply(&pod(name, &image, &["true"], spec))?;
     }
     for (name, _, reasons) in &cases {
-        eventually(&format!("{name} reports {}", reasons[0]), PATIENCE, || {
+        eventually(&format!("{name} reports {}", reasons[0]), TIMEOUT, || {
             let shown = kubectl.ok(&["get", "pod", name, "--no-headers"])?;
             ensure!(reasons.iter().any(|reason| shown.contains(reason)), "{shown}");
             Ok(())
@@ -380,10 +366,10 @@ fn what_cannot_start_says_why() -> Result<()> {
 }
 
 /// Pods with `nodeName` bypass the scheduler, so the kubelet must reject those that do not fit.
-fn what_does_not_fit_is_refused() -> Result<()> {
+fn pod_admission_rejects_unfit_pods() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "refused")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "refused")?;
     let node = kubectl.ok(&["get", "nodes", "-o", "jsonpath={.items[0].metadata.name}"])?;
     let asks = |name: &str, amount: &str| {
         let resources = json!({"requests": {name: amount}});
@@ -403,12 +389,12 @@ fn what_does_not_fit_is_refused() -> Result<()> {
         kubectl.apply(&pod(name, &image, &["true"], spec))?;
     }
     for (name, _, reason, message) in &cases {
-        eventually(&format!("{name} is rejected"), PATIENCE, || {
+        eventually(&format!("{name} is rejected"), TIMEOUT, || {
             let shown = kubectl.ok(&["get", "pod", name, "--no-headers"])?;
             ensure!(shown.contains(reason), "{shown}");
             let described = kubectl.ok(&["describe", "pod", name])?;
-            let told = format!("Pod was rejected: {message}");
-            ensure!(described.contains(&told) && described.contains("Failed"), "{described}");
+            let received = format!("Pod was rejected: {message}");
+            ensure!(described.contains(&received) && described.contains("Failed"), "{described}");
             Ok(())
         })?;
     }
@@ -419,7 +405,7 @@ fn what_does_not_fit_is_refused() -> Result<()> {
 /// Returns a worker certificate and key, issued long ago, that expire tomorrow.
 fn ending_certificate(pki: &Path, worker: &str) -> Result<String> {
     let text = |file: &str| std::fs::read_to_string(pki.join(file));
-    let authority = Issuer::from_ca_cert_pem(&text("ca.crt")?, KeyPair::from_pem(&text("ca.key")?)?)?;
+    let ca = Issuer::from_ca_cert_pem(&text("ca.crt")?, KeyPair::from_pem(&text("ca.key")?)?)?;
     let mut params = CertificateParams::new(vec![worker.to_owned()])?;
     params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
     params.distinguished_name.push(DnType::CommonName, format!("system:node:{worker}"));
@@ -429,30 +415,30 @@ fn ending_certificate(pki: &Path, worker: &str) -> Result<String> {
     let tomorrow = SystemTime::now() + Duration::from_secs(24 * 3600);
     params.not_after = params.not_before + tomorrow.duration_since(SystemTime::UNIX_EPOCH)?;
     let key = KeyPair::generate()?;
-    Ok(params.signed_by(&key, &authority)?.pem() + &key.serialize_pem())
+    Ok(params.signed_by(&key, &ca)?.pem() + &key.serialize_pem())
 }
 
-fn certificates_are_renewed() -> Result<()> {
+fn certificates_rotate_before_expiry() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "renewal")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "renewal")?;
     let worker = cluster.workers()?.into_iter().next().context("a worker")?;
     kubectl.apply(&pod("served", &image, &["sleep", "3600"], &json!({"nodeName": worker})))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/served", "--timeout=90s"])?;
 
     let old = ending_certificate(&cluster.dir().join("pki"), &worker)?;
-    let files = ["client.pem", "serving.pem"].map(|file| cluster.worker_folder(&worker).join(file));
+    let files = ["client.pem", "serving.pem"].map(|file| cluster.worker_dir(&worker).join(file));
     files.iter().try_for_each(|file| std::fs::write(file, &old))?;
     cluster.signal(&worker, "TERM")?;
-    eventually("both certificates are rotated", PATIENCE, || {
+    eventually("both certificates are rotated", TIMEOUT, || {
         for file in &files {
             ensure!(std::fs::read_to_string(file)? != old, "{} has not been rotated", file.display());
         }
         Ok(())
     })?;
-    eventually("masters reach the node", PATIENCE, || {
-        let said = kubectl.ok(&["exec", "served", "--", "echo", "here"])?;
-        ensure!(said == "here\n", "{said}");
+    eventually("masters reach the node", TIMEOUT, || {
+        let output = kubectl.ok(&["exec", "served", "--", "echo", "here"])?;
+        ensure!(output == "here\n", "{output}");
         Ok(())
     })?;
     let restarts = kubectl.ok(&[
@@ -467,10 +453,10 @@ fn certificates_are_renewed() -> Result<()> {
     Ok(())
 }
 
-fn a_pod_is_resized_while_it_runs() -> Result<()> {
+fn in_place_pod_resize() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "resize")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "resize")?;
     let resources = json!({
         "requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"cpu": "100m", "memory": "32Mi"},
     });
@@ -490,7 +476,7 @@ fn a_pod_is_resized_while_it_runs() -> Result<()> {
     let before = container()?;
 
     resize(json!({"limits": {"cpu": "200m"}}))?;
-    eventually("the CPU limit is raised without a restart", PATIENCE, || {
+    eventually("the CPU limit is raised without a restart", TIMEOUT, || {
         let now = container()?;
         ensure!(now["resources"]["limits"]["cpu"] == "200m", "{now}");
         ensure!(now["containerID"] == before["containerID"] && now["restartCount"] == 0, "{now}");
@@ -501,7 +487,7 @@ fn a_pod_is_resized_while_it_runs() -> Result<()> {
     })?;
 
     resize(json!({"requests": {"memory": "24Mi"}, "limits": {"memory": "48Mi"}}))?;
-    eventually("the container is restarted with the new memory limit", PATIENCE, || {
+    eventually("the container is restarted with the new memory limit", TIMEOUT, || {
         let now = container()?;
         let is_done = now["resources"]["limits"]["memory"] == "48Mi" && now["ready"] == true;
         ensure!(is_done && now["restartCount"] == 1, "{now}");
@@ -509,18 +495,21 @@ fn a_pod_is_resized_while_it_runs() -> Result<()> {
     })?;
 
     resize(json!({"requests": {"cpu": "1k"}, "limits": {"cpu": "1k"}}))?;
-    eventually("the resize is reported as infeasible", PATIENCE, || {
+    eventually("the resize is reported as infeasible", TIMEOUT, || {
         let shown = kubectl.json(&["get", "pod", "elastic"])?["status"].clone();
         let mut conditions = shown["conditions"].as_array().into_iter().flatten();
         let pending = conditions.find(|condition| condition["type"] == "PodResizePending");
-        let told = pending.and_then(|pending| pending["message"].as_str()).unwrap_or_default();
-        ensure!(told.starts_with("Node didn't have enough capacity: cpu, requested: 1000000, "), "{shown}");
+        let received = pending.and_then(|pending| pending["message"].as_str()).unwrap_or_default();
+        ensure!(
+            received.starts_with("Node didn't have enough capacity: cpu, requested: 1000000, "),
+            "{shown}"
+        );
         ensure!(pending.is_some_and(|pending| pending["reason"] == "Infeasible"), "{shown}");
         ensure!(shown["containerStatuses"][0]["allocatedResources"]["cpu"] == "10m", "{shown}");
         Ok(())
     })?;
     resize(json!({"requests": {"cpu": "20m"}, "limits": {"cpu": "200m"}}))?;
-    eventually("no resize is pending", PATIENCE, || {
+    eventually("no resize is pending", TIMEOUT, || {
         let shown = kubectl.json(&["get", "pod", "elastic"])?["status"].clone();
         ensure!(shown["containerStatuses"][0]["resources"]["requests"]["cpu"] == "20m", "{shown}");
         ensure!(!shown["conditions"].to_string().contains("PodResize"), "{shown}");

@@ -4,25 +4,28 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::store::{Release, Stores};
+use e2e::store::{Release, StoreCluster};
 use e2e::store_load::Load;
 use e2e::{Cluster, Scenario, eventually, note};
 
 /// Maximum wait for a master to restart; the supervisor backs off after each exit.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of concurrent writers during a rolling upgrade.
 const WRITERS: usize = 16;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "membership::grow_to_five_and_shrink", run: one_to_five_and_back },
-    Scenario { name: "membership::changes_preserve_quorum", run: quorum_is_kept },
-    Scenario { name: "membership::peer_url_update", run: a_member_moves },
+    Scenario { name: "membership::grow_to_five_and_shrink", run: grow_to_five_and_shrink },
+    Scenario { name: "membership::changes_preserve_quorum", run: changes_preserve_quorum },
+    Scenario { name: "membership::peer_url_update", run: peer_url_update },
     Scenario { name: "membership::two_releases", run: two_releases },
-    Scenario { name: "membership::wiped_master_rejoins_under_new_id", run: a_master_without_its_data },
+    Scenario {
+        name: "membership::wiped_master_rejoins_under_new_id",
+        run: wiped_master_rejoins_under_new_id,
+    },
 ];
 
-fn one_to_five_and_back() -> Result<()> {
-    let mut stores = Stores::start(1)?;
+fn grow_to_five_and_shrink() -> Result<()> {
+    let mut stores = StoreCluster::start(1)?;
     stores.ok(&["put", "k", "1"])?;
     for name in ["m2", "m3", "m4", "m5"] {
         stores.prepare(name)?;
@@ -37,31 +40,34 @@ fn one_to_five_and_back() -> Result<()> {
     }
     ensure!(stores.ok(&["get", "k"])? == "k\nwithout m5\n");
     let last = stores.id("m3")?;
-    stores.refused(
+    stores.rejected(
         &["member", "remove", &last],
         "etcdserver: re-configuration failed due to not enough started members",
     )
 }
 
-fn quorum_is_kept() -> Result<()> {
-    let mut stores = Stores::start(3)?;
+fn changes_preserve_quorum() -> Result<()> {
+    let mut stores = StoreCluster::start(3)?;
     stores.ok(&["put", "k", "1"])?;
     let [first, second, third] = [stores.id("m1")?, stores.id("m2")?, stores.id("m3")?];
     stores.kill("m3")?;
     let through = stores.endpoint("m1")?.to_owned();
-    let refused = |stores: &Stores, args: &[&str], expected: &str| -> Result<()> {
-        let said = stores.ctl_with(&through, args, "")?.refused()?;
-        ensure!(said.contains(expected), "{args:?}: {said}");
+    let rejected = |stores: &StoreCluster, args: &[&str], expected: &str| -> Result<()> {
+        let output = stores.ctl_with(&through, args, "")?.rejected()?;
+        ensure!(output.contains(expected), "{args:?}: {output}");
         Ok(())
     };
     for id in [&first, &second] {
-        refused(&stores, &["member", "remove", id], "etcdserver: unhealthy cluster")?;
+        rejected(&stores, &["member", "remove", id], "etcdserver: unhealthy cluster")?;
     }
     // A wiped member must not vote under its old ID.
     fs::remove_dir_all(stores.data("m3"))?;
     stores.restart("m3")?;
-    let said = stores.ended("m3")?;
-    ensure!(said.contains("member remove") && said.contains("--initial-cluster-state existing"), "{said}");
+    let output = stores.ended("m3")?;
+    ensure!(
+        output.contains("member remove") && output.contains("--initial-cluster-state existing"),
+        "{output}"
+    );
     stores.join("m3")?;
     let again = stores.ended("m3")?;
     ensure!(again.matches("has been a member already").count() == 2, "{again}");
@@ -75,7 +81,7 @@ fn quorum_is_kept() -> Result<()> {
         let args = ["member", "add", name, "--peer-urls", &url];
         match allowed {
             true => drop(stores.ctl_with(&through, &args, "")?.ok()?),
-            false => refused(&stores, &args, "not enough started members")?,
+            false => rejected(&stores, &args, "not enough started members")?,
         }
     }
     ensure!(stores.ok(&["get", "k"])? == "k\n1\n");
@@ -83,23 +89,23 @@ fn quorum_is_kept() -> Result<()> {
 }
 
 /// Members reach a peer through any of its updated URLs, even though they were started with the old one.
-fn a_member_moves() -> Result<()> {
-    let mut stores = Stores::start(3)?;
+fn peer_url_update() -> Result<()> {
+    let mut stores = StoreCluster::start(3)?;
     stores.ok(&["put", "k", "1"])?;
     let (id, through) = (stores.id("m2")?, stores.endpoint("m1")?.to_owned());
     stores.kill("m2")?;
     let peer = stores.move_peer("m2")?;
     let urls = format!("https://127.0.0.1:1,{peer}");
-    eventually("the peer URLs are updated", PATIENCE, || {
-        let said = stores.ctl_with(&through, &["member", "update", &id, "--peer-urls", &urls], "")?.ok()?;
-        ensure!(said.contains("updated in cluster"), "{said}");
+    eventually("the peer URLs are updated", TIMEOUT, || {
+        let output = stores.ctl_with(&through, &["member", "update", &id, "--peer-urls", &urls], "")?.ok()?;
+        ensure!(output.contains("updated in cluster"), "{output}");
         Ok(())
     })?;
     stores.restart("m2")?;
     stores.wait_ready()?;
     // With m3 down, the quorum requires m1 to reach m2 at its new URL.
     stores.kill("m3")?;
-    eventually("a write succeeds", PATIENCE, || stores.ctl_with(&through, &["put", "k", "2"], "")?.ok())?;
+    eventually("a write succeeds", TIMEOUT, || stores.ctl_with(&through, &["put", "k", "2"], "")?.ok())?;
     let members = stores.ctl_with(&through, &["member", "list"], "")?.ok()?;
     ensure!(members.contains(&urls), "{members}");
     Ok(())
@@ -113,42 +119,44 @@ fn two_releases() -> Result<()> {
         note("XEBEC_PREVIOUS is not set: using the current binary, one feature level lower, as the earlier release");
         new.below()
     });
-    let folder = tempfile::Builder::new().prefix("xebec-releases-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("xebec-releases-").tempdir()?;
     // Disable compaction so that the watcher can replay the whole history.
     let flags = ["--auto-compaction-retention", "0"];
-    let mut stores = Stores::start_release(folder.path(), 3, &flags, &old)?;
+    let mut stores = StoreCluster::start_release(dir.path(), 3, &flags, &old)?;
     let mut load = Load::start(&stores.endpoints(), WRITERS)?;
     let careful = new.up_to(&old);
     let forth_and_back = [("m1", &new), ("m2", &new), ("m1", &old), ("m1", &new)];
     let all_but_decided = [("m3", &careful), ("m2", &old), ("m2", &new), ("m3", &new)];
     for (name, release) in forth_and_back.into_iter().chain(all_but_decided) {
         let before = load.acknowledged();
-        stores.exchange(name, release).with_context(|| format!("failed to switch {name} to {release:?}"))?;
-        eventually("writes make progress", PATIENCE, || {
+        stores
+            .switch_release(name, release)
+            .with_context(|| format!("failed to switch {name} to {release:?}"))?;
+        eventually("writes make progress", TIMEOUT, || {
             ensure!(load.acknowledged() > before, "still at {before} acknowledged writes");
             Ok(())
         })?;
     }
-    load.end_writing();
-    note(format!("{} acknowledged writes verified", load.check(PATIENCE)?));
+    load.stop_writers();
+    note(format!("{} acknowledged writes verified", load.check(TIMEOUT)?));
     Ok(())
 }
 
 /// A wiped master must not vote under its old ID. It rejoins as a new member and counts toward the quorum
 /// again.
-fn a_master_without_its_data() -> Result<()> {
+fn wiped_master_rejoins_under_new_id() -> Result<()> {
     let cluster = Cluster::up(&["--masters", "3", "--workers", "0"])?;
     let kubectl = cluster.kubectl()?;
     kubectl.ok(&["create", "configmap", "before"])?;
     // Pause the master so that it cannot write while its data directory is moved.
     cluster.pause("master-2")?;
-    let folder = cluster.dir().join("masters/master-2");
-    fs::rename(folder.join("data"), folder.join("lost"))?;
+    let dir = cluster.dir().join("masters/master-2");
+    fs::rename(dir.join("data"), dir.join("lost"))?;
     cluster.signal("master-2", "KILL")?;
-    eventually("the master has caught up", PATIENCE, || {
+    eventually("the master has caught up", TIMEOUT, || {
         kubectl.at("master-2").ok(&["get", "configmap", "before"])
     })?;
-    eventually("the master is a voter", PATIENCE, || {
+    eventually("the master is a voter", TIMEOUT, || {
         let log = fs::read_to_string(cluster.dir().join("logs/master-2.log"))?;
         ensure!(log.contains("it comes back as another member"), "{log}");
         let status = cluster.status()?;
@@ -164,8 +172,9 @@ fn a_master_without_its_data() -> Result<()> {
     })?;
     // With master-3 paused, the quorum depends on the rejoined master.
     cluster.pause("master-3")?;
-    let written =
-        eventually("the remaining two masters commit a write", PATIENCE, || kubectl.at("master-2").create_config_map("after"));
+    let written = eventually("the remaining two masters commit a write", TIMEOUT, || {
+        kubectl.at("master-2").create_config_map("after")
+    });
     cluster.signal("master-3", "CONT")?;
     written
 }

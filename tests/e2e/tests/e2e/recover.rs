@@ -5,57 +5,57 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use e2e::Scenario;
-use e2e::cluster::binary;
-use e2e::store::Stores;
+use e2e::binary::binary;
+use e2e::store::StoreCluster;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "recover::lost_quorum", run: a_lost_quorum }];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "recover::lost_quorum", run: lost_quorum }];
 
 /// Runs `xebec recover` and returns whether it succeeded and its combined output.
 fn recover(args: &[&str]) -> Result<(bool, String)> {
     let output = Command::new(binary()?).arg("recover").args(args).output()?;
-    let said = [output.stdout, output.stderr].concat();
-    Ok((output.status.success(), String::from_utf8_lossy(&said).into_owned()))
+    let text = [output.stdout, output.stderr].concat();
+    Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
 }
 
-fn refused(args: &[&str], expected: &str) -> Result<()> {
-    let (success, said) = recover(args)?;
-    ensure!(!success && said.contains(expected), "{args:?}: expected {expected:?} in:\n{said}");
+fn rejected(args: &[&str], expected: &str) -> Result<()> {
+    let (success, output) = recover(args)?;
+    ensure!(!success && output.contains(expected), "{args:?}: expected {expected:?} in:\n{output}");
     Ok(())
 }
 
-fn a_lost_quorum() -> Result<()> {
-    let mut stores = Stores::start(3)?;
+fn lost_quorum() -> Result<()> {
+    let mut stores = StoreCluster::start(3)?;
     for n in 0..20 {
         stores.ok(&["put", &format!("k{}", n % 7), &n.to_string()])?;
     }
     let before = stores.json(&["get", "k1"])?["header"]["revision"].as_u64().context("a revision")?;
     let old_id = stores.id("m1")?;
-    let folder = |stores: &Stores, name: &str| stores.data(name).to_string_lossy().into_owned();
-    let [one, two] = [folder(&stores, "m1"), folder(&stores, "m2")];
+    let dir = |stores: &StoreCluster, name: &str| stores.data(name).to_string_lossy().into_owned();
+    let [one, two] = [dir(&stores, "m1"), dir(&stores, "m2")];
 
     // Recovery is rejected while a member is running.
-    refused(&["--plan", "--data-dir", &one], "a member runs on it: stop the survivors first")?;
+    rejected(&["--plan", "--data-dir", &one], "a member runs on it: stop the survivors first")?;
     stores.kill("m1")?;
-    refused(&["--plan", "--data-dir", &one], "answers at")?;
+    rejected(&["--plan", "--data-dir", &one], "answers at")?;
     stores.kill("m2")?;
     stores.kill("m3")?;
     // Two of three members still form a quorum, so recovery is rejected.
-    refused(&["--plan", "--data-dir", &one, "--data-dir", &two], "2 of 3 voters are here")?;
+    rejected(&["--plan", "--data-dir", &one, "--data-dir", &two], "2 of 3 voters are here")?;
     // The same holds when the survivors are on different hosts.
-    let file = stores.folder().join("host-2.json").to_string_lossy().into_owned();
-    let (_, said) = recover(&["--plan", "--data-dir", &two, "--output", &file])?;
-    ensure!(said.contains("1 survivors of this host") && said.contains("best: m2"), "{said}");
-    refused(&["--plan", "--data-dir", &one, "--from", &file], "2 of 3 voters are here")?;
+    let file = stores.dir().join("host-2.json").to_string_lossy().into_owned();
+    let (_, output) = recover(&["--plan", "--data-dir", &two, "--output", &file])?;
+    ensure!(output.contains("1 survivors of this host") && output.contains("best: m2"), "{output}");
+    rejected(&["--plan", "--data-dir", &one, "--from", &file], "2 of 3 voters are here")?;
 
     for name in ["m2", "m3"] {
         fs::remove_dir_all(stores.data(name))?;
     }
-    let (success, said) = recover(&["--plan", "--data-dir", &one])?;
-    ensure!(success && said.contains("best: m1, because it is the only one"), "{said}");
-    ensure!(said.contains("--lost m2 --lost m3"), "{said}");
-    ensure!(said.contains(&before.to_string()), "revision {before} is missing from the plan: {said}");
-    refused(&["--execute", "--data-dir", &one, "--lost", "m2"], "m3 is not among the survivors")?;
-    refused(
+    let (success, output) = recover(&["--plan", "--data-dir", &one])?;
+    ensure!(success && output.contains("best: m1, because it is the only one"), "{output}");
+    ensure!(output.contains("--lost m2 --lost m3"), "{output}");
+    ensure!(output.contains(&before.to_string()), "revision {before} is missing from the plan: {output}");
+    rejected(&["--execute", "--data-dir", &one, "--lost", "m2"], "m3 is not among the survivors")?;
+    rejected(
         &["--execute", "--data-dir", &one, "--lost", "m2", "--lost", "m3", "--lost", "m9"],
         "--lost m9: there is no such voter",
     )?;
@@ -70,7 +70,7 @@ fn a_lost_quorum() -> Result<()> {
     ensure!(stores.id("m1")? != old_id, "the recovered member kept its old ID");
     ensure!(stores.ok(&["get", "k1"])? == "k1\n15\n");
     let old = before.to_string();
-    stores.refused(&["get", "k1", "--rev", &old], "required revision has been compacted")?;
+    stores.rejected(&["get", "k1", "--rev", &old], "required revision has been compacted")?;
     let after = stores.json(&["put", "k1", "after"])?["header"]["revision"].as_u64().context("a revision")?;
     ensure!(after > before + 1_000_000, "{after} after {before}");
     for name in ["m4", "m5"] {

@@ -4,29 +4,29 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::image::Image;
-use e2e::store::Stores;
+use e2e::disk_image::DiskImage;
+use e2e::store::StoreCluster;
 use e2e::store_load::Load;
 use e2e::{Scenario, eventually, note, rounds};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "store_faults::kills", run: kills },
-    Scenario { name: "store_faults::power_losses", run: power_cuts },
+    Scenario { name: "store_faults::power_losses", run: power_losses },
 ];
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const WRITERS: usize = 16;
 /// Maximum time after the last fault for the watcher to receive all events.
-const TOLD: Duration = Duration::from_secs(20);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of rounds between intermediate checks.
 const CHECK_EVERY: usize = 20;
 /// Disables compaction so that the watcher can replay the whole history.
 const FLAGS: [&str; 2] = ["--auto-compaction-retention", "0"];
 
 /// A deterministic linear congruential generator with Knuth's MMIX constants.
-struct Chance(u64);
+struct Lcg(u64);
 
-impl Chance {
+impl Lcg {
     /// Returns a number in `0..end`.
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -36,61 +36,61 @@ impl Chance {
 
 fn kills() -> Result<()> {
     let rounds = rounds(4, 200);
-    let folder = tempfile::Builder::new().prefix("xebec-kills-").tempdir()?;
-    let mut stores = Stores::start_plain(folder.path(), MEMBERS.len(), &FLAGS)?;
+    let dir = tempfile::Builder::new().prefix("xebec-kills-").tempdir()?;
+    let mut stores = StoreCluster::start_plain(dir.path(), MEMBERS.len(), &FLAGS)?;
     let mut load = Load::start(&stores.endpoints(), WRITERS)?;
-    let mut chance = Chance(7);
+    let mut rng = Lcg(7);
     for round in 1..=rounds {
-        std::thread::sleep(Duration::from_millis(200 + chance.below(1300)));
-        eventually("a write is acknowledged", TOLD, || {
+        std::thread::sleep(Duration::from_millis(200 + rng.below(1300)));
+        eventually("a write is acknowledged", DELIVERY_TIMEOUT, || {
             ensure!(load.acknowledged() > 0, "no write was acknowledged by round {round}");
             Ok(())
         })?;
         // Kill a single member more often than two or three.
-        let victims = [1, 1, 2, 3][usize::try_from(chance.below(4))?];
-        let first = usize::try_from(chance.below(3))?;
+        let victims = [1, 1, 2, 3][usize::try_from(rng.below(4))?];
+        let first = usize::try_from(rng.below(3))?;
         let victims: Vec<&str> = (0..victims).map(|n| MEMBERS[(first + n) % 3]).collect();
         for victim in &victims {
             stores.kill(victim)?;
         }
-        std::thread::sleep(Duration::from_millis(chance.below(500)));
+        std::thread::sleep(Duration::from_millis(rng.below(500)));
         for victim in &victims {
             stores.restart(victim)?;
         }
         stores.wait_ready()?;
         if round % CHECK_EVERY == 0 || round == rounds {
-            load.end_writing();
-            load.check(TOLD)?;
-            load.go_on(WRITERS);
+            load.stop_writers();
+            load.check(DELIVERY_TIMEOUT)?;
+            load.resume(WRITERS);
         }
     }
-    load.end_writing();
-    note(format!("{rounds} rounds, {} acknowledged writes verified", load.check(TOLD)?));
+    load.stop_writers();
+    note(format!("{rounds} rounds, {} acknowledged writes verified", load.check(DELIVERY_TIMEOUT)?));
     Ok(())
 }
 
-fn power_cuts() -> Result<()> {
+fn power_losses() -> Result<()> {
     let rounds = rounds(1, 50);
-    let folder = tempfile::Builder::new().prefix("xebec-power-").tempdir()?;
-    let mut image = Image::create(folder.path(), "round-0")?;
-    let mut stores = Stores::start_plain(image.path(), MEMBERS.len(), &FLAGS)?;
+    let dir = tempfile::Builder::new().prefix("xebec-power-").tempdir()?;
+    let mut image = DiskImage::create(dir.path(), "round-0")?;
+    let mut stores = StoreCluster::start_plain(image.path(), MEMBERS.len(), &FLAGS)?;
     let mut load = Load::start(&stores.endpoints(), WRITERS)?;
-    let mut chance = Chance(11);
+    let mut rng = Lcg(11);
     for round in 1..=rounds {
-        std::thread::sleep(Duration::from_millis(500 + chance.below(1500)));
+        std::thread::sleep(Duration::from_millis(500 + rng.below(1500)));
         for member in MEMBERS {
             stores.pause(member)?;
         }
-        let cut = image.cut_power(&format!("round-{round}"))?;
-        load.end_writing();
+        let cut = image.simulate_power_loss(&format!("round-{round}"))?;
+        load.stop_writers();
         let powered = cut.mount()?;
         stores.move_to(powered.path())?;
         image = powered;
-        load.check(TOLD)?;
-        load.go_on(WRITERS);
+        load.check(DELIVERY_TIMEOUT)?;
+        load.resume(WRITERS);
     }
-    load.end_writing();
-    note(format!("{rounds} power losses, {} acknowledged writes verified", load.check(TOLD)?));
+    load.stop_writers();
+    note(format!("{rounds} power losses, {} acknowledged writes verified", load.check(DELIVERY_TIMEOUT)?));
     drop(stores);
     drop(image);
     Ok(())

@@ -6,30 +6,31 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use e2e::latency::beside;
-use e2e::{Cluster, Holdings, Kubectl, Scenario, eventually, go_on, is_acceptance, note, rounds};
+use e2e::latency::with_latency_probe;
+use e2e::{
+    Cluster, Kubectl, PodResources, Scenario, check_interrupt, eventually, is_acceptance, note, rounds,
+};
 use serde_json::{Value, json};
 
-use crate::shared;
-use crate::walk::{in_namespace, server};
+use crate::fixtures::{create_namespace, server, shared};
 
-mod cut_off;
+mod clock_skew;
 mod disk;
-mod far_off_clock;
 mod many_pods;
+mod partition;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "stress::containerd_is_killed", run: containerd_is_killed },
-    Scenario { name: "stress::node_is_deleted", run: a_node_is_deleted },
+    Scenario { name: "stress::node_is_deleted", run: node_is_deleted },
     Scenario { name: "stress::many_pods_at_once", run: many_pods::at_once },
-    Scenario { name: "stress::worker_is_partitioned", run: cut_off::a_worker_is_cut_off },
-    Scenario { name: "stress::worker_disk_is_full", run: disk::of_a_worker },
-    Scenario { name: "stress::master_disk_is_full", run: disk::of_the_masters },
-    Scenario { name: "stress::clock_skew", run: far_off_clock::of_a_master_and_a_worker },
+    Scenario { name: "stress::worker_is_partitioned", run: partition::worker_is_partitioned },
+    Scenario { name: "stress::worker_disk_is_full", run: disk::worker_disk_is_full },
+    Scenario { name: "stress::master_disk_is_full", run: disk::master_disk_is_full },
+    Scenario { name: "stress::clock_skew", run: clock_skew::skewed_master_and_worker },
     Scenario { name: "stress::crash_loop", run: crash_loop },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns a pod with one container that runs `script`.
 fn pod(name: &str, image: &str, script: &str, spec: &Value) -> Value {
@@ -89,7 +90,7 @@ fn delete_namespace(kubectl: &Kubectl, namespace: &str) -> Result<()> {
 
 /// Kills a worker's containerd and returns its PID.
 fn kill_containerd(cluster: &Cluster, worker: &str) -> Result<String> {
-    let file = cluster.run_folder(worker)?.join("containerd.pid");
+    let file = cluster.run_dir(worker)?.join("containerd.pid");
     let pid = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
     let status = Command::new("kill").args(["-KILL", pid.trim()]).status()?;
     ensure!(status.success(), "failed to kill containerd of {worker} ({pid})");
@@ -101,13 +102,13 @@ fn kill_containerd(cluster: &Cluster, worker: &str) -> Result<String> {
 fn containerd_is_killed() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let before = Holdings::of(&cluster, "stress-containerd")?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stress-containerd")?;
+    let before = PodResources::of(&cluster, "stress-containerd")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stress-containerd")?;
     kubectl.apply(&server("web", &image, 4))?;
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
     let running = containers(&kubectl)?;
     let rounds = rounds(2, 20);
-    beside(&cluster, || {
+    with_latency_probe(&cluster, || {
         for round in 0..rounds {
             // Alternate between creating and deleting pods.
             let replicas = if round % 2 == 0 { "--replicas=10" } else { "--replicas=4" };
@@ -115,8 +116,8 @@ fn containerd_is_killed() -> Result<()> {
             std::thread::sleep(Duration::from_millis(300));
             for worker in cluster.workers()? {
                 let old = kill_containerd(&cluster, &worker)?;
-                let file = cluster.run_folder(&worker)?.join("containerd.pid");
-                eventually(&format!("containerd is restarted on {worker}"), PATIENCE, || {
+                let file = cluster.run_dir(&worker)?.join("containerd.pid");
+                eventually(&format!("containerd is restarted on {worker}"), TIMEOUT, || {
                     let new = std::fs::read_to_string(&file)?;
                     ensure!(new != old && Path::new("/proc").join(&new).exists(), "{new} was {old}");
                     Ok(())
@@ -132,33 +133,33 @@ fn containerd_is_killed() -> Result<()> {
         Ok(())
     })?;
     for worker in cluster.workers()? {
-        eventually(&format!("{worker} is ready"), PATIENCE, || node_is_ready(&kubectl, &worker))?;
+        eventually(&format!("{worker} is ready"), TIMEOUT, || node_is_ready(&kubectl, &worker))?;
     }
-    let now = eventually("the surplus pods are deleted", PATIENCE, || {
+    let now = eventually("the surplus pods are deleted", TIMEOUT, || {
         let now = containers(&kubectl)?;
         ensure!(now.len() == 4, "{} pods", now.len());
         Ok(now)
     })?;
     untouched(&running, &now)?;
     for pod in now.keys() {
-        let said = eventually("the new containerd serves", PATIENCE, || {
+        let output = eventually("the new containerd serves", TIMEOUT, || {
             kubectl.ok(&["exec", pod, "--", "cat", "/etc/release"])
         })?;
-        ensure!(said == "busybox:1\n", "{pod}: {said}");
+        ensure!(output == "busybox:1\n", "{pod}: {output}");
     }
     delete_namespace(&kubectl, "stress-containerd")?;
-    before.nothing_leaked(&cluster)?;
+    before.assert_no_leaks(&cluster)?;
     note(format!("{rounds} rounds, existing containers unaffected"));
     Ok(())
 }
 
 /// The kubelet re-registers its deleted Node and its pods keep running (upstream's kubelet needs a restart
 /// for this). As upstream, the pods of a node that does not return are deleted after 40 s.
-fn a_node_is_deleted() -> Result<()> {
+fn node_is_deleted() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let before = Holdings::of(&cluster, "stress-node")?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stress-node")?;
+    let before = PodResources::of(&cluster, "stress-node")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stress-node")?;
     let worker = cluster.workers()?.pop().context("a worker")?;
     let here = json!({"nodeName": worker});
     for name in ["one", "two"] {
@@ -166,15 +167,22 @@ fn a_node_is_deleted() -> Result<()> {
         kubectl.ok(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=120s"])?;
     }
     let (running, known) = (containers(&kubectl)?, kubectl.json(&["get", "node", &worker])?);
-    beside(&cluster, || {
+    with_latency_probe(&cluster, || {
         kubectl.ok(&["delete", "node", &worker])?;
-        eventually("the node is registered again and ready", PATIENCE, || {
+        eventually("the node is registered again and ready", TIMEOUT, || {
             let now = kubectl.json(&["get", "node", &worker])?;
-            ensure!(now["metadata"]["uid"] != known["the node has not been deleted yet"]["uid"], "it is not deleted yet");
-            ensure!(now["spec"]["podCIDR"] == known["spec"]["podCIDR"], "the pod CIDR changed: {}", now["spec"]);
+            ensure!(
+                now["metadata"]["uid"] != known["the node has not been deleted yet"]["uid"],
+                "it is not deleted yet"
+            );
+            ensure!(
+                now["spec"]["podCIDR"] == known["spec"]["podCIDR"],
+                "the pod CIDR changed: {}",
+                now["spec"]
+            );
             node_is_ready(&kubectl, &worker)
         })?;
-        eventually("its pods are ready", PATIENCE, || {
+        eventually("its pods are ready", TIMEOUT, || {
             let ready = "jsonpath={.items[*].status.conditions[?(@.type==\"Ready\")].status}";
             let ready = kubectl.ok(&["get", "pods", "-o", ready])?;
             ensure!(ready == "True True", "{ready}");
@@ -196,11 +204,11 @@ fn a_node_is_deleted() -> Result<()> {
         });
         cluster.signal(&worker, "CONT")?;
         gone?;
-        eventually("the node is ready again", PATIENCE, || node_is_ready(&kubectl, &worker))?;
-        before.nothing_leaked(&cluster)?;
+        eventually("the node is ready again", TIMEOUT, || node_is_ready(&kubectl, &worker))?;
+        before.assert_no_leaks(&cluster)?;
     }
     delete_namespace(&kubectl, "stress-node")?;
-    before.nothing_leaked(&cluster)
+    before.assert_no_leaks(&cluster)
 }
 
 /// Duration of the crash loop in an acceptance run.
@@ -215,8 +223,8 @@ const GROWTH_KIB_MAX: u64 = 16 << 10;
 fn crash_loop() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let before = Holdings::of(&cluster, "stress-crash")?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stress-crash")?;
+    let before = PodResources::of(&cluster, "stress-crash")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stress-crash")?;
     let worker = cluster.workers()?.remove(0);
     let crashing = pod("crashing", &image, "echo I crash; exit 3", &json!({"nodeName": worker}));
     let status = || -> Result<Value> {
@@ -228,18 +236,18 @@ fn crash_loop() -> Result<()> {
         &["10s", "20s", "40s"]
     };
     let mut memory = 0;
-    beside(&cluster, || {
+    with_latency_probe(&cluster, || {
         // Create the pod only after the idle baseline has been measured, or the first short backoffs would be
         // missed.
         kubectl.apply(&crashing.to_string())?;
         let started = Instant::now();
         for delay in expected {
-            let said = format!("back-off {delay} restarting failed container=c");
-            eventually(&said, Duration::from_secs(400), || {
+            let output = format!("back-off {delay} restarting failed container=c");
+            eventually(&output, Duration::from_secs(400), || {
                 let waiting = status()?["state"]["waiting"].clone();
                 ensure!(waiting["reason"] == "CrashLoopBackOff", "{waiting}");
                 let message = waiting["message"].as_str().unwrap_or_default();
-                ensure!(message.starts_with(&said), "{message}");
+                ensure!(message.starts_with(&output), "{message}");
                 Ok(())
             })?;
             if memory == 0 {
@@ -248,7 +256,7 @@ fn crash_loop() -> Result<()> {
         }
         while is_acceptance() && started.elapsed() < CRASHING {
             std::thread::sleep(Duration::from_secs(1));
-            go_on()?;
+            check_interrupt()?;
         }
         Ok(())
     })?;
@@ -263,29 +271,32 @@ fn crash_loop() -> Result<()> {
     } else {
         ensure!(restarts >= 3, "{restarts} restarts");
     }
-    ensure!(kubectl.ok(&["logs", "crashing", "--previous"])? == "I crash\n", "unexpected log of the previous container");
-    kept_of_crashes(&cluster, &kubectl, &worker)?;
+    ensure!(
+        kubectl.ok(&["logs", "crashing", "--previous"])? == "I crash\n",
+        "unexpected log of the previous container"
+    );
+    check_dead_containers_are_pruned(&cluster, &kubectl, &worker)?;
     delete_namespace(&kubectl, "stress-crash")?;
-    before.nothing_leaked(&cluster)
+    before.assert_no_leaks(&cluster)
 }
 
 /// Checks that at most two containers remain, each with one log and one termination message.
-fn kept_of_crashes(cluster: &Cluster, kubectl: &Kubectl, worker: &str) -> Result<()> {
+fn check_dead_containers_are_pruned(cluster: &Cluster, kubectl: &Kubectl, worker: &str) -> Result<()> {
     let uid = kubectl.ok(&["get", "pod", "crashing", "-o", "jsonpath={.metadata.uid}"])?;
-    let socket = cluster.run_folder(worker)?.join("containerd.sock").display().to_string();
+    let socket = cluster.run_dir(worker)?.join("containerd.sock").display().to_string();
     let filter =
         format!("labels.\"io.kubernetes.pod.uid\"=={uid},labels.\"io.cri-containerd.kind\"==container");
-    let own = cluster.worker_folder(worker).join("pods").join(&uid).join("containers/c");
+    let own = cluster.worker_dir(worker).join("pods").join(&uid).join("containers/c");
     let logs = format!("/var/log/pods/stress-crash_crashing_{uid}/c");
-    eventually("at most two containers remain", PATIENCE, || {
+    eventually("at most two containers remain", TIMEOUT, || {
         let listed = Command::new("ctr")
             .args(["--address", &socket, "--namespace", "k8s.io", "containers", "list", "--quiet", &filter])
             .output()?;
         let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
         ensure!((1..=2).contains(&listed.lines().count()), "containers: {listed}");
-        for folder in [own.as_path(), Path::new(&logs)] {
-            let files = std::fs::read_dir(folder)?.count();
-            ensure!((1..=2).contains(&files), "{} has {files} files", folder.display());
+        for dir in [own.as_path(), Path::new(&logs)] {
+            let files = std::fs::read_dir(dir)?.count();
+            ensure!((1..=2).contains(&files), "{} has {files} files", dir.display());
         }
         Ok(())
     })

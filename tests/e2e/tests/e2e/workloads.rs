@@ -4,16 +4,19 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Kubectl, Scenario, eventually};
 use serde_json::{Value, json};
 
-use crate::controllers::{PATIENCE, becomes, get, has_event, object, template};
-use crate::shared;
-use crate::walk::{in_namespace, server};
+use crate::fixtures::{
+    TIMEOUT, create_namespace, get, object, server, shared, template, wait_for_event, wait_for_value,
+};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "workloads::daemon_set_rolling_update_and_surge", run: daemon_set },
-    Scenario { name: "workloads::stateful_set_partitioned_update", run: stateful_set },
+    Scenario {
+        name: "workloads::daemon_set_rolling_update_and_surge",
+        run: daemon_set_rolling_update_and_surge,
+    },
+    Scenario { name: "workloads::stateful_set_partitioned_update", run: stateful_set_partitioned_update },
     Scenario { name: "workloads::job_policies", run: job_policies },
     Scenario { name: "workloads::preemption", run: preemption },
-    Scenario { name: "workloads::drain_and_uncordon", run: drain },
+    Scenario { name: "workloads::drain_and_uncordon", run: drain_and_uncordon },
 ];
 
 /// Returns a pod template whose pods become ready once `/tmp/go` exists.
@@ -36,10 +39,10 @@ fn waiting(kubectl: &Kubectl) -> Result<Vec<String>> {
     Ok(pods.filter_map(|pod| pod["metadata"]["name"].as_str().map(str::to_owned)).collect())
 }
 
-fn daemon_set() -> Result<()> {
+fn daemon_set_rolling_update_and_surge() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "daemons")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "daemons")?;
     let nodes = cluster.workers()?.len();
     let spec = |strategy: Value, pods: Value| {
         json!({
@@ -54,12 +57,12 @@ fn daemon_set() -> Result<()> {
     rolled()?;
     apply(spec(one_by_one, template(&image, "sleep 3601", &json!({}))))?;
     rolled()?;
-    becomes(&kubectl, &["ds", "agent"], ".status.numberAvailable", &nodes.to_string())?;
+    wait_for_value(&kubectl, &["ds", "agent"], ".status.numberAvailable", &nodes.to_string())?;
     // A surge keeps the old pod until its replacement on the same node is ready.
     apply(spec(json!({"maxUnavailable": 0, "maxSurge": 1}), gated(&image)))?;
     let mut released = Vec::new();
     for updated in 1..=nodes {
-        let new = eventually("a new pod is waiting for readiness", PATIENCE, || {
+        let new = eventually("a new pod is waiting for readiness", TIMEOUT, || {
             let mut waiting = waiting(&kubectl)?;
             waiting.retain(|pod| !released.contains(pod));
             waiting.pop().context("no unready pod")
@@ -67,17 +70,17 @@ fn daemon_set() -> Result<()> {
         let available = get(&kubectl, &["ds", "agent"], ".status.numberAvailable")?;
         ensure!(available == nodes.to_string(), "{available} available while {new} is not");
         kubectl.ok(&["exec", &new, "--", "touch", "/tmp/go"])?;
-        becomes(&kubectl, &["ds", "agent"], ".status.updatedNumberScheduled", &updated.to_string())?;
+        wait_for_value(&kubectl, &["ds", "agent"], ".status.updatedNumberScheduled", &updated.to_string())?;
         released.push(new);
     }
     rolled()?;
     kubectl.ok(&["delete", "namespace", "daemons", "--wait=false"]).map(|_| ())
 }
 
-fn stateful_set() -> Result<()> {
+fn stateful_set_partitioned_update() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "ordinals")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "ordinals")?;
     let apply = |pods: Value, partition: u32| {
         let spec = json!({
             "serviceName": "db", "replicas": 3, "podManagementPolicy": "Parallel", "template": pods,
@@ -88,20 +91,20 @@ fn stateful_set() -> Result<()> {
     };
     // With the Parallel policy, no pod waits for its predecessor to become ready.
     apply(gated(&image), 0)?;
-    becomes(&kubectl, &["pods"], ".items[*].metadata.name", "db-0 db-1 db-2")?;
+    wait_for_value(&kubectl, &["pods"], ".items[*].metadata.name", "db-0 db-1 db-2")?;
     let second = template(&image, "sleep 3601", &json!({}));
     apply(second.clone(), 2)?;
     let commands = ".items[*].spec.containers[0].command[2]";
-    becomes(&kubectl, &["pods"], commands, "sleep 3600 sleep 3600 sleep 3601")?;
-    becomes(&kubectl, &["sts", "db"], ".status.updatedReplicas", "1")?;
+    wait_for_value(&kubectl, &["pods"], commands, "sleep 3600 sleep 3600 sleep 3601")?;
+    wait_for_value(&kubectl, &["sts", "db"], ".status.updatedReplicas", "1")?;
     apply(second.clone(), 0)?;
     kubectl.ok(&["rollout", "status", "statefulset/db", "--timeout=120s"])?;
-    becomes(&kubectl, &["pods"], commands, "sleep 3601 sleep 3601 sleep 3601")?;
+    wait_for_value(&kubectl, &["pods"], commands, "sleep 3601 sleep 3601 sleep 3601")?;
     // A recreated StatefulSet adopts the orphaned pods without restarting them.
     let pods = get(&kubectl, &["pods"], ".items[*].metadata.uid")?;
     kubectl.ok(&["delete", "statefulset", "db", "--cascade=orphan"])?;
     apply(second, 0)?;
-    becomes(&kubectl, &["sts", "db"], ".status.updatedReplicas", "3")?;
+    wait_for_value(&kubectl, &["sts", "db"], ".status.updatedReplicas", "3")?;
     ensure!(get(&kubectl, &["pods"], ".items[*].metadata.uid")? == pods, "the pods were replaced");
     kubectl.ok(&["delete", "namespace", "ordinals", "--wait=false"]).map(|_| ())
 }
@@ -109,7 +112,7 @@ fn stateful_set() -> Result<()> {
 fn job_policies() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "policies")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "policies")?;
     let never = json!({"restartPolicy": "Never"});
     let indexed = |name: &str, script: &str, more: Value| {
         let mut spec = json!({"completions": 3, "parallelism": 3, "completionMode": "Indexed"});
@@ -140,23 +143,23 @@ fn job_policies() -> Result<()> {
         "spec": {"template": template(&image, "sleep 3600", &never)},
     });
     kubectl.apply(&running.to_string())?;
-    becomes(&kubectl, &["cronjob", "tick"], ".status.active[*].name", "before")?;
+    wait_for_value(&kubectl, &["cronjob", "tick"], ".status.active[*].name", "before")?;
     kubectl.ok(&["patch", "cronjob", "tick", "-p", r#"{"spec":{"suspend":false}}"#])?;
-    has_event(&kubectl, "CronJob", "JobAlreadyActive")?;
+    wait_for_event(&kubectl, "CronJob", "JobAlreadyActive")?;
     kubectl.ok(&["patch", "cronjob", "tick", "-p", r#"{"spec":{"concurrencyPolicy":"Replace"}}"#])?;
     kubectl.ok(&["wait", "--for=delete", "job/before", "--timeout=60s"])?;
-    eventually("a new Job replaces the active one", PATIENCE, || {
+    eventually("a new Job replaces the active one", TIMEOUT, || {
         let active = get(&kubectl, &["cronjob", "tick"], ".status.active[*].name")?;
         ensure!(active.starts_with("tick-"), "{active:?}");
         Ok(())
     })?;
 
     kubectl.ok(&["wait", "--for=condition=Failed", "job/by-index", "--timeout=120s"])?;
-    becomes(&kubectl, &["job", "by-index"], ".status.failedIndexes", "1")?;
-    becomes(&kubectl, &["job", "by-index"], ".status.completedIndexes", "0,2")?;
+    wait_for_value(&kubectl, &["job", "by-index"], ".status.failedIndexes", "1")?;
+    wait_for_value(&kubectl, &["job", "by-index"], ".status.completedIndexes", "0,2")?;
     kubectl.ok(&["wait", "--for=condition=Complete", "job/enough", "--timeout=120s"])?;
     let reason = ".status.conditions[?(@.type==\"Complete\")].reason";
-    becomes(&kubectl, &["job", "enough"], reason, "SuccessPolicy")?;
+    wait_for_value(&kubectl, &["job", "enough"], reason, "SuccessPolicy")?;
     kubectl.ok(&["delete", "namespace", "policies", "--wait=false"]).map(|_| ())
 }
 
@@ -164,7 +167,7 @@ fn preemption() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let all = cluster.kubectl()?;
-    let kubectl = in_namespace(&all, "preempted")?;
+    let kubectl = create_namespace(&all, "preempted")?;
     let class = json!({
         "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "e2e-first"}, "value": 1000,
     });
@@ -175,31 +178,37 @@ fn preemption() -> Result<()> {
     let set =
         json!({"selector": {"matchLabels": {"app": "a"}}, "template": template(&image, "sleep 3600", &more)});
     kubectl.apply(&object("apps/v1", "ReplicaSet", "usual", set))?;
-    becomes(&kubectl, &["rs", "usual"], ".status.readyReplicas", "1")?;
+    wait_for_value(&kubectl, &["rs", "usual"], ".status.readyReplicas", "1")?;
     // Anti-affinity forces preemption of the ReplicaSet's pod, whose replacement then stays pending.
-    let apart =
+    let isolated =
         json!([{"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "a"}}}]);
-    more["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}});
+    more["affinity"] =
+        json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": isolated}});
     more["priorityClassName"] = json!("e2e-first");
     let pod = template(&image, "sleep 3600", &more)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "urgent", pod))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/urgent", "--timeout=120s"])?;
-    becomes(&kubectl, &["pods", "--selector=app=a"], ".items[*].status.phase", "Pending")?;
-    becomes(&kubectl, &["events", "--field-selector=reason=Preempted"], ".items[*].reason", "Preempted")?;
+    wait_for_value(&kubectl, &["pods", "--selector=app=a"], ".items[*].status.phase", "Pending")?;
+    wait_for_value(
+        &kubectl,
+        &["events", "--field-selector=reason=Preempted"],
+        ".items[*].reason",
+        "Preempted",
+    )?;
     all.ok(&["delete", "priorityclass", "e2e-first"])?;
     kubectl.ok(&["delete", "namespace", "preempted", "--wait=false"]).map(|_| ())
 }
 
-fn drain() -> Result<()> {
+fn drain_and_uncordon() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let all = cluster.kubectl()?;
-    let kubectl = in_namespace(&all, "drained")?;
+    let kubectl = create_namespace(&all, "drained")?;
     kubectl.apply(&server("leaving", &image, 2))?;
     kubectl.ok(&["expose", "deployment", "leaving", "--port=80", "--target-port=8080"])?;
     kubectl.ok(&["rollout", "status", "deployment/leaving", "--timeout=120s"])?;
     let node = get(&kubectl, &["pods"], ".items[0].spec.nodeName")?;
-    let outcome = taken_out(&kubectl, &node);
+    let outcome = drain_and_taint(&kubectl, &node);
     // Restore the node even on failure, because later scenarios need it.
     all.ok(&["uncordon", &node])?;
     all.run(&["taint", "node", &node, "e2e-"])?;
@@ -207,23 +216,23 @@ fn drain() -> Result<()> {
     let usable = get(&all, &["node", &node], ".spec")?;
     ensure!(!usable.contains("unschedulable") && !usable.contains("e2e"), "{usable}");
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/picky", "--timeout=120s"])?;
-    let page = eventually("the API server reaches the Service", PATIENCE, || {
+    let page = eventually("the API server reaches the Service", TIMEOUT, || {
         kubectl.ok(&["get", "--raw", "/api/v1/namespaces/drained/services/leaving:80/proxy/"])
     })?;
     ensure!(page.trim() == "busybox:1", "{page}");
     kubectl.ok(&["delete", "namespace", "drained", "--wait=false"]).map(|_| ())
 }
 
-fn taken_out(kubectl: &Kubectl, node: &str) -> Result<()> {
+fn drain_and_taint(kubectl: &Kubectl, node: &str) -> Result<()> {
     let drained = kubectl.ok(&["drain", node, "--pod-selector=app=leaving", "--timeout=120s"])?;
     ensure!(drained.contains("drained"), "{drained}");
-    eventually("the pods run elsewhere", PATIENCE, || {
+    eventually("the pods run elsewhere", TIMEOUT, || {
         let places = get(kubectl, &["pods"], ".items[*].spec.nodeName")?;
         let ready = get(kubectl, &["deployment", "leaving"], ".status.readyReplicas")?;
         ensure!(!places.split(' ').any(|place| place == node) && ready == "2", "{ready} ready on {places}");
         Ok(())
     })?;
-    becomes(kubectl, &["node", node], ".spec.taints[*].key", "node.kubernetes.io/unschedulable")?;
+    wait_for_value(kubectl, &["node", node], ".spec.taints[*].key", "node.kubernetes.io/unschedulable")?;
     kubectl.ok(&["uncordon", node])?;
     kubectl.ok(&["taint", "node", node, "e2e=busy:NoSchedule"])?;
     let labels = kubectl.json(&["get", "node", node])?["metadata"]["labels"].clone();
@@ -232,7 +241,7 @@ fn taken_out(kubectl: &Kubectl, node: &str) -> Result<()> {
     let here = json!({"nodeSelector": {"kubernetes.io/hostname": host}});
     let pod = template(&image, "sleep 3600", &here)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "picky", pod))?;
-    has_event(kubectl, "Pod", "FailedScheduling")?;
+    wait_for_event(kubectl, "Pod", "FailedScheduling")?;
     let condition = ".status.conditions[?(@.type==\"PodScheduled\")].message";
     let message = get(kubectl, &["pod", "picky"], condition)?;
     ensure!(message.contains("untolerated taint"), "{message}");

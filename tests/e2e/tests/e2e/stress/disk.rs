@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::image::Image;
-use e2e::latency::beside;
-use e2e::{Cluster, Holdings, eventually, is_acceptance, note};
+use e2e::disk_image::DiskImage;
+use e2e::latency::with_latency_probe;
+use e2e::{Cluster, PodResources, eventually, is_acceptance, note};
 use serde_json::json;
 
-use super::{PATIENCE, containers, delete_namespace, node_is_ready, pod};
-use crate::walk::in_namespace;
+use super::{TIMEOUT, containers, delete_namespace, node_is_ready, pod};
+use crate::fixtures::create_namespace;
 
 const WORKER_BYTES: u64 = 512 << 20;
 /// Less than the free space that the store reserves.
@@ -24,10 +24,10 @@ const FULL: Duration = Duration::from_secs(60);
 /// A cluster with a dedicated file system mounted inside its directory. On drop, the file system is unmounted
 /// after the cluster stops and before its directory is deleted.
 pub(super) struct OnImage {
-    image: Image,
+    image: DiskImage,
     pub(super) cluster: Arc<Cluster>,
     // Deletes the directories on drop.
-    _folders: [tempfile::TempDir; 2],
+    _dirs: [tempfile::TempDir; 2],
 }
 
 impl OnImage {
@@ -37,12 +37,12 @@ impl OnImage {
 
     /// Like [`OnImage::up`], but places the image file under `disk`.
     pub(super) fn up_with(disk: &Path, mounted_at: &str, bytes: u64, flags: &[&str]) -> Result<OnImage> {
-        let folder = |parent: &Path| tempfile::Builder::new().prefix("xebec-disk-").tempdir_in(parent);
-        let folders = [folder(&std::env::temp_dir())?, folder(disk)?];
-        let dir = folders[0].path().join("cluster");
-        let image = Image::at(folders[1].path().join("disk.ext4"), dir.join(mounted_at), bytes)?;
+        let dir = |parent: &Path| tempfile::Builder::new().prefix("xebec-disk-").tempdir_in(parent);
+        let dirs = [dir(&std::env::temp_dir())?, dir(disk)?];
+        let dir = dirs[0].path().join("cluster");
+        let image = DiskImage::at(dirs[1].path().join("disk.ext4"), dir.join(mounted_at), bytes)?;
         let cluster = Arc::new(Cluster::up_in(&dir, flags, None)?);
-        Ok(OnImage { image, cluster, _folders: folders })
+        Ok(OnImage { image, cluster, _dirs: dirs })
     }
 }
 
@@ -54,12 +54,12 @@ impl Drop for OnImage {
 }
 
 /// Running pods are unaffected. New pods report the error and start once space is freed.
-pub(super) fn of_a_worker() -> Result<()> {
+pub(super) fn worker_disk_is_full() -> Result<()> {
     let own = OnImage::up("workers/worker-1", WORKER_BYTES, &["--masters", "1", "--workers", "1"])?;
     let cluster = &own.cluster;
     let image = cluster.registry()?;
-    let before = Holdings::of(cluster, "stress-disk")?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stress-disk")?;
+    let before = PodResources::of(cluster, "stress-disk")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stress-disk")?;
     let scratch = |name: &str| {
         let mut pod = pod(name, &image, "sleep 3600", &json!({"volumes": [{"name": "s", "emptyDir": {}}]}));
         pod["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "s", "mountPath": "/s"}]);
@@ -68,17 +68,17 @@ pub(super) fn of_a_worker() -> Result<()> {
     kubectl.apply(&scratch("old"))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/old", "--timeout=120s"])?;
     let running = containers(&kubectl)?;
-    beside(cluster, || {
+    with_latency_probe(cluster, || {
         own.image.fill(0)?;
         kubectl.apply(&scratch("new"))?;
-        let why = eventually("the new pod reports ENOSPC", PATIENCE, || {
+        let why = eventually("the new pod reports ENOSPC", TIMEOUT, || {
             let events = ["get", "events", "--field-selector=involvedObject.name=new,type=Warning"];
             let events = kubectl.ok(&[&events[..], &["-o", "jsonpath={.items[*].message}"]].concat())?;
             ensure!(events.to_lowercase().contains("no space left on device"), "{events}");
             Ok(events)
         })?;
-        let refused = kubectl.run(&["exec", "old", "--", "sh", "-c", "echo x >/s/x"])?.refused()?;
-        ensure!(refused.contains("No space left on device"), "{refused}");
+        let rejected = kubectl.run(&["exec", "old", "--", "sh", "-c", "echo x >/s/x"])?.rejected()?;
+        ensure!(rejected.contains("No space left on device"), "{rejected}");
         ensure!(kubectl.ok(&["exec", "old", "--", "cat", "/etc/release"])? == "busybox:1\n", "exec");
         node_is_ready(&kubectl, "worker-1")?;
         if is_acceptance() {
@@ -94,29 +94,29 @@ pub(super) fn of_a_worker() -> Result<()> {
     let now = containers(&kubectl)?;
     ensure!(now.get("old") == running.get("old"), "{running:?} became {now:?}");
     delete_namespace(&kubectl, "stress-disk")?;
-    before.nothing_leaked(cluster)
+    before.assert_no_leaks(cluster)
 }
 
 /// Writes that add data are rejected before the disk is completely full. Reads and deletes keep working, and
 /// writes resume once space is freed.
-pub(super) fn of_the_masters() -> Result<()> {
+pub(super) fn master_disk_is_full() -> Result<()> {
     let own = OnImage::up("masters", 2 << 30, &["--masters", "3", "--workers", "0"])?;
     let cluster = &own.cluster;
     let kubectl = cluster.kubectl()?;
     for number in 0..5 {
         kubectl.ok(&["create", "configmap", &format!("kept-{number}"), "--from-literal=a=b"])?;
     }
-    beside(cluster, || {
+    with_latency_probe(cluster, || {
         own.image.fill(LEFT_BYTES)?;
         let mut added = Vec::new();
         eventually("creates are rejected", SEEN, || {
             let name = format!("added-{}", added.len());
-            let said = kubectl.run(&["create", "configmap", &name])?;
-            if said.code == 0 {
+            let output = kubectl.run(&["create", "configmap", &name])?;
+            if output.code == 0 {
                 added.push(name);
             }
-            let said = said.refused()?;
-            ensure!(said.contains("the store is full, delete something first"), "{said}");
+            let output = output.rejected()?;
+            ensure!(output.contains("the store is full, delete something first"), "{output}");
             Ok(())
         })?;
         for master in cluster.masters()? {
@@ -135,7 +135,7 @@ pub(super) fn of_the_masters() -> Result<()> {
         Ok(())
     })?;
     for master in cluster.masters()? {
-        cluster.wait_ready(&master, PATIENCE)?;
+        cluster.wait_ready(&master, TIMEOUT)?;
         let log = std::fs::read_to_string(cluster.dir().join("logs").join(format!("{master}.log")))?;
         ensure!(!log.contains("panicked"), "{master} panicked:\n{log}");
     }

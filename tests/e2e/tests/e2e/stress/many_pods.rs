@@ -4,14 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use e2e::latency::beside;
-use e2e::{Holdings, eventually, is_acceptance, note, rounds};
+use e2e::latency::with_latency_probe;
+use e2e::{PodResources, eventually, is_acceptance, note, rounds};
 use serde_json::{Value, json};
 
 use super::disk::OnImage;
-use super::{PATIENCE, containers, delete_namespace, pod, run};
-use crate::shared;
-use crate::walk::in_namespace;
+use super::{TIMEOUT, containers, delete_namespace, pod, run};
+use crate::fixtures::{create_namespace, shared};
 
 /// Size of the workers' memory-backed disk.
 const DISK_BYTES: u64 = 2 << 30;
@@ -19,43 +18,43 @@ const DISK_BYTES: u64 = 2 << 30;
 /// A cluster that approximates separate machines on one host. The workers get a memory-backed disk and all
 /// CPUs but one, which is reserved for the masters and the latency probe. The measurement then reflects the
 /// load on the API server rather than on the host.
-struct Apart {
+struct IsolatedCluster {
     on_image: OnImage,
     /// The workers' CPU list.
     others: String,
 }
 
-impl Apart {
-    fn up() -> Result<Apart> {
+impl IsolatedCluster {
+    fn up() -> Result<IsolatedCluster> {
         let (own, others) = share(&std::fs::read_to_string("/proc/interrupts")?)?;
         let flags = ["--masters", "3", "--workers", "3"];
         let on_image = OnImage::up_with(Path::new("/dev/shm"), "workers", DISK_BYTES, &flags)?;
         let cluster = &on_image.cluster;
         for master in cluster.masters()? {
-            keep_on(&own, cluster.pid(&master)?)?;
+            pin(&own, cluster.pid(&master)?)?;
         }
         for worker in cluster.workers()? {
-            let containerd = std::fs::read_to_string(cluster.run_folder(&worker)?.join("containerd.pid"))?;
+            let containerd = std::fs::read_to_string(cluster.run_dir(&worker)?.join("containerd.pid"))?;
             for pid in [cluster.pid(&worker)?, containerd.trim().parse()?] {
-                keep_on(&others, pid)?;
-                give_way(pid)?;
+                pin(&others, pid)?;
+                set_idle_priority(pid)?;
             }
         }
-        keep_on(&own, std::process::id())?;
-        Ok(Apart { on_image, others })
+        pin(&own, std::process::id())?;
+        Ok(IsolatedCluster { on_image, others })
     }
 
     /// Moves processes that the scenario starts from now on to the workers' CPUs. Starting kubectl costs more
     /// CPU time than ten API requests.
-    fn step_aside(&self) -> Result<()> {
+    fn move_to_worker_cpus(&self) -> Result<()> {
         run("taskset", &["--cpu-list", "--pid", &self.others, &std::process::id().to_string()]).map(|_| ())
     }
 }
 
-impl Drop for Apart {
+impl Drop for IsolatedCluster {
     fn drop(&mut self) {
         // taskset ignores CPUs that do not exist.
-        let _ = keep_on("0-1023", std::process::id());
+        let _ = pin("0-1023", std::process::id());
     }
 }
 
@@ -74,31 +73,31 @@ fn share(interrupts: &str) -> Result<(String, String)> {
         }
     }
     ensure!(calls.len() > 1, "this scenario requires at least two CPUs");
-    let own = (0..calls.len()).max_by_key(|processor| calls[*processor]).unwrap_or(0);
+    let own = (0..calls.len()).max_by_key(|cpu| calls[*cpu]).unwrap_or(0);
     let others: Vec<String> =
         (0..calls.len()).filter(|other| *other != own).map(|other| other.to_string()).collect();
     Ok((own.to_string(), others.join(",")))
 }
 
 /// Pins all threads of a process, and its future children, to `cpus`.
-fn keep_on(processors: &str, pid: u32) -> Result<()> {
-    run("taskset", &["--all-tasks", "--cpu-list", "--pid", processors, &pid.to_string()]).map(|_| ())
+fn pin(cpus: &str, pid: u32) -> Result<()> {
+    run("taskset", &["--all-tasks", "--cpu-list", "--pid", cpus, &pid.to_string()]).map(|_| ())
 }
 
 /// Puts a process and its future children under `SCHED_IDLE`. Starting hundreds of pods also wakes many
 /// kernel threads, which prefer an idle CPU and would otherwise always pick the masters'. A CPU that runs
 /// only `SCHED_IDLE` tasks counts as idle too.
-fn give_way(pid: u32) -> Result<()> {
+fn set_idle_priority(pid: u32) -> Result<()> {
     run("chrt", &["--all-tasks", "--idle", "--pid", "0", &pid.to_string()]).map(|_| ())
 }
 
 /// All pods eventually run, even if they exceed the nodes' combined capacity.
 pub(super) fn at_once() -> Result<()> {
-    let apart = if is_acceptance() { Some(Apart::up()?) } else { None };
-    let cluster = apart.as_ref().map_or_else(shared, |apart| Ok(apart.on_image.cluster.clone()))?;
+    let isolated = if is_acceptance() { Some(IsolatedCluster::up()?) } else { None };
+    let cluster = isolated.as_ref().map_or_else(shared, |isolated| Ok(isolated.on_image.cluster.clone()))?;
     let image = cluster.registry()?;
-    let before = Holdings::of(&cluster, "stress-many")?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stress-many")?;
+    let before = PodResources::of(&cluster, "stress-many")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stress-many")?;
     // Pull the image on every node first.
     for worker in cluster.workers()? {
         let first = json!({"restartPolicy": "Never", "nodeName": worker});
@@ -111,7 +110,7 @@ pub(super) fn at_once() -> Result<()> {
         ensure!(left == 0, "{left} pods have not succeeded");
         Ok(())
     };
-    eventually("every node has the image", PATIENCE, all_are_done)?;
+    eventually("every node has the image", TIMEOUT, all_are_done)?;
     let count = rounds(60, 500);
     let one = pod("", &image, "sleep 3", &json!({"restartPolicy": "Never"}));
     let pods = (0..count).map(|number| {
@@ -120,11 +119,11 @@ pub(super) fn at_once() -> Result<()> {
         one
     });
     let list = json!({"apiVersion": "v1", "kind": "List", "items": pods.collect::<Vec<Value>>()});
-    let (created, ran) = beside(&cluster, || {
+    let (created, ran) = with_latency_probe(&cluster, || {
         let started = Instant::now();
         kubectl.run_with_input(&["create", "-f", "-"], &list.to_string())?.ok()?;
         let created = started.elapsed();
-        apart.as_ref().map_or(Ok(()), Apart::step_aside)?;
+        isolated.as_ref().map_or(Ok(()), IsolatedCluster::move_to_worker_cpus)?;
         let (bound, pause) = if is_acceptance() { (900, 10) } else { (180, 1) };
         eventually("all pods succeed", Duration::from_secs(bound), || {
             std::thread::sleep(Duration::from_secs(pause));
@@ -135,7 +134,7 @@ pub(super) fn at_once() -> Result<()> {
     let restarted = containers(&kubectl)?.values().filter(|(_, restarts)| *restarts > 0).count();
     ensure!(restarted == 0, "{restarted} containers restarted");
     delete_namespace(&kubectl, "stress-many")?;
-    before.nothing_leaked(&cluster)?;
+    before.assert_no_leaks(&cluster)?;
     note(format!(
         "{count} pods created in {:.1} s, all done after {:.1} s",
         created.as_secs_f64(),

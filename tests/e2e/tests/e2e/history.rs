@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::cluster::xebec;
+use e2e::binary::xebec;
 use e2e::{Cluster, Output, Scenario, eventually};
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "history::etcd_api_of_a_master", run: etcd_api_of_a_master },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts three masters that also serve the etcd API.
 fn cluster() -> Result<Cluster> {
@@ -72,11 +72,11 @@ fn objects() -> Result<()> {
     ensure!(deleted.code == 1 && deleted.out.contains("-kind: ConfigMap"), "{}", deleted.out);
     let never = admin.run(&["diff", "configmap", "never", "--from", second])?;
     ensure!(never.code == 2, "{} {}", never.code, never.err);
-    who_may(&cluster, &admin)
+    check_authorization(&cluster, &admin)
 }
 
 /// Reading an object's history requires permission to read the object now.
-fn who_may(cluster: &Cluster, admin: &Cli) -> Result<()> {
+fn check_authorization(cluster: &Cluster, admin: &Cli) -> Result<()> {
     let kubectl = cluster.kubectl()?;
     let reader = Cli { kubeconfig: cluster.dir().join("reader.kubeconfig").display().to_string() };
     std::fs::copy(&admin.kubeconfig, &reader.kubeconfig)?;
@@ -87,15 +87,15 @@ fn who_may(cluster: &Cluster, admin: &Cli) -> Result<()> {
     own(&["config", "set-context", "--current", "--user", "reader"])?;
     kubectl.ok(&["create", "secret", "generic", "s", "--from-literal=k=1"])?;
 
-    let refused = reader.run(&["history", "configmap", "a"])?;
-    ensure!(refused.code == 1 && refused.err.contains("(Forbidden)"), "{} {}", refused.code, refused.err);
+    let rejected = reader.run(&["history", "configmap", "a"])?;
+    ensure!(rejected.code == 1 && rejected.err.contains("(Forbidden)"), "{} {}", rejected.code, rejected.err);
     let view = "--clusterrole=view";
     kubectl.ok(&["create", "rolebinding", "reader", view, "--serviceaccount=default:reader"])?;
-    eventually("the RoleBinding takes effect", PATIENCE, || reader.run(&["history", "configmap", "a"])?.ok())?;
+    eventually("the RoleBinding takes effect", TIMEOUT, || reader.run(&["history", "configmap", "a"])?.ok())?;
     for args in [["history", "secret", "s"], ["get", "secret", "s"]] {
-        let refused =
+        let rejected =
             reader.run(&[&args[..], if args[0] == "get" { &["--at", "0s"] } else { &[] }].concat())?;
-        ensure!(refused.code == 1 && refused.err.contains("(Forbidden)"), "{args:?}: {}", refused.err);
+        ensure!(rejected.code == 1 && rejected.err.contains("(Forbidden)"), "{args:?}: {}", rejected.err);
     }
     ensure!(admin.changes("secret", "s")?.len() == 1);
     Ok(())
@@ -123,20 +123,20 @@ fn etcd_api_of_a_master() -> Result<()> {
     ensure!(ask(&["get", key, "--at-revision", revision], "etcd-client")?.ok()?.contains("\"k\":\"1\""));
     ensure!(ask(&["get", key], "etcd-client")?.code == 1, "the deleted key is still readable");
     // The Kubernetes admin certificate grants no access to the store.
-    let refused = ask(&["get", key, "--at-revision", revision], "admin")?;
-    ensure!(refused.code == 1 && !refused.out.contains("\"k\""), "{} {}", refused.code, refused.out);
+    let rejected = ask(&["get", key, "--at-revision", revision], "admin")?;
+    ensure!(rejected.code == 1 && !rejected.out.contains("\"k\""), "{} {}", rejected.code, rejected.out);
 
     // Masters adopt a new election timeout one at a time, each by re-executing in place.
     let pids = || cluster.masters()?.iter().map(|master| cluster.pid(master)).collect::<Result<Vec<_>>>();
     let before = pids()?;
-    let told = ask(&["profile", "--election", "400ms"], "etcd-client")?.ok()?;
-    ensure!(told.contains("400 ms"), "{told}");
-    eventually("all masters use the new election timeout", PATIENCE, || {
+    let received = ask(&["profile", "--election", "400ms"], "etcd-client")?.ok()?;
+    ensure!(received.contains("400 ms"), "{received}");
+    eventually("all masters use the new election timeout", TIMEOUT, || {
         let status = cluster.status()?;
         let members = status["members"].as_array().context("members")?;
         ensure!(members.iter().all(|member| member["electionMilliseconds"] == 400), "{status}");
         Ok(())
     })?;
     ensure!(pids()? == before, "a master exited");
-    eventually("the masters serve writes", PATIENCE, || kubectl.create_config_map("after"))
+    eventually("the masters serve writes", TIMEOUT, || kubectl.create_config_map("after"))
 }

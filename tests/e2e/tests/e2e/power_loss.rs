@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use e2e::image::Image;
+use e2e::disk_image::DiskImage;
 use e2e::{Cluster, Scenario, eventually, note, rounds};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "power_loss::acknowledged_writes_survive", run: everything_acknowledged },
-    Scenario { name: "power_loss::missing_fsync_is_detected", run: no_sync_is_caught },
+    Scenario { name: "power_loss::acknowledged_writes_survive", run: acknowledged_writes_survive },
+    Scenario { name: "power_loss::missing_fsync_is_detected", run: missing_fsync_is_detected },
 ];
 
 const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
@@ -27,26 +27,26 @@ const WRITERS_PER_MASTER: usize = 2;
 /// Duration of the write load before the power loss.
 const WRITING: Duration = Duration::from_secs(3);
 /// Timeout after which a writer gives up on a paused master.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The last acknowledged counter value and resourceVersion of each object.
 type Acknowledged = BTreeMap<String, (u64, u64)>;
 
-fn everything_acknowledged() -> Result<()> {
+fn acknowledged_writes_survive() -> Result<()> {
     let rounds = rounds(1, 5);
-    let objects = cut_power(rounds, None)?;
+    let objects = simulate_power_loss(rounds, None)?;
     note(format!("{rounds} power losses, {objects} acknowledged objects verified"));
     Ok(())
 }
 
 /// Proves that the test can fail, by turning `fdatasync` into a no-op.
-fn no_sync_is_caught() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (source, library) = (folder.path().join("nosync.c"), folder.path().join("nosync.so"));
+fn missing_fsync_is_detected() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (source, library) = (dir.path().join("nosync.c"), dir.path().join("nosync.so"));
     std::fs::write(&source, "int fdatasync(int fd) { (void)fd; return 0; }\n")?;
     let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
     ensure!(compiled.context("failed to start cc")?.success(), "failed to compile the preload library");
-    let Err(caught) = cut_power(1, Some(&library)) else {
+    let Err(caught) = simulate_power_loss(1, Some(&library)) else {
         bail!("no data was lost although fdatasync was disabled: the power loss simulation is ineffective");
     };
     let text = format!("{caught:#}");
@@ -56,9 +56,9 @@ fn no_sync_is_caught() -> Result<()> {
 }
 
 /// Simulates `rounds` power losses and returns the number of acknowledged objects verified.
-fn cut_power(rounds: usize, preload: Option<&Path>) -> Result<usize> {
-    let folder = tempfile::Builder::new().prefix("xebec-power-").tempdir()?;
-    let mut image = Image::create(folder.path(), "round-0")?;
+fn simulate_power_loss(rounds: usize, preload: Option<&Path>) -> Result<usize> {
+    let dir = tempfile::Builder::new().prefix("xebec-power-").tempdir()?;
+    let mut image = DiskImage::create(dir.path(), "round-0")?;
     let mut acknowledged = Acknowledged::new();
     for round in 0..rounds {
         let cluster = Arc::new(Cluster::up_in(&image.path().join("cluster"), &FLAGS, preload)?);
@@ -66,14 +66,14 @@ fn cut_power(rounds: usize, preload: Option<&Path>) -> Result<usize> {
         let before = acknowledged.len();
         let writing = Writing::start(&cluster, round)?;
         std::thread::sleep(WRITING);
-        eventually("a write is acknowledged", PATIENCE, || {
+        eventually("a write is acknowledged", TIMEOUT, || {
             ensure!(writing.count.load(Ordering::Relaxed) > 0, "no write was acknowledged");
             Ok(())
         })?;
         for master in MASTERS {
             cluster.pause(master)?;
         }
-        let cut = image.cut_power(&format!("round-{}", round + 1))?;
+        let cut = image.simulate_power_loss(&format!("round-{}", round + 1))?;
         // Kill the paused processes so that they acknowledge nothing after the disk was copied.
         for process in ["supervisor"].into_iter().chain(MASTERS) {
             cluster.signal(process, "KILL")?;
@@ -149,13 +149,15 @@ async fn write(
                 "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name},
                 "data": {"number": number.to_string()},
             });
-            let asked = cluster.request(master, method, &path, Some(&object));
-            let Ok(Ok((status, answer))) = tokio::time::timeout(PATIENCE, asked).await else { return Ok(()) };
+            let request = cluster.request(master, method, &path, Some(&object));
+            let Ok(Ok((status, response))) = tokio::time::timeout(TIMEOUT, request).await else {
+                return Ok(());
+            };
             if matches!(status, StatusCode::OK | StatusCode::CREATED) {
-                acknowledged.insert(name.clone(), (number, version_of(&answer)?));
+                acknowledged.insert(name.clone(), (number, version_of(&response)?));
                 count.fetch_add(1, Ordering::Relaxed);
             } else {
-                ensure!(status.is_server_error(), "{name}: {status} {answer}");
+                ensure!(status.is_server_error(), "{name}: {status} {response}");
                 return Ok(());
             }
         }

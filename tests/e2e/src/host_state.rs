@@ -43,13 +43,13 @@ const UNITS: [&str; 6] = [".slice", ".scope", ".service", ".socket", ".mount", "
 
 /// Host state as sets of lines, keyed by category.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Picture {
+pub struct HostState {
     parts: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
 /// Captures processes, mounts, namespaces, links, addresses, routes, rules, firewall rules, sysctls, cgroups
 /// and the directories that container tooling writes to.
-pub fn picture() -> Picture {
+pub fn snapshot() -> HostState {
     let mut parts = BTreeMap::new();
     let mut command = |name, program: &str, args: &[&str]| {
         let output = Command::new(program).args(args).output();
@@ -66,8 +66,8 @@ pub fn picture() -> Picture {
     command("rules", "ip", &["rule"]);
     command("nftables", "nft", &["list", "ruleset"]);
     command("iptables", "iptables-save", &[]);
-    let folders = [std::env::temp_dir().join("xebec-").display().to_string(), "/run/xebec/".to_owned()];
-    let ours = processes(&PROGRAMS, &folders, "/xebec-");
+    let dirs = [std::env::temp_dir().join("xebec-").display().to_string(), "/run/xebec/".to_owned()];
+    let ours = processes(&PROGRAMS, &dirs, "/xebec-");
     parts.insert("processes", ours.iter().map(|(pid, name)| format!("{pid} {name}")).collect());
     parts.insert("process network namespaces", networks());
     parts.insert("mounts", mounts());
@@ -82,11 +82,11 @@ pub fn picture() -> Picture {
     parts.insert("/var/lib/xebec", entries("/var/lib/xebec"));
     parts.insert("/var/log/pods", entries("/var/log/pods"));
     parts.insert("sysctls", SYSCTLS.into_iter().flat_map(sysctls).collect());
-    Picture { parts }
+    HostState { parts }
 }
 
 /// Compares two snapshots and returns an error that lists everything added or removed.
-pub fn compare(before: &Picture, after: &Picture) -> Result<()> {
+pub fn compare(before: &HostState, after: &HostState) -> Result<()> {
     let mut differences = Vec::new();
     for (part, was) in &before.parts {
         let Some(is) = after.parts.get(part) else { continue };
@@ -107,8 +107,8 @@ fn without_counters(line: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-fn entries(folder: &str) -> BTreeSet<String> {
-    fs::read_dir(folder)
+fn entries(dir: &str) -> BTreeSet<String> {
+    fs::read_dir(dir)
         .map(|entries| {
             entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
         })
@@ -130,7 +130,7 @@ fn pids() -> impl Iterator<Item = String> {
 
 /// Returns the PIDs and names of processes that match one of `names`, have one of `dirs` on their command
 /// line, or are in `cgroup`.
-pub(crate) fn processes(names: &[&str], folders: &[String], cgroup: &str) -> BTreeMap<String, String> {
+pub(crate) fn processes(names: &[&str], dirs: &[String], cgroup: &str) -> BTreeMap<String, String> {
     pids()
         .filter_map(|pid| {
             let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
@@ -140,7 +140,7 @@ pub(crate) fn processes(names: &[&str], folders: &[String], cgroup: &str) -> BTr
             // A zombie counts as exited; its parent may be the host's init.
             let ended = text("stat").contains(") Z ");
             let ours = names.iter().any(|known| name.starts_with(known))
-                || folders.iter().any(|folder| command.contains(folder.as_str()))
+                || dirs.iter().any(|dir| command.contains(dir.as_str()))
                 || text("cgroup").contains(cgroup);
             (ours && !ended).then(|| (pid, name.to_owned()))
         })
@@ -150,13 +150,23 @@ pub(crate) fn processes(names: &[&str], folders: &[String], cgroup: &str) -> BTr
 /// Returns the network namespaces, named or not, that contain a process and an `eth0`. This excludes the
 /// loopback-only namespaces that systemd creates for `PrivateNetwork=` services.
 fn networks() -> BTreeSet<String> {
-    let leads_somewhere = |pid: &String| {
+    let has_uplink = |pid: &String| {
         let links = fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
         links.lines().any(|line| line.trim_start().starts_with("eth0:"))
     };
     pids()
-        .filter(leads_somewhere)
+        .filter(has_uplink)
         .filter_map(|pid| Some(fs::read_link(format!("/proc/{pid}/ns/net")).ok()?.display().to_string()))
+        .collect()
+}
+
+/// Returns the mount points below the given directories, parents before children.
+pub(crate) fn mounts_below(below: &[&Path]) -> BTreeSet<String> {
+    let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
+    points
+        .filter(|point| below.iter().any(|dir| point.starts_with(dir)))
+        .map(|point| point.display().to_string())
         .collect()
 }
 
@@ -193,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_changes_by_itself_is_left_out() {
+    fn counters_and_lifetimes_are_ignored() {
         let address =
             "2: eth0 inet 10.0.0.2/24 scope global dynamic eth0 valid_lft 86000sec preferred_lft 86000sec";
         assert!(without_counters(address).ends_with("dynamic eth0 valid_lft preferred_lft"));

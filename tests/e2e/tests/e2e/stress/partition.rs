@@ -4,31 +4,31 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::latency::beside;
-use e2e::{Cluster, Holdings, Kubectl, eventually, is_acceptance, note};
+use e2e::latency::with_latency_probe;
+use e2e::{Cluster, Kubectl, PodResources, eventually, is_acceptance, note};
 use serde_json::{Value, json};
 
-use super::{PATIENCE, containers, delete_namespace, node_is_ready, pod, run};
-use crate::walk::in_namespace;
+use super::{TIMEOUT, containers, delete_namespace, node_is_ready, pod, run};
+use crate::fixtures::create_namespace;
 
 /// Duration of the partition in an acceptance run.
-const CUT_OFF: Duration = Duration::from_secs(600);
+const PARTITION_DURATION: Duration = Duration::from_secs(600);
 
 /// Isolates a worker from the network until dropped.
-struct Cut {
+struct Partition {
     link: String,
 }
 
-impl Cut {
-    fn start(cluster: &Cluster, index: usize) -> Result<Cut> {
+impl Partition {
+    fn start(cluster: &Cluster, index: usize) -> Result<Partition> {
         // The worker's link on the cluster's bridge.
         let link = format!("x{}w{index}", cluster.number()?);
         run("ip", &["link", "set", &link, "down"])?;
-        Ok(Cut { link })
+        Ok(Partition { link })
     }
 }
 
-impl Drop for Cut {
+impl Drop for Partition {
     fn drop(&mut self) {
         let _ = run("ip", &["link", "set", &self.link, "up"]);
     }
@@ -58,7 +58,7 @@ fn spread(image: &str, leave_after_seconds: u64) -> Value {
 /// The node becomes Unknown after the grace period. Its pods are evicted when their tolerations expire and
 /// are replaced elsewhere, while a pod that tolerates the taint keeps running. After the partition heals, the
 /// evicted pods are removed and the tolerating pod has not restarted.
-pub(super) fn a_worker_is_cut_off() -> Result<()> {
+pub(super) fn worker_is_partitioned() -> Result<()> {
     let flags: &[&str] = if is_acceptance() {
         &["--masters", "3", "--workers", "3"]
     } else {
@@ -68,8 +68,8 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
     // The shared cluster cannot be used, because it has upstream's default grace period.
     let cluster = Arc::new(Cluster::up(flags)?);
     let image = cluster.registry()?;
-    let before = Holdings::of(&cluster, "stress-cut")?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stress-cut")?;
+    let before = PodResources::of(&cluster, "stress-cut")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stress-cut")?;
     kubectl.apply(&spread(&image, if is_acceptance() { 300 } else { 2 }).to_string())?;
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
     // Pick a worker that runs a pod of the Deployment.
@@ -80,12 +80,12 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/stays", "--timeout=120s"])?;
     let stays = containers(&kubectl)?["stays"].clone();
     ensure!(pods_on(&kubectl, &worker)?.len() == 1, "no pod of the Deployment is on {worker}");
-    beside(&cluster, || {
+    with_latency_probe(&cluster, || {
         let started = Instant::now();
-        let cut = Cut::start(&cluster, index)?;
+        let partition = Partition::start(&cluster, index)?;
         // The timeout is far longer than upstream's default grace period.
         let unknown = "jsonpath={.status.conditions[?(@.type==\"Ready\")].reason}";
-        eventually("the node is unknown", PATIENCE, || {
+        eventually("the node is unknown", TIMEOUT, || {
             let reason = kubectl.ok(&["get", "node", &worker, "-o", unknown])?;
             ensure!(reason == "NodeStatusUnknown", "{reason}");
             let taints = kubectl.ok(&["get", "node", &worker, "-o", "jsonpath={.spec.taints[*].key}"])?;
@@ -93,7 +93,7 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
             Ok(())
         })?;
         let noticed = started.elapsed();
-        let bound = if is_acceptance() { Duration::from_secs(420) } else { PATIENCE };
+        let bound = if is_acceptance() { Duration::from_secs(420) } else { TIMEOUT };
         eventually("the Deployment has another pod elsewhere", bound, || {
             let available = "jsonpath={.status.availableReplicas}";
             let available = kubectl.ok(&["get", "deployment", "web", "-o", available])?;
@@ -104,13 +104,16 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
         })?;
         let replaced = started.elapsed();
         if is_acceptance() {
-            std::thread::sleep(CUT_OFF.saturating_sub(started.elapsed()));
+            std::thread::sleep(PARTITION_DURATION.saturating_sub(started.elapsed()));
         }
         // The pod object must remain until the kubelet confirms termination.
-        ensure!(pods_on(&kubectl, &worker)?.len() == 1, "the pod was deleted without its kubelet's confirmation");
-        drop(cut);
+        ensure!(
+            pods_on(&kubectl, &worker)?.len() == 1,
+            "the pod was deleted without its kubelet's confirmation"
+        );
+        drop(partition);
         let healed = Instant::now();
-        eventually("the node is ready again", PATIENCE, || {
+        eventually("the node is ready again", TIMEOUT, || {
             node_is_ready(&kubectl, &worker)?;
             let left = pods_on(&kubectl, &worker)?;
             ensure!(left.is_empty(), "{} evicted pods remain", left.len());
@@ -130,7 +133,7 @@ pub(super) fn a_worker_is_cut_off() -> Result<()> {
     let now = containers(&kubectl)?["stays"].clone();
     ensure!(now == stays, "{stays:?} became {now:?}");
     delete_namespace(&kubectl, "stress-cut")?;
-    before.nothing_leaked(&cluster)
+    before.assert_no_leaks(&cluster)
 }
 
 /// Returns, for each pod of the Deployment on `node`, whether it is terminating.

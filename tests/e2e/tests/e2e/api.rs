@@ -8,30 +8,27 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use client::k8s_openapi::api::core::v1::ConfigMap;
 use client::kube::{self, Api, api::PostParams};
-use e2e::{Scenario, eventually, is_acceptance, note, patience, rounds};
+use e2e::{Scenario, eventually, is_acceptance, note, rounds, scaled_timeout};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 
-use crate::{shared, shared_flags};
+use crate::fixtures::{shared, shared_flags};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "api::every_verb_with_both_kubectl_versions", run: every_verb_with_both_kubectls },
-    Scenario { name: "api::masters_run_at_high_priority", run: masters_go_first },
-    Scenario { name: "api::rbac_is_enforced", run: rbac_decides },
-    Scenario { name: "api::watch_delivers_every_change_in_order", run: a_watch_sees_every_change_in_order },
-    Scenario { name: "api::concurrent_puts_conflict", run: of_two_simultaneous_puts_one_wins },
     Scenario {
-        name: "api::concurrent_kubectl_replaces_conflict",
-        run: of_two_simultaneous_replaces_one_wins,
+        name: "api::every_verb_with_both_kubectl_versions",
+        run: every_verb_with_both_kubectl_versions,
     },
-    Scenario { name: "api::killed_lease_holder_is_replaced", run: a_killed_holder_is_replaced },
-    Scenario {
-        name: "api::writes_fail_without_quorum",
-        run: without_a_quorum_nothing_is_written,
-    },
-    Scenario { name: "api::writes_survive_killing_all_masters", run: all_masters_killed_at_once },
-    Scenario { name: "api::data_survives_down_and_up", run: down_and_up_continues },
+    Scenario { name: "api::masters_run_at_high_priority", run: masters_run_at_high_priority },
+    Scenario { name: "api::rbac_is_enforced", run: rbac_is_enforced },
+    Scenario { name: "api::watch_delivers_every_change_in_order", run: watch_delivers_every_change_in_order },
+    Scenario { name: "api::concurrent_puts_conflict", run: concurrent_puts_conflict },
+    Scenario { name: "api::concurrent_kubectl_replaces_conflict", run: concurrent_kubectl_replaces_conflict },
+    Scenario { name: "api::killed_lease_holder_is_replaced", run: killed_lease_holder_is_replaced },
+    Scenario { name: "api::writes_fail_without_quorum", run: writes_fail_without_quorum },
+    Scenario { name: "api::writes_survive_killing_all_masters", run: writes_survive_killing_all_masters },
+    Scenario { name: "api::data_survives_down_and_up", run: data_survives_down_and_up },
 ];
 
 const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
@@ -42,7 +39,7 @@ fn config_map(name: &str, value: &str) -> Value {
 }
 
 /// Masters have a negative nice value, so containers cannot starve them of CPU.
-fn masters_go_first() -> Result<()> {
+fn masters_run_at_high_priority() -> Result<()> {
     let status = shared()?.status()?;
     let members = status["members"].as_array().context("members")?;
     ensure!(members.len() == MASTERS.len(), "{status}");
@@ -56,7 +53,7 @@ fn masters_go_first() -> Result<()> {
     Ok(())
 }
 
-fn every_verb_with_both_kubectls() -> Result<()> {
+fn every_verb_with_both_kubectl_versions() -> Result<()> {
     let cluster = shared()?;
     for version in ["1.36", "1.32"] {
         let kubectl = cluster.kubectl_version(version)?;
@@ -66,7 +63,7 @@ fn every_verb_with_both_kubectls() -> Result<()> {
         kubectl.ok(&["create", "namespace", ns])?;
         kubectl.ok(&["-n", ns, "create", "configmap", "one", "--from-literal=a=1"])?;
         kubectl.ok(&["-n", ns, "create", "secret", "generic", "two", "--from-literal=p=q"])?;
-        let again = kubectl.run(&["-n", ns, "create", "configmap", "one"])?.refused()?;
+        let again = kubectl.run(&["-n", ns, "create", "configmap", "one"])?.rejected()?;
         ensure!(again.contains("configmaps \"one\" already exists"), "{again}");
         let table = kubectl.ok(&["-n", ns, "get", "configmaps"])?;
         ensure!(table.lines().any(|line| line.starts_with("one ")), "{table}");
@@ -88,7 +85,7 @@ fn every_verb_with_both_kubectls() -> Result<()> {
         let explained = kubectl.ok(&["explain", "configmap.data"])?;
         ensure!(explained.contains("FIELD: data"), "{explained}");
         kubectl.ok(&["-n", ns, "delete", "configmap", "three"])?;
-        let gone = kubectl.run(&["-n", ns, "get", "configmap", "three"])?.refused()?;
+        let gone = kubectl.run(&["-n", ns, "get", "configmap", "three"])?.rejected()?;
         ensure!(gone.contains("configmaps \"three\" not found"), "{gone}");
         let described = kubectl.ok(&["-n", ns, "describe", "secret", "two"])?;
         ensure!(described.contains("Type:  Opaque"), "{described}");
@@ -98,7 +95,7 @@ fn every_verb_with_both_kubectls() -> Result<()> {
     Ok(())
 }
 
-fn rbac_decides() -> Result<()> {
+fn rbac_is_enforced() -> Result<()> {
     let kubectl = shared()?.kubectl()?;
     kubectl.ok(&["create", "role", "reader", "--verb=get,list", "--resource=configmaps"])?;
     kubectl.ok(&["create", "rolebinding", "reader", "--role=reader", "--user=ann"])?;
@@ -112,17 +109,17 @@ fn rbac_decides() -> Result<()> {
     })?;
     ensure!(!may(&["delete", "configmaps"])? && !may(&["list", "secrets"])?, "more than the role allows");
     kubectl.ok(&["get", "configmaps", "--as", "ann"])?;
-    let refused = kubectl.run(&["get", "secrets", "--as", "ann"])?.refused()?;
+    let rejected = kubectl.run(&["get", "secrets", "--as", "ann"])?.rejected()?;
     ensure!(
-        refused.contains(
+        rejected.contains(
             r#"secrets is forbidden: User "ann" cannot list resource "secrets" in API group "" in the namespace "default""#
         ),
-        "{refused}"
+        "{rejected}"
     );
     Ok(())
 }
 
-fn a_watch_sees_every_change_in_order() -> Result<()> {
+fn watch_delivers_every_change_in_order() -> Result<()> {
     let kubectl = shared()?.kubectl()?;
     kubectl.ok(&["create", "configmap", "watched", "--from-literal=v=0"])?;
     let mut watch = kubectl
@@ -146,7 +143,7 @@ fn a_watch_sees_every_change_in_order() -> Result<()> {
     Ok(())
 }
 
-fn of_two_simultaneous_puts_one_wins() -> Result<()> {
+fn concurrent_puts_conflict() -> Result<()> {
     let cluster = shared()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
@@ -174,12 +171,12 @@ fn of_two_simultaneous_puts_one_wins() -> Result<()> {
             };
             let first = put(round % 3, format!("{round}-a"));
             let second = put((round + 1) % 3, format!("{round}-b"));
-            let (winner, refusal) = match (first.await?, second.await?) {
-                (Ok(winner), Err(kube::Error::Api(refusal)))
-                | (Err(kube::Error::Api(refusal)), Ok(winner)) => (winner, refusal),
+            let (winner, rejection) = match (first.await?, second.await?) {
+                (Ok(winner), Err(kube::Error::Api(rejection)))
+                | (Err(kube::Error::Api(rejection)), Ok(winner)) => (winner, rejection),
                 other => bail!("round {round}: {other:?}"),
             };
-            ensure!(refusal.code == 409 && refusal.reason == "Conflict", "round {round}: {refusal:?}");
+            ensure!(rejection.code == 409 && rejection.reason == "Conflict", "round {round}: {rejection:?}");
             let now = masters[(round + 2) % 3].get("contended").await?;
             ensure!(now == winner, "round {round}: {now:?} is not the winner {winner:?}");
             current = now;
@@ -189,7 +186,7 @@ fn of_two_simultaneous_puts_one_wins() -> Result<()> {
 }
 
 /// The same conflict through two `kubectl replace` processes that read the same version.
-fn of_two_simultaneous_replaces_one_wins() -> Result<()> {
+fn concurrent_kubectl_replaces_conflict() -> Result<()> {
     let kubectl = shared()?.kubectl()?;
     kubectl.ok(&["create", "configmap", "replaced", "--from-literal=v=start"])?;
     let rounds = rounds(2, 20);
@@ -219,14 +216,14 @@ fn of_two_simultaneous_replaces_one_wins() -> Result<()> {
         };
         ensure!(loser.err.contains("Error from server (Conflict)"), "round {round}: {}", loser.err);
         let now = kubectl.at(MASTERS[(round + 2) % 3]).json(&["get", "configmap", "replaced"])?;
-        let answered: Value = serde_json::from_str(&winner.out)?;
-        ensure!(now["data"]["v"] == *value && now == answered, "round {round}: {now} is not {answered}");
+        let returned: Value = serde_json::from_str(&winner.out)?;
+        ensure!(now["data"]["v"] == *value && now == returned, "round {round}: {now} is not {returned}");
     }
     kubectl.ok(&["delete", "configmap", "replaced"])?;
     Ok(())
 }
 
-fn a_killed_holder_is_replaced() -> Result<()> {
+fn killed_lease_holder_is_replaced() -> Result<()> {
     let cluster = shared()?;
     let kubectl = cluster.kubectl()?;
     let holder = cluster.holder()?;
@@ -234,7 +231,7 @@ fn a_killed_holder_is_replaced() -> Result<()> {
     cluster.signal(&holder, "KILL")?;
     let outage = crate::ha::outage(&kubectl, &others, "after-the-kill")?;
     note(format!("write outage: {} ms", outage.as_millis()));
-    ensure!(outage < patience(Duration::from_secs(5)), "the write outage lasted {outage:?}");
+    ensure!(outage < scaled_timeout(Duration::from_secs(5)), "the write outage lasted {outage:?}");
     cluster.wait_ready(&holder, Duration::from_secs(20))?;
     let caught_up = kubectl.at(&holder).json(&["get", "configmap", "after-the-kill"])?;
     ensure!(caught_up["metadata"]["name"] == "after-the-kill", "{caught_up}");
@@ -245,7 +242,7 @@ fn a_killed_holder_is_replaced() -> Result<()> {
 const READYZ_FAILS: Duration = Duration::from_secs(2);
 const WRITE_REFUSED: Duration = Duration::from_secs(10);
 
-fn without_a_quorum_nothing_is_written() -> Result<()> {
+fn writes_fail_without_quorum() -> Result<()> {
     let cluster = shared()?;
     let kubectl = cluster.kubectl()?.at("master-1");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -254,28 +251,28 @@ fn without_a_quorum_nothing_is_written() -> Result<()> {
     let alone = Instant::now();
     let outcome = (|| {
         eventually("/readyz fails", READYZ_FAILS, || {
-            let said = kubectl.run(&["get", "--raw", "/readyz"])?.refused()?;
-            ensure!(said.contains("[-]store failed"), "/readyz does not name the failed check: {said}");
+            let output = kubectl.run(&["get", "--raw", "/readyz"])?.rejected()?;
+            ensure!(output.contains("[-]store failed"), "/readyz does not name the failed check: {output}");
             Ok(())
         })?;
         let noticed = alone.elapsed();
         let started = Instant::now();
         let path = "/api/v1/namespaces/default/configmaps";
         let object = config_map("too-alone", "x");
-        let (status, answer) =
+        let (status, response) =
             runtime.block_on(cluster.request("master-1", Method::POST, path, Some(&object)))?;
         let waited = started.elapsed();
-        ensure!(status == StatusCode::GATEWAY_TIMEOUT, "{status} {answer}");
-        let message = answer["message"].as_str().unwrap_or_default();
-        ensure!(answer["reason"] == "Timeout" && message.contains("try"), "{answer}");
+        ensure!(status == StatusCode::GATEWAY_TIMEOUT, "{status} {response}");
+        let message = response["message"].as_str().unwrap_or_default();
+        ensure!(response["reason"] == "Timeout" && message.contains("try"), "{response}");
         if is_acceptance() {
             // Acceptance runs only, because it takes as long as the request above.
-            let text = kubectl.run(&["create", "configmap", "too-alone"])?.refused()?;
+            let text = kubectl.run(&["create", "configmap", "too-alone"])?.rejected()?;
             ensure!(text.contains("Timeout") || text.contains("timeout"), "{text}");
         }
         note(format!("/readyz after {} ms, 504 after {} ms", noticed.as_millis(), waited.as_millis()));
-        ensure!(noticed <= patience(READYZ_FAILS), "/readyz failed after {noticed:?}");
-        ensure!(waited <= patience(WRITE_REFUSED), "the 504 response took {waited:?}");
+        ensure!(noticed <= scaled_timeout(READYZ_FAILS), "/readyz failed after {noticed:?}");
+        ensure!(waited <= scaled_timeout(WRITE_REFUSED), "the 504 response took {waited:?}");
         Ok(())
     })();
     cluster.signal("master-2", "CONT")?;
@@ -286,7 +283,7 @@ fn without_a_quorum_nothing_is_written() -> Result<()> {
     outcome
 }
 
-fn all_masters_killed_at_once() -> Result<()> {
+fn writes_survive_killing_all_masters() -> Result<()> {
     let cluster = shared()?;
     let kubectl = cluster.kubectl()?;
     let mut acknowledged = Vec::new();
@@ -308,7 +305,7 @@ fn all_masters_killed_at_once() -> Result<()> {
     Ok(())
 }
 
-fn down_and_up_continues() -> Result<()> {
+fn data_survives_down_and_up() -> Result<()> {
     let cluster = shared()?;
     let kubectl = cluster.kubectl()?;
     kubectl.ok(&["create", "configmap", "before-down"])?;

@@ -7,69 +7,29 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use e2e::host::{Host, Running};
+use e2e::host::{Bridge, ChildGuard, Host};
 use e2e::{Kubectl, Scenario, eventually, is_acceptance, note};
 use serde_json::json;
 
-use crate::separate_hosts::Wire;
-use crate::shared;
+use crate::fixtures::{SOON, create_namespace, fetch, server, shared};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "applications::lifecycle_with_kubectl_1_36", run: || application("1.36") },
     Scenario { name: "applications::lifecycle_with_kubectl_1_32", run: || application("1.32") },
     Scenario { name: "applications::logs_and_exec", run: logs_and_exec },
-    Scenario { name: "applications::logs_follow", run: logs_are_followed },
-    Scenario { name: "applications::mounted_configuration_is_updated", run: mounted_configuration_follows },
-    Scenario { name: "applications::liveness_and_readiness_probes", run: probes_restart_and_gate },
-    Scenario { name: "applications::in_cluster_api_access", run: a_pod_talks_to_the_api },
-    Scenario { name: "applications::missing_image", run: an_image_that_does_not_exist },
-    Scenario { name: "applications::unschedulable_pod", run: a_pod_that_fits_nowhere },
+    Scenario { name: "applications::logs_follow", run: logs_follow },
+    Scenario {
+        name: "applications::mounted_configuration_is_updated",
+        run: mounted_configuration_is_updated,
+    },
+    Scenario { name: "applications::liveness_and_readiness_probes", run: liveness_and_readiness_probes },
+    Scenario { name: "applications::in_cluster_api_access", run: in_cluster_api_access },
+    Scenario { name: "applications::missing_image", run: missing_image },
+    Scenario { name: "applications::unschedulable_pod", run: unschedulable_pod },
 ];
 
 /// Long enough to start ten pods with a debug build on two cores.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Timeout for conditions that hold almost immediately.
-pub(crate) const SOON: Duration = Duration::from_secs(3);
-
-pub(crate) fn fetch(url: &str) -> Result<String> {
-    let output = Command::new("curl").args(["-sS", "--max-time", "3", url]).output()?;
-    ensure!(output.status.success(), "{url}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-/// Creates a namespace for a scenario and waits until it accepts pods.
-pub(crate) fn in_namespace(kubectl: &Kubectl, namespace: &str) -> Result<Kubectl> {
-    kubectl.ok(&["create", "namespace", namespace])?;
-    let kubectl = kubectl.within(namespace);
-    // Admission rejects pods until the controller has created the default ServiceAccount.
-    eventually("the default ServiceAccount exists", PATIENCE, || {
-        kubectl.ok(&["get", "serviceaccount", "default"])
-    })?;
-    Ok(kubectl)
-}
-
-/// Returns a Deployment of web servers that respond with their image tag.
-pub(crate) fn server(name: &str, image: &str, replicas: u32) -> String {
-    json!({
-        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
-        "spec": {
-            "replicas": replicas,
-            "selector": {"matchLabels": {"app": name}},
-            "template": {
-                "metadata": {"labels": {"app": name}},
-                "spec": {
-                    "terminationGracePeriodSeconds": 1,
-                    "containers": [{
-                        "name": "web", "image": image, "ports": [{"containerPort": 8080}],
-                        "command": ["httpd", "-f", "-p", "8080", "-h", "/var/www"],
-                        "readinessProbe": {"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 1},
-                    }],
-                },
-            },
-        },
-    })
-    .to_string()
-}
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs a command in the long-lived client pod, which is faster than starting a new pod.
 fn in_client(kubectl: &Kubectl, namespace: &str, command: &str) -> Result<String> {
@@ -101,7 +61,7 @@ fn application(version: &str) -> Result<()> {
     })?;
     let namespace = format!("walk-{}", version.replace('.', "-"));
     let ns = namespace.as_str();
-    in_namespace(&kubectl, ns)?;
+    create_namespace(&kubectl, ns)?;
     kubectl.run_with_input(&["-n", ns, "apply", "-f", "-"], &server("web", &image, 3))?.ok()?;
     kubectl.run_with_input(&["-n", ns, "apply", "-f", "-"], &client_pod(&image))?.ok()?;
     let status = kubectl.ok(&["-n", ns, "rollout", "status", "deployment/web", "--timeout=90s"])?;
@@ -124,7 +84,7 @@ fn application(version: &str) -> Result<()> {
         kubectl.ok(&["get", "nodes", "-o", "jsonpath={.items[*].status.addresses[0].address}"])?;
     ensure!(addresses.split_whitespace().count() == workers.len(), "{addresses}");
     let expect_release = |url: &str, release: &str| {
-        eventually(url, PATIENCE, || {
+        eventually(url, TIMEOUT, || {
             let body = fetch(url)?;
             ensure!(body.trim() == release, "{body}");
             Ok(())
@@ -135,7 +95,7 @@ fn application(version: &str) -> Result<()> {
         expect_release(&format!("http://{node}:{port}/"), "busybox:1")?;
     }
     kubectl.ok(&["-n", ns, "wait", "--for=condition=Ready", "pod/client", "--timeout=60s"])?;
-    eventually("the Service's name resolves in a pod", PATIENCE, || {
+    eventually("the Service's name resolves in a pod", TIMEOUT, || {
         let body = in_client(&kubectl, ns, &format!("wget -qO- http://web.{ns}.svc.cluster.local/"))?;
         ensure!(body.trim() == "busybox:1", "{body}");
         in_client(&kubectl, ns, "wget -qO- http://web/").map(|_| ())
@@ -163,7 +123,7 @@ fn application(version: &str) -> Result<()> {
     kubectl.ok(&["delete", "namespace", ns, "--timeout=90s"])?;
     let left = kubectl.ok(&["get", "pods,services,deployments,replicasets", "-A", "-o", "name"])?;
     ensure!(!left.contains("/web"), "{left}");
-    let gone = kubectl.run(&["get", "namespace", ns])?.refused()?;
+    let gone = kubectl.run(&["get", "namespace", ns])?.rejected()?;
     ensure!(gone.contains("not found"), "{gone}");
     note(format!("kubectl {version}, 3 masters, {} workers", workers.len()));
     Ok(())
@@ -196,16 +156,16 @@ fn logs_and_exec() -> Result<()> {
         ensure!(out.code == 0 && out.out.trim() == "5", "{out:?}");
         let out = kubectl.run(&["exec", "talker", "--", "sh", "-c", "echo out; echo err >&2; exit 7"])?;
         ensure!(out.code == 7 && out.out == "out\n" && out.err.starts_with("err\n"), "{out:?}");
-        copied_there_and_back(&kubectl)?;
+        check_cp_round_trip(&kubectl)?;
     }
     kubectl.ok(&["delete", "pod", "talker", "--timeout=60s"])?;
     Ok(())
 }
 
 /// Copies a directory with a binary file, larger than one stream frame, into the pod and back.
-fn copied_there_and_back(kubectl: &Kubectl) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let [sent, back] = ["sent", "back"].map(|name| folder.path().join(name));
+fn check_cp_round_trip(kubectl: &Kubectl) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [sent, back] = ["sent", "back"].map(|name| dir.path().join(name));
     let content = [0, b'\r', b'\n', 255].repeat(1 << 18);
     std::fs::create_dir(&sent)?;
     std::fs::write(sent.join("file"), &content)?;
@@ -217,7 +177,7 @@ fn copied_there_and_back(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// `logs -f` streams each line as it is written and exits with the container.
-fn logs_are_followed() -> Result<()> {
+fn logs_follow() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = cluster.kubectl()?;
@@ -232,17 +192,17 @@ fn logs_are_followed() -> Result<()> {
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/teller", "--timeout=60s"])?;
     let mut follower = kubectl.command(&["logs", "-f", "teller"]).stdout(Stdio::piped()).spawn()?;
     let lines = BufReader::new(follower.stdout.take().context("piped")?).lines();
-    let (sender, told) = mpsc::channel();
+    let (sender, received) = mpsc::channel();
     let reader =
         std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
-    let mut follower = Running(follower);
+    let mut follower = ChildGuard(follower);
     for word in ["first", "second", "last"] {
-        let line = told.recv_timeout(PATIENCE).with_context(|| format!("{word} was not streamed"))?;
+        let line = received.recv_timeout(TIMEOUT).with_context(|| format!("{word} was not streamed"))?;
         ensure!(line == word, "{line:?} instead of {word:?}");
         // Lets the container continue. The last exec may fail, because it makes the container exit.
         kubectl.run(&["exec", "teller", "--", "touch", &format!("/tmp/{word}")])?;
     }
-    let end = told.recv_timeout(PATIENCE);
+    let end = received.recv_timeout(TIMEOUT);
     ensure!(end == Err(RecvTimeoutError::Disconnected), "logs -f did not exit with the container: {end:?}");
     reader.join().map_err(|_| anyhow!("the reader panicked"))??;
     ensure!(follower.0.wait()?.success(), "kubectl logs -f failed");
@@ -250,7 +210,7 @@ fn logs_are_followed() -> Result<()> {
     Ok(())
 }
 
-fn mounted_configuration_follows() -> Result<()> {
+fn mounted_configuration_is_updated() -> Result<()> {
     let versions: &[&str] = if is_acceptance() { &["1.36", "1.32"] } else { &["1.36"] };
     versions.iter().try_for_each(|version| mounted_configuration(version))
 }
@@ -301,7 +261,7 @@ fn mounted_configuration(version: &str) -> Result<()> {
     );
     kubectl.ok(&["patch", "configmap", "settings", "-p", r#"{"data":{"color":"blue"}}"#])?;
     kubectl.ok(&["patch", "secret", "password", "-p", r#"{"stringData":{"p":"sesame"}}"#])?;
-    eventually("the mounted files are updated", PATIENCE, || {
+    eventually("the mounted files are updated", TIMEOUT, || {
         let seen = inside("cat /settings/color /password/p")?;
         ensure!(seen == "bluesesame", "{seen}");
         Ok(())
@@ -311,7 +271,7 @@ fn mounted_configuration(version: &str) -> Result<()> {
     Ok(())
 }
 
-fn probes_restart_and_gate() -> Result<()> {
+fn liveness_and_readiness_probes() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = cluster.kubectl()?;
@@ -336,7 +296,7 @@ fn probes_restart_and_gate() -> Result<()> {
     kubectl.apply(&pod.to_string())?;
     let status = |path: &str| kubectl.ok(&["get", "pod", "probed", "-o", &format!("jsonpath={path}")]);
     let is = |path: &'static str, expected: &'static str| {
-        eventually(path, PATIENCE, || {
+        eventually(path, TIMEOUT, || {
             let value = status(path)?;
             ensure!(value == expected, "{value}");
             Ok(())
@@ -345,11 +305,11 @@ fn probes_restart_and_gate() -> Result<()> {
     is("{.status.containerStatuses[0].started}{.status.containerStatuses[0].ready}", "truefalse")?;
     kubectl.ok(&["exec", "probed", "--", "touch", "/tmp/ready"])?;
     is("{.status.containerStatuses[0].ready}", "true")?;
-    eventually("the TCP readiness probe fails", PATIENCE, || {
+    eventually("the TCP readiness probe fails", TIMEOUT, || {
         let events = kubectl.ok(&["events", "--for=pod/probed"])?;
-        let refused =
+        let rejected =
             events.contains("Readiness probe failed: dial tcp ") && events.contains(":8090: connect:");
-        ensure!(refused && status("{.status.containerStatuses[1].ready}")? == "false", "{events}");
+        ensure!(rejected && status("{.status.containerStatuses[1].ready}")? == "false", "{events}");
         Ok(())
     })?;
     kubectl.ok(&["exec", "probed", "--container=door", "--", "touch", "/tmp/open"])?;
@@ -363,13 +323,13 @@ fn probes_restart_and_gate() -> Result<()> {
 
 /// Returns a pod that mounts the host's curl, because busybox wget does not verify certificates.
 fn pod_with_curl(image: &str) -> String {
-    let folders = ["usr", "lib", "lib64"];
-    let mounts: Vec<_> = folders
+    let dirs = ["usr", "lib", "lib64"];
+    let mounts: Vec<_> = dirs
         .iter()
         .map(|name| json!({"name": name, "mountPath": format!("/{name}"), "readOnly": true}))
         .collect();
     let volumes: Vec<_> =
-        folders.iter().map(|name| json!({"name": name, "hostPath": {"path": format!("/{name}")}})).collect();
+        dirs.iter().map(|name| json!({"name": name, "hostPath": {"path": format!("/{name}")}})).collect();
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "client"},
         "spec": {
@@ -381,7 +341,7 @@ fn pod_with_curl(image: &str) -> String {
     .to_string()
 }
 
-fn a_pod_talks_to_the_api() -> Result<()> {
+fn in_cluster_api_access() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = cluster.kubectl()?;
@@ -390,15 +350,15 @@ fn a_pod_talks_to_the_api() -> Result<()> {
     let ask = "cd /var/run/secrets/kubernetes.io/serviceaccount; \
         /usr/bin/curl -sS --max-time 5 --cacert ca.crt -H \"Authorization: Bearer $(cat token)\" \
         https://kubernetes.default.svc";
-    let says = |path: &str, expected: &str| {
+    let expect_output = |path: &str, expected: &str| {
         eventually(&format!("{path} returns {expected}"), SOON, || {
-            let said = in_client(&kubectl, "default", &format!("{ask}{path}"))?;
-            ensure!(said.contains(expected), "{said}");
+            let output = in_client(&kubectl, "default", &format!("{ask}{path}"))?;
+            ensure!(output.contains(expected), "{output}");
             Ok(())
         })
     };
-    says("/version", "\"minor\"")?;
-    says("/api/v1/namespaces/default/secrets", "system:serviceaccount:default:default")?;
+    expect_output("/version", "\"minor\"")?;
+    expect_output("/api/v1/namespaces/default/secrets", "system:serviceaccount:default:default")?;
     kubectl.ok(&[
         "create",
         "rolebinding",
@@ -406,36 +366,36 @@ fn a_pod_talks_to_the_api() -> Result<()> {
         "--clusterrole=view",
         "--serviceaccount=default:default",
     ])?;
-    says("/api/v1/namespaces/default/pods", "PodList")?;
-    it_reaches_the_world(&kubectl)?;
+    expect_output("/api/v1/namespaces/default/pods", "PodList")?;
+    check_egress(&kubectl)?;
     kubectl.ok(&["delete", "pod", "client", "--timeout=60s"])?;
     Ok(())
 }
 
 /// Checks SNAT: the pod reaches an external host that has no route back to the pod network.
-fn it_reaches_the_world(kubectl: &Kubectl) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    std::fs::write(folder.path().join("index.html"), "the world\n")?;
+fn check_egress(kubectl: &Kubectl) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    std::fs::write(dir.path().join("index.html"), "the world\n")?;
     // Declared first so that it is dropped last.
-    let _wire = Wire::new("xworld", "198.51.100")?;
+    let _bridge = Bridge::new("xworld", "198.51.100")?;
     let host = Host::on("xworld", "198.51.100", 1)?;
     let mut serve = Command::new("ip");
     serve.args(["netns", "exec", host.netns(), "busybox", "httpd", "-f", "-p", "80", "-h"]);
-    let _server = Running(serve.arg(folder.path()).spawn()?);
-    eventually("the external host responds to the pod", PATIENCE, || {
+    let _server = ChildGuard(serve.arg(dir.path()).spawn()?);
+    eventually("the external host responds to the pod", TIMEOUT, || {
         let fetch = format!("/usr/bin/curl -sS --max-time 5 http://{}/", host.address());
-        let said = in_client(kubectl, "default", &fetch)?;
-        ensure!(said == "the world\n", "{said}");
+        let output = in_client(kubectl, "default", &fetch)?;
+        ensure!(output == "the world\n", "{output}");
         Ok(())
     })
 }
 
-fn an_image_that_does_not_exist() -> Result<()> {
+fn missing_image() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?.replace("busybox:1", "nothing:1");
     let kubectl = cluster.kubectl()?;
     kubectl.ok(&["run", "nothing", &format!("--image={image}")])?;
-    eventually("the pod reports the pull failure", PATIENCE, || {
+    eventually("the pod reports the pull failure", TIMEOUT, || {
         let reason = kubectl.ok(&[
             "get",
             "pod",
@@ -452,7 +412,7 @@ fn an_image_that_does_not_exist() -> Result<()> {
     Ok(())
 }
 
-fn a_pod_that_fits_nowhere() -> Result<()> {
+fn unschedulable_pod() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = cluster.kubectl()?;
@@ -461,7 +421,7 @@ fn a_pod_that_fits_nowhere() -> Result<()> {
         "spec": {"containers": [{"name": "c", "image": image, "resources": {"requests": {"cpu": "1000"}}}]},
     });
     kubectl.apply(&pod.to_string())?;
-    eventually("the scheduler reports the reason", PATIENCE, || {
+    eventually("the scheduler reports the reason", TIMEOUT, || {
         let described = kubectl.ok(&["describe", "pod", "huge"])?;
         ensure!(
             described.contains("FailedScheduling") && described.contains("Insufficient cpu"),

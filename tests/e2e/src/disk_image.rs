@@ -15,29 +15,29 @@ const COPIES_MAX: u32 = 20;
 const WRITTEN_BYTES: u64 = 32 << 20;
 
 /// An ext4 file system mounted through a loop device; unmounted and deleted on drop.
-pub struct Image {
+pub struct DiskImage {
     file: PathBuf,
     mounted_at: PathBuf,
 }
 
-impl Image {
+impl DiskImage {
     /// Creates and mounts an image called `name` in `dir`.
-    pub fn create(folder: &Path, name: &str) -> Result<Image> {
-        Image::at(folder.join(format!("{name}.ext4")), folder.join(name), BYTES)
+    pub fn create(dir: &Path, name: &str) -> Result<DiskImage> {
+        DiskImage::at(dir.join(format!("{name}.ext4")), dir.join(name), BYTES)
     }
 
     /// Creates an image of `bytes` in `file` and mounts it at `mounted_at`, creating the mount point.
-    pub fn at(file: PathBuf, mounted_at: PathBuf, bytes: u64) -> Result<Image> {
+    pub fn at(file: PathBuf, mounted_at: PathBuf, bytes: u64) -> Result<DiskImage> {
         File::create(&file)?.set_len(bytes)?;
         // Lazy initialization would write to the backing file in the background.
         run("mkfs.ext4", &["-q", "-E", "lazy_itable_init=0,lazy_journal_init=0"], &[&file])?;
-        Image::mount(file, mounted_at)
+        DiskImage::mount(file, mounted_at)
     }
 
-    fn mount(file: PathBuf, mounted_at: PathBuf) -> Result<Image> {
+    fn mount(file: PathBuf, mounted_at: PathBuf) -> Result<DiskImage> {
         fs::create_dir_all(&mounted_at)?;
         run("mount", &["-o", "loop"], &[&file, &mounted_at])?;
-        Ok(Image { file, mounted_at })
+        Ok(DiskImage { file, mounted_at })
     }
 
     /// Returns the mount point.
@@ -82,21 +82,21 @@ impl Image {
     ///
     /// The caller must have paused all writers. The copy is retried if kernel writeback modifies the file
     /// meanwhile, because it would not be a point-in-time image.
-    pub fn cut_power(&self, name: &str) -> Result<Cut> {
-        let folder = self.file.parent().context("invariant: the image file has a parent directory")?;
-        let copy = folder.join(format!("{name}.ext4"));
+    pub fn simulate_power_loss(&self, name: &str) -> Result<CrashImage> {
+        let dir = self.file.parent().context("invariant: the image file has a parent directory")?;
+        let copy = dir.join(format!("{name}.ext4"));
         for _ in 0..COPIES_MAX {
             let before = fs::metadata(&self.file)?.modified()?;
             run("cp", &["--sparse=always"], &[&self.file, &copy])?;
             if fs::metadata(&self.file)?.modified()? == before {
-                return Ok(Cut { file: copy, mounted_at: folder.join(name) });
+                return Ok(CrashImage { file: copy, mounted_at: dir.join(name) });
             }
         }
         bail!("{} was modified during each of {COPIES_MAX} copy attempts", self.file.display())
     }
 }
 
-impl Drop for Image {
+impl Drop for DiskImage {
     fn drop(&mut self) {
         // The final host state comparison reports a file system that stays mounted.
         let _ = run("umount", &[], &[&self.mounted_at]);
@@ -105,15 +105,15 @@ impl Drop for Image {
 }
 
 /// The disk contents at the moment of a simulated power loss.
-pub struct Cut {
+pub struct CrashImage {
     file: PathBuf,
     mounted_at: PathBuf,
 }
 
-impl Cut {
+impl CrashImage {
     /// Mounts the copy at a new mount point, which replays the ext4 journal.
-    pub fn mount(self) -> Result<Image> {
-        Image::mount(self.file, self.mounted_at)
+    pub fn mount(self) -> Result<DiskImage> {
+        DiskImage::mount(self.file, self.mounted_at)
     }
 }
 

@@ -9,15 +9,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use e2e::cluster::{binary, xebec};
-use e2e::holdings::ctr;
-use e2e::host::{Host, Running, cut_power, ip};
+use e2e::binary::{binary, xebec};
+use e2e::host::{Bridge, ChildGuard, Host, simulate_power_loss};
+use e2e::leaks::ctr;
 use e2e::registry::Registry;
 use e2e::{Kubectl, Scenario, eventually};
 use network::namespace::DEFAULT_FOLDER;
 use serde_json::{Value, json};
 
-use crate::kubelet::pod;
+use crate::fixtures::pod;
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[Scenario { name: "multi_host::three_masters_and_a_worker", run: three_masters_and_a_worker }];
@@ -30,28 +30,7 @@ const ENOUGH_MEMORY: &str = "--eviction-hard 'memory.available<100Mi'";
 /// Makes images of any age eligible for garbage collection.
 const ANY_AGE: &str = "--minimum-image-ttl-duration 0s";
 
-/// A bridge that connects simulated hosts. The test host has address `.254` on it.
-pub(crate) struct Wire(&'static str);
-
-impl Wire {
-    /// Creates `bridge` for the /24 with the prefix `network`, such as `10.98.0`.
-    pub(crate) fn new(bridge: &'static str, network: &str) -> Result<Wire> {
-        ip(&["link", "add", bridge, "type", "bridge"])?;
-        let wire = Wire(bridge);
-        ip(&["address", "add", &format!("{network}.254/24"), "dev", bridge])?;
-        ip(&["link", "set", bridge, "up"])?;
-        Ok(wire)
-    }
-}
-
-impl Drop for Wire {
-    fn drop(&mut self) {
-        // The final host state comparison reports whatever is left behind.
-        let _ = ip(&["link", "del", self.0]);
-    }
-}
-
-fn spawn(command: &mut Command, log: &Path) -> Result<Running> {
+fn spawn(command: &mut Command, log: &Path) -> Result<ChildGuard> {
     let log = File::create(log)?;
     let child = command
         .stdin(Stdio::null())
@@ -59,10 +38,10 @@ fn spawn(command: &mut Command, log: &Path) -> Result<Running> {
         .stderr(log)
         .spawn()
         .context("failed to start xebec")?;
-    Ok(Running(child))
+    Ok(ChildGuard(child))
 }
 
-fn copy_folder(from: &Path, to: &Path) -> Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -72,15 +51,15 @@ fn copy_folder(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Starts a master with a directory named after it.
-fn master(folder: &Path, name: &str, host: &Host, more: &[&str]) -> Result<Running> {
-    let dir = folder.join(name).display().to_string();
-    let common = ["master", "--name", name, "--dir", &dir, "--netns", host.netns()];
-    let log = folder.join(format!("{name}.log"));
+fn master(dir: &Path, name: &str, host: &Host, more: &[&str]) -> Result<ChildGuard> {
+    let master_dir = dir.join(name).display().to_string();
+    let common = ["master", "--name", name, "--dir", &master_dir, "--netns", host.netns()];
+    let log = dir.join(format!("{name}.log"));
     spawn(Command::new(binary()?).args([&common[..], more].concat()), &log)
 }
 
 /// The worker's default data and runtime directories.
-const WORKER_FOLDERS: [&str; 2] = ["/var/lib/xebec/worker", "/run/xebec/default"];
+const WORKER_DIRS: [&str; 2] = ["/var/lib/xebec/worker", "/run/xebec/default"];
 
 /// A worker started with the printed join command, in a shell on a host named worker-1. Torn down on drop.
 struct Worker<'a> {
@@ -107,28 +86,27 @@ impl Drop for Worker<'_> {
     fn drop(&mut self) {
         // The final host state comparison reports whatever is left behind.
         let _ = self.command("--teardown").output();
-        for folder in WORKER_FOLDERS.map(Path::new) {
-            let _ = fs::remove_dir_all(folder);
+        for dir in WORKER_DIRS.map(Path::new) {
+            let _ = fs::remove_dir_all(dir);
             // Fails harmlessly if the parent is not empty.
-            let _ = folder.parent().map(fs::remove_dir);
+            let _ = dir.parent().map(fs::remove_dir);
         }
     }
 }
 
 fn three_masters_and_a_worker() -> Result<()> {
-    let folder = tempfile::Builder::new().prefix("xebec-separate-").tempdir()?;
-    let place = |name: &str| folder.path().join(name);
+    let dir = tempfile::Builder::new().prefix("xebec-separate-").tempdir()?;
+    let place = |name: &str| dir.path().join(name);
     let text = |path: PathBuf| path.display().to_string();
-    let _wire = Wire::new(BRIDGE, NETWORK)?;
+    let _bridge = Bridge::new(BRIDGE, NETWORK)?;
     let hosts = (1..=4).map(|number| Host::on(BRIDGE, NETWORK, number)).collect::<Result<Vec<_>>>()?;
     let (masters, worker) = hosts.split_at(3);
     let names = ["master-1", "master-2", "master-3"];
     let named: Vec<String> =
         names.iter().zip(masters).map(|(name, host)| format!("{name}={}", host.address())).collect();
-    let start_master =
-        |place: usize, more: &[&str]| master(folder.path(), names[place], &masters[place], more);
+    let start_master = |place: usize, more: &[&str]| master(dir.path(), names[place], &masters[place], more);
 
-    let without = xebec(&["master", "--name", "master-2", "--dir", &text(place("master-2"))])?.refused()?;
+    let without = xebec(&["master", "--name", "master-2", "--dir", &text(place("master-2"))])?.rejected()?;
     ensure!(without.contains("copy") && without.contains("--new-cluster"), "{without}");
 
     let first = start_master(0, &["--new-cluster", "--masters", &named.join(",")])?;
@@ -138,7 +116,7 @@ fn three_masters_and_a_worker() -> Result<()> {
         Ok(())
     })?;
     for name in &names[1..] {
-        copy_folder(&shared, &place(name).join("cluster"))?;
+        copy_dir(&shared, &place(name).join("cluster"))?;
     }
     let others = [start_master(1, &[])?, start_master(2, &[])?];
     let kubectl = Kubectl::new("1.36", &place("master-1").join("admin.kubeconfig"))?;
@@ -148,8 +126,8 @@ fn three_masters_and_a_worker() -> Result<()> {
 
     let join =
         xebec(&["token", "create", "--dir", &text(place("master-2")), "--print-join-command"])?.ok()?;
-    for folder in WORKER_FOLDERS {
-        ensure!(!Path::new(folder).exists(), "{folder} exists: this host is already a worker");
+    for dir in WORKER_DIRS {
+        ensure!(!Path::new(dir).exists(), "{dir} exists: this host is already a worker");
     }
     let path = place("bin");
     fs::create_dir(&path)?;
@@ -168,8 +146,8 @@ fn three_masters_and_a_worker() -> Result<()> {
         Ok(())
     })?;
     let (of_one, file) = (text(place("master-1")), text(place("backup")));
-    let refused = xebec(&["snapshot", "save", "--dir", &of_one, &file])?.refused()?;
-    ensure!(refused.contains("--endpoints") && refused.contains("--data-dir"), "{refused}");
+    let rejected = xebec(&["snapshot", "save", "--dir", &of_one, &file])?.rejected()?;
+    ensure!(rejected.contains("--endpoints") && rejected.contains("--data-dir"), "{rejected}");
 
     // A restarted worker reuses its credentials and accepts new flags, here for a plain-HTTP registry.
     drop(running);
@@ -193,96 +171,98 @@ fn three_masters_and_a_worker() -> Result<()> {
         "from a host of its own",
     ])?;
     eventually("the pod has run", READY, || {
-        let said = kubectl.at("master-3").ok(&["logs", "hello"])?;
-        ensure!(said == "from a host of its own\n", "{said}");
+        let output = kubectl.at("master-3").ok(&["logs", "hello"])?;
+        ensure!(output == "from a host of its own\n", "{output}");
         Ok(())
     })?;
 
     // The cluster survives the loss of the first master, which rejoins with its original command line.
     drop(first);
-    eventually("the remaining masters accept writes", READY, || kubectl.at("master-2").create_config_map("kept"))?;
+    eventually("the remaining masters accept writes", READY, || {
+        kubectl.at("master-2").create_config_map("kept")
+    })?;
     let again = start_master(0, &["--new-cluster", "--masters", &named.join(",")])?;
     eventually("the first master is back", READY, || {
         kubectl.at("master-1").ok(&["get", "configmap", "kept"])
     })?;
 
     drop((others, again));
-    let running_masters = two_hosts_are_lost(folder.path(), masters, &kubectl)?;
-    let _masters = back_to_a_backup(folder.path(), masters, &kubectl, running_masters)?;
+    let running_masters = recover_from_two_lost_hosts(dir.path(), masters, &kubectl)?;
+    let _masters = restore_backup(dir.path(), masters, &kubectl, running_masters)?;
     // The worker has followed the recovered cluster.
     kubectl.ok(&["delete", "pod", "hello", "--grace-period=1", "--timeout=60s"])?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/stays", "--timeout=60s"])?;
     drop(running);
-    a_worker_comes_back(&kubectl, &image.replace("busybox:1", "busybox:2"), start)?;
+    worker_restart_and_disk_pressure(&kubectl, &image.replace("busybox:1", "busybox:2"), start)?;
     drop(worker);
     Ok(())
 }
 
 /// Recovers the cluster from its one remaining master. Two masters then join, one under its old name and one
 /// under a new name; the latter is removed again.
-fn two_hosts_are_lost(folder: &Path, hosts: &[Host], kubectl: &Kubectl) -> Result<Vec<Running>> {
-    let first = folder.join("master-1").display().to_string();
+fn recover_from_two_lost_hosts(dir: &Path, hosts: &[Host], kubectl: &Kubectl) -> Result<Vec<ChildGuard>> {
+    let first = dir.join("master-1").display().to_string();
     let lost = ["--lost", "master-2", "--lost", "master-3"];
     let planned = xebec(&["recover", "--plan", "--dir", &first])?.ok()?;
     ensure!(planned.contains(&lost.join(" ")), "{planned}");
-    let said = xebec(&[&["recover", "--execute", "--dir", &first], &lost[..]].concat())?.ok()?;
+    let output = xebec(&[&["recover", "--execute", "--dir", &first], &lost[..]].concat())?.ok()?;
     let next = format!("xebec master --name master-2 --address {}", hosts[1].address());
-    ensure!(said.contains(&next), "{said}");
-    fs::remove_dir_all(folder.join("master-2"))?;
+    ensure!(output.contains(&next), "{output}");
+    fs::remove_dir_all(dir.join("master-2"))?;
     let joining = [("master-2", &hosts[1]), ("master-4", &hosts[2])];
     for (name, _) in joining {
-        copy_folder(&folder.join("master-1/cluster"), &folder.join(name).join("cluster"))?;
+        copy_dir(&dir.join("master-1/cluster"), &dir.join(name).join("cluster"))?;
     }
 
-    let mut running = vec![master(folder, "master-1", &hosts[0], &[])?];
+    let mut running = vec![master(dir, "master-1", &hosts[0], &[])?];
     eventually("the recovered cluster serves", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
     for (name, host) in joining {
-        running.push(master(folder, name, host, &["--address", host.address()])?);
+        running.push(master(dir, name, host, &["--address", host.address()])?);
         eventually(&format!("{name} has joined"), READY, || {
-            let own = Kubectl::new("1.36", &folder.join(name).join("admin.kubeconfig"))?;
+            let own = Kubectl::new("1.36", &dir.join(name).join("admin.kubeconfig"))?;
             own.at(name).ok(&["get", "configmap", "kept"])
         })?;
     }
-    let take_part = |count: usize| {
+    let wait_for_voters = |count: usize| {
         eventually(&format!("{count} masters are voters"), READY, || {
             let members = xebec(&["member", "list", "--dir", &first])?.ok()?;
             ensure!(members.matches("takes part").count() == count, "{members}");
             Ok(())
         })
     };
-    take_part(3)?;
+    wait_for_voters(3)?;
     xebec(&["member", "remove", "master-4", "--dir", &first])?.ok()?;
     drop(running.pop());
-    take_part(2)?;
+    wait_for_voters(2)?;
     Ok(running)
 }
 
 /// Restores one master from a backup and has a second one join it.
-fn back_to_a_backup(
-    folder: &Path,
+fn restore_backup(
+    dir: &Path,
     hosts: &[Host],
     kubectl: &Kubectl,
-    running: Vec<Running>,
-) -> Result<Vec<Running>> {
-    let place = |name: &str| folder.join(name).display().to_string();
+    running: Vec<ChildGuard>,
+) -> Result<Vec<ChildGuard>> {
+    let place = |name: &str| dir.join(name).display().to_string();
     let (first, data, file) = (place("master-1"), place("master-1/master/data"), place("backup"));
     let [first_runs, other_runs] =
-        <[Running; 2]>::try_from(running).map_err(|running| anyhow!("{} masters run", running.len()))?;
+        <[ChildGuard; 2]>::try_from(running).map_err(|running| anyhow!("{} masters run", running.len()))?;
     drop(first_runs);
     xebec(&["snapshot", "save", &file, "--data-dir", &data])?.ok()?;
-    let refused = xebec(&["snapshot", "restore", &file, "--dir", &first])?.refused()?;
-    ensure!(refused.contains("master-2 answers"), "{refused}");
+    let rejected = xebec(&["snapshot", "restore", &file, "--dir", &first])?.rejected()?;
+    ensure!(rejected.contains("master-2 answers"), "{rejected}");
     drop(other_runs);
-    let said = xebec(&["snapshot", "restore", &file, "--dir", &first])?.ok()?;
+    let output = xebec(&["snapshot", "restore", &file, "--dir", &first])?.ok()?;
     let next = format!("xebec master --name master-2 --address {}", hosts[1].address());
-    ensure!(said.contains(&next), "{said}");
-    fs::remove_dir_all(folder.join("master-2"))?;
-    copy_folder(&folder.join("master-1/cluster"), &folder.join("master-2/cluster"))?;
-    let mut running = vec![master(folder, "master-1", &hosts[0], &[])?];
+    ensure!(output.contains(&next), "{output}");
+    fs::remove_dir_all(dir.join("master-2"))?;
+    copy_dir(&dir.join("master-1/cluster"), &dir.join("master-2/cluster"))?;
+    let mut running = vec![master(dir, "master-1", &hosts[0], &[])?];
     eventually("the restored data is served", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
-    running.push(master(folder, "master-2", &hosts[1], &["--address", hosts[1].address()])?);
+    running.push(master(dir, "master-2", &hosts[1], &["--address", hosts[1].address()])?);
     eventually("master-2 has joined", READY, || {
-        let own = Kubectl::new("1.36", &folder.join("master-2/admin.kubeconfig"))?;
+        let own = Kubectl::new("1.36", &dir.join("master-2/admin.kubeconfig"))?;
         own.at("master-2").ok(&["get", "configmap", "kept"])
     })?;
     Ok(running)
@@ -291,16 +271,16 @@ fn back_to_a_backup(
 /// A pod restarts after a power loss but not after a restart of the worker process. Above the image GC
 /// threshold, unused images such as `other` are removed. If that does not relieve disk pressure, the pod is
 /// evicted and the node is tainted.
-fn a_worker_comes_back(
+fn worker_restart_and_disk_pressure(
     kubectl: &Kubectl,
     other: &str,
-    start: impl Fn(&str) -> Result<Running>,
+    start: impl Fn(&str) -> Result<ChildGuard>,
 ) -> Result<()> {
     let status = || -> Result<Value> { Ok(kubectl.json(&["get", "pod", "stays"])?["status"].clone()) };
     let before = status()?["containerStatuses"][0]["containerID"].clone();
-    let [folder, run_folder] = WORKER_FOLDERS.map(Path::new);
-    let socket = run_folder.join("worker-1/containerd.sock").display().to_string();
-    cut_power(folder, run_folder, "/xebec-default-worker-1")?;
+    let [dir, run_dir] = WORKER_DIRS.map(Path::new);
+    let socket = run_dir.join("worker-1/containerd.sock").display().to_string();
+    simulate_power_loss(dir, run_dir, "/xebec-default-worker-1")?;
     let any_disk = "--image-gc-high-threshold 0 --image-gc-low-threshold 0";
     let running = start(&format!("{ENOUGH_MEMORY} {ANY_AGE} {any_disk}"))?;
     let again = eventually("the pod runs again", READY, || {

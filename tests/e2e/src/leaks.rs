@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::Cluster;
+use crate::cluster::Cluster;
+use crate::host_state::mounts_below;
 use crate::scenario::eventually;
 
 /// Maximum time a worker may take to clean up after its pods are deleted.
@@ -19,17 +20,17 @@ const CLEAN_WAIT: Duration = Duration::from_secs(60);
 /// A snapshot of the containers, shims, mounts, namespaces, links, addresses, cgroups and files of a
 /// cluster's workers.
 #[derive(Clone, Debug)]
-pub struct Holdings {
+pub struct PodResources {
     namespace: String,
     parts: BTreeMap<String, BTreeSet<String>>,
 }
 
-impl Holdings {
+impl PodResources {
     /// Takes a snapshot. Pod logs are limited to `namespace`.
-    pub fn of(cluster: &Cluster, namespace: &str) -> Result<Holdings> {
+    pub fn of(cluster: &Cluster, namespace: &str) -> Result<PodResources> {
         let mut parts = BTreeMap::new();
         for worker in cluster.workers()? {
-            let (own, run) = (cluster.worker_folder(&worker), cluster.run_folder(&worker)?);
+            let (own, run) = (cluster.worker_dir(&worker), cluster.run_dir(&worker)?);
             let mut add = |what: &str, found: BTreeSet<String>| {
                 parts.insert(format!("{worker}: {what}"), found);
             };
@@ -39,12 +40,12 @@ impl Holdings {
             // Committed snapshots belong to images.
             add("snapshots", snapshots.into_iter().filter(|line| line.ends_with("Active")).collect());
             add("shims", shims(&socket));
-            add("mounts", mounts(&[&own, &run]));
+            add("mounts", mounts_below(&[&own, &run]));
             add("links", links(&cluster.netns(&worker)?));
             add("cgroups", cgroups(&format!("xebec-{}-{worker}", cluster.id()?)));
             add("pods", entries(&own.join("pods")));
             add("addresses", entries(&own.join("cni/networks/xebec")));
-            for folder in [
+            for dir in [
                 run.join("runc/k8s.io"),
                 run.join("state/io.containerd.runtime.v2.task/k8s.io"),
                 run.join("state/io.containerd.grpc.v1.cri/containers"),
@@ -54,7 +55,7 @@ impl Holdings {
                 own.join("containerd/data/io.containerd.grpc.v1.cri/containers"),
                 own.join("containerd/data/io.containerd.grpc.v1.cri/sandboxes"),
             ] {
-                add(&folder.display().to_string(), entries(&folder));
+                add(&dir.display().to_string(), entries(&dir));
             }
         }
         // The remaining directories are shared with other clusters on the host.
@@ -64,13 +65,13 @@ impl Holdings {
             .insert("logs".to_owned(), logs.into_iter().filter(|name| name.starts_with(&own_logs)).collect());
         parts.insert("stale shim sockets".to_owned(), dead_sockets());
         parts.insert("CNI results".to_owned(), plugin_results(&cluster.id()?));
-        Ok(Holdings { namespace: namespace.to_owned(), parts })
+        Ok(PodResources { namespace: namespace.to_owned(), parts })
     }
 
     /// Waits until the workers hold no resource that is absent from this snapshot.
-    pub fn nothing_leaked(&self, cluster: &Cluster) -> Result<()> {
+    pub fn assert_no_leaks(&self, cluster: &Cluster) -> Result<()> {
         eventually("the workers release all pod resources", CLEAN_WAIT, || {
-            let now = Holdings::of(cluster, &self.namespace)?;
+            let now = PodResources::of(cluster, &self.namespace)?;
             let none = BTreeSet::new();
             let mut left = Vec::new();
             for (part, is) in &now.parts {
@@ -90,8 +91,8 @@ pub fn ctr(socket: &str, args: &[&str]) -> BTreeSet<String> {
     text.lines().map(|line| line.trim().to_owned()).collect()
 }
 
-fn entries(folder: &Path) -> BTreeSet<String> {
-    let found = fs::read_dir(folder).into_iter().flatten().flatten();
+fn entries(dir: &Path) -> BTreeSet<String> {
+    let found = fs::read_dir(dir).into_iter().flatten().flatten();
     // The host-local IPAM plugin keeps its own state files.
     found
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
@@ -100,20 +101,20 @@ fn entries(folder: &Path) -> BTreeSet<String> {
 }
 
 fn dead_sockets() -> BTreeSet<String> {
-    let folder = Path::new("/run/containerd/s");
+    let dir = Path::new("/run/containerd/s");
     let is_dead = |name: &String| {
-        let refused = UnixStream::connect(folder.join(name)).map_err(|error| error.kind());
-        matches!(refused, Err(ErrorKind::ConnectionRefused))
+        let rejected = UnixStream::connect(dir.join(name)).map_err(|error| error.kind());
+        matches!(rejected, Err(ErrorKind::ConnectionRefused))
     };
-    entries(folder).into_iter().filter(is_dead).collect()
+    entries(dir).into_iter().filter(is_dead).collect()
 }
 
 /// Returns the cached CNI results of a cluster's pods, identified by the cluster ID in their netns path.
 fn plugin_results(cluster_id: &str) -> BTreeSet<String> {
-    let folder = Path::new("/var/lib/cni/results");
+    let dir = Path::new("/var/lib/cni/results");
     let is_ours =
-        |name: &String| fs::read_to_string(folder.join(name)).is_ok_and(|text| text.contains(cluster_id));
-    entries(folder).into_iter().filter(is_ours).collect()
+        |name: &String| fs::read_to_string(dir.join(name)).is_ok_and(|text| text.contains(cluster_id));
+    entries(dir).into_iter().filter(is_ours).collect()
 }
 
 fn shims(socket: &str) -> BTreeSet<String> {
@@ -128,16 +129,6 @@ fn shims(socket: &str) -> BTreeSet<String> {
     found
 }
 
-/// Returns the mount points below the given directories, parents before children.
-pub(crate) fn mounts(below: &[&Path]) -> BTreeSet<String> {
-    let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
-    points
-        .filter(|point| below.iter().any(|folder| point.starts_with(folder)))
-        .map(|point| point.display().to_string())
-        .collect()
-}
-
 fn links(netns: &str) -> BTreeSet<String> {
     let output = Command::new("ip").args(["-n", netns, "-o", "link"]).output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
@@ -150,16 +141,16 @@ fn links(netns: &str) -> BTreeSet<String> {
 fn cgroups(root: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let top = Path::new("/sys/fs/cgroup");
-    let mut folders: Vec<PathBuf> = entries(top).iter().map(|name| top.join(name).join(root)).collect();
-    folders.push(top.join(root));
-    while let Some(folder) = folders.pop() {
-        let below = fs::read_dir(&folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut dirs: Vec<PathBuf> = entries(top).iter().map(|name| top.join(name).join(root)).collect();
+    dirs.push(top.join(root));
+    while let Some(dir) = dirs.pop() {
+        let below = fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in below.filter(|path| path.is_dir()) {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             if name != "besteffort" && name != "burstable" {
                 found.insert(path.display().to_string());
             }
-            folders.push(path);
+            dirs.push(path);
         }
     }
     found

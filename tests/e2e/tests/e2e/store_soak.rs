@@ -8,14 +8,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::store::Stores;
-use e2e::{Scenario, eventually, go_on, is_acceptance, note, report_file};
+use e2e::store::StoreCluster;
+use e2e::{Scenario, check_interrupt, eventually, is_acceptance, note, report_file};
 use etcd_client::{Client, CompactionOptions};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "store_soak::snapshot_catch_up", run: away }, Scenario { name: "store_soak::steady_state", run: soak }];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "store_soak::snapshot_catch_up", run: snapshot_catch_up },
+    Scenario { name: "store_soak::steady_state", run: steady_state },
+];
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const VALUE_BYTES: usize = 256;
@@ -25,31 +27,31 @@ const CLIENTS_PER_CONNECTION: usize = 50;
 const WAIT: Duration = Duration::from_secs(60);
 
 /// Clients that write continuously, either closed-loop or at a fixed rate.
-struct Putting {
+struct PutLoad {
     runtime: Runtime,
-    answered: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
     // Aborted on drop.
     _tasks: JoinSet<()>,
 }
 
-impl Putting {
+impl PutLoad {
     /// Starts the clients. `period` is the interval between two puts of one client.
-    fn start(endpoint: &str, clients: usize, period: Option<Duration>) -> Result<Putting> {
+    fn start(endpoint: &str, clients: usize, period: Option<Duration>) -> Result<PutLoad> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let answered = Arc::new(AtomicU64::new(0));
+        let acknowledged = Arc::new(AtomicU64::new(0));
         let mut tasks = JoinSet::new();
         for first in (0..clients).step_by(CLIENTS_PER_CONNECTION) {
             let client = runtime.block_on(Client::connect([endpoint], None))?;
             for number in first..clients.min(first + CLIENTS_PER_CONNECTION) {
-                let work = put(client.clone(), number, clients, period, answered.clone());
+                let work = put(client.clone(), number, clients, period, acknowledged.clone());
                 tasks.spawn_on(work, runtime.handle());
             }
         }
-        Ok(Putting { runtime, answered, _tasks: tasks })
+        Ok(PutLoad { runtime, acknowledged, _tasks: tasks })
     }
 
-    fn answered(&self) -> u64 {
-        self.answered.load(Ordering::Relaxed)
+    fn acknowledged(&self) -> u64 {
+        self.acknowledged.load(Ordering::Relaxed)
     }
 }
 
@@ -59,7 +61,7 @@ async fn put(
     number: usize,
     clients: usize,
     period: Option<Duration>,
-    answered: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
 ) {
     let mut ticks = period.map(tokio::time::interval);
     for round in 0_u64.. {
@@ -69,31 +71,31 @@ async fn put(
             }
             let value = format!("{round:0VALUE_BYTES$}");
             if client.put(format!("key/{key:06}"), value, None).await.is_ok() {
-                answered.fetch_add(1, Ordering::Relaxed);
+                acknowledged.fetch_add(1, Ordering::Relaxed);
             }
         }
     }
 }
 
 /// Returns one member's endpoint status.
-fn status(stores: &Stores, name: &str) -> Result<serde_json::Value> {
-    let said = stores.ctl_with(stores.endpoint(name)?, &["endpoint", "status", "-w", "json"], "")?.ok()?;
-    let said: serde_json::Value = serde_json::from_str(&said)?;
-    Ok(said[0]["Status"].clone())
+fn status(stores: &StoreCluster, name: &str) -> Result<serde_json::Value> {
+    let output = stores.ctl_with(stores.endpoint(name)?, &["endpoint", "status", "-w", "json"], "")?.ok()?;
+    let output: serde_json::Value = serde_json::from_str(&output)?;
+    Ok(output[0]["Status"].clone())
 }
 
 /// Returns one member's current revision.
-fn revision(stores: &Stores, name: &str) -> Result<u64> {
+fn revision(stores: &StoreCluster, name: &str) -> Result<u64> {
     status(stores, name)?["header"]["revision"].as_u64().context("a revision")
 }
 
-fn away() -> Result<()> {
+fn snapshot_catch_up() -> Result<()> {
     let (clients, snapshot_count) = if is_acceptance() { (1000, 50_000_u64) } else { (100, 2000) };
-    let folder = tempfile::Builder::new().prefix("xebec-away-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("xebec-away-").tempdir()?;
     let count = snapshot_count.to_string();
     // Each Raft entry batches many writes, so even a few entries cover a long time.
     let flags = ["--snapshot-count", &count, "--snapshot-catchup-entries", "10"];
-    let mut stores = Stores::start_plain(folder.path(), MEMBERS.len(), &flags)?;
+    let mut stores = StoreCluster::start_plain(dir.path(), MEMBERS.len(), &flags)?;
     let leader = status(&stores, "m1")?["leader"].clone();
     let is_leader = |name: &str| anyhow::Ok(status(&stores, name)?["header"]["member_id"] == leader);
     let mut followers = Vec::new();
@@ -103,21 +105,21 @@ fn away() -> Result<()> {
         }
     }
     let [stays, leaves] = followers[..] else { anyhow::bail!("expected two followers, found {followers:?}") };
-    let putting = Putting::start(stores.endpoint(stays)?, clients, None)?;
+    let load = PutLoad::start(stores.endpoint(stays)?, clients, None)?;
     eventually("the clients write", WAIT, || {
-        ensure!(putting.answered() > 0, "no put was acknowledged");
+        ensure!(load.acknowledged() > 0, "no put was acknowledged");
         Ok(())
     })?;
     let last = revision(&stores, leaves)?;
     stores.kill(leaves)?;
-    let mut seconds = Seconds::new(&putting);
+    let mut seconds = Seconds::new(&load);
     while revision(&stores, stays)? < last + 3 * snapshot_count {
         seconds.next();
     }
     stores.restart(leaves)?;
     let started = Instant::now();
-    let (endpoint, folder_of) =
-        (stores.endpoint(leaves)?.to_owned(), folder.path().join(format!("{leaves}.log")));
+    let (endpoint, log_path) =
+        (stores.endpoint(leaves)?.to_owned(), dir.path().join(format!("{leaves}.log")));
     while stores.ctl_with(&endpoint, &["endpoint", "health"], "")?.code != 0
         || revision(&stores, stays)? > revision(&stores, leaves)? + snapshot_count / 10
     {
@@ -126,22 +128,22 @@ fn away() -> Result<()> {
     }
     let took = started.elapsed();
     let counts = seconds.counts;
-    drop(putting);
-    let log = fs::read_to_string(folder_of)?;
+    drop(load);
+    let log = fs::read_to_string(log_path)?;
     ensure!(log.contains("caught up by a snapshot"), "{leaves} caught up without a snapshot:\n{log}");
     eventually("all members agree", WAIT, || {
         let revision = revision(&stores, stays)?.to_string();
         let mut hashes = Vec::new();
         for name in MEMBERS {
-            let said = stores
+            let output = stores
                 .ctl_with(
                     stores.endpoint(name)?,
                     &["endpoint", "hashkv", "--rev", &revision, "-w", "json"],
                     "",
                 )?
                 .ok()?;
-            let said: serde_json::Value = serde_json::from_str(&said)?;
-            hashes.push(said[0]["HashKV"]["hash"].as_u64().context("a hash")?);
+            let output: serde_json::Value = serde_json::from_str(&output)?;
+            hashes.push(output[0]["HashKV"]["hash"].as_u64().context("a hash")?);
         }
         ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?} at revision {revision}");
         Ok(())
@@ -161,22 +163,22 @@ fn away() -> Result<()> {
 
 /// Counts acknowledged puts per second.
 struct Seconds<'a> {
-    putting: &'a Putting,
+    load: &'a PutLoad,
     began: Instant,
     before: u64,
     counts: Vec<u64>,
 }
 
 impl<'a> Seconds<'a> {
-    fn new(putting: &'a Putting) -> Seconds<'a> {
-        Seconds { putting, began: Instant::now(), before: putting.answered(), counts: Vec::new() }
+    fn new(load: &'a PutLoad) -> Seconds<'a> {
+        Seconds { load, began: Instant::now(), before: load.acknowledged(), counts: Vec::new() }
     }
 
     /// Waits for the current second to end and records its count.
     fn next(&mut self) {
         self.began += Duration::from_secs(1);
         std::thread::sleep(self.began.saturating_duration_since(Instant::now()));
-        let now = self.putting.answered();
+        let now = self.load.acknowledged();
         self.counts.push(now - self.before);
         self.before = now;
     }
@@ -196,40 +198,36 @@ type Reading = fn(&Sample) -> f64;
 const SOAK_RATE: u32 = 2000;
 const SOAK_CLIENTS: u32 = 40;
 
-fn soak() -> Result<()> {
+fn steady_state() -> Result<()> {
     let (long, compact_every, sample_every) = if is_acceptance() {
         (Duration::from_secs(55 * 60), Duration::from_secs(60), Duration::from_secs(10))
     } else {
         (Duration::from_secs(12), Duration::from_secs(4), Duration::from_secs(1))
     };
-    let folder = tempfile::Builder::new().prefix("xebec-soak-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("xebec-soak-").tempdir()?;
     let flags = ["--auto-compaction-retention", "0"];
-    let stores = Stores::start_plain(folder.path(), MEMBERS.len(), &flags)?;
+    let stores = StoreCluster::start_plain(dir.path(), MEMBERS.len(), &flags)?;
     let period = Duration::from_secs(1) * SOAK_CLIENTS / SOAK_RATE;
-    let putting = Putting::start(stores.endpoint("m1")?, usize::try_from(SOAK_CLIENTS)?, Some(period))?;
-    let mut client = putting.runtime.block_on(Client::connect([stores.endpoint("m2")?], None))?;
+    let load = PutLoad::start(stores.endpoint("m1")?, usize::try_from(SOAK_CLIENTS)?, Some(period))?;
+    let mut client = load.runtime.block_on(Client::connect([stores.endpoint("m2")?], None))?;
     let started = Instant::now();
     let (mut samples, mut compacted) = (Vec::new(), Duration::ZERO);
     while started.elapsed() < long {
         std::thread::sleep(sample_every);
-        go_on()?;
+        check_interrupt()?;
         let mut rss: f64 = 0.0;
         for member in MEMBERS {
             rss = rss.max(resident_mib(stores.process(member)?)?);
         }
-        samples.push(Sample {
-            seconds: started.elapsed().as_secs_f64(),
-            rss,
-            disk: disk_mib(folder.path())?,
-        });
+        samples.push(Sample { seconds: started.elapsed().as_secs_f64(), rss, disk: disk_mib(dir.path())? });
         if started.elapsed() - compacted >= compact_every {
             compacted = started.elapsed();
             let revision = i64::try_from(revision(&stores, "m1")?)?;
             let options = CompactionOptions::new().with_physical();
-            putting.runtime.block_on(client.compact(revision, Some(options)))?;
+            load.runtime.block_on(client.compact(revision, Some(options)))?;
         }
     }
-    let rate = f64::from(u32::try_from(putting.answered())?) / started.elapsed().as_secs_f64();
+    let rate = f64::from(u32::try_from(load.acknowledged())?) / started.elapsed().as_secs_f64();
     if let Some(file) = report_file("soak.svg") {
         fs::write(file, plot(&samples))?;
     }
@@ -260,8 +258,8 @@ fn resident_mib(pid: u32) -> Result<f64> {
     Ok(kib / 1024.0)
 }
 
-fn disk_mib(folder: &std::path::Path) -> Result<f64> {
-    let output = std::process::Command::new("du").arg("-sk").arg(folder).output()?;
+fn disk_mib(dir: &std::path::Path) -> Result<f64> {
+    let output = std::process::Command::new("du").arg("-sk").arg(dir).output()?;
     // Ignore the exit code: du fails if a file is deleted during the scan.
     let text = String::from_utf8_lossy(&output.stdout);
     let kib: f64 = text.split_whitespace().next().context("du printed no size")?.parse()?;

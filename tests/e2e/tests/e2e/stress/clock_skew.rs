@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use e2e::latency::beside;
-use e2e::{Cluster, Holdings, Kubectl, eventually, rounds};
+use e2e::latency::with_latency_probe;
+use e2e::{Cluster, Kubectl, PodResources, eventually, rounds};
 
-use super::{PATIENCE, containers, delete_namespace, node_is_ready};
-use crate::walk::{in_namespace, server};
+use super::{TIMEOUT, containers, delete_namespace, node_is_ready};
+use crate::fixtures::{create_namespace, server};
 
 /// The processes whose clock is ahead, and by how much.
 const AHEAD: [&str; 2] = ["master-2", "worker-1"];
@@ -59,15 +59,15 @@ time_t time(time_t *now) {
 }
 "#;
 
-fn library(folder: &Path) -> Result<PathBuf> {
-    let (source, library) = (folder.join("clock.c"), folder.join("clock.so"));
+fn library(dir: &Path) -> Result<PathBuf> {
+    let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
     std::fs::write(&source, SOURCE)?;
-    let folders = AHEAD.map(|name| {
+    let dirs = AHEAD.map(|name| {
         let kind = if name.starts_with("master") { "masters" } else { "workers" };
         format!("\"/{kind}/{name}\"")
     });
     let compiled = Command::new("cc")
-        .args(["-shared", "-fPIC", &format!("-DFOLDERS={}", folders.join(","))])
+        .args(["-shared", "-fPIC", &format!("-DFOLDERS={}", dirs.join(","))])
         .arg(format!("-DSECONDS={AHEAD_SECONDS}"))
         .arg("-o")
         .arg(&library)
@@ -80,24 +80,24 @@ fn library(folder: &Path) -> Result<PathBuf> {
 /// Neither leader election nor node health depends on wall clocks. A master that is eight hours ahead can
 /// hold the leader lease, a skewed worker stays ready, and moving the lease between clocks restarts or evicts
 /// nothing.
-pub(super) fn of_a_master_and_a_worker() -> Result<()> {
-    let folder = tempfile::Builder::new().prefix("xebec-clock-").tempdir()?;
-    let library = library(folder.path())?;
+pub(super) fn skewed_master_and_worker() -> Result<()> {
+    let dir = tempfile::Builder::new().prefix("xebec-clock-").tempdir()?;
+    let library = library(dir.path())?;
     let flags = ["--masters", "3", "--workers", "2"];
-    let cluster = Arc::new(Cluster::up_in(&folder.path().join("cluster"), &flags, Some(&library))?);
+    let cluster = Arc::new(Cluster::up_in(&dir.path().join("cluster"), &flags, Some(&library))?);
     let image = cluster.registry()?;
-    let before = Holdings::of(&cluster, "stress-clock")?;
-    let kubectl = in_namespace(&cluster.kubectl()?, "stress-clock")?;
+    let before = PodResources::of(&cluster, "stress-clock")?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "stress-clock")?;
     kubectl.apply(&server("web", &image, 4))?;
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
     let running = containers(&kubectl)?;
-    beside(&cluster, || {
+    with_latency_probe(&cluster, || {
         for _ in 0..rounds(1, 5) {
             lead(&cluster, AHEAD[0])?;
-            all_is_well(&cluster, &kubectl, AHEAD[0], 6)?;
+            assert_healthy(&cluster, &kubectl, AHEAD[0], 6)?;
             cluster.signal(AHEAD[0], "KILL")?;
-            all_is_well(&cluster, &kubectl, "master-1", 4)?;
-            cluster.wait_ready(AHEAD[0], PATIENCE)?;
+            assert_healthy(&cluster, &kubectl, "master-1", 4)?;
+            cluster.wait_ready(AHEAD[0], TIMEOUT)?;
         }
         Ok(())
     })?;
@@ -110,7 +110,7 @@ pub(super) fn of_a_master_and_a_worker() -> Result<()> {
     let kept = now.iter().filter(|(pod, container)| running.get(*pod) == Some(container)).count();
     ensure!(kept >= 2, "{running:?} became {now:?}");
     delete_namespace(&kubectl, "stress-clock")?;
-    before.nothing_leaked(&cluster)
+    before.assert_no_leaks(&cluster)
 }
 
 /// Kills lease holders until `wanted` is elected.
@@ -121,22 +121,22 @@ fn lead(cluster: &Cluster, wanted: &str) -> Result<()> {
             return Ok(());
         }
         cluster.signal(&holder, "KILL")?;
-        cluster.wait_ready(&holder, PATIENCE)?;
+        cluster.wait_ready(&holder, TIMEOUT)?;
     }
     bail!("{wanted} was never elected")
 }
 
 /// Checks that a Deployment scales, nodes stay ready and no container restarts.
-fn all_is_well(cluster: &Cluster, kubectl: &Kubectl, master: &str, replicas: u32) -> Result<()> {
+fn assert_healthy(cluster: &Cluster, kubectl: &Kubectl, master: &str, replicas: u32) -> Result<()> {
     let kubectl = kubectl.at(master);
     let scale = ["scale", "deployment/web", &format!("--replicas={replicas}")];
-    eventually("the Deployment is scaled", PATIENCE, || kubectl.ok(&scale).map(|_| ()))?;
+    eventually("the Deployment is scaled", TIMEOUT, || kubectl.ok(&scale).map(|_| ()))?;
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
     std::thread::sleep(QUIET);
     for worker in cluster.workers()? {
         node_is_ready(&kubectl, &worker)?;
     }
-    eventually("the expected pods are running", PATIENCE, || {
+    eventually("the expected pods are running", TIMEOUT, || {
         let now = containers(&kubectl)?;
         ensure!(now.len() == usize::try_from(replicas)?, "{now:?}");
         ensure!(now.values().all(|(_, restarts)| *restarts == 0), "restarts: {now:?}");

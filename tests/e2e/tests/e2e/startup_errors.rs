@@ -7,24 +7,30 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::cluster::{binary, xebec};
-use e2e::host::{Host, Running, ip};
+use e2e::binary::{binary, xebec};
+use e2e::host::{ChildGuard, Host, ip};
 use e2e::{Cluster, Output, Scenario, eventually};
 use serde_json::Value;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "startup_errors::port_in_use", run: a_port_in_use },
-    Scenario { name: "startup_errors::data_directory_of_another_cluster", run: a_data_folder_of_another_cluster },
-    Scenario { name: "startup_errors::peer_certificate_from_another_ca", run: a_master_of_another_authority },
-    Scenario { name: "startup_errors::worker_misconfiguration", run: workers_that_cannot_start },
-    Scenario { name: "startup_errors::log_output_on_full_disk", run: a_log_on_a_full_disk },
+    Scenario { name: "startup_errors::port_in_use", run: port_in_use },
+    Scenario {
+        name: "startup_errors::data_directory_of_another_cluster",
+        run: data_directory_of_another_cluster,
+    },
+    Scenario {
+        name: "startup_errors::peer_certificate_from_another_ca",
+        run: peer_certificate_from_another_ca,
+    },
+    Scenario { name: "startup_errors::worker_misconfiguration", run: worker_misconfiguration },
+    Scenario { name: "startup_errors::log_output_on_full_disk", run: log_output_on_full_disk },
 ];
 
 const ONE: [&str; 4] = ["--masters", "1", "--workers", "0"];
 const THREE: [&str; 4] = ["--masters", "3", "--workers", "0"];
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn says(text: &str, all: &[&str]) -> Result<()> {
+fn expect_output(text: &str, all: &[&str]) -> Result<()> {
     for expected in all {
         ensure!(text.contains(expected), "expected {expected:?} in:\n{text}");
     }
@@ -45,13 +51,13 @@ fn plan(cluster: &Cluster) -> Result<Value> {
     Ok(serde_json::from_str(&fs::read_to_string(cluster.dir().join("cluster.json"))?)?)
 }
 
-fn a_port_in_use() -> Result<()> {
+fn port_in_use() -> Result<()> {
     let cluster = Cluster::up(&ONE)?;
     keep(&cluster)?;
     // Start a second copy of the running master.
     let config = cluster.dir().join("masters/master-1/config.json").display().to_string();
-    let refused = xebec(&["master", "--config", &config])?.refused()?;
-    says(&refused, &["master-1", ":2380", "in use", "ss -ltnp"])?;
+    let rejected = xebec(&["master", "--config", &config])?.rejected()?;
+    expect_output(&rejected, &["master-1", ":2380", "in use", "ss -ltnp"])?;
     is_kept(&cluster)?;
 
     cluster.stop()?;
@@ -61,8 +67,8 @@ fn a_port_in_use() -> Result<()> {
     // bridge.
     let bridge = format!("xebec{}", plan(&cluster)?["number"]);
     ip(&["link", "add", &bridge, "type", "bridge"])?;
-    let refused = cluster.start_refused(&ONE)?;
-    says(&refused, &["master-1", &format!("{loopback}:6443"), "in use", "ss -ltnp"])?;
+    let rejected = cluster.start_rejected(&ONE)?;
+    expect_output(&rejected, &["master-1", &format!("{loopback}:6443"), "in use", "ss -ltnp"])?;
     cluster.stop()?;
     ip(&["link", "show", &bridge])?;
     drop(taken);
@@ -70,7 +76,7 @@ fn a_port_in_use() -> Result<()> {
     is_kept(&cluster)
 }
 
-fn a_data_folder_of_another_cluster() -> Result<()> {
+fn data_directory_of_another_cluster() -> Result<()> {
     let (ours, theirs) = (Cluster::up(&ONE)?, Cluster::up(&ONE)?);
     keep(&ours)?;
     keep(&theirs)?;
@@ -80,9 +86,12 @@ fn a_data_folder_of_another_cluster() -> Result<()> {
     theirs.stop()?;
     fs::rename(data(&ours), &aside)?;
     fs::rename(data(&theirs), data(&ours))?;
-    let refused = ours.start_refused(&ONE)?;
-    let folder = data(&ours).display().to_string();
-    says(&refused, &[&folder, "belongs to member 1 of cluster", "give this member a folder of its own"])?;
+    let rejected = ours.start_rejected(&ONE)?;
+    let dir = data(&ours).display().to_string();
+    expect_output(
+        &rejected,
+        &[&dir, "belongs to member 1 of cluster", "give this member a folder of its own"],
+    )?;
     // Both data directories are intact.
     fs::rename(data(&ours), data(&theirs))?;
     fs::rename(&aside, data(&ours))?;
@@ -92,7 +101,7 @@ fn a_data_folder_of_another_cluster() -> Result<()> {
     is_kept(&theirs)
 }
 
-fn a_master_of_another_authority() -> Result<()> {
+fn peer_certificate_from_another_ca() -> Result<()> {
     let cluster = Cluster::up(&THREE)?;
     keep(&cluster)?;
     let other = Cluster::up(&THREE)?;
@@ -100,16 +109,16 @@ fn a_master_of_another_authority() -> Result<()> {
     // Kill the supervisor so that master-3 can be started manually.
     cluster.signal("supervisor", "KILL")?;
     cluster.signal("master-3", "KILL")?;
-    let folder = cluster.dir().join("masters/master-3");
-    let config = folder.join("config.json");
+    let dir = cluster.dir().join("masters/master-3");
+    let config = dir.join("config.json");
     for name in ["peer.crt", "peer.key"] {
-        fs::copy(other.dir().join("masters/master-3").join(name), folder.join(name))?;
+        fs::copy(other.dir().join("masters/master-3").join(name), dir.join(name))?;
     }
     let run = ["master", "--config", &config.display().to_string()];
-    eventually("a certificate from another CA is rejected", PATIENCE, || {
+    eventually("a certificate from another CA is rejected", TIMEOUT, || {
         // The killed master may hold its port briefly.
-        says(
-            &xebec(&run)?.refused()?,
+        expect_output(
+            &xebec(&run)?.rejected()?,
             &["peer.crt", "is no valid certificate of the authority", "peer-ca.crt", "copy both"],
         )
     })?;
@@ -120,45 +129,45 @@ fn a_master_of_another_authority() -> Result<()> {
     let copied = Command::new("cp").arg("-a").arg(cluster.dir().join("pki")).arg(&pki).status()?;
     ensure!(copied.success(), "cp: {copied}");
     fs::copy(other.dir().join("pki/peer-ca.crt"), pki.join("peer-ca.crt"))?;
-    let mut odd: Value = serde_json::from_str(&fs::read_to_string(&config)?)?;
-    odd["pki"] = pki.display().to_string().into();
-    let odd_config = folder.join("odd.json");
-    fs::write(&odd_config, odd.to_string())?;
+    let mut foreign: Value = serde_json::from_str(&fs::read_to_string(&config)?)?;
+    foreign["pki"] = pki.display().to_string().into();
+    let foreign_config = dir.join("odd.json");
+    fs::write(&foreign_config, foreign.to_string())?;
     let log_path = cluster.dir().join("odd.log");
     let log = File::create(&log_path)?;
     let child = Command::new(binary()?)
         .args(["master", "--config"])
-        .arg(&odd_config)
+        .arg(&foreign_config)
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()?;
-    let running = Running(child);
-    eventually("the misconfigured master logs the handshake failure", PATIENCE, || {
-        says(
+    let running = ChildGuard(child);
+    eventually("the misconfigured master logs the handshake failure", TIMEOUT, || {
+        expect_output(
             &fs::read_to_string(&log_path)?,
             &["cannot be reached", "invalid peer certificate", "certificates must be of one peer CA"],
         )
     })?;
     let kubectl = cluster.kubectl()?;
-    eventually("the other masters keep serving", PATIENCE, || {
+    eventually("the other masters keep serving", TIMEOUT, || {
         kubectl.at("master-1").ok(&["annotate", "configmap", "kept", "--overwrite", "a=b"])
     })?;
-    kubectl.at("master-3").run(&["get", "--raw", "/readyz"])?.refused()?;
+    kubectl.at("master-3").run(&["get", "--raw", "/readyz"])?.rejected()?;
     drop(running);
     cluster.stop()?;
     cluster.start(&THREE)?;
-    cluster.wait_ready("master-3", PATIENCE)?;
+    cluster.wait_ready("master-3", TIMEOUT)?;
     is_kept(&cluster)
 }
 
 /// A failure to write log output does not panic the master.
-fn a_log_on_a_full_disk() -> Result<()> {
-    let folder = tempfile::Builder::new().prefix("xebec-full-log-").tempdir()?;
+fn log_output_on_full_disk() -> Result<()> {
+    let dir = tempfile::Builder::new().prefix("xebec-full-log-").tempdir()?;
     // The master logs the kubeconfig path before it fails to bind an address that this host does not have.
     let ended = Command::new(binary()?)
         .args(["master", "--name", "a", "--new-cluster", "--masters", "a=192.0.2.1", "--dir"])
-        .arg(folder.path())
+        .arg(dir.path())
         .stdin(Stdio::null())
         .stderr(File::options().write(true).open("/dev/full")?)
         .status()?;
@@ -204,10 +213,10 @@ impl WorkerHost {
     }
 
     /// Runs a worker with a valid token and extra flags, expects it to fail, and returns its error output.
-    fn refuses(&self, more: &[&str]) -> Result<String> {
+    fn start_rejected(&self, more: &[&str]) -> Result<String> {
         let args = self.args(&self.token, "bad-host");
         let args: Vec<&str> = args.iter().map(String::as_str).chain(more.iter().copied()).collect();
-        xebec(&args)?.refused()
+        xebec(&args)?.rejected()
     }
 }
 
@@ -221,13 +230,13 @@ impl Drop for WorkerHost {
     }
 }
 
-fn workers_that_cannot_start() -> Result<()> {
+fn worker_misconfiguration() -> Result<()> {
     let cluster = Cluster::up(&ONE)?;
     let kubectl = cluster.kubectl()?;
     let host = WorkerHost::on(&cluster)?;
 
-    let wrong_name = xebec(&words(&host.args(&host.token, "Bad_Name")))?.refused()?;
-    says(&wrong_name, &["nodeName \"Bad_Name\"", "a lowercase RFC 1123 subdomain must consist of"])?;
+    let wrong_name = xebec(&words(&host.args(&host.token, "Bad_Name")))?.rejected()?;
+    expect_output(&wrong_name, &["nodeName \"Bad_Name\"", "a lowercase RFC 1123 subdomain must consist of"])?;
 
     let parts: Vec<&str> = host.token.split('.').collect();
     let secret = "0123456789abcdef";
@@ -238,21 +247,24 @@ fn workers_that_cannot_start() -> Result<()> {
     );
     kubectl.apply(&manifest)?;
     let expired = format!("{}.{}.past01.{secret}", parts[0], parts[1]);
-    let expired = xebec(&words(&host.args(&expired, "bad-host")))?.refused()?;
-    says(&expired, &[&host.url, "expired at 2020-01-01T00:00:00Z", "create a new token", "join-token"])?;
+    let expired = xebec(&words(&host.args(&expired, "bad-host")))?.rejected()?;
+    expect_output(
+        &expired,
+        &[&host.url, "expired at 2020-01-01T00:00:00Z", "create a new token", "join-token"],
+    )?;
 
     let nothing = host.dir.path().join("nothing.sock").display().to_string();
-    let none = host.refuses(&["--containerd", &nothing])?;
-    says(&none, &[&nothing, "start the containerd of this socket", "1.6"])?;
+    let none = host.start_rejected(&["--containerd", &nothing])?;
+    expect_output(&none, &[&nothing, "start the containerd of this socket", "1.6"])?;
 
     let bare = without_cri(host.dir.path())?;
     let socket = bare.1.display().to_string();
-    let refused = host.refuses(&["--containerd", &socket])?;
-    says(&refused, &["does not serve CRI v1", "1.6", "cri plugin must not be disabled"])?;
+    let rejected = host.start_rejected(&["--containerd", &socket])?;
+    expect_output(&rejected, &["does not serve CRI v1", "1.6", "cri plugin must not be disabled"])?;
     drop(bare);
 
-    let missing = without_program(&host)?.refused()?;
-    says(&missing, &["there is no program \"containerd\"", "install the containerd package"])?;
+    let missing = without_program(&host)?.rejected()?;
+    expect_output(&missing, &["there is no program \"containerd\"", "install the containerd package"])?;
 
     let nodes = kubectl.ok(&["get", "nodes", "-o", "name"])?;
     ensure!(nodes.is_empty(), "a worker that failed to start registered {nodes}");
@@ -264,15 +276,15 @@ fn words(args: &[String]) -> Vec<&str> {
 }
 
 /// Starts containerd with the CRI plugin disabled, as Docker's packages configure it, and returns its socket.
-fn without_cri(folder: &Path) -> Result<(Running, PathBuf)> {
-    let folder = folder.join("containerd");
-    fs::create_dir_all(&folder)?;
-    let [root, state, socket] = ["root", "state", "containerd.sock"].map(|name| folder.join(name));
-    let config = folder.join("config.toml");
+fn without_cri(dir: &Path) -> Result<(ChildGuard, PathBuf)> {
+    let dir = dir.join("containerd");
+    fs::create_dir_all(&dir)?;
+    let [root, state, socket] = ["root", "state", "containerd.sock"].map(|name| dir.join(name));
+    let config = dir.join("config.toml");
     let text = format!(
         "version = 2\nroot = {root:?}\nstate = {state:?}\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n\
          [grpc]\naddress = {socket:?}\n[ttrpc]\naddress = {:?}\n",
-        folder.join("ttrpc.sock")
+        dir.join("ttrpc.sock")
     );
     fs::write(&config, text)?;
     let child = Command::new("containerd")
@@ -283,8 +295,8 @@ fn without_cri(folder: &Path) -> Result<(Running, PathBuf)> {
         .stderr(Stdio::null())
         .spawn()
         .context("failed to start containerd")?;
-    let running = Running(child);
-    eventually("the containerd socket exists", PATIENCE, || {
+    let running = ChildGuard(child);
+    eventually("the containerd socket exists", TIMEOUT, || {
         ensure!(socket.exists(), "socket not found");
         Ok(())
     })?;
@@ -305,9 +317,5 @@ fn without_program(host: &WorkerHost) -> Result<Output> {
         .args(host.args(&host.token, "bad-host"))
         .output()
         .context("failed to start unshare")?;
-    Ok(Output {
-        code: output.status.code().unwrap_or(-1),
-        out: String::from_utf8_lossy(&output.stdout).into_owned(),
-        err: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
+    Ok(output.into())
 }

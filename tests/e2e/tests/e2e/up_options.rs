@@ -7,34 +7,34 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::cluster::{binary, xebec};
+use e2e::binary::{binary, xebec};
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually};
 use serde_json::Value;
 
-use crate::walk::server;
+use crate::fixtures::server;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "up_options::custom_cidrs_and_domain", run: with_ranges_of_its_own },
+    Scenario { name: "up_options::custom_cidrs_and_domain", run: custom_cidrs_and_domain },
     Scenario { name: "up_options::without_root", run: without_root },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Invalid CIDRs leave the directory usable. Valid ones apply to Services and pods, and persist across `xebec
 /// down` and an `xebec up` without flags.
-fn with_ranges_of_its_own() -> Result<()> {
-    let folder = tempfile::Builder::new().prefix("xebec-ranges-").tempdir()?;
-    let dir = folder.path().join("cluster");
+fn custom_cidrs_and_domain() -> Result<()> {
+    let dir = tempfile::Builder::new().prefix("xebec-ranges-").tempdir()?;
+    let dir = dir.path().join("cluster");
     let path = dir.display().to_string();
     let small = ["--masters", "1", "--workers", "1"];
     // The benchmarking range of RFC 2544, which no real network uses.
     let (services, pods) = ("198.18.0.0/16", "198.19.0.0/16");
-    for (wrong, said) in [
+    for (wrong, output) in [
         (["--service-cidr", "nonsense", "--pod-cidr", pods], "is no IPv4 range"),
         (["--service-cidr", services, "--pod-cidr", services], "overlap"),
     ] {
-        let refused = xebec(&[&["up", "--dir", &path], &small[..], &wrong[..]].concat())?.refused()?;
-        ensure!(refused.contains(said), "{refused}");
+        let rejected = xebec(&[&["up", "--dir", &path], &small[..], &wrong[..]].concat())?.rejected()?;
+        ensure!(rejected.contains(output), "{rejected}");
     }
     let ranges = ["--service-cidr", services, "--pod-cidr", pods];
     let flags = [&small[..], &ranges[..], &["--cluster-domain", "corp.example"]].concat();
@@ -46,25 +46,25 @@ fn with_ranges_of_its_own() -> Result<()> {
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=90s"])?;
     let address = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"])?;
     ensure!(address.starts_with("198.18."), "the Service's address is {address}");
-    answers(&kubectl)?;
+    assert_reachable(&kubectl)?;
 
     cluster.stop()?;
     cluster.start(&[])?;
     let kept = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"])?;
     ensure!(kept == address, "the Service's address was {address} and is {kept}");
-    answers(&kubectl)
+    assert_reachable(&kubectl)
 }
 
 /// Checks that the pods have addresses in the pod CIDR and can reach the Service by its FQDN.
-fn answers(kubectl: &Kubectl) -> Result<()> {
-    eventually("the application responds", PATIENCE, || {
+fn assert_reachable(kubectl: &Kubectl) -> Result<()> {
+    eventually("the application responds", TIMEOUT, || {
         let ready = kubectl.ok(&["get", "deployment", "web", "-o", "jsonpath={.status.readyReplicas}"])?;
         ensure!(ready == "2", "{ready} pods are ready");
         let addresses = kubectl.ok(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"])?;
         ensure!(addresses.split_whitespace().all(|ip| ip.starts_with("198.19.")), "{addresses}");
         let fetch = ["wget", "-qO-", "http://web.default.svc.corp.example/"];
-        let said = kubectl.ok(&[&["exec", "deployment/web", "--"], &fetch[..]].concat())?;
-        ensure!(said == "busybox:1\n", "{said}");
+        let output = kubectl.ok(&[&["exec", "deployment/web", "--"], &fetch[..]].concat())?;
+        ensure!(output == "busybox:1\n", "{output}");
         Ok(())
     })
 }
@@ -74,24 +74,24 @@ const NOBODY: u32 = 65534;
 
 /// Masters run without root; commands that require root fail with a clear error.
 fn without_root() -> Result<()> {
-    let folder = tempfile::Builder::new().prefix("xebec-nobody-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("xebec-nobody-").tempdir()?;
     // The target directory may not be readable by other users.
-    let program = folder.path().join("xebec");
+    let program = dir.path().join("xebec");
     fs::copy(binary()?, &program)?;
-    fs::set_permissions(folder.path(), Permissions::from_mode(0o755))?;
-    chown(folder.path(), Some(NOBODY), Some(NOBODY))?;
-    let as_nobody = |args: &[&str]| run_as_nobody(&program, folder.path(), args);
+    fs::set_permissions(dir.path(), Permissions::from_mode(0o755))?;
+    chown(dir.path(), Some(NOBODY), Some(NOBODY))?;
+    let as_nobody = |args: &[&str]| run_as_nobody(&program, dir.path(), args);
     let drill = as_nobody(&["drill", "run", "failover"])?;
     ensure!(drill.code == 3 && drill.err.contains("a drill needs root"), "{drill:?}");
-    let worker = as_nobody(&["worker", "--server", "https://127.0.0.1:6443", "--token", "t"])?.refused()?;
+    let worker = as_nobody(&["worker", "--server", "https://127.0.0.1:6443", "--token", "t"])?.rejected()?;
     ensure!(worker.contains("a worker needs root"), "{worker}");
-    let more = as_nobody(&["up", "--workers", "1", "--dir", "more"])?.refused()?;
+    let more = as_nobody(&["up", "--workers", "1", "--dir", "more"])?.rejected()?;
     ensure!(more.contains("a worker needs root"), "{more}");
 
     // Tears the cluster down on every exit path.
-    let cluster = Cluster::found_in(&folder.path().join("cluster"));
-    let said = as_nobody(&["up", "--detach", "--dir", "cluster"])?.ok()?;
-    ensure!(said.contains("masters only, since a worker needs root"), "{said}");
+    let cluster = Cluster::found_in(&dir.path().join("cluster"));
+    let output = as_nobody(&["up", "--detach", "--dir", "cluster"])?.ok()?;
+    ensure!(output.contains("masters only, since a worker needs root"), "{output}");
     let owner = fs::read_to_string(format!("/proc/{}/status", cluster.pid("master-1")?))?;
     ensure!(owner.contains(&format!("Uid:\t{NOBODY}")), "{owner}");
     let kubectl = cluster.kubectl()?;
@@ -103,25 +103,21 @@ fn without_root() -> Result<()> {
     fs::remove_file(&program)?;
     let killed = cluster.pid("master-1")?;
     cluster.signal("master-1", "KILL")?;
-    eventually("master-1 is restarted", PATIENCE, || {
+    eventually("master-1 is restarted", TIMEOUT, || {
         ensure!(cluster.pid("master-1")? != killed, "the PID is unchanged");
         Ok(())
     })?;
-    cluster.wait_ready("master-1", PATIENCE)
+    cluster.wait_ready("master-1", TIMEOUT)
 }
 
-fn run_as_nobody(program: &Path, folder: &Path, args: &[&str]) -> Result<Output> {
+fn run_as_nobody(program: &Path, dir: &Path, args: &[&str]) -> Result<Output> {
     let id = NOBODY.to_string();
     let output = Command::new("setpriv")
         .args(["--reuid", &id, "--regid", &id, "--clear-groups"])
         .arg(program)
         .args(args)
-        .current_dir(folder)
+        .current_dir(dir)
         .output()
         .context("failed to start setpriv")?;
-    Ok(Output {
-        code: output.status.code().unwrap_or(-1),
-        out: String::from_utf8_lossy(&output.stdout).into_owned(),
-        err: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
+    Ok(output.into())
 }
