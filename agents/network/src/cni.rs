@@ -1,4 +1,4 @@
-//! The CNI configuration that containerd reads for pod sandboxes: one bridge with an address range.
+//! The CNI configuration that containerd uses for pod sandboxes: the `bridge` plugin with `host-local` IPAM.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,26 +8,29 @@ use serde_json::{Value, json};
 
 use crate::subnet::Subnet;
 
-/// First in the alphabet of what installers usually drop there, behind what a third party puts first.
+/// The configuration file name. containerd uses the first file in lexical order, so a third-party CNI with a
+/// lower prefix takes precedence.
 pub const FILE_NAME: &str = "10-xebec.conflist";
 
-/// What the pods of a node need from the bridge plugin.
+/// Parameters of a node's pod network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BridgeNetwork {
-    /// The network's name.
+    /// The CNI network name.
     pub name: String,
-    /// The bridge's name in the worker's namespace, as `cni0`.
+    /// The bridge name in the worker's network namespace, such as `cni0`.
     pub bridge: String,
-    /// The node's share of the pod range.
+    /// The node's pod CIDR.
     pub pod_cidr: Subnet,
-    /// Where host-local keeps its reservations.
+    /// The directory in which `host-local` stores its IP allocations.
     pub data_folder: PathBuf,
-    /// The links' MTU; 0 leaves the kernel's.
+    /// The interface MTU, or 0 for the kernel default.
     pub mtu: u32,
 }
 
-/// The conflist for `network`. Masquerading and host ports are the proxy's: the plugins for them write
-/// iptables rules. Hairpin mode lets a pod reach itself through its own Service.
+/// Returns the conflist for `network`.
+///
+/// Masquerading and host ports are left to the proxy, because their CNI plugins write iptables rules. Hairpin
+/// mode lets a pod reach itself through its own Service.
 pub fn conflist(network: &BridgeNetwork) -> Value {
     json!({
         "cniVersion": "0.4.0",
@@ -51,8 +54,8 @@ pub fn conflist(network: &BridgeNetwork) -> Value {
     })
 }
 
-/// Writes the conflist into `folder` and says whether that changed anything. The file appears whole
-/// (containerd watches the folder), and an equal one is left alone.
+/// Writes the conflist into `dir` unless it is unchanged, and returns whether it was written. The write is
+/// atomic, because containerd watches the directory.
 pub fn write(folder: &Path, network: &BridgeNetwork) -> io::Result<bool> {
     let text = format!("{:#}\n", conflist(network));
     let path = folder.join(FILE_NAME);
@@ -68,7 +71,7 @@ pub fn write(folder: &Path, network: &BridgeNetwork) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Removes our conflist; one that is not there is fine.
+/// Removes the conflist. Succeeds if it does not exist.
 pub fn remove(folder: &Path) -> io::Result<()> {
     match fs::remove_file(folder.join(FILE_NAME)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -85,7 +88,7 @@ mod tests {
         let network = BridgeNetwork {
             name: "xebec".to_owned(),
             bridge: "cni0".to_owned(),
-            pod_cidr: "10.244.3.0/24".parse().expect("a range"),
+            pod_cidr: "10.244.3.0/24".parse().expect("a valid CIDR"),
             data_folder: "/var/lib/x".into(),
             mtu: 0,
         };

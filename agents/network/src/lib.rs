@@ -1,20 +1,18 @@
-//! The node's network plumbing: namespaces, links, addresses, routes and CNI configuration.
+//! Node networking: network namespaces, links, addresses, routes and CNI configuration. Kubernetes uses
+//! `vishvananda/netlink` and `netns` for the same purpose.
 //!
-//! Everything goes through netlink and system calls of this process: no program such as `ip` is run,
-//! so that nothing has to be installed and every failure has an error number.
+//! All operations use netlink and system calls rather than running `ip`, so there is nothing to install and
+//! every failure has an errno.
 //!
 //! # Invariants
-//! - A thread that entered a namespace ends with the closure it ran: no thread that other code may
-//!   use is ever left in a foreign namespace.
-//! - Creating what already exists is an error of its own ([`LinkError::Exists`]), deleting what is
-//!   gone succeeds: teardown can be repeated.
-//! - A [`Links`] belongs to the namespace it was opened in, wherever it is used from.
+//! - A thread that enters a namespace to run a closure exits with that closure, so no shared thread is ever
+//!   left in the wrong namespace.
+//! - Creating something that exists returns [`LinkError::Exists`]. Deleting something that does not exist
+//!   succeeds, so teardown is idempotent.
+//! - A [`Links`] handle always operates on the namespace in which it was opened.
 //!
-//! # Deliberately absent
-//! Packet filtering and translation (the proxy's), running CNI plugins (containerd's), IPv6.
-//!
-//! Reading order: [`subnet`] (addresses with a prefix), [`namespace`] (namespaces, and sockets inside
-//! them), [`links`] (links, addresses and routes), [`sysctl`], [`cni`].
+//! # Non-goals
+//! Packet filtering and NAT (see the `proxy` crate), invoking CNI plugins (containerd does that), and IPv6.
 
 pub mod cni;
 pub mod links;

@@ -1,4 +1,4 @@
-//! Links, addresses and routes of one network namespace, through rtnetlink.
+//! Links, addresses and routes of one network namespace, managed through rtnetlink.
 
 use std::fs::File;
 use std::io;
@@ -21,86 +21,86 @@ use tokio::task::JoinHandle;
 use crate::namespace::{Namespace, NamespaceError};
 use crate::subnet::Subnet;
 
-/// A netlink connection to one namespace. Dropping it ends its task.
+/// An rtnetlink connection to one namespace. Dropping it aborts its task.
 pub struct Links {
     handle: Handle,
     task: JoinHandle<()>,
 }
 
-/// A network link.
+/// A network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The kernel's number for it.
+    /// The interface index.
     pub index: u32,
-    /// As `eth0`.
+    /// The interface name, such as `eth0`.
     pub name: String,
-    /// As `veth`, `bridge`; empty for hardware and loopback.
+    /// The link type, such as `veth` or `bridge`; empty for physical and loopback interfaces.
     pub kind: String,
-    /// Whether it is up.
+    /// Whether the interface is administratively up.
     pub up: bool,
-    /// The index of the bridge it is a port of.
+    /// The index of the bridge to which the interface is attached.
     pub controller: Option<u32>,
 }
 
 /// An IPv4 address on a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// The link's index.
+    /// The interface index.
     pub link: u32,
-    /// The address and its prefix.
+    /// The address and its prefix length.
     pub subnet: Subnet,
 }
 
-/// An IPv4 unicast route of the main table.
+/// An IPv4 unicast route in the main routing table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// Where it leads; `0.0.0.0/0` for the default route.
+    /// The destination CIDR; `0.0.0.0/0` for the default route.
     pub destination: Subnet,
-    /// Through whom; `None` if the destination is on the link.
+    /// The next hop, or `None` if the destination is directly connected.
     pub gateway: Option<Ipv4Addr>,
-    /// The outgoing link's index.
+    /// The index of the outgoing interface.
     pub link: Option<u32>,
-    /// Whether it was made by [`Links::replace_route`], not by the kernel or an administrator.
+    /// Whether [`Links::replace_route`] created the route, rather than the kernel or an administrator.
     pub ours: bool,
 }
 
-/// Routes carry this protocol number so that they can be told from everybody else's.
+/// The routing protocol number that identifies routes created by Xebec.
 const ROUTE_PROTOCOL: u8 = 121;
 
-/// Why a link operation failed.
+/// An error from a link, address or route operation.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     /// The namespace could not be entered.
-    #[error("cannot open netlink in the namespace")]
+    #[error("failed to open netlink in the network namespace")]
     Namespace(#[from] NamespaceError),
     /// The netlink socket could not be opened.
-    #[error("cannot open a netlink socket")]
+    #[error("failed to open a netlink socket")]
     Socket(#[source] io::Error),
-    /// What is to be made is there already.
-    #[error("{what} exists already")]
+    /// The object to create already exists.
+    #[error("{what} already exists")]
     Exists {
         /// The link, address or route.
         what: String,
     },
-    /// There is no such link.
-    #[error("there is no link {name}")]
+    /// The link does not exist.
+    #[error("link {name} not found")]
     Missing {
-        /// Its name.
+        /// The link name.
         name: String,
     },
-    /// The kernel refused.
-    #[error("cannot {doing}: {reason}")]
+    /// The kernel rejected the request.
+    #[error("failed to {doing}: {reason}")]
     Kernel {
-        /// What was tried.
+        /// The attempted operation.
         doing: String,
-        /// The kernel's answer.
+        /// The description of the errno.
         reason: String,
     },
 }
 
 impl Links {
-    /// Opens a connection to `namespace`, or to the calling thread's if there is none. Needs a tokio
-    /// runtime.
+    /// Opens a connection to `namespace`, or to the calling thread's namespace if it is `None`. Must be
+    /// called within a tokio runtime.
     pub fn open(namespace: Option<&Namespace>) -> Result<Links, LinkError> {
         let runtime = tokio::runtime::Handle::current();
         let opened = match namespace {
@@ -114,14 +114,14 @@ impl Links {
         Ok(Links { handle, task: runtime.spawn(connection) })
     }
 
-    /// All links.
+    /// Lists all links.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
         let messages: Vec<LinkMessage> =
             self.handle.link().get().execute().try_collect().await.map_err(|e| kernel("list links", &e))?;
         Ok(messages.iter().map(link).collect())
     }
 
-    /// The link called `name`, if there is one.
+    /// Returns the link called `name`, if it exists.
     pub async fn find(&self, name: &str) -> Result<Option<Link>, LinkError> {
         let mut found = self.handle.link().get().match_name(name.to_owned()).execute();
         match found.try_next().await {
@@ -131,24 +131,24 @@ impl Links {
         }
     }
 
-    /// The index of `name`; [`LinkError::Missing`] if there is no such link.
+    /// Returns the index of the link called `name`, or [`LinkError::Missing`].
     pub async fn index(&self, name: &str) -> Result<u32, LinkError> {
         let link = self.find(name).await?;
         link.map(|link| link.index).ok_or_else(|| LinkError::Missing { name: name.to_owned() })
     }
 
-    /// Makes a bridge, down.
+    /// Creates a bridge in the down state.
     pub async fn create_bridge(&self, name: &str) -> Result<(), LinkError> {
         self.add(&format!("bridge {name}"), LinkBridge::new(name).build()).await
     }
 
-    /// Makes a veth pair, both ends here, down.
+    /// Creates a veth pair in this namespace, in the down state.
     pub async fn create_veth(&self, name: &str, peer: &str) -> Result<(), LinkError> {
         self.add(&format!("veth pair {name}, {peer}"), LinkVeth::new(name, peer).build()).await
     }
 
-    /// Makes a VXLAN link for pods of nodes that are not on one link: `local` is this node's address,
-    /// forwarding entries are added by the caller's routes and neighbours.
+    /// Creates a VXLAN device with `local` as its source address. Learning is disabled, so the caller must
+    /// add routes and neighbor entries.
     pub async fn create_vxlan(
         &self,
         name: &str,
@@ -160,7 +160,7 @@ impl Links {
         self.add(&format!("vxlan {name}"), message).await
     }
 
-    /// Moves a link into another namespace, where it arrives down and without addresses.
+    /// Moves a link into another namespace, which sets it down and clears its addresses.
     pub async fn move_to(&self, name: &str, namespace: &Namespace) -> Result<(), LinkError> {
         let file = File::open(namespace.path()).map_err(LinkError::Socket)?;
         let message = self.by_name(name).await?.setns_by_fd(file.as_raw_fd()).build();
@@ -173,7 +173,7 @@ impl Links {
         self.change(&format!("rename link {name} to {to}"), message).await
     }
 
-    /// Makes a link a port of a bridge.
+    /// Attaches a link to a bridge.
     pub async fn attach(&self, name: &str, bridge: &str) -> Result<(), LinkError> {
         let controller = self.index(bridge).await?;
         let message = self.by_name(name).await?.controller(controller).build();
@@ -192,7 +192,7 @@ impl Links {
         self.change(&format!("take link {name} down"), message).await
     }
 
-    /// Deletes a link (of a veth pair: both ends). One that is gone is fine.
+    /// Deletes a link, and its peer if it is a veth. Succeeds if the link does not exist.
     pub async fn delete(&self, name: &str) -> Result<(), LinkError> {
         let Some(link) = self.find(name).await? else { return Ok(()) };
         match self.handle.link().del(link.index).execute().await {
@@ -203,7 +203,7 @@ impl Links {
         }
     }
 
-    /// All IPv4 addresses.
+    /// Lists all IPv4 addresses.
     pub async fn addresses(&self) -> Result<Vec<Address>, LinkError> {
         let mut all = self.handle.address().get().execute();
         let mut found = Vec::new();
@@ -220,7 +220,7 @@ impl Links {
         Ok(found)
     }
 
-    /// Gives a link an address; one that it has already is fine.
+    /// Adds an address to a link. Succeeds if the link already has it.
     pub async fn add_address(&self, name: &str, subnet: Subnet) -> Result<(), LinkError> {
         let index = self.index(name).await?;
         let request = self.handle.address().add(index, IpAddr::V4(subnet.address()), subnet.prefix());
@@ -232,7 +232,7 @@ impl Links {
         }
     }
 
-    /// The IPv4 unicast routes of the main table.
+    /// Lists the IPv4 unicast routes in the main table.
     pub async fn routes(&self) -> Result<Vec<Route>, LinkError> {
         let filter = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let mut all = self.handle.route().get(filter).execute();
@@ -244,7 +244,7 @@ impl Links {
         Ok(found)
     }
 
-    /// Makes or changes the route to `destination`, through `gateway` or straight out of `link`.
+    /// Creates or replaces the route to `destination`, through `gateway` or directly through `link`.
     pub async fn replace_route(
         &self,
         destination: Subnet,
@@ -264,7 +264,7 @@ impl Links {
         request.execute().await.map_err(|error| kernel(&format!("add a route to {destination}"), &error))
     }
 
-    /// Deletes the route to `destination`; one that is gone is fine.
+    /// Deletes the route to `destination`. Succeeds if it does not exist.
     pub async fn delete_route(&self, destination: Subnet) -> Result<(), LinkError> {
         let message = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(destination.network(), destination.prefix())

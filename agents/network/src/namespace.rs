@@ -1,4 +1,4 @@
-//! Named network namespaces: a file that a namespace is bind-mounted on, as `ip netns` keeps them.
+//! Named network namespaces, kept alive by a bind mount in the same way as `ip netns` does.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -11,51 +11,52 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// Where `ip netns` looks for named namespaces.
+/// The directory in which `ip netns` keeps named namespaces.
 pub const DEFAULT_FOLDER: &str = "/run/netns";
 
-/// A network namespace, known by the file it is mounted on. Dropping this deletes nothing.
+/// A network namespace, identified by the file it is mounted on. Dropping the value does not delete the
+/// namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
     path: PathBuf,
 }
 
-/// Why a namespace operation failed.
+/// An error from a namespace operation.
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceError {
-    /// The name is taken.
-    #[error("the network namespace {path:?} exists already")]
+    /// A namespace with this name already exists.
+    #[error("network namespace {path:?} already exists")]
     Exists {
-        /// Its file.
+        /// The namespace file.
         path: PathBuf,
     },
-    /// There is no such namespace.
-    #[error("there is no network namespace {path:?}")]
+    /// The namespace does not exist.
+    #[error("network namespace {path:?} not found")]
     Missing {
-        /// Its file.
+        /// The namespace file.
         path: PathBuf,
     },
-    /// The system refused.
-    #[error("cannot {doing} the network namespace {path:?} (this needs root)")]
+    /// A system call failed.
+    #[error("failed to {doing} network namespace {path:?} (requires root)")]
     System {
-        /// What was tried.
+        /// The attempted operation.
         doing: &'static str,
-        /// Its file.
+        /// The namespace file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl Namespace {
-    /// Makes a namespace with its loopback link down, mounted on `folder/name`.
+    /// Creates a namespace mounted on `dir/name`. Its loopback interface is down.
     pub fn create(folder: &Path, name: &str) -> Result<Namespace, NamespaceError> {
         let path = folder.join(name);
         let failed = |doing| {
             let path = path.clone();
             move |source: io::Error| NamespaceError::System { doing, path, source }
         };
-        fs::create_dir_all(folder).map_err(failed("make the folder of"))?;
+        fs::create_dir_all(folder).map_err(failed("create the directory for"))?;
         match OpenOptions::new().write(true).create_new(true).open(&path) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -69,14 +70,14 @@ impl Namespace {
             mount(Some("/proc/thread-self/ns/net"), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)
         });
         if let Err(error) = made {
-            // The file alone is no namespace; its removal is best effort, the cause is what counts.
+            // Best-effort cleanup of the empty mount point; the original error is the one to report.
             let _ = fs::remove_file(&path);
             return Err(failed("create")(error.into()));
         }
         Ok(Namespace { path })
     }
 
-    /// A namespace that exists: a file as [`Namespace::create`] makes, or `/proc/<pid>/ns/net`.
+    /// Opens an existing namespace: a file created by [`Namespace::create`], or `/proc/<pid>/ns/net`.
     pub fn open(path: &Path) -> Result<Namespace, NamespaceError> {
         if !path.exists() {
             return Err(NamespaceError::Missing { path: path.to_owned() });
@@ -84,7 +85,7 @@ impl Namespace {
         Ok(Namespace { path: path.to_owned() })
     }
 
-    /// The namespaces mounted in `folder`, by name. A folder that does not exist has none.
+    /// Returns the sorted names of the namespaces in `dir`, or none if `dir` does not exist.
     pub fn list(folder: &Path) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(folder) {
             Ok(entries) => entries,
@@ -99,17 +100,17 @@ impl Namespace {
         Ok(names)
     }
 
-    /// The file it is mounted on.
+    /// Returns the namespace file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Removes the name. The namespace itself, with its links, ends when the last process in it does.
-    /// A namespace that is gone already is fine.
+    /// Unmounts and removes the namespace file. The kernel destroys the namespace when its last process
+    /// exits. Succeeds if the file does not exist.
     pub fn delete(&self) -> Result<(), NamespaceError> {
         let failed = |source| NamespaceError::System { doing: "delete", path: self.path.clone(), source };
         match umount2(&self.path, MntFlags::MNT_DETACH) {
-            // EINVAL: not a mount, only a file that was left behind.
+            // EINVAL means a leftover file that is not a mount point.
             Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => {}
             Err(error) => return Err(failed(error.into())),
         }
@@ -120,15 +121,15 @@ impl Namespace {
         }
     }
 
-    /// Moves the calling thread, and what it starts from now on, into the namespace. Meant for the
-    /// first lines of a program: before its runtime starts threads.
+    /// Moves the calling thread, and any thread or process it later starts, into the namespace. Call this at
+    /// program start, before the runtime spawns threads.
     pub fn enter(&self) -> Result<(), NamespaceError> {
         let file = self.open_file()?;
         setns(&file, CloneFlags::CLONE_NEWNET).map_err(|error| self.failed("enter")(error.into()))
     }
 
-    /// Runs `work` on a thread of its own inside the namespace and waits for it. For short work such
-    /// as opening a socket: the caller blocks.
+    /// Runs `work` on a dedicated thread inside the namespace. Blocks the caller, so it is only suitable for
+    /// short operations such as opening a socket.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NamespaceError> {
         let file = self.open_file()?;
         on_own_thread(move || {
@@ -138,13 +139,13 @@ impl Namespace {
         .map_err(|error| self.failed("enter")(error.into()))
     }
 
-    /// A TCP connection made from inside the namespace. A socket stays in the namespace it was opened
-    /// in, so that only opening it takes a thread.
+    /// Opens a TCP connection from inside the namespace. A socket stays in the namespace in which it was
+    /// created, so only its creation needs a dedicated thread.
     pub async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
         self.socket(to)?.connect(to).await
     }
 
-    /// A TCP listener inside the namespace.
+    /// Opens a TCP listener inside the namespace.
     pub async fn listen(&self, on: SocketAddr) -> io::Result<TcpListener> {
         let socket = self.socket(on)?;
         socket.set_reuseaddr(true)?;
@@ -170,7 +171,7 @@ impl Namespace {
     }
 }
 
-/// Namespaces belong to threads: work that changes one gets a thread that ends with it.
+/// Runs `work` on a short-lived thread, because `setns` and `unshare` permanently affect the calling thread.
 fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T, Errno> + Send) -> Result<T, Errno> {
     thread::scope(|scope| match scope.spawn(work).join() {
         Ok(result) => result,

@@ -1,4 +1,4 @@
-//! IPv4 ranges as `10.244.1.0/24`.
+//! IPv4 CIDRs such as `10.244.1.0/24`: a thin wrapper around [`ipnet::Ipv4Net`] with a helpful parse error.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// An IPv4 address with a prefix length. It keeps the host part: `10.0.0.1/24` is the address
-/// 10.0.0.1 on the range 10.0.0.0/24.
+/// An IPv4 address with a prefix length. Host bits are preserved: `10.0.0.1/24` is the address 10.0.0.1 in
+/// the network 10.0.0.0/24.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Subnet {
@@ -15,15 +15,15 @@ pub struct Subnet {
     prefix: u8,
 }
 
-/// Why a text is no range.
+/// The error returned for a string that is not an IPv4 CIDR.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no IPv4 range: write it as 10.244.0.0/16")]
+#[error("invalid IPv4 CIDR {text:?}: expected a value such as 10.244.0.0/16")]
 pub struct SubnetError {
     text: String,
 }
 
 impl Subnet {
-    /// `address/prefix`; the prefix is at most 32.
+    /// Returns `address/prefix`, or an error if `prefix` exceeds 32.
     pub fn new(address: Ipv4Addr, prefix: u8) -> Result<Subnet, SubnetError> {
         if prefix > 32 {
             return Err(SubnetError { text: format!("{address}/{prefix}") });
@@ -31,27 +31,28 @@ impl Subnet {
         Ok(Subnet { address, prefix })
     }
 
-    /// The address as given, host part included.
+    /// Returns the address, including its host bits.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// The length of the prefix.
+    /// Returns the prefix length.
     pub fn prefix(&self) -> u8 {
         self.prefix
     }
 
-    /// The range's first address, which names the range.
+    /// Returns the network address.
     pub fn network(&self) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.address.to_bits() & self.mask())
     }
 
-    /// Whether `address` lies in the range.
+    /// Returns whether the network contains `address`.
     pub fn contains(&self, address: Ipv4Addr) -> bool {
         address.to_bits() & self.mask() == self.network().to_bits()
     }
 
-    /// The `index`-th address of the range, counted from the network address; `None` outside it.
+    /// Returns the address at offset `index` from the network address, or `None` if it is outside the
+    /// network.
     pub fn nth(&self, index: u32) -> Option<Ipv4Addr> {
         let address = Ipv4Addr::from_bits(self.network().to_bits().checked_add(index)?);
         self.contains(address).then_some(address)
@@ -100,13 +101,13 @@ mod tests {
 
     #[test]
     fn ranges_contain_and_count_their_addresses() {
-        let subnet: Subnet = "10.244.1.7/24".parse().expect("a range");
+        let subnet: Subnet = "10.244.1.7/24".parse().expect("a valid CIDR");
         assert_eq!(subnet.network(), Ipv4Addr::new(10, 244, 1, 0));
         assert_eq!(subnet.nth(10), Some(Ipv4Addr::new(10, 244, 1, 10)));
         assert_eq!(subnet.nth(256), None);
         assert!(subnet.contains(Ipv4Addr::new(10, 244, 1, 255)));
         assert!(!subnet.contains(Ipv4Addr::new(10, 244, 2, 0)));
-        assert!("0.0.0.0/0".parse::<Subnet>().expect("everything").contains(Ipv4Addr::LOCALHOST));
+        assert!("0.0.0.0/0".parse::<Subnet>().expect("a valid CIDR").contains(Ipv4Addr::LOCALHOST));
         for wrong in ["10.0.0.0", "10.0.0.0/33", "::/64", "a/8"] {
             assert!(wrong.parse::<Subnet>().is_err(), "{wrong}");
         }

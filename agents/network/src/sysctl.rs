@@ -1,4 +1,4 @@
-//! Kernel settings of a network namespace, such as `net.ipv4.ip_forward`.
+//! Per-namespace sysctls such as `net.ipv4.ip_forward`.
 
 use std::fs;
 use std::io;
@@ -6,30 +6,30 @@ use std::path::PathBuf;
 
 use crate::namespace::{Namespace, NamespaceError};
 
-/// Why a setting could not be read or written.
+/// An error reading or writing a sysctl.
 #[derive(Debug, thiserror::Error)]
 pub enum SysctlError {
     /// The namespace could not be entered.
-    #[error("cannot reach the setting's namespace")]
+    #[error("failed to enter the network namespace of the sysctl")]
     Namespace(#[from] NamespaceError),
-    /// The kernel refused.
-    #[error("cannot access the kernel setting {name}")]
+    /// The read or write failed.
+    #[error("failed to access sysctl {name}")]
     Io {
-        /// As `net.ipv4.ip_forward`.
+        /// The sysctl name.
         name: String,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Writes `name` (as `net.ipv4.ip_forward`) in `namespace`, or in the caller's if there is none.
-/// `/proc/sys/net` shows the namespace of the thread that looks, so that no mount is needed.
+/// Writes the sysctl `name` in `namespace`, or in the caller's namespace if it is `None`. No mount is needed,
+/// because `/proc/sys/net` reflects the namespace of the calling thread.
 pub fn set(namespace: Option<&Namespace>, name: &str, value: &str) -> Result<(), SysctlError> {
     let path = path(name);
     within(namespace, || fs::write(path, value))?.map_err(|source| failed(name, source))
 }
 
-/// Reads `name` in `namespace`, or in the caller's if there is none.
+/// Reads the sysctl `name` in `namespace`, or in the caller's namespace if it is `None`.
 pub fn get(namespace: Option<&Namespace>, name: &str) -> Result<String, SysctlError> {
     let path = path(name);
     let text = within(namespace, || fs::read_to_string(path))?.map_err(|source| failed(name, source))?;

@@ -1,4 +1,4 @@
-//! Two namespaces joined by a bridge, over the real kernel. Needs root; says so and passes without.
+//! Connects two network namespaces through a bridge on the real kernel. Skipped without root.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-/// Deletes the namespaces at the end of a test however it ends.
+/// Deletes the namespaces on drop.
 struct Cleanup(Vec<Namespace>);
 
 impl Drop for Cleanup {

@@ -1,26 +1,28 @@
-//! What a proxy is told. Checked by the command line; below it plain values.
+//! Proxy configuration, validated by the CLI. The upstream counterpart is `KubeProxyConfiguration`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use network::Subnet;
 
-/// Everything one node's proxy needs to know. The process is in the node's network namespace already.
+/// The configuration of one node's proxy. The process must already be in the node's network namespace.
 #[derive(Clone, Debug)]
 pub struct ProxyConfig {
-    /// The Node's name: endpoints with it are local.
+    /// The node name, used to identify local endpoints.
     pub node_name: String,
-    /// The Node's InternalIP, on which NodePorts and host ports answer.
+    /// The node's InternalIP, on which NodePorts and host ports are served.
     pub node_ip: Ipv4Addr,
-    /// The range of all pods of the cluster.
+    /// The cluster-wide pod CIDR.
     pub pod_cidr: Subnet,
-    /// The range of all ClusterIPs.
+    /// The Service CIDR.
     pub service_cidr: Subnet,
-    /// As `cluster.local`.
+    /// The cluster domain, such as `cluster.local`.
     pub cluster_domain: String,
-    /// The ClusterIP under which pods ask for names; rewritten to `dns_listen`.
+    /// The ClusterIP that pods use as their nameserver. Traffic to it is DNATed to `dns_listen`.
     pub cluster_dns: Ipv4Addr,
-    /// A link-local address, as 169.254.20.10, that the proxy puts on the loopback link and serves DNS on.
+    /// The link-local address, such as 169.254.20.10, that the proxy assigns to the loopback interface and
+    /// serves DNS on.
     pub dns_listen: Ipv4Addr,
-    /// Who is asked for names outside the cluster domain; empty takes the node's `/etc/resolv.conf`.
+    /// Upstream resolvers for names outside the cluster domain. If empty, the node's `/etc/resolv.conf` is
+    /// used.
     pub upstream_dns: Vec<SocketAddr>,
 }

@@ -1,8 +1,9 @@
-//! Forgetting the connections of UDP clients whose endpoint is gone.
+//! Deletes stale UDP conntrack entries when endpoints change. The upstream counterpart is
+//! `pkg/proxy/conntrack`.
 //!
-//! Only the first packet of a connection passes the rules. A TCP connection ends with its endpoint; a
-//! UDP client that goes on sending from one port would stay with an address that nobody has any more,
-//! or with one that was refused before there was an endpoint.
+//! NAT rules apply only to the first packet of a flow. A TCP connection ends when its endpoint goes away, but
+//! a UDP client that keeps its source port would stay pinned to a deleted endpoint, or to the untranslated
+//! address it used before any endpoint existed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,11 +14,11 @@ use nix::sys::socket::SockProtocol;
 use crate::netlink::{Socket, attribute, request};
 use crate::ruleset::{Action, ChainName, Element, Frontend, Protocol, Ruleset, Verdict};
 
-/// Where a frontend's packets may go.
+/// The endpoint addresses and ports behind a frontend.
 type Destinations = BTreeSet<(Ipv4Addr, u16)>;
 
-/// The UDP frontends that lead elsewhere in `new` than in `old`, in such a way that connections may be
-/// stale, and where they lead now.
+/// Returns the UDP frontends whose change from `old` to `new` may leave stale entries, with their new
+/// destinations.
 pub(crate) fn moved(old: &Ruleset, new: &Ruleset) -> BTreeMap<Frontend, Destinations> {
     let before = udp_destinations(old);
     let mut after = udp_destinations(new);
@@ -46,7 +47,8 @@ fn udp_destinations(ruleset: &Ruleset) -> BTreeMap<Frontend, Destinations> {
     found
 }
 
-/// Chains refer to each other without cycles: external → service → endpoint.
+/// Collects the DNAT targets reachable from `chain`. Terminates because chains are acyclic: external →
+/// service → endpoint.
 fn collect(ruleset: &Ruleset, chain: &ChainName, into: &mut Destinations) {
     for rule in ruleset.chains.get(chain).iter().flat_map(|chain| chain.rules.iter()) {
         match &rule.action {
@@ -73,7 +75,7 @@ const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
 
-/// Removes the tracked connections to `frontends` that lead where these no longer lead. How many.
+/// Deletes the entries for `frontends` whose destination is no longer valid, and returns their number.
 pub(crate) fn forget(frontends: &BTreeMap<Frontend, Destinations>) -> io::Result<usize> {
     let socket = Socket::open(SockProtocol::NetlinkNetFilter)?;
     let mut stale = Vec::new();
@@ -87,12 +89,12 @@ pub(crate) fn forget(frontends: &BTreeMap<Frontend, Destinations>) -> io::Result
         attribute.extend(tuple);
         socket.send(std::iter::once(request(DELETE, libc::NLM_F_REQUEST, family, &attribute).as_slice()))?;
     }
-    // One that ended by itself meanwhile is an error of no interest.
+    // Ignore per-entry errors: an entry may have expired since the dump.
     socket.first_error()?;
     Ok(stale.len())
 }
 
-/// The original tuple of a connection that is stale.
+/// Returns the original tuple of a conntrack entry if the entry is stale.
 fn stale_tuple(connection: &[u8], frontends: &BTreeMap<Frontend, Destinations>) -> Option<Vec<u8>> {
     let original = attribute(connection, TUPLE_ORIGINAL)?;
     let protocol = attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?;

@@ -1,4 +1,5 @@
-//! The node's DNS: an authority for the cluster domain that forwards everything else.
+//! Node-local cluster DNS: authoritative for the cluster domain, and a forwarder for all other names. It
+//! replaces CoreDNS and NodeLocal DNSCache.
 
 mod forward;
 mod records;

@@ -1,13 +1,15 @@
-//! Host ports of the node's own Pods.
+//! DNAT rules for the host ports of local pods. Upstream delegates this to the `portmap` CNI plugin.
 
 use client::k8s_openapi::api::core::v1::Pod;
 
 use crate::plan::{Part, Surroundings, single};
 use crate::ruleset::{Action, ChainName, Element, Frontend, MARK_CHAIN, Match, Protocol, Rule, Verdict};
 
-/// The rules for the host ports of `pod`: none unless it runs on this node, in its own network, and has
-/// an address. A loopback hostIP answers who connects from the node's address: what comes from a loopback
-/// address does not leave the node without `route_localnet`.
+/// Returns the rules for the host ports of `pod`. There are none unless the pod runs on this node, has an IP
+/// address and does not use the host network.
+///
+/// A loopback `hostIP` serves only clients that connect from the node IP, because packets with a loopback
+/// source are not routed without `route_localnet`.
 pub(crate) fn plan_pod(pod: &Pod, around: &Surroundings) -> Part {
     let mut part = Part::default();
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return part };

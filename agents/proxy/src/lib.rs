@@ -1,20 +1,16 @@
-//! The proxy of a node: Services and host ports through nftables, and the cluster's DNS.
+//! The node proxy: Services and host ports in nftables, and cluster DNS. It replaces kube-proxy
+//! (`pkg/proxy/nftables`, KEP-3866) and CoreDNS.
 //!
 //! # Invariants
-//! - What the kernel is to hold is a value, planned from the API's objects by a pure function. Two such
-//!   values differ by a list of changes, which is sent as one atomic batch, as long as the change is.
-//! - All rules of a node stand in one table of our own, `ip xebec`. At the start it is replaced in one step;
-//!   when the proxy ends, the rules stay and serve until the next one has read everything.
-//! - DNS says that a name does not exist only when everything has been read.
+//! - The desired [`ruleset`] is a pure function of the API objects ([`plan`]). The difference between two
+//!   rulesets is applied as one atomic batch whose size is proportional to the change.
+//! - All rules live in the table `ip xebec`, which is replaced atomically at startup. The rules remain after
+//!   the proxy exits and keep serving until its successor has synced.
+//! - DNS returns NXDOMAIN only after the informers have synced.
 //!
-//! # Deliberately absent
-//! IPv6, `healthCheckNodePort`, NetworkPolicy; NodePorts on anything but the
-//! node's InternalIP; a cache of forwarded answers; the routes between nodes (the kubelet's).
-//!
-//! Reading order: [`config`]; [`ruleset`] (what the kernel is to hold, and differences); [`plan`] with
-//! `services` and `host_ports` (what it should be); `netlink` and [`nft`] (putting it there); `conntrack`
-//! (connections that outlive their endpoint); `dns`; `run`. Beside all that, [`way_out`] is for the machine
-//! that a whole cluster runs on.
+//! # Non-goals
+//! IPv6, `healthCheckNodePort`, NetworkPolicy, NodePorts on addresses other than the node's InternalIP, and
+//! caching of forwarded DNS responses. The kubelet manages the routes between nodes.
 
 mod address;
 pub mod config;
@@ -38,34 +34,33 @@ use tokio_util::sync::CancellationToken;
 
 pub use config::ProxyConfig;
 
-/// Why a proxy could not start, or not be removed.
+/// An error from starting or tearing down the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
-    /// nftables cannot be used.
-    #[error("nftables cannot be used")]
+    /// An nftables operation failed.
+    #[error("failed to use nftables")]
     Nft(#[from] nft::NftError),
-    /// The address of the node's DNS could not be put on the loopback link.
-    #[error("cannot set up the address of the node's DNS")]
+    /// The DNS address could not be assigned to the loopback interface.
+    #[error("failed to assign the node-local DNS address")]
     Link(#[from] network::LinkError),
-    /// The address of the node's DNS could not be taken off the loopback link.
-    #[error("cannot remove the address of the node's DNS")]
+    /// The DNS address could not be removed from the loopback interface.
+    #[error("failed to remove the node-local DNS address")]
     Address(#[source] io::Error),
-    /// The DNS port is taken.
-    #[error("cannot serve DNS on {address}, port 53: does another DNS server listen on all addresses?")]
+    /// The DNS port could not be bound.
+    #[error("failed to listen on {address}:53: check whether another DNS server listens on all addresses")]
     Dns {
         /// The listen address.
         address: Ipv4Addr,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The cluster domain is no DNS name.
-    #[error("the cluster domain {0:?} is not a DNS name")]
+    /// The cluster domain is not a valid DNS name.
+    #[error("cluster domain {0:?} is not a valid DNS name")]
     Domain(String),
 }
 
-/// Runs the proxy in the present network namespace until `stop` is cancelled. The rules stay when it
-/// ends, so that restarting it breaks no connection; [`teardown`] removes them. The informers stay the
-/// caller's.
+/// Runs the proxy in the current network namespace until `stop` is canceled. The rules are left in place so
+/// that a restart breaks no connection; [`teardown`] removes them.
 pub async fn run(
     config: ProxyConfig,
     informers: Arc<Informers>,
@@ -74,8 +69,8 @@ pub async fn run(
     run::run(config, &informers, stop).await
 }
 
-/// Removes what a proxy installed in the present network namespace: its table, and `dns_listen` from
-/// the loopback link. What is gone already is fine.
+/// Removes the proxy's nftables table and the `dns_listen` address from the current network namespace.
+/// Idempotent.
 pub async fn teardown(dns_listen: Ipv4Addr) -> Result<(), ProxyError> {
     run::teardown(dns_listen).await
 }

@@ -1,4 +1,4 @@
-//! A netlink socket: batches, dumps, and reading what comes back.
+//! A minimal netlink socket for batches and dumps.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -9,9 +9,9 @@ use nix::sys::socket::{
     socket, sockopt,
 };
 
-/// An error message carries at most the message it is about; a part of a dump is smaller.
+/// Receive buffer size. Large enough for a dump chunk, or for an error that echoes the offending message.
 const ANSWER_BYTES: usize = 128 * 1024;
-/// The kernel copies a whole batch into one buffer, so that the socket must be allowed one that big.
+/// Extra send buffer space. The whole batch must fit into the socket's send buffer.
 const SEND_SLACK_BYTES: usize = 1024 * 1024;
 const HEADER_BYTES: usize = 16;
 
@@ -25,8 +25,8 @@ impl Socket {
         Ok(Socket { file })
     }
 
-    /// Sends all pages in one message: a batch that comes in pieces is no batch, and the kernel drops
-    /// it without a word. It has worked through the batch when the call returns.
+    /// Sends all pages in one `sendmsg` call, because the kernel silently discards a batch that is split
+    /// across calls. The kernel has processed the batch when this returns.
     pub(crate) fn send<'a>(&self, pages: impl Iterator<Item = &'a [u8]>) -> io::Result<()> {
         let pages: Vec<IoSlice<'_>> = pages.map(IoSlice::new).collect();
         let bytes: usize = pages.iter().map(|page| page.len()).sum();
@@ -36,7 +36,7 @@ impl Socket {
         Ok(())
     }
 
-    /// The error that the kernel answered first, without waiting for more answers.
+    /// Drains the queued responses without blocking and returns the first error among them.
     pub(crate) fn first_error(&self) -> io::Result<Option<io::Error>> {
         let mut buffer = vec![0; ANSWER_BYTES];
         let mut first = None;
@@ -56,7 +56,7 @@ impl Socket {
         }
     }
 
-    /// Sends a request for a dump and gives `each` the body of every message of the answer.
+    /// Sends a dump request and calls `each` with the body of every response message.
     pub(crate) fn dump(&self, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
         self.send(std::iter::once(request))?;
         let mut buffer = vec![0; ANSWER_BYTES];
@@ -86,7 +86,7 @@ struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// What failed; an acknowledgement is no failure.
+    /// Returns the errno of an error message, or `None` for an acknowledgment or any other message.
     fn error_code(&self) -> Option<i32> {
         let code = i32::from_ne_bytes(self.body.get(..4)?.try_into().ok()?);
         (i32::from(self.kind) == libc::NLMSG_ERROR && code != 0).then_some(-code)
@@ -105,8 +105,8 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     })
 }
 
-/// A request: header, the four bytes with which a protocol's own header begins (the first is the
-/// address family), then what follows, such as attributes.
+/// Builds a request from a netlink header, the four-byte protocol header `head` (which starts with the
+/// address family) and the attributes in `rest`.
 pub(crate) fn request(kind: u16, flags: i32, head: [u8; 4], rest: &[u8]) -> Vec<u8> {
     let length = u32::try_from(HEADER_BYTES + 4 + rest.len()).unwrap_or(u32::MAX);
     let mut bytes = Vec::with_capacity(HEADER_BYTES + 4 + rest.len());
@@ -119,9 +119,9 @@ pub(crate) fn request(kind: u16, flags: i32, head: [u8; 4], rest: &[u8]) -> Vec<
     bytes
 }
 
-/// The attributes in `bytes`: type and value.
+/// Iterates over the attributes in `bytes` as pairs of type and value.
 pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    /// Says that attributes are nested inside, or that the value is in network order.
+    /// `NLA_F_NESTED | NLA_F_NET_BYTEORDER`.
     const FLAGS: u16 = 0xc000;
     std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
@@ -132,7 +132,7 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
     })
 }
 
-/// The value of the first attribute of a type.
+/// Returns the value of the first attribute of type `wanted`.
 pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
 }

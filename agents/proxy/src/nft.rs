@@ -1,4 +1,4 @@
-//! The kernel's side: a table of our own, changed by atomic netlink batches.
+//! Applies rulesets to an nftables table through atomic netlink batches.
 
 mod batch;
 mod expressions;
@@ -12,32 +12,32 @@ use nix::sys::socket::SockProtocol;
 use crate::netlink::{Socket, attribute, request};
 use crate::ruleset::{Change, Map, Ruleset, diff};
 
-/// Why the kernel does not hold the ruleset.
+/// An error from an nftables operation.
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
     /// The netlink socket failed.
-    #[error("cannot talk to nftables (this needs root)")]
+    #[error("failed to communicate with nftables (requires root)")]
     Socket(#[source] io::Error),
-    /// The kernel refused a batch, and with it all of it.
-    #[error("nftables refused a change")]
+    /// The kernel rejected a batch; none of it was applied.
+    #[error("nftables rejected the batch")]
     Refused(#[source] io::Error),
 }
 
-/// A table in the network namespace in which this was opened.
+/// An nftables table in the network namespace in which the handle was opened.
 pub struct Table {
     socket: Socket,
     name: String,
-    /// What its rules may dispatch by.
+    /// The verdict maps that the table contains.
     maps: &'static [Map],
 }
 
 impl Table {
-    /// Opens the way to the proxy's table; changes nothing.
+    /// Opens a handle to the proxy's table without modifying it.
     pub fn open() -> Result<Table, NftError> {
         Table::with(batch::TABLE, &Map::ALL)
     }
 
-    /// The same for a table of another name, which has no maps.
+    /// Opens a handle to another table, which has no verdict maps.
     pub(crate) fn plain(name: &str) -> Result<Table, NftError> {
         Table::with(name, &[])
     }
@@ -47,13 +47,12 @@ impl Table {
         Ok(Table { socket, name: name.to_owned(), maps })
     }
 
-    /// Puts `ruleset` in place of whatever the table holds, in one step: no packet sees less than the
-    /// old or the new rules.
+    /// Atomically replaces the contents of the table: every packet sees either the old or the new rules.
     pub fn replace(&self, ruleset: &Ruleset) -> Result<(), NftError> {
         self.send(&batch::rebuild(&self.name, self.maps, &diff(&Ruleset::default(), ruleset)))
     }
 
-    /// Makes all of `changes`, or none of them.
+    /// Applies `changes` atomically.
     pub fn apply(&self, changes: &[Change]) -> Result<(), NftError> {
         if changes.is_empty() {
             return Ok(());
@@ -61,12 +60,12 @@ impl Table {
         self.send(&batch::changes(&self.name, changes))
     }
 
-    /// Removes the table; one that is gone is fine.
+    /// Deletes the table. Succeeds if it does not exist.
     pub fn delete(&self) -> Result<(), NftError> {
         self.send(&batch::delete(&self.name))
     }
 
-    /// Whether the table is there: `nft flush ruleset` takes it away.
+    /// Returns whether the table exists. It disappears if someone runs `nft flush ruleset`.
     pub fn is_present(&self) -> Result<bool, NftError> {
         /// NFTA_TABLE_NAME.
         const NAME: u16 = 1;

@@ -1,6 +1,7 @@
-//! What the kernel must do for Services, host ports and egress: a pure function of the API's objects.
+//! Computes the desired ruleset for Services, host ports and egress SNAT as a pure function of the API
+//! objects.
 //!
-//! The work is split into [`Part`]s, one per object, so that a change of one Service plans one Service.
+//! Each object contributes one [`Fragment`], so a change to one Service replans only that Service.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,23 +20,24 @@ use crate::ruleset::{
 };
 use crate::services::plan_service;
 
-/// The label that binds an EndpointSlice to its Service.
+/// The label that associates an EndpointSlice with its Service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// What planning needs to know beside the objects.
+/// The node-specific inputs of planning.
 #[derive(Clone, Debug)]
 pub struct Surroundings {
-    /// The proxy's configuration.
+    /// The proxy configuration.
     pub config: ProxyConfig,
-    /// Set where the kernel does not show bridged packets to IP rules (no bridge netfilter): the range
-    /// of the node's own pods. Answers between two of them would bypass the translation, so that
-    /// such connections are masqueraded: they then come back through the node.
+    /// The node's pod CIDR, set only if `br_netfilter` is unavailable. Replies between two local pods would
+    /// then bypass conntrack, so Service traffic between them is masqueraded to route it back through the
+    /// node.
     pub bridged_pods: Option<Subnet>,
     /// The node's zone, if it has one.
     pub zone: Option<String>,
 }
 
-/// What one object contributes. Where two claim the same key, the one assembled first has it.
+/// The chains, sets and map elements contributed by one object. On conflict, the fragment assembled first
+/// wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     pub(crate) chains: Vec<(ChainName, Chain)>,
@@ -53,7 +55,7 @@ impl Part {
     }
 }
 
-/// The whole ruleset.
+/// Returns the complete ruleset for the given objects.
 pub fn plan<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     slices: &[&EndpointSlice],
@@ -75,13 +77,13 @@ pub fn plan<'a>(
     assemble(&base(around), &services, &pods)
 }
 
-/// The Service that an EndpointSlice belongs to.
+/// Returns the key of the Service that owns an EndpointSlice.
 pub(crate) fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     let name = slice.metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?;
     Some(ObjectKey::new(slice.metadata.namespace.clone().unwrap_or_default(), name.clone()))
 }
 
-/// Puts the parts together: the base first, then Services, then Pods, each by namespace and name.
+/// Merges the fragments: the base first, then Services, then pods, each ordered by namespace and name.
 pub(crate) fn assemble(
     base: &Part,
     services: &BTreeMap<ObjectKey, Part>,
@@ -96,8 +98,7 @@ pub(crate) fn assemble(
             ruleset.affinity_sets.entry(name.clone()).or_insert(*seconds);
         }
         for (element, verdict) in &part.elements {
-            // A frontend that somebody serves is not refused on behalf of another: only one object may
-            // speak for it.
+            // One object must not reject a frontend that another object already serves.
             let taken = match element {
                 Element::Refused(frontend) => {
                     ruleset.elements.get(&Element::Service(*frontend)).is_some_and(|owner| {
@@ -114,7 +115,7 @@ pub(crate) fn assemble(
     ruleset
 }
 
-/// The hooks, and the cluster's DNS address, which needs no Service to work.
+/// Returns the base chains and the rules for the cluster DNS address, which works without a Service.
 pub(crate) fn base(around: &Surroundings) -> Part {
     let config = &around.config;
     let mut part = Part::default();
@@ -124,7 +125,7 @@ pub(crate) fn base(around: &Surroundings) -> Part {
 
     let mut leaving = vec![
         Rule { matches: vec![Match::Marked], action: Action::Masquerade },
-        // Nobody outside knows the way back to a pod.
+        // External hosts have no route to pod IPs.
         Rule {
             matches: vec![Match::Source(config.pod_cidr), Match::DestinationNot(config.pod_cidr)],
             action: Action::Masquerade,
@@ -161,7 +162,7 @@ pub(crate) fn base(around: &Surroundings) -> Part {
     part
 }
 
-/// A range of one address.
+/// Returns the /32 of `address`.
 pub(crate) fn single(address: Ipv4Addr) -> Subnet {
-    Subnet::new(address, 32).expect("invariant: 32 is a prefix length")
+    Subnet::new(address, 32).expect("invariant: 32 is a valid prefix length")
 }

@@ -1,4 +1,4 @@
-//! What the kernel is to hold, as values, and the difference between two such values.
+//! A model of the nftables table, and the diff between two versions of it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use network::Subnet;
 
-/// A transport protocol that Services know.
+/// A transport protocol supported by Services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
     /// TCP.
@@ -19,7 +19,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// From the API's word for it; nothing means TCP.
+    /// Parses a protocol name from the API, defaulting to TCP.
     pub(crate) fn parse(text: Option<&str>) -> Option<Protocol> {
         match text.unwrap_or("TCP") {
             "TCP" => Some(Protocol::Tcp),
@@ -29,7 +29,7 @@ impl Protocol {
         }
     }
 
-    /// Its number in the IP header.
+    /// Returns the IP protocol number.
     pub(crate) fn number(self) -> u8 {
         match self {
             Protocol::Tcp => 6,
@@ -49,10 +49,10 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// Where a client connects to.
+/// An address, protocol and port that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Frontend {
-    /// A ClusterIP, an external address or the node's.
+    /// A ClusterIP, an external IP or the node IP.
     pub address: Ipv4Addr,
     /// The protocol.
     pub protocol: Protocol,
@@ -60,122 +60,122 @@ pub struct Frontend {
     pub port: u16,
 }
 
-/// The names of chains are read by administrators, so they say what the chain is for.
+/// A chain or set name. Names are descriptive, because administrators read them in `nft list`.
 pub type ChainName = Arc<str>;
 
 /// The chain that marks a connection for masquerading.
 pub(crate) const MARK_CHAIN: &str = "mark-for-masquerade";
-/// The chain that refuses a connection.
+/// The chain that rejects a connection.
 pub(crate) const REJECT_CHAIN: &str = "reject";
 
-/// One table.
+/// The contents of one table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
     /// All chains.
     pub chains: BTreeMap<ChainName, Chain>,
-    /// Which client addresses an endpoint has seen lately, and for how many seconds that counts.
+    /// Session affinity sets and their timeouts in seconds.
     pub affinity_sets: BTreeMap<ChainName, u32>,
     /// The elements of the verdict maps.
     pub elements: BTreeMap<Element, Verdict>,
 }
 
-/// A chain, hooked into the packet path or jumped to.
+/// A base chain or a regular chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chain {
-    /// Where it is hooked in; `None` for a chain that others jump to.
+    /// The hook of a base chain, or `None` for a regular chain.
     pub hook: Option<Hook>,
-    /// Its rules, in order.
+    /// The rules, in order.
     pub rules: Arc<Vec<Rule>>,
 }
 
-/// Where a base chain sees packets.
+/// The netfilter hook and type of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// Destinations of what arrives.
+    /// DNAT of incoming packets.
     NatPrerouting,
-    /// Destinations of what the node sends.
+    /// DNAT of locally generated packets.
     NatOutput,
-    /// Sources of what leaves.
+    /// SNAT of outgoing packets.
     NatPostrouting,
-    /// What arrives for the node itself.
+    /// Filtering of packets addressed to the node.
     FilterInput,
-    /// What passes through.
+    /// Filtering of forwarded packets.
     FilterForward,
-    /// What the node sends, after its destination was rewritten.
+    /// Filtering of locally generated packets, after DNAT.
     FilterOutput,
 }
 
-/// All matches must hold for the action to be taken.
+/// A rule, whose action applies if all its matches hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     /// The conditions.
     pub matches: Vec<Match>,
-    /// What to do.
+    /// The action.
     pub action: Action,
 }
 
 /// A condition on a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Match {
-    /// The source lies in a range.
+    /// The source address is in a CIDR.
     Source(Subnet),
-    /// The source lies outside a range.
+    /// The source address is not in a CIDR.
     SourceNot(Subnet),
-    /// The destination lies in a range.
+    /// The destination address is in a CIDR.
     Destination(Subnet),
-    /// The destination lies outside a range.
+    /// The destination address is not in a CIDR.
     DestinationNot(Subnet),
-    /// Somebody marked the connection for masquerading.
+    /// The packet has the masquerade mark.
     Marked,
-    /// It begins a connection.
+    /// The conntrack state is `new`.
     New,
-    /// Its destination was rewritten.
+    /// The connection has been DNATed.
     Rewritten,
-    /// The source is remembered in an affinity set.
+    /// The source address is in a session affinity set.
     RememberedIn(ChainName),
 }
 
-/// What a rule does.
+/// The action of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Go on in a chain and come back.
+    /// Evaluates a chain and returns.
     Jump(ChainName),
-    /// Go on in a chain.
+    /// Continues in a chain without returning.
     Goto(ChainName),
-    /// Let the packet vanish.
+    /// Drops the packet.
     Drop,
-    /// Answer that the port is unreachable.
+    /// Rejects the packet with ICMP port unreachable.
     Reject,
-    /// Mark for masquerading.
+    /// Sets the masquerade mark.
     Mark,
-    /// Rewrite the source to the outgoing link's address, and take the mark off.
+    /// Clears the mark and SNATs to the address of the outgoing interface.
     Masquerade,
-    /// Rewrite the destination.
+    /// DNATs to an address and port.
     Rewrite(Ipv4Addr, u16),
-    /// Continue as the map says.
+    /// Looks up the verdict in a map.
     Dispatch(Map),
-    /// Continue in one of the chains, each as likely.
+    /// Continues in one of the chains, chosen uniformly at random.
     Random(Vec<ChainName>),
-    /// Remember the source in an affinity set.
+    /// Adds the source address to a session affinity set.
     Remember(ChainName),
 }
 
 /// The verdict maps of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Map {
-    /// From a frontend to the chain that rewrites its destination.
+    /// Maps a frontend to the chain that DNATs it.
     Services,
-    /// From a frontend that nothing stands behind to how it is refused.
+    /// Maps a frontend without endpoints to a reject or drop verdict.
     Refused,
-    /// ClusterIPs in use: their other ports are refused, not ignored.
+    /// Contains the allocated ClusterIPs, whose unused ports are rejected rather than dropped.
     ClusterIps,
 }
 
 impl Map {
-    /// All of them.
+    /// All maps.
     pub(crate) const ALL: [Map; 3] = [Map::Services, Map::Refused, Map::ClusterIps];
 
-    /// Its name in the kernel.
+    /// Returns the map's name in nftables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Map::Services => "services",
@@ -197,7 +197,7 @@ pub enum Element {
 }
 
 impl Element {
-    /// The map it is in.
+    /// Returns the map that contains this key.
     pub(crate) fn map(&self) -> Map {
         match self {
             Element::Service(_) => Map::Services,
@@ -207,43 +207,43 @@ impl Element {
     }
 }
 
-/// What a map says about a key.
+/// The value of a verdict map element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Go on in a chain.
+    /// Continues in a chain.
     Goto(ChainName),
-    /// Let the packet vanish.
+    /// Drops the packet.
     Drop,
 }
 
-/// One step from one ruleset to another.
+/// One operation in the diff between two rulesets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Make an affinity set with a timeout in seconds.
+    /// Creates an affinity set with a timeout in seconds.
     AddSet(ChainName, u32),
-    /// Make an empty chain.
+    /// Creates an empty chain.
     AddChain(ChainName, Option<Hook>),
-    /// Remove a key from its map.
+    /// Deletes a map element.
     DeleteElement(Element),
-    /// Remove all rules of a chain.
+    /// Deletes all rules of a chain.
     FlushChain(ChainName),
-    /// Add a rule at the end of a chain.
+    /// Appends a rule to a chain.
     AddRule(ChainName, Rule),
-    /// Put a key into its map.
+    /// Adds a map element.
     AddElement(Element, Verdict),
-    /// Remove a chain that nothing refers to any more.
+    /// Deletes an unreferenced chain.
     DeleteChain(ChainName),
-    /// Remove an affinity set that nothing refers to any more.
+    /// Deletes an unreferenced affinity set.
     DeleteSet(ChainName),
 }
 
-/// The steps from `old` to `new`, in an order in which each is allowed: what is referred to is made
-/// first and removed last, and a key leaves its map before it comes back with another verdict.
+/// Returns the changes from `old` to `new` in an order that the kernel accepts: objects are created before
+/// and deleted after their references, and an element is deleted before it is added with a new verdict.
 pub fn diff(old: &Ruleset, new: &Ruleset) -> Vec<Change> {
     let gone_set = |name: &ChainName, seconds: &u32| new.affinity_sets.get(name) != Some(seconds);
     let mut changes = Vec::new();
-    // A set whose timeout changes is made anew under the same name, so that every rule that refers to
-    // it must go first: its users are rewritten below as if they had changed.
+    // A set whose timeout changes must be recreated under the same name. That requires removing the rules
+    // that reference it first, so their chains are treated as changed.
     let reborn: Vec<&ChainName> = old
         .affinity_sets
         .iter()

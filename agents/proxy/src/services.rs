@@ -1,4 +1,5 @@
-//! Services: which endpoints take which traffic.
+//! Service load balancing: endpoint selection, traffic policies, topology hints and session affinity. The
+//! upstream counterpart is `pkg/proxy/topology.go`.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -12,11 +13,11 @@ use crate::ruleset::{
     Action, ChainName, Element, Frontend, MARK_CHAIN, Match, Protocol, REJECT_CHAIN, Rule, Verdict,
 };
 
-/// Another proxy serves Services that have this label.
+/// Services with this label are handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const AFFINITY_SECONDS: u32 = 10_800;
 
-/// One address and port behind a Service port.
+/// One backend of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Endpoint {
     address: Ipv4Addr,
@@ -24,13 +25,13 @@ struct Endpoint {
     local: bool,
     ready: bool,
     serving_while_terminating: bool,
-    /// Whether this node should prefer it; `None` if it is not said who should.
+    /// Whether the endpoint's node hints include this node, or `None` if it has no node hints.
     for_node: Option<bool>,
-    /// The same of this node's zone.
+    /// Whether the endpoint's zone hints include this node's zone, or `None` if it has no zone hints.
     for_zone: Option<bool>,
 }
 
-/// The rules for `service` with its EndpointSlices.
+/// Returns the rules for `service` and its EndpointSlices.
 pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], around: &Surroundings) -> Part {
     let mut part = Part::default();
     let Some(spec) = &service.spec else { return part };
@@ -55,7 +56,7 @@ pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], around:
     part
 }
 
-/// The IPv4 ClusterIP; headless Services and ExternalName have none.
+/// Returns the IPv4 ClusterIP, or `None` for headless and ExternalName Services.
 pub(crate) fn cluster_ip(spec: &ServiceSpec) -> Option<Ipv4Addr> {
     if spec.type_.as_deref() == Some("ExternalName") {
         return None;
@@ -87,7 +88,7 @@ impl ServicePortPlan<'_> {
 
         let cluster_chain: ChainName = format!("service/{}", self.name).into();
         let local_chain: ChainName = format!("local/{}", self.name).into();
-        // Even where only local endpoints take traffic from outside, the node's own pods may use all.
+        // Even with `externalTrafficPolicy: Local`, pods that use an external address may reach any endpoint.
         let uses_cluster = !cluster.is_empty() && (!internal_local || exposed);
         let uses_local = !local.is_empty() && (internal_local || (exposed && external_local));
         let mut used: Vec<&Endpoint> = Vec::new();
@@ -155,7 +156,7 @@ impl ServicePortPlan<'_> {
         }
     }
 
-    /// Where clients outside the cluster connect to, and whether that is a load balancer's address.
+    /// Returns the external frontends, each with whether it is a load balancer IP.
     fn external_frontends(&self) -> Vec<(Frontend, bool)> {
         let at = |address, port| Frontend { address, protocol: self.protocol, port };
         let addresses = self.spec.external_ips.iter().flatten().filter_map(|text| text.parse().ok());
@@ -168,7 +169,7 @@ impl ServicePortPlan<'_> {
             .flat_map(|status| &status.load_balancer)
             .flat_map(|balancer| balancer.ingress.iter().flatten());
         for ingress in ingress {
-            // In mode Proxy the load balancer must be passed: traffic is not to be cut short.
+            // With `ipMode: Proxy`, traffic must go through the load balancer and may not be short-circuited.
             let short_cut = ingress.ip_mode.as_deref() != Some("Proxy");
             if let Some(address) = ingress.ip.as_deref().and_then(|text| text.parse().ok())
                 && short_cut
@@ -206,9 +207,9 @@ impl ServicePortPlan<'_> {
         format!("affinity/{}/{}/{}", self.name, endpoint.address, endpoint.port).into()
     }
 
-    /// The chain that chooses one of `endpoints`.
+    /// Adds the chain that load-balances across `endpoints`.
     fn balance(&self, part: &mut Part, chain: &ChainName, endpoints: &[Endpoint]) {
-        // Clients outside the pod range do not route answers of pods through this node by themselves.
+        // Masquerade clients outside the pod CIDR, so that replies return through this node.
         let mut rules = vec![Rule {
             matches: vec![
                 Match::Destination(single(self.cluster_ip)),
@@ -232,7 +233,7 @@ impl ServicePortPlan<'_> {
     }
 
     fn endpoint(&self, part: &mut Part, endpoint: &Endpoint) {
-        // A pod that reaches itself must see somebody else's address, or it would answer itself directly.
+        // Masquerade hairpin traffic, or the pod would reply to itself without reversing the DNAT.
         let mut rules = vec![Rule {
             matches: vec![Match::Source(single(endpoint.address))],
             action: Action::Jump(MARK_CHAIN.into()),
@@ -251,7 +252,8 @@ fn go(matches: Vec<Match>, chain: &ChainName) -> Rule {
     Rule { matches, action: Action::Goto(chain.clone()) }
 }
 
-/// The ready endpoints among `wanted`; if there are none, those that end but still serve.
+/// Returns the ready endpoints that satisfy `wanted`, falling back to those that are terminating but still
+/// serving (KEP-1669).
 fn usable(endpoints: &[Endpoint], wanted: impl Fn(&Endpoint) -> bool) -> Vec<Endpoint> {
     let ready: Vec<Endpoint> =
         endpoints.iter().filter(|endpoint| wanted(endpoint) && endpoint.ready).copied().collect();
@@ -262,8 +264,8 @@ fn usable(endpoints: &[Endpoint], wanted: impl Fn(&Endpoint) -> bool) -> Vec<End
     ending.copied().collect()
 }
 
-/// The endpoints that this node should prefer, or else those that its zone should. All, if there are none,
-/// or if one does not say who should prefer it.
+/// Applies topology hints: prefers endpoints hinted for this node, then for this zone. A kind of hint is
+/// ignored if it matches no endpoint or if any endpoint lacks it.
 fn nearest(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     let hints: [fn(&Endpoint) -> Option<bool>; 2] =
         [|endpoint| endpoint.for_node, |endpoint| endpoint.for_zone];
@@ -277,8 +279,8 @@ fn nearest(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     endpoints
 }
 
-/// The endpoints of a Service port, by address and port. One that several slices name counts once; as
-/// ready, if any of them says so.
+/// Returns the endpoints of a Service port, sorted by address and port. An endpoint that appears in several
+/// slices counts once, and is ready if any of them reports it ready.
 fn endpoints(
     slices: &[&EndpointSlice],
     port: &ServicePort,

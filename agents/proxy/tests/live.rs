@@ -1,5 +1,4 @@
-//! A proxy in a network namespace over the real kernel, fed by a small API. Needs root; says so and
-//! passes without.
+//! Runs the proxy in a network namespace on the real kernel, against a fake API server. Skipped without root.
 
 mod support;
 
@@ -77,28 +76,28 @@ async fn services_reach_their_endpoints_from_everywhere() -> Outcome {
     let mut cluster = cluster("services", &api, Vec::new()).await?;
     let (vip, node_port): (SocketAddr, SocketAddr) = ((CLUSTER_IP, 80).into(), (NODE_1, 30080).into());
 
-    // A neighbour on the same bridge keeps its address, and so do the answers: they pass the node.
+    // A client on the same bridge is not masqueraded, and replies still pass through conntrack.
     cluster.expect("a", vip, &format!("b {A}")).await?;
     cluster.expect("node1", vip, "b 10.244.1.1").await?;
     cluster.expect("host", vip, "b 10.244.1.1").await?;
     cluster.expect("host", node_port, "b 10.244.1.1").await?;
     cluster.expect("a", (HOST, 8080).into(), &format!("host {NODE_1}")).await?;
 
-    // A pod that is its own endpoint meets a stranger.
+    // Hairpin traffic is masqueraded.
     cluster.expect("b", vip, "b 10.244.1.1").await?;
 
-    // One endpoint changes: a pod of another node, to which clients outside must come through this node.
+    // With a remote endpoint, external clients are masqueraded so that replies return through this node.
     api.put(SLICES, slice(&[(C, "node2")]));
     cluster.expect("a", vip, &format!("c {A}")).await?;
     cluster.expect("host", vip, &format!("c {NODE_1}")).await?;
     cluster.expect("host", node_port, &format!("c {NODE_1}")).await?;
 
-    // Both: each gets its share.
+    // Traffic is balanced across both endpoints.
     api.put(SLICES, slice(&[(B, "node1"), (C, "node2")]));
     cluster.expect("a", vip, &format!("b {A}")).await?;
     cluster.expect("a", vip, &format!("c {A}")).await?;
 
-    // Clients come back to the same endpoint.
+    // Session affinity pins a client to one endpoint.
     api.put(SERVICES, service(json!({ "sessionAffinity": "ClientIP" })));
     let mut set = String::new();
     for _ in 0..1000 {
@@ -114,10 +113,10 @@ async fn services_reach_their_endpoints_from_everywhere() -> Outcome {
         assert_eq!(cluster.answer("a", vip).await?, first);
     }
     api.put(SERVICES, service(json!({ "sessionAffinity": "ClientIP", "externalTrafficPolicy": "Local" })));
-    // Only local endpoints, and they see who the client is.
+    // `externalTrafficPolicy: Local` uses only local endpoints and preserves the client IP.
     cluster.expect("host", node_port, &format!("b {HOST}")).await?;
 
-    // The rules outlive the proxy, and the next one takes over.
+    // The rules survive a proxy restart.
     cluster.stop_proxies()?;
     cluster.answer("a", vip).await?;
     let again = api.clone();
@@ -163,7 +162,7 @@ async fn rules_that_somebody_flushed_come_back_and_stale_udp_clients_move() -> O
     let client = cluster.udp("a")?;
     let vip: SocketAddr = (CLUSTER_IP, 80).into();
     eventually_says(&client, vip, "b").await?;
-    // The same socket, and the kernel's memory of it, must not stick to the endpoint that is gone.
+    // The conntrack entry of this socket must not stay pinned to the deleted endpoint.
     api.put(SLICES, udp(slice(&[(C, "node2")]))?);
     eventually_says(&client, vip, "c").await?;
 
@@ -187,7 +186,7 @@ async fn eventually_says(client: &UdpSocket, to: SocketAddr, wanted: &str) -> Ou
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    Err(format!("{to} says {last:?}, not {wanted}").into())
+    Err(format!("{to}: expected {wanted}, got {last:?}").into())
 }
 
 #[tokio::test]
@@ -199,7 +198,7 @@ async fn without_bridge_netfilter_neighbours_still_reach_each_other() -> Outcome
     cluster.serve("b", 8080).await?;
     let node = cluster.ns("node1").clone();
     if sysctl::set(Some(&node), "net.bridge.bridge-nf-call-iptables", "0").is_err() {
-        eprintln!("this kernel has no bridge netfilter: so much the better a test");
+        eprintln!("this kernel has no br_netfilter, which is the condition under test");
     }
     let around = Surroundings {
         config: config(Vec::new())?,
@@ -302,7 +301,7 @@ async fn the_cluster_dns_answers_over_udp_and_tcp() -> Outcome {
     question.add_query(Query::query(Name::from_ascii("web.default.svc.cluster.local.")?, RecordType::A));
     let question = question.to_vec()?;
 
-    // From a pod, from the node itself and from outside, at the Service's address.
+    // Query the cluster DNS address from a pod, from the node and from an external host.
     for from in ["a", "node1", "host"] {
         let socket = cluster.udp(from)?;
         let mut answer = None;
@@ -318,7 +317,7 @@ async fn the_cluster_dns_answers_over_udp_and_tcp() -> Outcome {
                 }
             }
         }
-        let answer = answer.ok_or_else(|| format!("no answer over UDP to {from}\n"))?;
+        let answer = answer.ok_or_else(|| format!("no UDP response for {from}\n"))?;
         assert_eq!(answer.answers.len(), 1, "{answer:?}");
         assert_eq!(answer.answers[0].data.ip_addr(), Some(CLUSTER_IP.into()));
     }

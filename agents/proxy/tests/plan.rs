@@ -1,4 +1,4 @@
-//! What the proxy decides, without a kernel.
+//! Tests for ruleset planning, without a kernel.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +13,7 @@ const NODE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 1);
 
 fn around() -> Surroundings {
-    let range = |text: &str| text.parse().expect("a range");
+    let range = |text: &str| text.parse().expect("a valid CIDR");
     Surroundings {
         config: ProxyConfig {
             node_name: "n1".to_owned(),
@@ -43,7 +43,7 @@ fn service(spec: Value) -> Value {
     whole
 }
 
-/// Endpoints as address, node and conditions.
+/// Plans one Service whose endpoints are given as address, node name and conditions.
 fn ruleset(service: Value, endpoints: &[(&str, &str, Value)]) -> Ruleset {
     let service: Service = serde_json::from_value(service).expect("a Service");
     let endpoints: Vec<Value> = endpoints
@@ -66,7 +66,7 @@ fn at(address: Ipv4Addr, port: u16) -> Frontend {
     Frontend { address, protocol: Protocol::Tcp, port }
 }
 
-/// Where packets to a frontend may end up, and whether others are refused or dropped.
+/// Returns the DNAT targets of a frontend, and whether it is rejected or dropped.
 fn fate(rules: &Ruleset, frontend: Frontend) -> Vec<String> {
     let mut found = Vec::new();
     match rules.elements.get(&Element::Service(frontend)) {
@@ -134,7 +134,7 @@ fn traffic_policies_keep_traffic_on_the_node() {
     let external = service(json!({ "externalTrafficPolicy": "Local", "ports": port }));
     let rules = ruleset(external.clone(), far);
     check(&rules, at(VIP, 80), &["10.244.2.2:8080"]);
-    // The node's own pods may use the far endpoint; clients from outside fall through to the drop.
+    // Local pods may use the remote endpoint; external clients fall through to the drop.
     check(&rules, at(NODE, 30080), &["10.244.2.2:8080", "dropped"]);
     let outside = &rules.chains["external/d/web/tcp/80"].rules;
     assert!(outside.iter().all(|rule| !rule.matches.is_empty()), "{outside:#?}");
@@ -261,7 +261,7 @@ fn a_change_of_one_endpoint_is_a_small_change() {
     let wanted = ["add", "flush service", "flush endpoint", "rule", "rule", "rule", "rule", "delete"];
     assert_eq!(kinds, wanted);
 
-    // A key leaves its map before it comes back with another verdict.
+    // An element is deleted before it is added with a new verdict.
     let none = ruleset(service(json!({})), &[]);
     let changes = diff(&none, &new);
     let frontend = at(VIP, 80);

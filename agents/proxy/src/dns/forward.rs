@@ -1,4 +1,5 @@
-//! Questions about names outside the cluster, asked of the node's own resolvers.
+//! Forwards queries for external names to upstream resolvers, like the `forward` and `loop` plugins of
+//! CoreDNS.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,24 +12,24 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 
-/// How long one resolver may take.
+/// Timeout for one upstream query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// For so long one that did not answer is asked last, so that not every question waits for it.
+/// How long an unresponsive upstream is tried last, so that not every query waits for its timeout.
 const SILENT_FOR: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 65_535;
-/// As resolv.conf(5): further ones are ignored.
+/// The limit that resolv.conf(5) imposes; additional nameservers are ignored.
 const UPSTREAMS_MAX: usize = 3;
-/// Questions that upstreams work on. When they do not answer it is soon as many, and further ones are refused.
+/// Maximum number of in-flight forwarded queries. Additional queries fail immediately.
 pub(super) const FORWARDED_MAX: usize = 1024;
 
-/// Over what a question came, and goes on.
+/// The transport of a query. A forwarded query uses the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     Udp,
     Tcp,
 }
 
-/// The resolvers behind us.
+/// The upstream resolvers.
 pub(crate) struct Forwarder {
     upstreams: Vec<Upstream>,
     places: Semaphore,
@@ -36,10 +37,11 @@ pub(crate) struct Forwarder {
 
 struct Upstream {
     address: SocketAddr,
-    /// A name that nobody else asks for. If it is asked of us, this upstream asks us in its turn.
+    /// A unique name for loop detection. Receiving a query for it means that this upstream forwards back to
+    /// this server.
     probe: Name,
     loops: AtomicBool,
-    /// When it last failed to answer, if it has not answered since.
+    /// The time of the last failure; cleared by a successful response.
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -52,14 +54,15 @@ impl Upstream {
     }
 }
 
-/// Who to forward to: what is configured, or what the node's resolv.conf says, but never ourselves.
+/// Returns the configured upstreams, or else those in the node's resolv.conf, excluding this server's `own`
+/// addresses.
 pub(crate) fn upstreams(configured: &[SocketAddr], own: &[Ipv4Addr]) -> Vec<SocketAddr> {
     let mut found = configured.to_vec();
     if found.is_empty() {
         found = nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
         if found.iter().all(|server| server.ip().is_loopback()) {
-            // A stub of systemd's listens on a loopback address, beyond which pods' questions may not
-            // get; it keeps the true list there.
+            // The systemd-resolved stub listens on loopback and may be unreachable from this network
+            // namespace, so prefer the list of its real upstreams.
             let behind = std::fs::read_to_string("/run/systemd/resolve/resolv.conf").unwrap_or_default();
             let behind = nameservers(&behind);
             if !behind.is_empty() {
@@ -78,7 +81,7 @@ fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
 }
 
 impl Forwarder {
-    /// Forwards to `upstreams`, in order of preference.
+    /// Creates a forwarder for `upstreams`, in order of preference.
     pub(crate) fn new(upstreams: Vec<SocketAddr>) -> Forwarder {
         let probe = |address| {
             let label = format!("probe-{:016x}", rand::random::<u64>());
@@ -91,8 +94,7 @@ impl Forwarder {
         }
     }
 
-    /// Asks every upstream a question that only comes back to us if it forwards to us. Whatever is
-    /// answered does not matter.
+    /// Sends each upstream its loop detection query. The responses are irrelevant.
     pub(crate) async fn probe_loops(&self) {
         for upstream in &self.upstreams {
             let mut question = Message::new(rand::random(), MessageType::Query, OpCode::Query);
@@ -104,19 +106,19 @@ impl Forwarder {
         }
     }
 
-    /// Whether `name` is a question of our own that came back; its upstream is not asked any more.
+    /// Returns whether `name` is a loop detection probe, and if so disables the upstream that it was sent to.
     pub(crate) fn is_own_probe(&self, name: &Name) -> bool {
         let own = self.upstreams.iter().find(|upstream| upstream.probe.eq_ignore_root(name));
         if let Some(upstream) = own
             && !upstream.loops.swap(true, Ordering::Relaxed)
         {
-            tracing::error!(upstream = %upstream.address, "the upstream DNS asks this node: it is left out");
+            tracing::error!(upstream = %upstream.address, "DNS forwarding loop detected; disabling upstream");
         }
         own.is_some()
     }
 
-    /// The raw answer of the first upstream that gives one. `None`: there is no upstream to ask, none
-    /// answers, or they have too much to do.
+    /// Returns the raw response of the first upstream that responds, or `None` if none does or too many
+    /// queries are in flight.
     pub(crate) async fn forward(&self, question: &[u8], over: Transport) -> Option<Vec<u8>> {
         let _place = self.places.try_acquire().ok()?;
         let usable = self.upstreams.iter().filter(|upstream| !upstream.loops.load(Ordering::Relaxed));
@@ -128,7 +130,7 @@ impl Forwarder {
             match asked {
                 Ok(answer) => return Some(answer),
                 Err(error) => {
-                    tracing::debug!(upstream = %upstream.address, %error, "an upstream DNS does not answer");
+                    tracing::debug!(upstream = %upstream.address, %error, "upstream DNS query failed");
                 }
             }
         }
@@ -140,19 +142,19 @@ impl Forwarder {
         self.upstreams.iter().map(|upstream| &upstream.probe)
     }
 
-    /// Keeps the upstreams busy for ever.
+    /// Permanently exhausts the in-flight limit.
     #[cfg(test)]
     pub(super) fn take_all_places(&self) {
         self.places.forget_permits(FORWARDED_MAX);
     }
 
-    /// Whether there is anybody to ask.
+    /// Returns whether any upstream is usable.
     pub(crate) fn has_upstream(&self) -> bool {
         self.upstreams.iter().any(|upstream| !upstream.loops.load(Ordering::Relaxed))
     }
 }
 
-/// Asks under an id and from a port of its own, so that nobody can guess an answer.
+/// Sends a query with a random ID from a new source port, to resist response spoofing.
 async fn ask(server: SocketAddr, question: &[u8], over: Transport) -> std::io::Result<Vec<u8>> {
     let id: [u8; 2] = rand::random();
     let mut sent = question.to_vec();
@@ -198,7 +200,7 @@ async fn ask_tcp(server: SocketAddr, question: &[u8], id: [u8; 2]) -> std::io::R
     if answers(&answer, question, id) { Ok(answer) } else { Err(std::io::ErrorKind::InvalidData.into()) }
 }
 
-/// Whether `answer` is one, to this very question.
+/// Returns whether `response` matches the query and its ID.
 fn answers(answer: &[u8], question: &[u8], id: [u8; 2]) -> bool {
     if answer.get(..2) != Some(&id[..]) {
         return false;
@@ -206,7 +208,7 @@ fn answers(answer: &[u8], question: &[u8], id: [u8; 2]) -> bool {
     let (Ok(answer), Ok(question)) = (Message::from_vec(answer), Message::from_vec(question)) else {
         return false;
     };
-    // Some servers leave the question out of an error.
+    // Some servers omit the question section from error responses.
     answer.metadata.message_type == MessageType::Response
         && (answer.queries.is_empty() || answer.queries == question.queries)
 }

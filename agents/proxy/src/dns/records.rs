@@ -1,4 +1,4 @@
-//! What DNS says about one Service, from the Service and its EndpointSlices.
+//! Derives the DNS records of a Service from the Service and its EndpointSlices.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,23 +8,23 @@ use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::services::cluster_ip;
 
-/// A host of the Service, or the Service itself, and the port there.
+/// The target of an SRV record: an endpoint hostname, or `None` for the Service itself, and a port.
 pub(super) type PortTarget = (Option<String>, u16);
 
-/// What one Service's names lead to.
+/// The DNS records of one Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceRecords {
-    /// The Service's own name.
+    /// The records of the Service name itself.
     pub(super) own: Own,
-    /// `hostname.service`: the endpoints, by hostname or by their dashed address.
+    /// A records for `<hostname>.<service>`, keyed by hostname or dashed IP address.
     pub(super) hosts: BTreeMap<String, Vec<Ipv4Addr>>,
-    /// `_port._protocol.service`: ports, each of the Service itself or of a host.
+    /// SRV records for `_<port>._<protocol>.<service>`.
     pub(super) ports: BTreeMap<(String, String), Vec<PortTarget>>,
-    /// Names for addresses.
+    /// PTR records: an address and its endpoint hostname, or `None` for the Service itself.
     pub(super) reverse: Vec<(Ipv4Addr, Option<String>)>,
 }
 
-/// What a Service's own name leads to.
+/// The A records or the CNAME of a Service name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Own {
     Addresses(Vec<Ipv4Addr>),
@@ -37,8 +37,8 @@ impl Default for Own {
     }
 }
 
-/// The records of `service`. Endpoints count when ready; a Service that publishes addresses that are
-/// not ready has them marked as ready in its EndpointSlices already.
+/// Returns the records of `service`. Only ready endpoints are included; with `publishNotReadyAddresses`, the
+/// EndpointSlices already mark all endpoints as ready.
 pub(crate) fn service_records(service: &Service, slices: &[&EndpointSlice]) -> ServiceRecords {
     let mut records = ServiceRecords::default();
     let Some(spec) = &service.spec else { return records };

@@ -1,4 +1,4 @@
-//! Listening for questions over UDP and TCP, and answering them.
+//! The DNS server: UDP and TCP listeners and query handling.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,20 +16,20 @@ use tokio_util::task::TaskTracker;
 use super::forward::{FORWARDED_MAX, Forwarder, Transport};
 use super::zone::{Found, Zone};
 
-/// Questions in work over UDP. Beyond that they are dropped: resolvers ask again. However many wait for upstreams,
-/// there is room for those about the cluster's own names.
+/// Maximum number of in-flight UDP queries. Excess queries are dropped, and resolvers retry. Twice the
+/// forwarding limit, so that slow upstreams cannot starve queries for cluster names.
 const UDP_QUESTIONS_MAX: usize = 2 * FORWARDED_MAX;
-/// Open TCP connections. Beyond that new ones wait to be accepted.
+/// Maximum number of open TCP connections. Additional ones wait in the accept queue.
 const TCP_CONNECTIONS_MAX: usize = 256;
 const TCP_IDLE: Duration = Duration::from_secs(10);
-/// The biggest answer over UDP, whatever the client says it takes.
+/// Maximum UDP response size, regardless of the client's EDNS payload size.
 const UDP_ANSWER_BYTES_MAX: u16 = 4096;
-/// What we say we take: fits an Ethernet frame.
+/// The advertised EDNS payload size, which avoids IP fragmentation.
 const PAYLOAD_BYTES: u16 = 1232;
-/// An alias may lead to an alias; a longer chain is somebody's mistake.
+/// Maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
 
-/// Answers questions.
+/// The DNS server state.
 pub(crate) struct Dns {
     zone: RwLock<Zone>,
     forwarder: Forwarder,
@@ -42,7 +42,7 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    /// Binds `address`:53.
+    /// Binds port 53 on `address`.
     pub(crate) async fn bind(address: Ipv4Addr) -> io::Result<Listeners> {
         let at = SocketAddr::from((address, 53));
         Ok(Listeners { udp: UdpSocket::bind(at).await?, tcp: TcpListener::bind(at).await? })
@@ -50,17 +50,17 @@ impl Listeners {
 }
 
 impl Dns {
-    /// Answers from `zone`, and through `forwarder`.
+    /// Creates a server that is authoritative for `zone` and forwards other queries.
     pub(crate) fn new(zone: Zone, forwarder: Forwarder) -> Dns {
         Dns { zone: RwLock::new(zone), forwarder }
     }
 
-    /// Changes the zone.
+    /// Modifies the zone under its write lock.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Zone)) {
         change(&mut self.zone.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Serves until `stop` is cancelled.
+    /// Serves until `stop` is canceled.
     pub(crate) async fn serve(self: Arc<Dns>, listeners: Listeners, stop: CancellationToken) {
         let tasks = TaskTracker::new();
         let udp = Arc::new(listeners.udp);
@@ -82,7 +82,7 @@ impl Dns {
                 None => return,
                 Some(received) => received,
             };
-            // An error is that of an earlier answer (its port was closed): nobody to tell.
+            // An error here is an ICMP port unreachable for an earlier response and can be ignored.
             let Ok((length, from)) = received else { continue };
             let Ok(place) = places.clone().try_acquire_owned() else { continue };
             let (dns, socket, stop) = (self.clone(), socket.clone(), stop.clone());
@@ -108,13 +108,13 @@ impl Dns {
             };
             let Some((place, accepted)) = stop.run_until_cancelled(next).await else { return };
             let Ok((stream, _)) = accepted else {
-                // Most likely out of file descriptors: others must end first.
+                // Probably out of file descriptors; wait for other connections to close.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             };
             let (dns, stop) = (self.clone(), stop.clone());
             tasks.spawn(async move {
-                // How a connection ends is the client's affair.
+                // Client disconnects and timeouts are not worth logging.
                 let _ = stop.run_until_cancelled(dns.converse(stream)).await;
                 drop(place);
             });
@@ -133,7 +133,7 @@ impl Dns {
         }
     }
 
-    /// The answer to a raw question; `None` if it deserves none.
+    /// Returns the response to a raw query, or `None` if the message should be ignored.
     pub(super) async fn answer(&self, raw: &[u8], over: Transport) -> Option<Vec<u8>> {
         let Ok(question) = Message::from_vec(raw) else {
             let id = u16::from_be_bytes([*raw.first()?, *raw.get(1)?]);
@@ -192,7 +192,7 @@ impl Dns {
                     }
                 }
                 Found::Records(mut records, spared) => {
-                    // Many clients take the first address: each question begins with another one.
+                    // Rotate the records by query ID, because many clients use only the first address.
                     let turn = usize::from(answer.metadata.id) % records.len().max(1);
                     records.rotate_left(turn);
                     answer.add_answers(records);
@@ -213,7 +213,7 @@ impl Dns {
         answer.metadata.response_code = ResponseCode::ServFail;
     }
 
-    /// Completes an alias that leads outside: stub resolvers do not follow it themselves.
+    /// Resolves an external CNAME target, because stub resolvers do not follow CNAMEs themselves.
     async fn fill_from_outside(
         &self,
         answer: &mut Message,
@@ -235,8 +235,8 @@ impl Dns {
     }
 }
 
-/// An answer in at most `bytes_max`: if need be without what only spares questions, then with as many records as fit
-/// and the mark that there are more. Some resolvers do not ask again over TCP: these are all that they get.
+/// Encodes `response` in at most `bytes_max` bytes. Drops the additional section first, then keeps as many
+/// answers as fit and sets the TC bit. A partial answer helps resolvers that do not retry over TCP.
 fn shortened(mut answer: Message, bytes_max: usize) -> Option<Vec<u8>> {
     loop {
         let bytes = answer.to_vec().ok()?;
@@ -252,7 +252,7 @@ fn shortened(mut answer: Message, bytes_max: usize) -> Option<Vec<u8>> {
     }
 }
 
-/// An empty answer to `question`.
+/// Returns an empty response to `question`.
 fn reply_to(question: &Message) -> Message {
     let mut answer = Message::response(question.metadata.id, question.metadata.op_code);
     answer.metadata.recursion_desired = question.metadata.recursion_desired;

@@ -1,4 +1,4 @@
-//! The cluster domain, question by question.
+//! Tests for the cluster DNS zone and the forwarder.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -52,7 +52,7 @@ fn put(zone: &mut Zone, name: &str, spec: Value, endpoints: Value) {
     zone.set(&ObjectKey::new("default", name), Some(service_records(&service, &[&slice])));
 }
 
-/// The answer in short: the data of the records, or one word.
+/// Returns the record data of a lookup, or one word that describes a negative result.
 fn ask(zone: &Zone, name: &str, kind: RecordType) -> Vec<String> {
     match zone.look_up(&Name::from_ascii(name).expect("a name"), kind) {
         Found::Records(records, _) => records.iter().map(|record| record.data.to_string()).collect(),
@@ -121,7 +121,7 @@ fn what_is_gone_has_no_name_left() {
     assert_eq!(ask(&zone, "1.1.96.10.in-addr.arpa.", RecordType::PTR), ["outside"]);
 }
 
-/// An upstream that knows one address for every name.
+/// Starts an upstream that resolves every name to the same address.
 async fn upstream() -> SocketAddr {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a socket");
     let address = socket.local_addr().expect("an address");

@@ -1,4 +1,5 @@
-//! The cluster domain, as the DNS-based service discovery specification of Kubernetes lays it out.
+//! The cluster domain, following the Kubernetes DNS-Based Service Discovery specification 1.1.0. The
+//! counterpart is the `kubernetes` plugin of CoreDNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,40 +10,40 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use super::records::{Own, PortTarget, ServiceRecords};
 
-/// Seconds that clients may keep an answer: short, because endpoints come and go.
+/// The record TTL in seconds. Short, because endpoints change often.
 const TTL: u32 = 5;
 const SRV_PRIORITY: u16 = 0;
 const SRV_WEIGHT_TOTAL: u16 = 100;
 
-/// All records, kept current one Service at a time.
+/// All records of the cluster domain, updated one Service at a time.
 pub(crate) struct Zone {
     domain: Name,
     cluster_dns: Ipv4Addr,
     services: BTreeMap<ObjectKey, ServiceRecords>,
     reverse: BTreeMap<Ipv4Addr, BTreeSet<(ObjectKey, Option<String>)>>,
-    /// Before the caches are filled, a missing name does not mean that there is none.
+    /// Whether the informers have synced. Until then, a missing name must not result in NXDOMAIN.
     complete: bool,
 }
 
-/// What the zone says to a question.
+/// The result of a zone lookup.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Found {
-    /// Records, and such as spare the client another question.
+    /// The answer records and the additional records.
     Records(Vec<Record>, Vec<Record>),
-    /// The name stands for another one, which may lie outside.
+    /// A CNAME record and its target, which may be outside the zone.
     Alias(Box<Record>, Name),
-    /// The name exists, but has nothing of this type.
+    /// The name exists but has no record of the requested type (NODATA).
     Empty,
-    /// There is no such name.
+    /// The name does not exist (NXDOMAIN).
     Missing,
-    /// Not known yet.
+    /// The zone has not synced yet (SERVFAIL).
     Unknown,
-    /// Not a name of the cluster's.
+    /// The name is outside the zone.
     Outside,
 }
 
 impl Zone {
-    /// An empty zone that knows that it is incomplete.
+    /// Creates an empty zone that has not synced yet.
     pub(crate) fn new(domain: Name, cluster_dns: Ipv4Addr) -> Zone {
         Zone {
             domain: domain.to_lowercase(),
@@ -53,12 +54,12 @@ impl Zone {
         }
     }
 
-    /// From now on, what is not there does not exist.
+    /// Marks the zone as synced, which enables NXDOMAIN responses.
     pub(crate) fn set_complete(&mut self) {
         self.complete = true;
     }
 
-    /// Puts the records of a Service in place of its old ones; `None` removes them.
+    /// Replaces the records of a Service, or removes them if `records` is `None`.
     pub(crate) fn set(&mut self, key: &ObjectKey, records: Option<ServiceRecords>) {
         if let Some(old) = self.services.remove(key) {
             for (address, host) in old.reverse {
@@ -78,14 +79,14 @@ impl Zone {
         }
     }
 
-    /// The record that says how long a name's absence may be remembered.
+    /// Returns the SOA record, which sets the negative caching TTL.
     pub(crate) fn start_of_authority(&self) -> Record {
         let soa =
             SOA::new(self.below(&["ns", "dns"]), self.below(&["hostmaster"]), 1, 7200, 1800, 86_400, TTL);
         Record::from_rdata(self.domain.clone(), TTL, RData::SOA(soa))
     }
 
-    /// Answers a question. Answers carry the name as it was asked.
+    /// Looks up a name case-insensitively. The returned records preserve the case of the query.
     pub(crate) fn look_up(&self, asked: &Name, kind: RecordType) -> Found {
         let name = asked.to_lowercase();
         if let Ok(address) = name.parse_arpa_name() {
@@ -230,7 +231,7 @@ impl Zone {
         Found::Records(answers, spared)
     }
 
-    /// Addresses of the cluster's Services and endpoints; others may have names elsewhere.
+    /// Handles a reverse lookup. Addresses that belong to no Service or endpoint are outside the zone.
     fn look_up_address(&self, asked: &Name, address: IpAddr, kind: RecordType) -> Found {
         let IpAddr::V4(address) = address else { return Found::Outside };
         let Some(names) = self.reverse.get(&address) else {
@@ -253,7 +254,7 @@ impl Zone {
 
     fn below(&self, labels: &[&str]) -> Name {
         let relative = Name::from_labels(labels.iter().map(|label| label.as_bytes()));
-        // Labels are the API's names, which its validation keeps short enough; one that is not is the root.
+        // API validation keeps labels within the DNS length limit, so the fallback is not expected.
         relative.and_then(|name| name.append_domain(&self.domain)).unwrap_or_else(|_| Name::root())
     }
 }

@@ -1,4 +1,4 @@
-//! From changes to one netlink batch.
+//! Encodes ruleset changes as one nftables netlink batch.
 
 use std::time::Duration;
 
@@ -8,16 +8,17 @@ use super::expressions;
 use super::raw::{Quiet, Set, SetSpec, c_string};
 use crate::ruleset::{Action, Change, Element, Frontend, Hook, Map, Verdict};
 
-/// The proxy's table.
+/// The name of the proxy's table.
 pub(super) const TABLE: &str = "xebec";
-/// nft's numbers of data types.
+/// Data type IDs as defined by `nft`.
 const TYPE_INTEGER: u32 = 4;
 const TYPE_ADDRESS: u32 = 7;
 const TYPE_FRONTEND: u32 = (7 << 12) | (12 << 6) | 13;
-/// How many clients an endpoint remembers. Beyond that, new clients are spread anew.
+/// Maximum number of clients in an endpoint's affinity set. Additional clients are load-balanced without
+/// affinity.
 const AFFINITY_CLIENTS_MAX: u32 = 65_535;
 
-/// A batch that makes the table anew, with these maps, and then makes `changes`.
+/// Returns a batch that recreates the table with `maps` and then applies `changes`.
 pub(super) fn rebuild(table: &str, maps: &[Map], changes: &[Change]) -> FinalizedBatch {
     let mut writer = Writer::new(table);
     writer.drop_table();
@@ -32,14 +33,14 @@ pub(super) fn rebuild(table: &str, maps: &[Map], changes: &[Change]) -> Finalize
     writer.batch.finalize()
 }
 
-/// A batch that makes `changes`.
+/// Returns a batch that applies `changes`.
 pub(super) fn changes(table: &str, changes: &[Change]) -> FinalizedBatch {
     let mut writer = Writer::new(table);
     writer.all(changes);
     writer.batch.finalize()
 }
 
-/// A batch that removes the table.
+/// Returns a batch that deletes the table.
 pub(super) fn delete(table: &str) -> FinalizedBatch {
     let mut writer = Writer::new(table);
     writer.drop_table();
@@ -57,7 +58,7 @@ impl Writer {
         Writer { table: Table::new(c_string(table), ProtoFamily::Ipv4), batch: Batch::new(), ids: 0 }
     }
 
-    /// Deleting what is not there fails, so it is made first.
+    /// Deletes the table, creating it first because deleting a missing table fails.
     fn drop_table(&mut self) {
         self.batch.add(&Quiet(&self.table), MsgType::Add);
         self.batch.add(&Quiet(&self.table), MsgType::Del);
@@ -86,7 +87,7 @@ impl Writer {
         }
     }
 
-    /// Runs of changes to elements of one map share messages.
+    /// Encodes all changes. Consecutive element changes to the same map share messages.
     fn all(&mut self, changes: &[Change]) {
         let mut rest = changes;
         while let Some(first) = rest.first() {
@@ -110,7 +111,7 @@ impl Writer {
     fn elements(&mut self, map: Map, changes: &[Change]) {
         let spec = self.map_spec(map);
         let name = c_string(map.name());
-        // Without an id the name alone counts: the map may be older than this batch.
+        // ID 0 refers to the map by name, since it may have been created by an earlier batch.
         let mut set = Set::new(&self.table, &SetSpec { name: &name, id: 0, ..spec });
         let mut kind = MsgType::Add;
         for change in changes {
@@ -171,12 +172,13 @@ impl Writer {
                 expressions::write(rule, set_id, &mut message);
                 self.batch.add(&Quiet(&message), MsgType::Add);
             }
-            // Elements come in runs.
+            // Handled in groups by `all`.
             Change::AddElement(..) | Change::DeleteElement(_) => {}
         }
     }
 
-    /// An anonymous map from a random number to a chain; it lives as long as the rule that uses it.
+    /// Adds an anonymous map from random numbers to chains and returns its ID. The kernel deletes it with the
+    /// rule that uses it.
     fn random_map(&mut self, chains: &[crate::ruleset::ChainName]) -> u32 {
         let id = self.next_id();
         let spec = SetSpec {
@@ -217,8 +219,8 @@ fn affinity_set(table: &Table, name: &str, id: u32, seconds: Option<u32>) -> Set
     Set::new(table, &spec)
 }
 
-/// Where a base chain hooks in. The node's own packets are refused after their destination was
-/// rewritten, so that only what nobody serves is left.
+/// Returns the hook, chain type and priority of a base chain. The output filter runs after DNAT, so it sees
+/// only packets that no Service translated.
 fn position(hook: Hook) -> (At, ChainType, i32) {
     match hook {
         Hook::NatPrerouting => (At::PreRouting, ChainType::Nat, libc::NF_IP_PRI_NAT_DST),
@@ -237,7 +239,7 @@ fn key(element: &Element) -> Vec<u8> {
     }
 }
 
-/// Each part of a concatenation fills whole registers of four bytes.
+/// Encodes a concatenated key. Each field is padded to a four-byte register.
 fn frontend_key(frontend: &Frontend) -> [u8; 12] {
     let [a, b, c, d] = frontend.address.octets();
     let [high, low] = frontend.port.to_be_bytes();

@@ -1,4 +1,4 @@
-//! Rules as the kernel's expressions.
+//! Translates rules into nftables expressions.
 
 use std::ffi::CStr;
 use std::net::Ipv4Addr;
@@ -10,16 +10,16 @@ use nftnl::nftnl_sys as sys;
 use super::raw::{Raw, Value, c_string};
 use crate::ruleset::{Action, Map, Match, Rule};
 
-/// The kernel puts a number in place of `%d`.
+/// The name template of anonymous maps; the kernel replaces `%d`.
 pub(super) const ANONYMOUS_MAP: &CStr = c"__map%d";
 
-/// The bit with which a connection is marked for masquerading, as kube-proxy's.
+/// The packet mark that requests masquerading (SNAT), the same as kube-proxy's.
 const MASQUERADE_MARK: u32 = 0x4000;
 
 const VERDICT: u32 = libc::NFT_REG_VERDICT as u32;
 const FIRST: u32 = libc::NFT_REG_1 as u32;
 const SECOND: u32 = libc::NFT_REG_2 as u32;
-/// The four-byte registers behind the first address of a concatenation, which fills [`FIRST`].
+/// The 32-bit registers for the second and third field of a concatenation that starts in [`FIRST`].
 const FIRST_PLUS_4: u32 = libc::NFT_REG32_01 as u32;
 const FIRST_PLUS_8: u32 = libc::NFT_REG32_02 as u32;
 
@@ -30,10 +30,11 @@ const PORT_OFFSET: u32 = 2;
 const STATE_NEW: u32 = 8;
 const STATUS_DESTINATION_REWRITTEN: u32 = 1 << 5;
 const PORT_UNREACHABLE: u8 = 3;
-/// A random source port each time: two nodes' choices for one remote endpoint seldom collide.
+/// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: randomizes source ports, which makes SNAT port collisions unlikely.
 const FULLY_RANDOM: u32 = 1 << 4;
 
-/// Adds the expressions of `rule` to `message`; `random_map` is the id of the map made for it.
+/// Appends the expressions of `rule` to `message`. `random_map` is the ID of the rule's anonymous map, if it
+/// has one.
 pub(super) fn write(rule: &Rule, random_map: u32, message: &mut Message<'_>) {
     for condition in &rule.matches {
         write_match(condition, message);
@@ -87,7 +88,7 @@ fn write_action(action: &Action, random_map: u32, to: &mut Message<'_>) {
         }),
         Action::Mark => set_mark(!MASQUERADE_MARK, MASQUERADE_MARK, to),
         Action::Masquerade => {
-            // A tunnel's outer packet inherits the mark and must not be masqueraded in its turn.
+            // Clear the mark, or a tunnel's outer packet would inherit it and be masqueraded too.
             set_mark(!MASQUERADE_MARK, 0, to);
             to.add_expr(&Raw {
                 name: c"masq",
@@ -123,7 +124,7 @@ fn write_action(action: &Action, random_map: u32, to: &mut Message<'_>) {
     }
 }
 
-/// libnftnl's constants come in several integer types.
+/// Converts a libnftnl constant, which may have one of several integer types.
 fn number(constant: impl Into<u32>) -> u32 {
     constant.into()
 }

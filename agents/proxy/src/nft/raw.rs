@@ -1,9 +1,8 @@
-//! The few calls into libnftnl that its safe wrapper lacks: maps, elements with verdicts, and
-//! expressions by their attributes. Everything that is `unsafe` in the proxy stands here.
+//! The libnftnl features that its safe wrapper lacks: maps, verdict elements and arbitrary expressions.
 //!
-//! The workspace forbids `unsafe`; this module is allowed it because libnftnl is a C library whose
-//! objects are only reachable through raw pointers. Each object is owned by one wrapper, which frees
-//! it, and every attribute that is set copies its data.
+//! This is the only module of the proxy that uses `unsafe`, which is needed because libnftnl exposes its
+//! objects as raw pointers. Each object is owned and freed by one wrapper, and every attribute setter copies
+//! its data.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_void};
@@ -13,25 +12,25 @@ use nftnl::expr::Expression;
 use nftnl::nftnl_sys as sys;
 use nftnl::{MsgType, NlMsg, Rule};
 
-/// Why the libnftnl object could not be made: only ever for want of memory.
+/// The panic message for a failed libnftnl allocation.
 const OUT_OF_MEMORY: &str = "invariant: libnftnl allocates small objects";
 
-/// A message that the kernel need not acknowledge. Without this, a big batch is answered by so many
-/// acknowledgements that they overflow the socket and hide an error among them.
+/// A message with `NLM_F_ACK` cleared. The acknowledgments of a large batch would overflow the receive buffer
+/// and could hide an error.
 pub(super) struct Quiet<'a, T>(pub(super) &'a T);
 
-// SAFETY: the inner message writes at most what the trait allows; only a flag of its header changes.
+// SAFETY: the inner message respects the trait's size limit, and only a header flag is changed.
 unsafe impl<T: NlMsg> NlMsg for Quiet<'_, T> {
     unsafe fn write(&self, buffer: *mut c_void, sequence: u32, kind: MsgType) {
-        // SAFETY: the caller's promise about `buffer` is passed on.
+        // SAFETY: the caller guarantees that `buffer` is valid.
         unsafe { self.0.write(buffer, sequence, kind) };
-        // SAFETY: every netlink message begins with a header, which was just written, aligned.
+        // SAFETY: `buffer` now starts with an aligned netlink header.
         let header = unsafe { &mut *buffer.cast::<libc::nlmsghdr>() };
         header.nlmsg_flags &= !(libc::NLM_F_ACK as u16);
     }
 }
 
-/// A value of an expression's attribute.
+/// The value of an expression attribute.
 pub(super) enum Value<'a> {
     Byte(u8),
     Number(u32),
@@ -39,7 +38,7 @@ pub(super) enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// An expression: its name and its attributes.
+/// An expression given by its name and attributes.
 pub(super) struct Raw<'a> {
     pub(super) name: &'static CStr,
     pub(super) attributes: Vec<(u32, Value<'a>)>,
@@ -49,10 +48,10 @@ impl Expression for Raw<'_> {
     fn to_expr(&self, _: &Rule) -> NonNull<sys::nftnl_expr> {
         // SAFETY: the name is a C string; the result is checked.
         let expression = NonNull::new(unsafe { sys::nftnl_expr_alloc(self.name.as_ptr()) });
-        let expression = expression.expect("invariant: libnftnl knows the expression");
+        let expression = expression.expect("invariant: libnftnl supports the expression");
         for (attribute, value) in &self.attributes {
             let (to, attribute) = (expression.as_ptr(), *attribute as u16);
-            // SAFETY: the expression lives, and libnftnl copies what the pointers lead to.
+            // SAFETY: the expression is valid, and libnftnl copies the data.
             unsafe {
                 match value {
                     Value::Byte(byte) => sys::nftnl_expr_set_u8(to, attribute, *byte),
@@ -70,23 +69,23 @@ impl Expression for Raw<'_> {
     }
 }
 
-/// How a set or map looks.
+/// The definition of a set or map.
 pub(super) struct SetSpec<'a> {
     pub(super) name: &'a CStr,
-    /// Refers to the set within its batch; unique there.
+    /// Identifies the set within its batch.
     pub(super) id: u32,
     pub(super) flags: u32,
-    /// As nft numbers data types, so that `nft list` can print the keys.
+    /// The `nft` data type ID, which lets `nft list` print the keys.
     pub(super) key_type: u32,
     pub(super) key_bytes: u32,
-    /// Numbers in host byte order, as numgen makes them.
+    /// Whether keys are in host byte order, as `numgen` produces them.
     pub(super) host_order: bool,
     pub(super) verdicts: bool,
     pub(super) timeout: Option<std::time::Duration>,
     pub(super) elements_max: Option<u32>,
 }
 
-/// A set or map of a table, with elements to put in or take out.
+/// A set or map, with the elements to add or delete.
 pub(super) struct Set {
     set: NonNull<sys::nftnl_set>,
     family: u16,
@@ -98,7 +97,7 @@ impl Set {
         // SAFETY: plain allocation, checked below.
         let set = NonNull::new(unsafe { sys::nftnl_set_alloc() }).expect(OUT_OF_MEMORY);
         let number = |attribute: u32, value: u32| {
-            // SAFETY: the set lives and the attribute takes a number.
+            // SAFETY: the set is valid and the attribute is a `u32`.
             unsafe { sys::nftnl_set_set_u32(set.as_ptr(), attribute as u16, value) };
         };
         number(sys::NFTNL_SET_FAMILY, u32::from(family));
@@ -119,7 +118,7 @@ impl Set {
         }
         if let Some(timeout) = spec.timeout {
             let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-            // SAFETY: the set lives and the attribute takes a 64-bit number.
+            // SAFETY: the set is valid and the attribute is a `u64`.
             unsafe { sys::nftnl_set_set_u64(set.as_ptr(), sys::NFTNL_SET_TIMEOUT as u16, milliseconds) };
         }
         let userdata = byte_order(spec.host_order);
@@ -135,11 +134,12 @@ impl Set {
         Set { set, family }
     }
 
-    /// Adds an element with what the map says of it, if anything (for deleting, the key is enough).
+    /// Adds an element. Deletions need no verdict.
     pub(super) fn push(&mut self, key: &[u8], verdict: Option<(i32, Option<&CStr>)>) {
         // SAFETY: plain allocation, checked.
         let element = NonNull::new(unsafe { sys::nftnl_set_elem_alloc() }).expect(OUT_OF_MEMORY);
-        // SAFETY: the element lives; libnftnl copies key and chain name, and the set takes the element over.
+        // SAFETY: the element is valid. libnftnl copies the key and the chain name, and the set takes
+        // ownership of the element.
         unsafe {
             sys::nftnl_set_elem_set(
                 element.as_ptr(),
@@ -174,19 +174,19 @@ impl Set {
         while more.get() {
             batch.add(&Elements { set: self, iterator, more: &more }, kind);
         }
-        // SAFETY: made above and used no more.
+        // SAFETY: the iterator was created above and is not used again.
         unsafe { sys::nftnl_set_elems_iter_destroy(iterator.as_ptr()) };
     }
 }
 
-// SAFETY: libnftnl writes a set's description, far below the buffer's size.
+// SAFETY: a set definition is much smaller than the buffer.
 unsafe impl NlMsg for Set {
     unsafe fn write(&self, buffer: *mut c_void, sequence: u32, kind: MsgType) {
         let (message, flags) = match kind {
             MsgType::Add => (libc::NFT_MSG_NEWSET, libc::NLM_F_CREATE | libc::NLM_F_EXCL),
             MsgType::Del => (libc::NFT_MSG_DELSET, 0),
         };
-        // SAFETY: the caller's promise about `buffer` is passed on; the set lives.
+        // SAFETY: the caller guarantees that `buffer` is valid, and the set is valid.
         unsafe {
             let header = sys::nftnl_nlmsg_build_hdr(
                 buffer.cast(),
@@ -202,7 +202,7 @@ unsafe impl NlMsg for Set {
 
 impl Drop for Set {
     fn drop(&mut self) {
-        // SAFETY: the set is owned by this wrapper alone.
+        // SAFETY: this wrapper is the only owner of the set.
         unsafe { sys::nftnl_set_free(self.set.as_ptr()) };
     }
 }
@@ -213,14 +213,14 @@ struct Elements<'a> {
     more: &'a std::cell::Cell<bool>,
 }
 
-// SAFETY: libnftnl stops before a message exceeds what a batch page keeps free.
+// SAFETY: libnftnl ends the message before it exceeds the space reserved in a batch page.
 unsafe impl NlMsg for Elements<'_> {
     unsafe fn write(&self, buffer: *mut c_void, sequence: u32, kind: MsgType) {
         let (message, flags) = match kind {
             MsgType::Add => (libc::NFT_MSG_NEWSETELEM, libc::NLM_F_CREATE | libc::NLM_F_EXCL),
             MsgType::Del => (libc::NFT_MSG_DELSETELEM, 0),
         };
-        // SAFETY: the caller's promise about `buffer` is passed on; set and iterator live.
+        // SAFETY: the caller guarantees that `buffer` is valid, and the set and the iterator are valid.
         let left = unsafe {
             let header = sys::nftnl_nlmsg_build_hdr(
                 buffer.cast(),
@@ -235,14 +235,14 @@ unsafe impl NlMsg for Elements<'_> {
     }
 }
 
-/// The note with which `nft` knows how to print keys: type 0 (byte order), 4 bytes, 1 for the host's
-/// order and 2 for the network's.
+/// Returns the set userdata that `nft` needs to print keys: type 0 (key byte order), length 4, and the value
+/// 1 for host order or 2 for network order.
 fn byte_order(host: bool) -> [u8; 6] {
     let order = u32::to_ne_bytes(if host { 1 } else { 2 });
     [0, 4, order[0], order[1], order[2], order[3]]
 }
 
-/// A C string from a name that has no zero byte.
+/// Converts a chain or set name to a C string.
 pub(super) fn c_string(text: &str) -> CString {
-    CString::new(text).expect("invariant: names of chains and sets have no zero byte")
+    CString::new(text).expect("invariant: chain and set names contain no NUL byte")
 }

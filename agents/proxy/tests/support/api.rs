@@ -1,4 +1,4 @@
-//! Lists and watches as an API server serves them, for objects that a test puts in.
+//! A fake API server that serves lists and watches of the objects a test provides.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-/// Objects by the path of their list. Cloning shares them.
+/// Objects keyed by their collection path. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct FakeApi {
     state: Arc<Mutex<State>>,
@@ -23,14 +23,14 @@ pub(crate) struct FakeApi {
 #[derive(Default)]
 struct State {
     objects: BTreeMap<(String, String), Value>,
-    /// Every change there was: the resourceVersion is its number.
+    /// All events; an event's resourceVersion is its one-based position.
     events: Vec<(String, Value)>,
 }
 
 impl FakeApi {
     pub(crate) fn new() -> FakeApi {
         let api = FakeApi { state: Arc::default(), revision: watch::Sender::new(1) };
-        // Revision 0 means "anything": the first one is taken by nobody.
+        // Start at resourceVersion 1, because 0 has a special meaning.
         api.lock().events.push((String::new(), Value::Null));
         api
     }

@@ -1,4 +1,4 @@
-//! Two nodes with pods and a host outside, each in a network namespace.
+//! A test topology of two nodes, their pods and an external host, each in a network namespace.
 
 use std::error::Error;
 use std::io;
@@ -32,7 +32,7 @@ pub(crate) fn is_root() -> bool {
     root
 }
 
-/// What node1's proxy is told.
+/// Returns the proxy configuration of node1.
 pub(crate) fn config(upstream_dns: Vec<SocketAddr>) -> Outcome<ProxyConfig> {
     Ok(ProxyConfig {
         node_name: "node1".to_owned(),
@@ -46,7 +46,7 @@ pub(crate) fn config(upstream_dns: Vec<SocketAddr>) -> Outcome<ProxyConfig> {
     })
 }
 
-/// host (10.77.0.1) — node1 (pods a, b behind a bridge) and node2 (pod c). Ends with its namespaces.
+/// The host (10.77.0.1), node1 (pods a and b) and node2 (pod c). The namespaces are deleted on drop.
 pub(crate) struct Cluster {
     folder: PathBuf,
     namespaces: Vec<Namespace>,
@@ -121,8 +121,8 @@ impl Cluster {
         Ok(inner.replace_route(everywhere, Some(gateway), None).await?)
     }
 
-    /// Lets a bridge port send back what came from it, as the CNI bridge plugin does. The setting is a
-    /// file of a sysfs that must be mounted in the namespace.
+    /// Enables hairpin mode on a bridge port, as the CNI bridge plugin does. This needs a sysfs mounted in
+    /// the namespace.
     fn hairpin(&self, at: &str, port: &str) -> Outcome {
         let file = format!("/sys/class/net/{port}/brport/hairpin_mode");
         self.ns(at).run(|| {
@@ -135,7 +135,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs a proxy in node1, on a thread of its own that has entered the namespace.
+    /// Runs a proxy on a dedicated thread in node1's namespace.
     pub(crate) fn start_proxy(
         &mut self,
         client: impl FnOnce() -> Client + Send + 'static,
@@ -166,12 +166,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// What `nft` says about the table in node1.
+    /// Returns the output of `nft list` for the proxy's table in node1.
     pub(crate) fn nft(&self) -> Outcome<String> {
         self.run_nft(&["list", "table", "ip", "xebec"])
     }
 
-    /// What an administrator in a hurry does.
+    /// Runs `nft flush ruleset` in node1.
     pub(crate) fn flush_nft(&self) -> Outcome {
         self.run_nft(&["flush", "ruleset"]).map(drop)
     }
@@ -181,7 +181,7 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
     }
 
-    /// A server in a namespace that answers every datagram with its name.
+    /// Starts a UDP server in namespace `at` that replies with the namespace name.
     pub(crate) async fn serve_udp(&self, at: &'static str, port: u16) -> Outcome {
         let socket = self.udp_at(at, port)?;
         tokio::spawn(async move {
@@ -193,7 +193,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A server in a namespace that tells everybody its name and their address.
+    /// Starts a TCP server in namespace `at` that replies with the namespace name and the client IP.
     pub(crate) async fn serve(&self, at: &'static str, port: u16) -> Outcome {
         let listener: TcpListener = self.ns(at).listen((Ipv4Addr::UNSPECIFIED, port).into()).await?;
         tokio::spawn(async move {
@@ -204,7 +204,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What a server says to a client in namespace `from`.
+    /// Connects from namespace `from` and returns the server's reply.
     pub(crate) async fn ask(&self, from: &str, to: SocketAddr) -> io::Result<String> {
         let exchange = async {
             let mut stream = self.ns(from).connect(to).await?;
@@ -215,7 +215,7 @@ impl Cluster {
         tokio::time::timeout(Duration::from_secs(3), exchange).await?
     }
 
-    /// The same where somebody answers for certain, and only the machine may stand still for a while.
+    /// Like `request`, but retries to tolerate host stalls.
     pub(crate) async fn answer(&self, from: &str, to: SocketAddr) -> io::Result<String> {
         for _ in 0..10 {
             if let Ok(said) = self.ask(from, to).await {
@@ -225,7 +225,7 @@ impl Cluster {
         self.ask(from, to).await
     }
 
-    /// Asks until the answer is `wanted`: changes take a moment to reach the kernel.
+    /// Polls until the reply is `wanted`, since changes reach the kernel asynchronously.
     pub(crate) async fn expect(&self, from: &str, to: SocketAddr, wanted: &str) -> Outcome {
         let mut last = String::new();
         for _ in 0..100 {
@@ -238,7 +238,7 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        Err(format!("{from} → {to}: {last}, not {wanted}\n{}", self.nft()?).into())
+        Err(format!("{from} → {to}: expected {wanted}, got {last}\n{}", self.nft()?).into())
     }
 
     pub(crate) fn udp(&self, at: &str) -> Outcome<UdpSocket> {

@@ -1,4 +1,4 @@
-//! What the live tests stand on: an API server of a few lines, and namespaces that are cleaned up.
+//! Fixtures for the live tests: a fake API server and a namespace topology.
 
 pub(crate) mod api;
 pub(crate) mod cluster;

@@ -1,5 +1,5 @@
-//! The way out of a range that nobody outside this machine knows: what leaves it does so under the machine's
-//! own address, in a table of its own.
+//! Masquerading (SNAT) of a host-local network, in a separate table. `xebec up` uses it to give its workers
+//! outbound connectivity.
 
 use std::sync::Arc;
 
@@ -9,13 +9,12 @@ use crate::ProxyError;
 use crate::nft::Table;
 use crate::ruleset::{Action, Chain, ChainName, Hook, Match, Rule, Ruleset};
 
-/// Lets what is `inside` reach everything that the present network namespace reaches. On its way to the ranges
-/// in `near` it keeps its address: there the way back is known.
+/// Masquerades traffic that leaves `source`, except to the `excluded` CIDRs, which have a route back.
 pub fn open(table: &str, inside: Subnet, near: &[Subnet]) -> Result<(), ProxyError> {
     Ok(Table::plain(table)?.replace(&ruleset(inside, near))?)
 }
 
-/// Removes the table; one that is gone is fine.
+/// Deletes the table. Succeeds if it does not exist.
 pub fn close(table: &str) -> Result<(), ProxyError> {
     Ok(Table::plain(table)?.delete()?)
 }
@@ -35,7 +34,7 @@ mod tests {
 
     #[test]
     fn only_what_leaves_all_ranges_of_the_cluster_is_masqueraded() {
-        let range = |text: &str| text.parse::<Subnet>().expect("a range");
+        let range = |text: &str| text.parse::<Subnet>().expect("a valid CIDR");
         let (inside, pods) = (range("10.89.0.0/24"), range("10.244.0.0/16"));
         let ruleset = ruleset(inside, &[pods]);
         let rules = &ruleset.chains["leaving"].rules;

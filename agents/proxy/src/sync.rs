@@ -1,4 +1,5 @@
-//! The loop that keeps kernel and DNS in step with the API.
+//! The sync loop that keeps nftables and the DNS zone up to date with the API. The upstream counterpart is
+//! kube-proxy's `syncProxyRules`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -24,15 +25,15 @@ use crate::plan::{Part, Surroundings, assemble, base, service_of};
 use crate::ruleset::{Ruleset, diff};
 use crate::services::plan_service;
 
-/// Changes that come within this time of a batch wait for the next one: a rollout changes many
-/// endpoints at once.
+/// Minimum interval between syncs (kube-proxy's `minSyncPeriod`), which coalesces the endpoint changes of a
+/// rollout.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// How often to look whether the table is still there, when nothing changes.
+/// Interval at which an idle proxy checks that its table still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 const BRIDGE_NETFILTER: &str = "net.bridge.bridge-nf-call-iptables";
 
-/// Whose rules or records must be planned anew. It is bounded by the number of objects.
+/// The objects that need replanning. Bounded by the number of objects.
 #[derive(Default)]
 struct Dirty {
     keys: Mutex<DirtyKeys>,
@@ -56,7 +57,8 @@ impl Dirty {
     }
 }
 
-/// See [`crate::run`].
+/// Runs the proxy in the current network namespace until `stop` is canceled. The rules are left in place so
+/// that a restart breaks no connection; [`teardown`] removes them.
 pub(crate) async fn run(
     config: ProxyConfig,
     informers: &Informers,
@@ -70,7 +72,7 @@ pub(crate) async fn run(
     let table = Table::open()?;
     let links = Links::open(None)?;
     links.up("lo").await?;
-    let listen = Subnet::new(config.dns_listen, 32).expect("invariant: 32 is a prefix length");
+    let listen = Subnet::new(config.dns_listen, 32).expect("invariant: 32 is a valid prefix length");
     links.add_address("lo", listen).await?;
     let listeners = Listeners::bind(config.dns_listen)
         .await
@@ -84,7 +86,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// See [`crate::teardown`].
+/// Removes the proxy's nftables table and the `dns_listen` address from the current network namespace.
+/// Idempotent.
 pub(crate) async fn teardown(dns_listen: Ipv4Addr) -> Result<(), ProxyError> {
     Table::open()?.delete()?;
     crate::address::remove_from_loopback(dns_listen).await
@@ -95,9 +98,9 @@ struct Syncer {
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     pods: Informer<Pod>,
-    /// This node alone.
+    /// Selects only this node.
     nodes: Informer<Node>,
-    /// Whether the kernel shows bridged packets to IP rules.
+    /// Whether bridged packets traverse the IP hooks (`br_netfilter`).
     sees_bridged: bool,
     dns: Arc<Dns>,
     table: Table,
@@ -113,7 +116,7 @@ impl Syncer {
         if let Err(error) = &seen {
             tracing::warn!(
                 %error,
-                "no bridge netfilter (module br_netfilter): Services hide this node's pods' addresses from each other"
+                "br_netfilter is unavailable; Service traffic between local pods will be masqueraded"
             );
         }
         Syncer {
@@ -132,7 +135,7 @@ impl Syncer {
     }
 
     async fn run(mut self) {
-        // The rules of an earlier run serve until everything is known again.
+        // The rules of the previous run keep serving until the informers have synced.
         tokio::join!(
             self.services.wait_for_version(1),
             self.slices.wait_for_version(1),
@@ -158,14 +161,14 @@ impl Syncer {
                     tokio::time::sleep_until(started + BATCH_INTERVAL).await;
                     self.change_or_loss().await;
                 }
-                // Somebody may have removed our table: what is there is unknown, make it anew.
+                // The table may have been modified externally, so fall back to a full sync.
                 Err(error) if installed.take().is_some() => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "making all rules anew");
+                    tracing::warn!(error = &error as &dyn std::error::Error, "partial sync failed; running a full sync");
                 }
                 Err(error) => {
                     tracing::error!(
                         error = &error as &dyn std::error::Error,
-                        "the rules cannot be installed"
+                        "failed to sync nftables rules"
                     );
                     tokio::time::sleep(RETRY).await;
                 }
@@ -174,7 +177,7 @@ impl Syncer {
         }
     }
 
-    /// Waits until something changed, or somebody took our table away.
+    /// Waits until an object changes or the table is deleted externally.
     async fn change_or_loss(&self) {
         loop {
             tokio::select! {
@@ -187,7 +190,7 @@ impl Syncer {
         }
     }
 
-    /// From now on, every change notes whom it concerns.
+    /// Registers event handlers that mark the affected objects as dirty.
     fn observe(&self) {
         let dirty = self.dirty.clone();
         self.services.on_change(move |change| {
@@ -215,7 +218,7 @@ impl Syncer {
         });
     }
 
-    /// Plans the rules and records of what changed.
+    /// Replans the rules and DNS records of the dirty objects.
     fn plan(&mut self, around: &mut Surroundings) {
         let mut dirty = self.dirty.take();
         let node = self.nodes.get(&ObjectKey::new("", self.config.node_name.as_str()));
@@ -254,11 +257,11 @@ impl Syncer {
 
     async fn surroundings(&self) -> Surroundings {
         let bridged_pods = if self.sees_bridged { None } else { Some(self.own_pod_cidr().await) };
-        // The zone may change: each plan looks it up.
+        // `plan` refreshes the zone, since it can change.
         Surroundings { config: self.config.clone(), bridged_pods, zone: None }
     }
 
-    /// The node's share of the pod range, when it has one.
+    /// Waits until the node has been assigned a pod CIDR and returns it.
     async fn own_pod_cidr(&self) -> Subnet {
         let mut reached = 0;
         loop {
@@ -273,24 +276,24 @@ impl Syncer {
     }
 }
 
-/// The zone that a node is in.
+/// Returns the node's topology zone.
 fn zone(node: &Node) -> Option<&str> {
     node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone").map(String::as_str)
 }
 
-/// A failure leaves connections that end by themselves when their client falls silent.
+/// Deletes stale UDP conntrack entries. On failure they expire once their client stops sending.
 fn forget_stale(old: &Ruleset, new: &Ruleset) {
     let moved = conntrack::moved(old, new);
     if moved.is_empty() {
         return;
     }
     match conntrack::forget(&moved) {
-        Ok(count) => tracing::debug!(count, "forgot UDP connections whose endpoint is gone"),
-        Err(error) => tracing::warn!(%error, "cannot forget UDP connections whose endpoint is gone"),
+        Ok(count) => tracing::debug!(count, "deleted stale UDP conntrack entries"),
+        Err(error) => tracing::warn!(%error, "failed to delete stale UDP conntrack entries"),
     }
 }
 
-/// Lets IP rules see what passes between two pods of this node over their bridge.
+/// Enables `br_netfilter` for IPv4, so that traffic between local pods traverses the IP hooks.
 fn see_bridged_packets() -> Result<(), sysctl::SysctlError> {
     if sysctl::get(None, BRIDGE_NETFILTER)? != "1" {
         sysctl::set(None, BRIDGE_NETFILTER, "1")?;

@@ -1,4 +1,4 @@
-//! Taking the DNS address off the loopback link.
+//! Removes the node-local DNS address from the loopback interface.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -11,7 +11,7 @@ use crate::netlink::{Socket, request};
 
 const HOST_PREFIX: u8 = 32;
 
-/// Removes `address` from the loopback link; one that is gone is fine.
+/// Removes `address` from the loopback interface. Succeeds if it is not assigned.
 pub(crate) async fn remove_from_loopback(address: Ipv4Addr) -> Result<(), ProxyError> {
     let links = Links::open(None)?;
     if !links.addresses().await?.iter().any(|known| known.subnet.address() == address) {
