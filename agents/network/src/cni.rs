@@ -22,7 +22,7 @@ pub struct BridgeNetwork {
     /// The node's pod CIDR.
     pub pod_cidr: Subnet,
     /// The directory in which `host-local` stores its IP allocations.
-    pub data_folder: PathBuf,
+    pub data_dir: PathBuf,
     /// The interface MTU, or 0 for the kernel default.
     pub mtu: u32,
 }
@@ -45,7 +45,7 @@ pub fn conflist(network: &BridgeNetwork) -> Value {
                 "mtu": network.mtu,
                 "ipam": {
                     "type": "host-local",
-                    "dataDir": network.data_folder,
+                    "dataDir": network.data_dir,
                     "ranges": [[{ "subnet": format!("{}/{}", network.pod_cidr.network(), network.pod_cidr.prefix()) }]],
                     "routes": [{ "dst": "0.0.0.0/0" }],
                 },
@@ -56,14 +56,14 @@ pub fn conflist(network: &BridgeNetwork) -> Value {
 
 /// Writes the conflist into `dir` unless it is unchanged, and returns whether it was written. The write is
 /// atomic, because containerd watches the directory.
-pub fn write(folder: &Path, network: &BridgeNetwork) -> io::Result<bool> {
+pub fn write(dir: &Path, network: &BridgeNetwork) -> io::Result<bool> {
     let text = format!("{:#}\n", conflist(network));
-    let path = folder.join(FILE_NAME);
+    let path = dir.join(FILE_NAME);
     if fs::read_to_string(&path).is_ok_and(|old| old == text) {
         return Ok(false);
     }
-    fs::create_dir_all(folder)?;
-    let temporary = folder.join(format!(".{FILE_NAME}.new"));
+    fs::create_dir_all(dir)?;
+    let temporary = dir.join(format!(".{FILE_NAME}.new"));
     let mut file = File::create(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
@@ -72,8 +72,8 @@ pub fn write(folder: &Path, network: &BridgeNetwork) -> io::Result<bool> {
 }
 
 /// Removes the conflist. Succeeds if it does not exist.
-pub fn remove(folder: &Path) -> io::Result<()> {
-    match fs::remove_file(folder.join(FILE_NAME)) {
+pub fn remove(dir: &Path) -> io::Result<()> {
+    match fs::remove_file(dir.join(FILE_NAME)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -84,12 +84,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_conflist_names_the_nodes_range_and_writes_no_iptables() {
+    fn conflist_uses_the_pod_cidr_and_no_iptables() {
         let network = BridgeNetwork {
             name: "xebec".to_owned(),
             bridge: "cni0".to_owned(),
             pod_cidr: "10.244.3.0/24".parse().expect("a valid CIDR"),
-            data_folder: "/var/lib/x".into(),
+            data_dir: "/var/lib/x".into(),
             mtu: 0,
         };
         let list = conflist(&network);

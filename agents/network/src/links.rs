@@ -89,10 +89,10 @@ pub enum LinkError {
         name: String,
     },
     /// The kernel rejected the request.
-    #[error("failed to {doing}: {reason}")]
+    #[error("failed to {operation}: {reason}")]
     Kernel {
         /// The attempted operation.
-        doing: String,
+        operation: String,
         /// The description of the errno.
         reason: String,
     },
@@ -288,8 +288,8 @@ impl Links {
         })
     }
 
-    async fn change(&self, doing: &str, message: LinkMessage) -> Result<(), LinkError> {
-        self.handle.link().change(message).execute().await.map_err(|error| kernel(doing, &error))
+    async fn change(&self, operation: &str, message: LinkMessage) -> Result<(), LinkError> {
+        self.handle.link().change(message).execute().await.map_err(|error| kernel(operation, &error))
     }
 }
 
@@ -353,10 +353,10 @@ fn errno(error: &rtnetlink::Error) -> Option<Errno> {
     }
 }
 
-fn kernel(doing: &str, error: &rtnetlink::Error) -> LinkError {
+fn kernel(operation: &str, error: &rtnetlink::Error) -> LinkError {
     let reason = match errno(error) {
         Some(errno) => errno.desc().to_owned(),
         None => error.to_string(),
     };
-    LinkError::Kernel { doing: doing.to_owned(), reason }
+    LinkError::Kernel { operation: operation.to_owned(), reason }
 }

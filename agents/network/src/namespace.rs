@@ -12,7 +12,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// The directory in which `ip netns` keeps named namespaces.
-pub const DEFAULT_FOLDER: &str = "/run/netns";
+pub const DEFAULT_DIR: &str = "/run/netns";
 
 /// A network namespace, identified by the file it is mounted on. Dropping the value does not delete the
 /// namespace.
@@ -37,10 +37,10 @@ pub enum NamespaceError {
         path: PathBuf,
     },
     /// A system call failed.
-    #[error("failed to {doing} network namespace {path:?} (requires root)")]
+    #[error("failed to {operation} network namespace {path:?} (requires root)")]
     System {
         /// The attempted operation.
-        doing: &'static str,
+        operation: &'static str,
         /// The namespace file.
         path: PathBuf,
         /// The underlying error.
@@ -50,13 +50,13 @@ pub enum NamespaceError {
 
 impl Namespace {
     /// Creates a namespace mounted on `dir/name`. Its loopback interface is down.
-    pub fn create(folder: &Path, name: &str) -> Result<Namespace, NamespaceError> {
-        let path = folder.join(name);
-        let failed = |doing| {
+    pub fn create(dir: &Path, name: &str) -> Result<Namespace, NamespaceError> {
+        let path = dir.join(name);
+        let failed = |operation| {
             let path = path.clone();
-            move |source: io::Error| NamespaceError::System { doing, path, source }
+            move |source: io::Error| NamespaceError::System { operation, path, source }
         };
-        fs::create_dir_all(folder).map_err(failed("create the directory for"))?;
+        fs::create_dir_all(dir).map_err(failed("create the directory for"))?;
         match OpenOptions::new().write(true).create_new(true).open(&path) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -65,11 +65,11 @@ impl Namespace {
             Err(error) => return Err(failed("create")(error)),
         }
         let target = path.clone();
-        let made = on_own_thread(move || {
+        let created = on_own_thread(move || {
             unshare(CloneFlags::CLONE_NEWNET)?;
             mount(Some("/proc/thread-self/ns/net"), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)
         });
-        if let Err(error) = made {
+        if let Err(error) = created {
             // Best-effort cleanup of the empty mount point; the original error is the one to report.
             let _ = fs::remove_file(&path);
             return Err(failed("create")(error.into()));
@@ -86,8 +86,8 @@ impl Namespace {
     }
 
     /// Returns the sorted names of the namespaces in `dir`, or none if `dir` does not exist.
-    pub fn list(folder: &Path) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(folder) {
+    pub fn list(dir: &Path) -> io::Result<Vec<String>> {
+        let entries = match fs::read_dir(dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -108,7 +108,7 @@ impl Namespace {
     /// Unmounts and removes the namespace file. The kernel destroys the namespace when its last process
     /// exits. Succeeds if the file does not exist.
     pub fn delete(&self) -> Result<(), NamespaceError> {
-        let failed = |source| NamespaceError::System { doing: "delete", path: self.path.clone(), source };
+        let failed = |source| NamespaceError::System { operation: "delete", path: self.path.clone(), source };
         match umount2(&self.path, MntFlags::MNT_DETACH) {
             // EINVAL means a leftover file that is not a mount point.
             Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => {}
@@ -165,9 +165,9 @@ impl Namespace {
         })
     }
 
-    fn failed(&self, doing: &'static str) -> impl FnOnce(io::Error) -> NamespaceError {
+    fn failed(&self, operation: &'static str) -> impl FnOnce(io::Error) -> NamespaceError {
         let path = self.path.clone();
-        move |source| NamespaceError::System { doing, path, source }
+        move |source| NamespaceError::System { operation, path, source }
     }
 }
 

@@ -4,16 +4,14 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 /// An IPv4 address with a prefix length. Host bits are preserved: `10.0.0.1/24` is the address 10.0.0.1 in
 /// the network 10.0.0.0/24.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Subnet {
-    address: Ipv4Addr,
-    prefix: u8,
-}
+pub struct Subnet(Ipv4Net);
 
 /// The error returned for a string that is not an IPv4 CIDR.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,30 +23,29 @@ pub struct SubnetError {
 impl Subnet {
     /// Returns `address/prefix`, or an error if `prefix` exceeds 32.
     pub fn new(address: Ipv4Addr, prefix: u8) -> Result<Subnet, SubnetError> {
-        if prefix > 32 {
-            return Err(SubnetError { text: format!("{address}/{prefix}") });
-        }
-        Ok(Subnet { address, prefix })
+        Ipv4Net::new(address, prefix)
+            .map(Subnet)
+            .map_err(|_| SubnetError { text: format!("{address}/{prefix}") })
     }
 
     /// Returns the address, including its host bits.
     pub fn address(&self) -> Ipv4Addr {
-        self.address
+        self.0.addr()
     }
 
     /// Returns the prefix length.
     pub fn prefix(&self) -> u8 {
-        self.prefix
+        self.0.prefix_len()
     }
 
     /// Returns the network address.
     pub fn network(&self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.address.to_bits() & self.mask())
+        self.0.network()
     }
 
     /// Returns whether the network contains `address`.
     pub fn contains(&self, address: Ipv4Addr) -> bool {
-        address.to_bits() & self.mask() == self.network().to_bits()
+        self.0.contains(&address)
     }
 
     /// Returns the address at offset `index` from the network address, or `None` if it is outside the
@@ -56,10 +53,6 @@ impl Subnet {
     pub fn nth(&self, index: u32) -> Option<Ipv4Addr> {
         let address = Ipv4Addr::from_bits(self.network().to_bits().checked_add(index)?);
         self.contains(address).then_some(address)
-    }
-
-    fn mask(&self) -> u32 {
-        u32::MAX.checked_shl(32 - u32::from(self.prefix)).unwrap_or(0)
     }
 }
 
@@ -91,7 +84,7 @@ impl From<Subnet> for String {
 
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
+        self.0.fmt(f)
     }
 }
 
@@ -100,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_contain_and_count_their_addresses() {
+    fn parses_and_indexes_cidrs() {
         let subnet: Subnet = "10.244.1.7/24".parse().expect("a valid CIDR");
         assert_eq!(subnet.network(), Ipv4Addr::new(10, 244, 1, 0));
         assert_eq!(subnet.nth(10), Some(Ipv4Addr::new(10, 244, 1, 10)));

@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
+use libtest_mimic::{Arguments, Completion, Trial};
 use network::{LinkError, Links, Namespace, NamespaceError, Subnet, sysctl};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -19,31 +20,31 @@ impl Drop for Cleanup {
     }
 }
 
-fn root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: network namespaces need root");
-    }
-    root
+fn namespace(dir: &Path, name: &str, cleanup: &mut Cleanup) -> Result<Namespace, NamespaceError> {
+    let created = Namespace::create(dir, name)?;
+    cleanup.0.push(created.clone());
+    Ok(created)
 }
 
-fn namespace(folder: &Path, name: &str, cleanup: &mut Cleanup) -> Result<Namespace, NamespaceError> {
-    let made = Namespace::create(folder, name)?;
-    cleanup.0.push(made.clone());
-    Ok(made)
+fn main() -> std::process::ExitCode {
+    let test = Trial::ignorable_test("namespaces_joined_by_a_bridge_reach_each_other", || {
+        if !nix::unistd::geteuid().is_root() {
+            return Ok(Completion::ignored_with("skipped: requires root"));
+        }
+        namespaces_joined_by_a_bridge_reach_each_other()?;
+        Ok(Completion::Completed)
+    });
+    libtest_mimic::run(&Arguments::from_args(), vec![test]).exit_code()
 }
 
-#[tokio::test]
+#[tokio::main(flavor = "current_thread")]
 async fn namespaces_joined_by_a_bridge_reach_each_other() -> Outcome {
-    if !root() {
-        return Ok(());
-    }
-    let folder = std::env::temp_dir().join(format!("xebec-network-{}", std::process::id()));
+    let dir = std::env::temp_dir().join(format!("xebec-network-{}", std::process::id()));
     let mut cleanup = Cleanup(Vec::new());
-    let hub = namespace(&folder, "hub", &mut cleanup)?;
-    let leaf = namespace(&folder, "leaf", &mut cleanup)?;
-    assert!(matches!(Namespace::create(&folder, "hub"), Err(NamespaceError::Exists { .. })));
-    assert_eq!(Namespace::list(&folder)?, ["hub", "leaf"]);
+    let hub = namespace(&dir, "hub", &mut cleanup)?;
+    let leaf = namespace(&dir, "leaf", &mut cleanup)?;
+    assert!(matches!(Namespace::create(&dir, "hub"), Err(NamespaceError::Exists { .. })));
+    assert_eq!(Namespace::list(&dir)?, ["hub", "leaf"]);
 
     let links = Links::open(Some(&hub))?;
     links.up("lo").await?;
@@ -81,9 +82,9 @@ async fn namespaces_joined_by_a_bridge_reach_each_other() -> Outcome {
     let mut client = hub.connect(address).await?;
     let (mut server, _) = listener.accept().await?;
     client.write_all(b"ahoy").await?;
-    let mut heard = [0; 4];
-    server.read_exact(&mut heard).await?;
-    assert_eq!(&heard, b"ahoy");
+    let mut received = [0; 4];
+    server.read_exact(&mut received).await?;
+    assert_eq!(&received, b"ahoy");
 
     inside.delete_route(everything).await?;
     inside.delete_route(everything).await?;
@@ -92,6 +93,6 @@ async fn namespaces_joined_by_a_bridge_reach_each_other() -> Outcome {
     hub.delete()?;
     leaf.delete()?;
     leaf.delete()?;
-    std::fs::remove_dir(&folder)?;
+    std::fs::remove_dir(&dir)?;
     Ok(())
 }

@@ -19,7 +19,7 @@ type Destinations = BTreeSet<(Ipv4Addr, u16)>;
 
 /// Returns the UDP frontends whose change from `old` to `new` may leave stale entries, with their new
 /// destinations.
-pub(crate) fn moved(old: &Ruleset, new: &Ruleset) -> BTreeMap<Frontend, Destinations> {
+pub(crate) fn changed_frontends(old: &Ruleset, new: &Ruleset) -> BTreeMap<Frontend, Destinations> {
     let before = udp_destinations(old);
     let mut after = udp_destinations(new);
     for frontend in before.keys() {
@@ -54,7 +54,7 @@ fn collect(ruleset: &Ruleset, chain: &ChainName, into: &mut Destinations) {
         match &rule.action {
             Action::Goto(next) | Action::Jump(next) => collect(ruleset, next, into),
             Action::Random(next) => next.iter().for_each(|next| collect(ruleset, next, into)),
-            Action::Rewrite(address, port) => {
+            Action::Dnat(address, port) => {
                 into.insert((*address, *port));
             }
             _ => {}
@@ -76,7 +76,7 @@ const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
 
 /// Deletes the entries for `frontends` whose destination is no longer valid, and returns their number.
-pub(crate) fn forget(frontends: &BTreeMap<Frontend, Destinations>) -> io::Result<usize> {
+pub(crate) fn delete_stale(frontends: &BTreeMap<Frontend, Destinations>) -> io::Result<usize> {
     let socket = Socket::open(SockProtocol::NetlinkNetFilter)?;
     let mut stale = Vec::new();
     let family = [libc::AF_INET as u8, 0, 0, 0];

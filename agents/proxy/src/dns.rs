@@ -1,6 +1,7 @@
 //! Node-local cluster DNS: authoritative for the cluster domain, and a forwarder for all other names. It
 //! replaces CoreDNS and NodeLocal DNSCache.
 
+mod address;
 mod forward;
 mod records;
 mod server;
@@ -8,6 +9,7 @@ mod server;
 mod tests;
 mod zone;
 
+pub(crate) use address::remove_from_loopback;
 pub(crate) use forward::{Forwarder, upstreams};
 pub(crate) use records::service_records;
 pub(crate) use server::{Dns, Listeners};

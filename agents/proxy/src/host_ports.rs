@@ -2,7 +2,7 @@
 
 use client::k8s_openapi::api::core::v1::Pod;
 
-use crate::plan::{Part, Surroundings, single};
+use crate::fragment::{Fragment, NodeContext, single};
 use crate::ruleset::{Action, ChainName, Element, Frontend, MARK_CHAIN, Match, Protocol, Rule, Verdict};
 
 /// Returns the rules for the host ports of `pod`. There are none unless the pod runs on this node, has an IP
@@ -10,14 +10,14 @@ use crate::ruleset::{Action, ChainName, Element, Frontend, MARK_CHAIN, Match, Pr
 ///
 /// A loopback `hostIP` serves only clients that connect from the node IP, because packets with a loopback
 /// source are not routed without `route_localnet`.
-pub(crate) fn plan_pod(pod: &Pod, around: &Surroundings) -> Part {
-    let mut part = Part::default();
-    let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return part };
-    let here = spec.node_name.as_deref() == Some(around.config.node_name.as_str());
+pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
+    let mut fragment = Fragment::default();
+    let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return fragment };
+    let here = spec.node_name.as_deref() == Some(context.config.node_name.as_str());
     let ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    let Some(address) = status.pod_ip.as_deref().and_then(|text| text.parse().ok()) else { return part };
+    let Some(address) = status.pod_ip.as_deref().and_then(|text| text.parse().ok()) else { return fragment };
     if !here || ended || spec.host_network == Some(true) {
-        return part;
+        return fragment;
     }
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     for port in containers.flat_map(|container| container.ports.iter().flatten()) {
@@ -28,25 +28,25 @@ pub(crate) fn plan_pod(pod: &Pod, around: &Surroundings) -> Part {
             continue;
         };
         let host = match port.host_ip.as_deref() {
-            None | Some("" | "0.0.0.0") => Some(around.config.node_ip),
+            None | Some("" | "0.0.0.0") => Some(context.config.node_ip),
             Some(text) => text.parse().ok(),
         };
         let Some(host) = host else { continue };
-        let own = Match::Source(single(around.config.node_ip));
+        let own = Match::Source(single(context.config.node_ip));
         let from = if host.is_loopback() { vec![own] } else { Vec::new() };
         let name: ChainName = format!("host-port/{host}/{protocol}/{host_port}").into();
-        part.chain(
+        fragment.chain(
             &name,
             vec![
                 Rule {
                     matches: vec![Match::Source(single(address))],
                     action: Action::Jump(MARK_CHAIN.into()),
                 },
-                Rule { matches: from, action: Action::Rewrite(address, container_port) },
+                Rule { matches: from, action: Action::Dnat(address, container_port) },
             ],
         );
         let frontend = Frontend { address: host, protocol, port: host_port };
-        part.elements.push((Element::Service(frontend), Verdict::Goto(name)));
+        fragment.elements.push((Element::Service(frontend), Verdict::Goto(name)));
     }
-    part
+    fragment
 }

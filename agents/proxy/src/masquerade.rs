@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use network::Subnet;
 
-use crate::ProxyError;
+use crate::error::ProxyError;
 use crate::nft::Table;
 use crate::ruleset::{Action, Chain, ChainName, Hook, Match, Rule, Ruleset};
 
 /// Masquerades traffic that leaves `source`, except to the `excluded` CIDRs, which have a route back.
-pub fn open(table: &str, inside: Subnet, near: &[Subnet]) -> Result<(), ProxyError> {
-    Ok(Table::plain(table)?.replace(&ruleset(inside, near))?)
+pub fn install(table: &str, source: Subnet, excluded: &[Subnet]) -> Result<(), ProxyError> {
+    Ok(Table::plain(table)?.replace(&ruleset(source, excluded))?)
 }
 
 /// Deletes the table. Succeeds if it does not exist.
-pub fn close(table: &str) -> Result<(), ProxyError> {
+pub fn remove(table: &str) -> Result<(), ProxyError> {
     Ok(Table::plain(table)?.delete()?)
 }
 
-fn ruleset(inside: Subnet, near: &[Subnet]) -> Ruleset {
-    let mut matches = vec![Match::Source(inside), Match::DestinationNot(inside)];
-    matches.extend(near.iter().copied().map(Match::DestinationNot));
+fn ruleset(source: Subnet, excluded: &[Subnet]) -> Ruleset {
+    let mut matches = vec![Match::Source(source), Match::DestinationNot(source)];
+    matches.extend(excluded.iter().copied().map(Match::DestinationNot));
     let rules = Arc::new(vec![Rule { matches, action: Action::Masquerade }]);
     let mut ruleset = Ruleset::default();
     ruleset.chains.insert(ChainName::from("leaving"), Chain { hook: Some(Hook::NatPostrouting), rules });
@@ -33,12 +33,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_leaves_all_ranges_of_the_cluster_is_masqueraded() {
+    fn only_external_traffic_is_masqueraded() {
         let range = |text: &str| text.parse::<Subnet>().expect("a valid CIDR");
-        let (inside, pods) = (range("10.89.0.0/24"), range("10.244.0.0/16"));
-        let ruleset = ruleset(inside, &[pods]);
+        let (source, pods) = (range("10.89.0.0/24"), range("10.244.0.0/16"));
+        let ruleset = ruleset(source, &[pods]);
         let rules = &ruleset.chains["leaving"].rules;
-        let matches = vec![Match::Source(inside), Match::DestinationNot(inside), Match::DestinationNot(pods)];
+        let matches = vec![Match::Source(source), Match::DestinationNot(source), Match::DestinationNot(pods)];
         assert_eq!(**rules, [Rule { matches, action: Action::Masquerade }]);
     }
 }

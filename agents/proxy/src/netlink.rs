@@ -10,7 +10,7 @@ use nix::sys::socket::{
 };
 
 /// Receive buffer size. Large enough for a dump chunk, or for an error that echoes the offending message.
-const ANSWER_BYTES: usize = 128 * 1024;
+const RECEIVE_BYTES: usize = 128 * 1024;
 /// Extra send buffer space. The whole batch must fit into the socket's send buffer.
 const SEND_SLACK_BYTES: usize = 1024 * 1024;
 const HEADER_BYTES: usize = 16;
@@ -38,7 +38,7 @@ impl Socket {
 
     /// Drains the queued responses without blocking and returns the first error among them.
     pub(crate) fn first_error(&self) -> io::Result<Option<io::Error>> {
-        let mut buffer = vec![0; ANSWER_BYTES];
+        let mut buffer = vec![0; RECEIVE_BYTES];
         let mut first = None;
         loop {
             match recv(self.file.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
@@ -59,7 +59,7 @@ impl Socket {
     /// Sends a dump request and calls `each` with the body of every response message.
     pub(crate) fn dump(&self, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
         self.send(std::iter::once(request))?;
-        let mut buffer = vec![0; ANSWER_BYTES];
+        let mut buffer = vec![0; RECEIVE_BYTES];
         loop {
             let length = match recv(self.file.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => length,

@@ -130,9 +130,9 @@ pub enum Match {
     /// The conntrack state is `new`.
     New,
     /// The connection has been DNATed.
-    Rewritten,
+    Dnatted,
     /// The source address is in a session affinity set.
-    RememberedIn(ChainName),
+    InAffinitySet(ChainName),
 }
 
 /// The action of a rule.
@@ -151,13 +151,13 @@ pub enum Action {
     /// Clears the mark and SNATs to the address of the outgoing interface.
     Masquerade,
     /// DNATs to an address and port.
-    Rewrite(Ipv4Addr, u16),
+    Dnat(Ipv4Addr, u16),
     /// Looks up the verdict in a map.
     Dispatch(Map),
     /// Continues in one of the chains, chosen uniformly at random.
     Random(Vec<ChainName>),
     /// Adds the source address to a session affinity set.
-    Remember(ChainName),
+    UpdateAffinitySet(ChainName),
 }
 
 /// The verdict maps of the table.
@@ -244,23 +244,27 @@ pub fn diff(old: &Ruleset, new: &Ruleset) -> Vec<Change> {
     let mut changes = Vec::new();
     // A set whose timeout changes must be recreated under the same name. That requires removing the rules
     // that reference it first, so their chains are treated as changed.
-    let reborn: Vec<&ChainName> = old
+    let recreated: Vec<&ChainName> = old
         .affinity_sets
         .iter()
         .filter(|(name, seconds)| gone_set(name, seconds) && new.affinity_sets.contains_key(*name))
         .map(|(name, _)| name)
         .collect();
-    let uses_reborn = |chain: &Chain| {
-        !reborn.is_empty()
+    let uses_recreated = |chain: &Chain| {
+        !recreated.is_empty()
             && chain.rules.iter().any(|rule| {
-                let action = matches!(&rule.action, Action::Remember(set) if reborn.contains(&set));
+                let action =
+                    matches!(&rule.action, Action::UpdateAffinitySet(set) if recreated.contains(&set));
                 action
-                    || rule.matches.iter().any(|m| matches!(m, Match::RememberedIn(s) if reborn.contains(&s)))
+                    || rule
+                        .matches
+                        .iter()
+                        .any(|m| matches!(m, Match::InAffinitySet(s) if recreated.contains(&s)))
             })
     };
     let is_changed = |name: &ChainName, chain: &Chain| {
         new.chains.get(name).is_some_and(|after| {
-            (!Arc::ptr_eq(&chain.rules, &after.rules) && chain.rules != after.rules) || uses_reborn(chain)
+            (!Arc::ptr_eq(&chain.rules, &after.rules) && chain.rules != after.rules) || uses_recreated(chain)
         })
     };
     let changed: Vec<&ChainName> =

@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use network::Subnet;
 
-use crate::plan::{Part, Surroundings, single};
+use crate::fragment::{Fragment, NodeContext, single};
 use crate::ruleset::{
     Action, ChainName, Element, Frontend, MARK_CHAIN, Match, Protocol, REJECT_CHAIN, Rule, Verdict,
 };
@@ -32,12 +32,12 @@ struct Endpoint {
 }
 
 /// Returns the rules for `service` and its EndpointSlices.
-pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], around: &Surroundings) -> Part {
-    let mut part = Part::default();
-    let Some(spec) = &service.spec else { return part };
+pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], context: &NodeContext) -> Fragment {
+    let mut fragment = Fragment::default();
+    let Some(spec) = &service.spec else { return fragment };
     let elsewhere = service.metadata.labels.as_ref().is_some_and(|l| l.contains_key(OTHER_PROXY_LABEL));
-    let Some(cluster_ip) = cluster_ip(spec).filter(|_| !elsewhere) else { return part };
-    part.elements.push((Element::ClusterIp(cluster_ip), Verdict::Goto(REJECT_CHAIN.into())));
+    let Some(cluster_ip) = cluster_ip(spec).filter(|_| !elsewhere) else { return fragment };
+    fragment.elements.push((Element::ClusterIp(cluster_ip), Verdict::Goto(REJECT_CHAIN.into())));
     for port in spec.ports.iter().flatten() {
         let (Some(protocol), Ok(number)) =
             (Protocol::parse(port.protocol.as_deref()), u16::try_from(port.port))
@@ -49,11 +49,11 @@ pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], around:
             service.metadata.namespace.as_deref().unwrap_or_default(),
             service.metadata.name.as_deref().unwrap_or_default(),
         );
-        let endpoints = endpoints(slices, port, protocol, around);
-        ServicePortPlan { service, spec, around, cluster_ip, port, protocol, number, name: &name }
-            .plan(&endpoints, &mut part);
+        let endpoints = endpoints(slices, port, protocol, context);
+        ServicePortPlan { service, spec, context, cluster_ip, port, protocol, number, name: &name }
+            .plan(&endpoints, &mut fragment);
     }
-    part
+    fragment
 }
 
 /// Returns the IPv4 ClusterIP, or `None` for headless and ExternalName Services.
@@ -68,7 +68,7 @@ pub(crate) fn cluster_ip(spec: &ServiceSpec) -> Option<Ipv4Addr> {
 struct ServicePortPlan<'a> {
     service: &'a Service,
     spec: &'a ServiceSpec,
-    around: &'a Surroundings,
+    context: &'a NodeContext,
     cluster_ip: Ipv4Addr,
     port: &'a ServicePort,
     protocol: Protocol,
@@ -77,8 +77,8 @@ struct ServicePortPlan<'a> {
 }
 
 impl ServicePortPlan<'_> {
-    fn plan(&self, endpoints: &[Endpoint], part: &mut Part) {
-        let config = &self.around.config;
+    fn plan(&self, endpoints: &[Endpoint], fragment: &mut Fragment) {
+        let config = &self.context.config;
         let cluster = nearest(usable(endpoints, |_| true));
         let local = usable(endpoints, |endpoint| endpoint.local);
         let internal_local = self.spec.internal_traffic_policy.as_deref() == Some("Local");
@@ -94,25 +94,25 @@ impl ServicePortPlan<'_> {
         let mut used: Vec<&Endpoint> = Vec::new();
         if uses_cluster {
             used.extend(&cluster);
-            self.balance(part, &cluster_chain, &cluster);
+            self.balance(fragment, &cluster_chain, &cluster);
         }
         if uses_local {
             used.extend(local.iter().filter(|endpoint| !uses_cluster || !cluster.contains(endpoint)));
-            self.balance(part, &local_chain, &local);
+            self.balance(fragment, &local_chain, &local);
         }
         for endpoint in used {
-            self.endpoint(part, endpoint);
+            self.endpoint(fragment, endpoint);
         }
 
         let frontend = Frontend { address: self.cluster_ip, protocol: self.protocol, port: self.number };
         if cluster.is_empty() {
-            part.elements.push((Element::Refused(frontend), Verdict::Goto(REJECT_CHAIN.into())));
+            fragment.elements.push((Element::Refused(frontend), Verdict::Goto(REJECT_CHAIN.into())));
         } else if !internal_local {
-            part.elements.push((Element::Service(frontend), Verdict::Goto(cluster_chain.clone())));
+            fragment.elements.push((Element::Service(frontend), Verdict::Goto(cluster_chain.clone())));
         } else if uses_local {
-            part.elements.push((Element::Service(frontend), Verdict::Goto(local_chain.clone())));
+            fragment.elements.push((Element::Service(frontend), Verdict::Goto(local_chain.clone())));
         } else {
-            part.elements.push((Element::Refused(frontend), Verdict::Drop));
+            fragment.elements.push((Element::Refused(frontend), Verdict::Drop));
         }
 
         if !exposed {
@@ -120,7 +120,7 @@ impl ServicePortPlan<'_> {
         }
         if cluster.is_empty() {
             for (frontend, _) in external {
-                part.elements.push((Element::Refused(frontend), Verdict::Goto(REJECT_CHAIN.into())));
+                fragment.elements.push((Element::Refused(frontend), Verdict::Goto(REJECT_CHAIN.into())));
             }
             return;
         }
@@ -138,20 +138,20 @@ impl ServicePortPlan<'_> {
             rules.push(Rule { matches: Vec::new(), action: Action::Jump(MARK_CHAIN.into()) });
             rules.push(go(Vec::new(), &cluster_chain));
         }
-        part.chain(&outside_chain, rules);
+        fragment.chain(&outside_chain, rules);
         let firewall_chain: ChainName = format!("firewall/{}", self.name).into();
         let ranges = self.source_ranges();
         if !ranges.is_empty() && external.iter().any(|(_, balanced)| *balanced) {
             let mut rules: Vec<Rule> =
                 ranges.iter().map(|range| go(vec![Match::Source(*range)], &outside_chain)).collect();
             rules.push(Rule { matches: Vec::new(), action: Action::Drop });
-            part.chain(&firewall_chain, rules);
+            fragment.chain(&firewall_chain, rules);
         }
         for (frontend, balanced) in external {
             let chain = if balanced && !ranges.is_empty() { &firewall_chain } else { &outside_chain };
-            part.elements.push((Element::Service(frontend), Verdict::Goto(chain.clone())));
+            fragment.elements.push((Element::Service(frontend), Verdict::Goto(chain.clone())));
             if external_local && !uses_local {
-                part.elements.push((Element::Refused(frontend), Verdict::Drop));
+                fragment.elements.push((Element::Refused(frontend), Verdict::Drop));
             }
         }
     }
@@ -180,7 +180,7 @@ impl ServicePortPlan<'_> {
         }
         let node_port = self.port.node_port.and_then(|port| u16::try_from(port).ok());
         if let Some(port) = node_port.filter(|port| *port != 0) {
-            found.push((at(self.around.config.node_ip, port), false));
+            found.push((at(self.context.config.node_ip, port), false));
         }
         found
     }
@@ -208,18 +208,18 @@ impl ServicePortPlan<'_> {
     }
 
     /// Adds the chain that load-balances across `endpoints`.
-    fn balance(&self, part: &mut Part, chain: &ChainName, endpoints: &[Endpoint]) {
+    fn balance(&self, fragment: &mut Fragment, chain: &ChainName, endpoints: &[Endpoint]) {
         // Masquerade clients outside the pod CIDR, so that replies return through this node.
         let mut rules = vec![Rule {
             matches: vec![
                 Match::Destination(single(self.cluster_ip)),
-                Match::SourceNot(self.around.config.pod_cidr),
+                Match::SourceNot(self.context.config.pod_cidr),
             ],
             action: Action::Jump(MARK_CHAIN.into()),
         }];
         if self.affinity_seconds().is_some() {
             rules.extend(endpoints.iter().map(|endpoint| {
-                go(vec![Match::RememberedIn(self.affinity_set(endpoint))], &self.endpoint_chain(endpoint))
+                go(vec![Match::InAffinitySet(self.affinity_set(endpoint))], &self.endpoint_chain(endpoint))
             }));
         }
         match endpoints {
@@ -229,10 +229,10 @@ impl ServicePortPlan<'_> {
                 action: Action::Random(many.iter().map(|endpoint| self.endpoint_chain(endpoint)).collect()),
             }),
         }
-        part.chain(chain, rules);
+        fragment.chain(chain, rules);
     }
 
-    fn endpoint(&self, part: &mut Part, endpoint: &Endpoint) {
+    fn endpoint(&self, fragment: &mut Fragment, endpoint: &Endpoint) {
         // Masquerade hairpin traffic, or the pod would reply to itself without reversing the DNAT.
         let mut rules = vec![Rule {
             matches: vec![Match::Source(single(endpoint.address))],
@@ -240,11 +240,11 @@ impl ServicePortPlan<'_> {
         }];
         if let Some(seconds) = self.affinity_seconds() {
             let set = self.affinity_set(endpoint);
-            rules.push(Rule { matches: Vec::new(), action: Action::Remember(set.clone()) });
-            part.affinity_sets.push((set, seconds));
+            rules.push(Rule { matches: Vec::new(), action: Action::UpdateAffinitySet(set.clone()) });
+            fragment.affinity_sets.push((set, seconds));
         }
-        rules.push(Rule { matches: Vec::new(), action: Action::Rewrite(endpoint.address, endpoint.port) });
-        part.chain(&self.endpoint_chain(endpoint), rules);
+        rules.push(Rule { matches: Vec::new(), action: Action::Dnat(endpoint.address, endpoint.port) });
+        fragment.chain(&self.endpoint_chain(endpoint), rules);
     }
 }
 
@@ -285,9 +285,9 @@ fn endpoints(
     slices: &[&EndpointSlice],
     port: &ServicePort,
     protocol: Protocol,
-    around: &Surroundings,
+    context: &NodeContext,
 ) -> Vec<Endpoint> {
-    let node_name = around.config.node_name.as_str();
+    let node_name = context.config.node_name.as_str();
     let port_name = port.name.as_deref().unwrap_or_default();
     let mut found: BTreeMap<(Ipv4Addr, u16), Endpoint> = BTreeMap::new();
     for slice in slices.iter().filter(|slice| slice.address_type == "IPv4") {
@@ -316,7 +316,7 @@ fn endpoints(
                 serving_while_terminating: serving && terminating,
                 for_node: nodes.map(|nodes| nodes.iter().any(|node| node.name == node_name)),
                 for_zone: zones
-                    .map(|zones| zones.iter().any(|zone| Some(&zone.name) == around.zone.as_ref())),
+                    .map(|zones| zones.iter().any(|zone| Some(&zone.name) == context.zone.as_ref())),
             };
             let kept = found.entry((address, number)).or_insert(fresh);
             if ready && !kept.ready {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -11,17 +11,18 @@ use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use client::{Informer, Informers, ObjectKey};
 use hickory_proto::rr::Name;
 use network::{Links, Subnet, sysctl};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::ProxyError;
 use crate::config::ProxyConfig;
 use crate::conntrack;
 use crate::dns::{Dns, Forwarder, Listeners, Zone, service_records, upstreams};
+use crate::error::ProxyError;
 use crate::host_ports::plan_pod;
 use crate::nft::Table;
-use crate::plan::{Part, Surroundings, assemble, base, service_of};
+use crate::plan::{Fragment, NodeContext, assemble, base, service_of};
 use crate::ruleset::{Ruleset, diff};
 use crate::services::plan_service;
 
@@ -48,20 +49,20 @@ struct DirtyKeys {
 
 impl Dirty {
     fn note(&self, add: impl FnOnce(&mut DirtyKeys)) {
-        add(&mut self.keys.lock().unwrap_or_else(PoisonError::into_inner));
+        add(&mut self.keys.lock());
         self.changed.notify_one();
     }
 
     fn take(&self) -> DirtyKeys {
-        std::mem::take(&mut self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.keys.lock())
     }
 }
 
 /// Runs the proxy in the current network namespace until `stop` is canceled. The rules are left in place so
 /// that a restart breaks no connection; [`teardown`] removes them.
-pub(crate) async fn run(
+pub async fn run(
     config: ProxyConfig,
-    informers: &Informers,
+    informers: Arc<Informers>,
     stop: CancellationToken,
 ) -> Result<(), ProxyError> {
     let domain = Name::from_ascii(&config.cluster_domain).map(|mut name| {
@@ -81,16 +82,16 @@ pub(crate) async fn run(
     let own = [config.dns_listen, config.cluster_dns];
     let forwarder = Forwarder::new(upstreams(&config.upstream_dns, &own));
     let dns = Arc::new(Dns::new(Zone::new(domain, config.cluster_dns), forwarder));
-    let syncing = stop.run_until_cancelled(Syncer::new(config, informers, dns.clone(), table).run());
+    let syncing = stop.run_until_cancelled(Syncer::new(config, &informers, dns.clone(), table).run());
     tokio::join!(dns.clone().serve(listeners, stop.clone()), syncing);
     Ok(())
 }
 
 /// Removes the proxy's nftables table and the `dns_listen` address from the current network namespace.
 /// Idempotent.
-pub(crate) async fn teardown(dns_listen: Ipv4Addr) -> Result<(), ProxyError> {
+pub async fn teardown(dns_listen: Ipv4Addr) -> Result<(), ProxyError> {
     Table::open()?.delete()?;
-    crate::address::remove_from_loopback(dns_listen).await
+    crate::dns::remove_from_loopback(dns_listen).await
 }
 
 struct Syncer {
@@ -101,18 +102,18 @@ struct Syncer {
     /// Selects only this node.
     nodes: Informer<Node>,
     /// Whether bridged packets traverse the IP hooks (`br_netfilter`).
-    sees_bridged: bool,
+    has_br_netfilter: bool,
     dns: Arc<Dns>,
     table: Table,
     dirty: Arc<Dirty>,
-    service_parts: BTreeMap<ObjectKey, Part>,
-    pod_parts: BTreeMap<ObjectKey, Part>,
+    service_fragments: BTreeMap<ObjectKey, Fragment>,
+    pod_fragments: BTreeMap<ObjectKey, Fragment>,
 }
 
 impl Syncer {
     fn new(config: ProxyConfig, informers: &Informers, dns: Arc<Dns>, table: Table) -> Syncer {
         let node = &config.node_name;
-        let seen = see_bridged_packets();
+        let seen = enable_br_netfilter();
         if let Err(error) = &seen {
             tracing::warn!(
                 %error,
@@ -124,13 +125,13 @@ impl Syncer {
             slices: informers.of(),
             pods: informers.selected(&format!("spec.nodeName={node}")),
             nodes: informers.selected(&format!("metadata.name={node}")),
-            sees_bridged: seen.is_ok(),
+            has_br_netfilter: seen.is_ok(),
             config,
             dns,
             table,
             dirty: Arc::default(),
-            service_parts: BTreeMap::new(),
-            pod_parts: BTreeMap::new(),
+            service_fragments: BTreeMap::new(),
+            pod_fragments: BTreeMap::new(),
         }
     }
 
@@ -142,13 +143,13 @@ impl Syncer {
             self.pods.wait_for_version(1),
         );
         self.observe();
-        let mut around = self.surroundings().await;
-        let base = base(&around);
-        self.plan(&mut around);
+        let mut context = self.node_context().await;
+        let base = base(&context);
+        self.plan(&mut context);
         self.dns.update(Zone::set_complete);
         let mut installed: Option<Ruleset> = None;
         loop {
-            let wanted = assemble(&base, &self.service_parts, &self.pod_parts);
+            let wanted = assemble(&base, &self.service_fragments, &self.pod_fragments);
             let started = Instant::now();
             let done = match &installed {
                 Some(old) if self.table.is_present().unwrap_or(true) => self.table.apply(&diff(old, &wanted)),
@@ -156,14 +157,17 @@ impl Syncer {
             };
             match done {
                 Ok(()) => {
-                    forget_stale(installed.as_ref().unwrap_or(&Ruleset::default()), &wanted);
+                    clear_stale_conntrack(installed.as_ref().unwrap_or(&Ruleset::default()), &wanted);
                     installed = Some(wanted);
                     tokio::time::sleep_until(started + BATCH_INTERVAL).await;
-                    self.change_or_loss().await;
+                    self.wait_for_change().await;
                 }
                 // The table may have been modified externally, so fall back to a full sync.
                 Err(error) if installed.take().is_some() => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "partial sync failed; running a full sync");
+                    tracing::warn!(
+                        error = &error as &dyn std::error::Error,
+                        "partial sync failed; running a full sync"
+                    );
                 }
                 Err(error) => {
                     tracing::error!(
@@ -173,12 +177,12 @@ impl Syncer {
                     tokio::time::sleep(RETRY).await;
                 }
             }
-            self.plan(&mut around);
+            self.plan(&mut context);
         }
     }
 
     /// Waits until an object changes or the table is deleted externally.
-    async fn change_or_loss(&self) {
+    async fn wait_for_change(&self) {
         loop {
             tokio::select! {
                 () = self.dirty.changed.notified() => return,
@@ -219,12 +223,12 @@ impl Syncer {
     }
 
     /// Replans the rules and DNS records of the dirty objects.
-    fn plan(&mut self, around: &mut Surroundings) {
+    fn plan(&mut self, context: &mut NodeContext) {
         let mut dirty = self.dirty.take();
         let node = self.nodes.get(&ObjectKey::new("", self.config.node_name.as_str()));
         let zone = node.as_deref().and_then(zone);
-        if zone != around.zone.as_deref() {
-            around.zone = zone.map(str::to_owned);
+        if zone != context.zone.as_deref() {
+            context.zone = zone.map(str::to_owned);
             let services = self.services.list();
             dirty.services.extend(services.iter().map(|service| ObjectKey::of(service.as_ref())));
         }
@@ -238,27 +242,27 @@ impl Syncer {
         }
         for key in dirty.services {
             let Some(service) = self.services.get(&key) else {
-                self.service_parts.remove(&key);
+                self.service_fragments.remove(&key);
                 self.dns.update(|zone| zone.set(&key, None));
                 continue;
             };
             let own: Vec<&EndpointSlice> = slices.get(&key).into_iter().flatten().map(Arc::as_ref).collect();
             let records = service_records(&service, &own);
             self.dns.update(|zone| zone.set(&key, Some(records)));
-            self.service_parts.insert(key, plan_service(&service, &own, around));
+            self.service_fragments.insert(key, plan_service(&service, &own, context));
         }
         for key in dirty.pods {
             match self.pods.get(&key) {
-                Some(pod) => self.pod_parts.insert(key, plan_pod(&pod, around)),
-                None => self.pod_parts.remove(&key),
+                Some(pod) => self.pod_fragments.insert(key, plan_pod(&pod, context)),
+                None => self.pod_fragments.remove(&key),
             };
         }
     }
 
-    async fn surroundings(&self) -> Surroundings {
-        let bridged_pods = if self.sees_bridged { None } else { Some(self.own_pod_cidr().await) };
+    async fn node_context(&self) -> NodeContext {
+        let bridged_pods = if self.has_br_netfilter { None } else { Some(self.own_pod_cidr().await) };
         // `plan` refreshes the zone, since it can change.
-        Surroundings { config: self.config.clone(), bridged_pods, zone: None }
+        NodeContext { config: self.config.clone(), bridged_pods, zone: None }
     }
 
     /// Waits until the node has been assigned a pod CIDR and returns it.
@@ -282,19 +286,19 @@ fn zone(node: &Node) -> Option<&str> {
 }
 
 /// Deletes stale UDP conntrack entries. On failure they expire once their client stops sending.
-fn forget_stale(old: &Ruleset, new: &Ruleset) {
-    let moved = conntrack::moved(old, new);
-    if moved.is_empty() {
+fn clear_stale_conntrack(old: &Ruleset, new: &Ruleset) {
+    let changed_frontends = conntrack::changed_frontends(old, new);
+    if changed_frontends.is_empty() {
         return;
     }
-    match conntrack::forget(&moved) {
+    match conntrack::delete_stale(&changed_frontends) {
         Ok(count) => tracing::debug!(count, "deleted stale UDP conntrack entries"),
         Err(error) => tracing::warn!(%error, "failed to delete stale UDP conntrack entries"),
     }
 }
 
 /// Enables `br_netfilter` for IPv4, so that traffic between local pods traverses the IP hooks.
-fn see_bridged_packets() -> Result<(), sysctl::SysctlError> {
+fn enable_br_netfilter() -> Result<(), sysctl::SysctlError> {
     if sysctl::get(None, BRIDGE_NETFILTER)? != "1" {
         sysctl::set(None, BRIDGE_NETFILTER, "1")?;
     }

@@ -9,13 +9,14 @@ use client::k8s_openapi::api::core::v1::Service;
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use libtest_mimic::{Arguments, Completion, Trial};
 use network::{Links, sysctl};
 use proxy::nft::Table;
-use proxy::plan::{Surroundings, plan};
+use proxy::plan::{NodeContext, plan};
 use proxy::ruleset::{Ruleset, diff};
 use serde_json::{Value, json};
 use support::api::FakeApi;
-use support::cluster::{Cluster, HOST, NODE_1, Outcome, config, is_root};
+use support::cluster::{Cluster, HOST, NODE_1, Outcome, config};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 
@@ -26,6 +27,40 @@ const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 1);
 const A: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 const B: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 3);
 const C: Ipv4Addr = Ipv4Addr::new(10, 244, 2, 2);
+
+fn main() -> std::process::ExitCode {
+    let tests = vec![
+        trial(
+            "services_reach_their_endpoints_from_everywhere",
+            services_reach_their_endpoints_from_everywhere,
+        ),
+        trial(
+            "flushed_rules_are_restored_and_stale_udp_flows_are_reset",
+            flushed_rules_are_restored_and_stale_udp_flows_are_reset,
+        ),
+        trial(
+            "local_pods_reach_each_other_without_br_netfilter",
+            local_pods_reach_each_other_without_br_netfilter,
+        ),
+        trial(
+            "many_services_are_installed_at_once_and_changed_one_by_one",
+            many_services_are_installed_at_once_and_changed_one_by_one,
+        ),
+        trial("host_ports_reach_their_pod", host_ports_reach_their_pod),
+        trial("cluster_dns_responds_over_udp_and_tcp", cluster_dns_responds_over_udp_and_tcp),
+    ];
+    libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
+}
+
+fn trial(name: &str, test: impl AsyncFnOnce() -> Outcome + Send + 'static) -> Trial {
+    Trial::ignorable_test(name, || {
+        if !nix::unistd::geteuid().is_root() {
+            return Ok(Completion::ignored_with("skipped: requires root"));
+        }
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(test())?;
+        Ok(Completion::Completed)
+    })
+}
 
 fn service(extra: Value) -> Value {
     let mut service = json!({
@@ -65,11 +100,7 @@ async fn cluster(name: &str, api: &FakeApi, upstream: Vec<SocketAddr>) -> Outcom
     Ok(cluster)
 }
 
-#[tokio::test]
 async fn services_reach_their_endpoints_from_everywhere() -> Outcome {
-    if !is_root() {
-        return Ok(());
-    }
     let api = FakeApi::new();
     api.put(SERVICES, service(json!({})));
     api.put(SLICES, slice(&[(B, "node1")]));
@@ -108,9 +139,9 @@ async fn services_reach_their_endpoints_from_everywhere() -> Outcome {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(set.contains("set affinity/"), "{set}");
-    let first = cluster.answer("a", vip).await?;
+    let first = cluster.request_with_retry("a", vip).await?;
     for _ in 0..10 {
-        assert_eq!(cluster.answer("a", vip).await?, first);
+        assert_eq!(cluster.request_with_retry("a", vip).await?, first);
     }
     api.put(SERVICES, service(json!({ "sessionAffinity": "ClientIP", "externalTrafficPolicy": "Local" })));
     // `externalTrafficPolicy: Local` uses only local endpoints and preserves the client IP.
@@ -118,7 +149,7 @@ async fn services_reach_their_endpoints_from_everywhere() -> Outcome {
 
     // The rules survive a proxy restart.
     cluster.stop_proxies()?;
-    cluster.answer("a", vip).await?;
+    cluster.request_with_retry("a", vip).await?;
     let again = api.clone();
     cluster.start_proxy(move || again.client(), Vec::new())?;
     api.put(SERVICES, service(json!({})));
@@ -144,11 +175,7 @@ async fn services_reach_their_endpoints_from_everywhere() -> Outcome {
     Ok(())
 }
 
-#[tokio::test]
-async fn rules_that_somebody_flushed_come_back_and_stale_udp_clients_move() -> Outcome {
-    if !is_root() {
-        return Ok(());
-    }
+async fn flushed_rules_are_restored_and_stale_udp_flows_are_reset() -> Outcome {
     let udp = |object: Value| -> Outcome<Value> {
         Ok(serde_json::from_str(&object.to_string().replace("TCP", "UDP"))?)
     };
@@ -161,18 +188,18 @@ async fn rules_that_somebody_flushed_come_back_and_stale_udp_clients_move() -> O
     }
     let client = cluster.udp("a")?;
     let vip: SocketAddr = (CLUSTER_IP, 80).into();
-    eventually_says(&client, vip, "b").await?;
+    expect_udp_reply(&client, vip, "b").await?;
     // The conntrack entry of this socket must not stay pinned to the deleted endpoint.
     api.put(SLICES, udp(slice(&[(C, "node2")]))?);
-    eventually_says(&client, vip, "c").await?;
+    expect_udp_reply(&client, vip, "c").await?;
 
     cluster.flush_nft()?;
     assert_eq!(cluster.nft()?, "");
     api.put(SLICES, udp(slice(&[(B, "node1")]))?);
-    eventually_says(&client, vip, "b").await
+    expect_udp_reply(&client, vip, "b").await
 }
 
-async fn eventually_says(client: &UdpSocket, to: SocketAddr, wanted: &str) -> Outcome {
+async fn expect_udp_reply(client: &UdpSocket, to: SocketAddr, wanted: &str) -> Outcome {
     let mut last = String::new();
     for _ in 0..600 {
         client.send_to(b"who?", to).await?;
@@ -189,39 +216,28 @@ async fn eventually_says(client: &UdpSocket, to: SocketAddr, wanted: &str) -> Ou
     Err(format!("{to}: expected {wanted}, got {last:?}").into())
 }
 
-#[tokio::test]
-async fn without_bridge_netfilter_neighbours_still_reach_each_other() -> Outcome {
-    if !is_root() {
-        return Ok(());
-    }
+async fn local_pods_reach_each_other_without_br_netfilter() -> Outcome {
     let mut cluster = Cluster::new("bridge").await?;
     cluster.serve("b", 8080).await?;
     let node = cluster.ns("node1").clone();
     if sysctl::set(Some(&node), "net.bridge.bridge-nf-call-iptables", "0").is_err() {
         eprintln!("this kernel has no br_netfilter, which is the condition under test");
     }
-    let around = Surroundings {
-        config: config(Vec::new())?,
-        bridged_pods: Some("10.244.1.0/24".parse()?),
-        zone: None,
-    };
+    let context =
+        NodeContext { config: config(Vec::new())?, bridged_pods: Some("10.244.1.0/24".parse()?), zone: None };
     let service: Service = serde_json::from_value(service(json!({})))?;
     let slice: EndpointSlice = serde_json::from_value(slice(&[(B, "node1")]))?;
-    let ruleset = plan([&service], &[&slice], [], &around);
+    let ruleset = plan([&service], &[&slice], [], &context);
     node.run(|| Table::open()?.replace(&ruleset))??;
     cluster.expect("a", (CLUSTER_IP, 80).into(), "b 10.244.1.1").await?;
     cluster.stop_proxies()
 }
 
-#[tokio::test]
 async fn many_services_are_installed_at_once_and_changed_one_by_one() -> Outcome {
-    if !is_root() {
-        return Ok(());
-    }
     const SERVICES: u8 = 200;
     const ENDPOINTS: u8 = 10;
     let cluster = Cluster::new("many").await?;
-    let around = Surroundings { config: config(Vec::new())?, bridged_pods: None, zone: None };
+    let context = NodeContext { config: config(Vec::new())?, bridged_pods: None, zone: None };
     let planned = |endpoints_of_first: u8| -> Outcome<Ruleset> {
         let (mut services, mut slices): (Vec<Service>, Vec<EndpointSlice>) = (Vec::new(), Vec::new());
         for number in 0..SERVICES {
@@ -238,7 +254,7 @@ async fn many_services_are_installed_at_once_and_changed_one_by_one() -> Outcome
             slices.push(serde_json::from_value(slice)?);
         }
         let slices: Vec<&EndpointSlice> = slices.iter().collect();
-        Ok(plan(&services, &slices, [], &around))
+        Ok(plan(&services, &slices, [], &context))
     };
     let (old, new) = (planned(ENDPOINTS)?, planned(ENDPOINTS - 1)?);
     let changes = diff(&old, &new);
@@ -255,11 +271,7 @@ async fn many_services_are_installed_at_once_and_changed_one_by_one() -> Outcome
     Ok(())
 }
 
-#[tokio::test]
 async fn host_ports_reach_their_pod() -> Outcome {
-    if !is_root() {
-        return Ok(());
-    }
     let api = FakeApi::new();
     api.put(
         PODS,
@@ -282,17 +294,13 @@ async fn host_ports_reach_their_pod() -> Outcome {
     let socket = cluster.ns("node1").run(TcpSocket::new_v4)??;
     socket.bind((NODE_1, 0).into())?;
     let connecting = socket.connect((Ipv4Addr::LOCALHOST, 9000).into());
-    let mut said = String::new();
-    tokio::time::timeout(Duration::from_secs(30), connecting).await??.read_to_string(&mut said).await?;
-    assert_eq!(said, format!("b {NODE_1}"));
+    let mut reply = String::new();
+    tokio::time::timeout(Duration::from_secs(30), connecting).await??.read_to_string(&mut reply).await?;
+    assert_eq!(reply, format!("b {NODE_1}"));
     Ok(())
 }
 
-#[tokio::test]
-async fn the_cluster_dns_answers_over_udp_and_tcp() -> Outcome {
-    if !is_root() {
-        return Ok(());
-    }
+async fn cluster_dns_responds_over_udp_and_tcp() -> Outcome {
     let api = FakeApi::new();
     api.put(SERVICES, service(json!({})));
     let cluster = cluster("dns", &api, Vec::new()).await?;
@@ -304,7 +312,7 @@ async fn the_cluster_dns_answers_over_udp_and_tcp() -> Outcome {
     // Query the cluster DNS address from a pod, from the node and from an external host.
     for from in ["a", "node1", "host"] {
         let socket = cluster.udp(from)?;
-        let mut answer = None;
+        let mut response = None;
         for _ in 0..300 {
             socket.send_to(&question, dns).await?;
             let mut buffer = vec![0; 512];
@@ -312,22 +320,22 @@ async fn the_cluster_dns_answers_over_udp_and_tcp() -> Outcome {
             if let Ok(Ok((length, _))) = received.await {
                 let message = Message::from_vec(&buffer[..length])?;
                 if message.metadata.response_code == ResponseCode::NoError {
-                    answer = Some(message);
+                    response = Some(message);
                     break;
                 }
             }
         }
-        let answer = answer.ok_or_else(|| format!("no UDP response for {from}\n"))?;
-        assert_eq!(answer.answers.len(), 1, "{answer:?}");
-        assert_eq!(answer.answers[0].data.ip_addr(), Some(CLUSTER_IP.into()));
+        let response = response.ok_or_else(|| format!("no UDP response for {from}\n"))?;
+        assert_eq!(response.answers.len(), 1, "{response:?}");
+        assert_eq!(response.answers[0].data.ip_addr(), Some(CLUSTER_IP.into()));
     }
 
     let mut stream = cluster.ns("a").connect(dns).await?;
     let length = u16::try_from(question.len())?;
     stream.write_all(&[&length.to_be_bytes(), question.as_slice()].concat()).await?;
     let length = stream.read_u16().await?;
-    let mut answer = vec![0; usize::from(length)];
-    stream.read_exact(&mut answer).await?;
-    assert_eq!(Message::from_vec(&answer)?.answers.len(), 1);
+    let mut response = vec![0; usize::from(length)];
+    stream.read_exact(&mut response).await?;
+    assert_eq!(Message::from_vec(&response)?.answers.len(), 1);
     Ok(())
 }

@@ -5,16 +5,16 @@ use std::net::Ipv4Addr;
 use client::k8s_openapi::api::core::v1::{Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use proxy::ProxyConfig;
-use proxy::plan::{Surroundings, plan};
+use proxy::plan::{NodeContext, plan};
 use proxy::ruleset::{Action, Change, Element, Frontend, Match, Protocol, Rule, Ruleset, Verdict, diff};
 use serde_json::{Value, json};
 
 const NODE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 1);
 
-fn around() -> Surroundings {
+fn context() -> NodeContext {
     let range = |text: &str| text.parse().expect("a valid CIDR");
-    Surroundings {
+    NodeContext {
         config: ProxyConfig {
             node_name: "n1".to_owned(),
             node_ip: NODE,
@@ -59,7 +59,7 @@ fn ruleset(service: Value, endpoints: &[(&str, &str, Value)]) -> Ruleset {
         "endpoints": endpoints,
     }))
     .expect("an EndpointSlice");
-    plan([&service], &[&slice], [], &around())
+    plan([&service], &[&slice], [], &context())
 }
 
 fn at(address: Ipv4Addr, port: u16) -> Frontend {
@@ -67,7 +67,7 @@ fn at(address: Ipv4Addr, port: u16) -> Frontend {
 }
 
 /// Returns the DNAT targets of a frontend, and whether it is rejected or dropped.
-fn fate(rules: &Ruleset, frontend: Frontend) -> Vec<String> {
+fn destinations(rules: &Ruleset, frontend: Frontend) -> Vec<String> {
     let mut found = Vec::new();
     match rules.elements.get(&Element::Service(frontend)) {
         Some(Verdict::Goto(chain)) => follow(rules, chain, &mut found),
@@ -89,7 +89,7 @@ fn follow(rules: &Ruleset, chain: &str, found: &mut Vec<String>) {
         match &rule.action {
             Action::Goto(next) => follow(rules, next, found),
             Action::Random(next) => next.iter().for_each(|next| follow(rules, next, found)),
-            Action::Rewrite(address, port) => found.push(format!("{address}:{port}")),
+            Action::Dnat(address, port) => found.push(format!("{address}:{port}")),
             _ => {}
         }
     }
@@ -97,7 +97,7 @@ fn follow(rules: &Ruleset, chain: &str, found: &mut Vec<String>) {
 
 #[track_caller]
 fn check(rules: &Ruleset, frontend: Frontend, wanted: &[&str]) {
-    assert_eq!(fate(rules, frontend), wanted, "{frontend:?} in {rules:#?}");
+    assert_eq!(destinations(rules, frontend), wanted, "{frontend:?} in {rules:#?}");
 }
 
 #[test]
@@ -147,8 +147,8 @@ fn traffic_policies_keep_traffic_on_the_node() {
 }
 
 #[test]
-fn near_endpoints_are_preferred_where_all_say_whom_they_are_for() {
-    let fated = |hints: [Value; 3], wanted: &[&str]| {
+fn topology_hints_apply_only_if_all_endpoints_have_them() {
+    let check_hints = |hints: [Value; 3], wanted: &[&str]| {
         let endpoints = hints.iter().enumerate().map(|(index, hints)| {
             json!({ "addresses": [format!("10.244.0.{index}")], "nodeName": "n2", "hints": hints })
         });
@@ -160,16 +160,16 @@ fn near_endpoints_are_preferred_where_all_say_whom_they_are_for() {
         }))
         .expect("an EndpointSlice");
         let service: Service = serde_json::from_value(service(json!({}))).expect("a Service");
-        check(&plan([&service], &[&slice], [], &around()), at(VIP, 80), wanted);
+        check(&plan([&service], &[&slice], [], &context()), at(VIP, 80), wanted);
     };
     let zone = |name: &str| json!({ "forZones": [{ "name": name }] });
     let node = |name: &str| json!({ "forNodes": [{ "name": name }], "forZones": [{ "name": "z1" }] });
     let all = ["10.244.0.0:80", "10.244.0.1:80", "10.244.0.2:80"];
-    fated([zone("z1"), zone("z2"), zone("z1")], &[all[0], all[2]]);
-    fated([zone("z2"), zone("z2"), zone("z3")], &all);
-    fated([zone("z1"), zone("z2"), Value::Null], &all);
-    fated([node("n1"), node("n2"), node("n3")], &all[..1]);
-    fated([node("n2"), node("n2"), zone("z2")], &all[..2]);
+    check_hints([zone("z1"), zone("z2"), zone("z1")], &[all[0], all[2]]);
+    check_hints([zone("z2"), zone("z2"), zone("z3")], &all);
+    check_hints([zone("z1"), zone("z2"), Value::Null], &all);
+    check_hints([node("n1"), node("n2"), node("n3")], &all[..1]);
+    check_hints([node("n2"), node("n2"), zone("z2")], &all[..2]);
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn headless_and_foreign_services_have_no_rules() {
     let endpoints = [("10.244.1.2", "n1", json!({}))];
     let mut foreign = service(json!({}));
     foreign["metadata"]["labels"] = json!({ "service.kubernetes.io/service-proxy-name": "other" });
-    let base = plan([], &[], [], &around());
+    let base = plan([], &[], [], &context());
     for object in
         [service(json!({ "clusterIP": "None" })), service(json!({ "type": "ExternalName" })), foreign]
     {
@@ -219,7 +219,7 @@ fn host_ports_belong_to_running_pods_of_this_node() {
             "status": { "phase": phase, "podIP": "10.244.1.9" },
         }))
         .expect("a Pod");
-        plan([], &[], [&pod], &around())
+        plan([], &[], [&pod], &context())
     };
     let rules = pod("n1", "Running", false);
     check(&rules, at(NODE, 9000), &["10.244.1.9:8080"]);
@@ -232,7 +232,7 @@ fn host_ports_belong_to_running_pods_of_this_node() {
 }
 
 #[test]
-fn the_dns_address_belongs_to_the_node_whatever_the_api_says() {
+fn service_cannot_take_over_the_dns_address() {
     let mut object = service(json!({ "clusterIP": "10.96.0.10" }));
     object["spec"]["ports"] = json!([{ "name": "http", "port": 53 }]);
     let rules = ruleset(object, &[]);
@@ -240,7 +240,7 @@ fn the_dns_address_belongs_to_the_node_whatever_the_api_says() {
 }
 
 #[test]
-fn a_change_of_one_endpoint_is_a_small_change() {
+fn endpoint_change_produces_a_minimal_diff() {
     let (first, second) = (("10.244.1.2", "n1", json!({})), ("10.244.2.2", "n2", json!({})));
     let old = ruleset(service(json!({})), &[first]);
     let new = ruleset(service(json!({})), &[second]);
@@ -273,7 +273,7 @@ fn a_change_of_one_endpoint_is_a_small_change() {
 }
 
 #[test]
-fn affinity_sets_are_made_anew_when_their_timeout_changes() {
+fn affinity_set_is_recreated_when_its_timeout_changes() {
     let sticky = |seconds: u32| {
         let config = json!({ "clientIP": { "timeoutSeconds": seconds } });
         let spec = json!({ "sessionAffinity": "ClientIP", "sessionAffinityConfig": config });

@@ -9,11 +9,11 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use network::{Links, Namespace, Subnet, sysctl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
-use proxy::way_out;
+use proxy::masquerade;
 
 use crate::plan::{API_PORT, Cluster, Folder, Worker};
 use crate::supervise::own_program;
@@ -103,7 +103,7 @@ pub(crate) async fn set_up(cluster: &Cluster) -> Result<()> {
 fn open_way_out(cluster: &Cluster) -> Result<()> {
     let inside = Subnet::new(cluster.host_address(), BRIDGE_PREFIX)?;
     let near: [Subnet; 2] = [cluster.ranges.pod_cidr.parse()?, cluster.ranges.service_cidr.parse()?];
-    way_out::open(&cluster.bridge(), inside, &near)?;
+    masquerade::install(&cluster.bridge(), inside, &near)?;
     if sysctl::get(None, FORWARDING)? == "0" {
         files::write(Path::new(FORWARDING_NOTE), sysctl::get(None, REDIRECTS)?.as_bytes())?;
         sysctl::set(None, FORWARDING, "1")?;
@@ -147,7 +147,7 @@ async fn join_bridge(
     address: Ipv4Addr,
     gateway: Option<Ipv4Addr>,
 ) -> Result<Namespace> {
-    let namespace = Namespace::create(Path::new(DEFAULT_FOLDER), netns)?;
+    let namespace = Namespace::create(Path::new(DEFAULT_DIR), netns)?;
     let inside = format!("{link}p");
     links.create_veth(link, &inside).await?;
     links.attach(link, bridge).await?;
@@ -164,7 +164,7 @@ async fn join_bridge(
 
 /// The namespace of a worker.
 pub(crate) fn namespace(cluster: &Cluster, worker: &Worker) -> Result<Namespace> {
-    Ok(Namespace::open(&Path::new(DEFAULT_FOLDER).join(cluster.netns(worker)))?)
+    Ok(Namespace::open(&Path::new(DEFAULT_DIR).join(cluster.netns(worker)))?)
 }
 
 /// From the host, pods and Services are reached through the first worker: it knows the way to the
@@ -211,7 +211,7 @@ pub(crate) async fn clean(folder: &Folder) -> Result<()> {
     }
     links.delete(&cluster.bridge()).await?;
     if !cluster.workers.is_empty() {
-        way_out::close(&cluster.bridge())?;
+        masquerade::remove(&cluster.bridge())?;
     }
     let run = worker::run_folder(&cluster.id);
     match fs::remove_dir_all(&run) {
@@ -247,7 +247,7 @@ async fn is_anothers_place(cluster: &Cluster) -> bool {
 
 async fn leave_bridge(links: &Links, netns: &str, link: &str) -> Result<()> {
     links.delete(link).await?;
-    if let Ok(namespace) = Namespace::open(&Path::new(DEFAULT_FOLDER).join(netns)) {
+    if let Ok(namespace) = Namespace::open(&Path::new(DEFAULT_DIR).join(netns)) {
         namespace.delete()?;
     }
     Ok(())
@@ -256,7 +256,7 @@ async fn leave_bridge(links: &Links, netns: &str, link: &str) -> Result<()> {
 /// Containers outlive their worker, so that a restart of the worker does not restart them. Taking
 /// the node away is a worker's own command, run in its namespace.
 async fn tear_down(folder: &Folder, cluster: &Cluster, worker: &Worker) -> Result<()> {
-    let namespace = Path::new(DEFAULT_FOLDER).join(cluster.netns(worker));
+    let namespace = Path::new(DEFAULT_DIR).join(cluster.netns(worker));
     if !namespace.exists() || !folder.worker(&worker.name).exists() {
         return Ok(());
     }

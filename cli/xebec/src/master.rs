@@ -16,7 +16,7 @@ use controllers::ControllersConfig;
 use controllers::certificates::CertificateController;
 use controllers::kubernetes_service::{self, KubernetesServiceController};
 use jiff::SignedDuration;
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use network::{Namespace, Subnet};
 use nix::sys::prctl::set_thp_disable;
 use registry::{ServiceRanges, SystemEnvironment};
@@ -124,7 +124,7 @@ pub(crate) fn run(args: &MasterArgs) -> Result<()> {
     };
     if let Some(name) = &args.netns {
         // Before the runtime starts threads: they all inherit the namespace.
-        Namespace::open(&Path::new(DEFAULT_FOLDER).join(name))?.enter()?;
+        Namespace::open(&Path::new(DEFAULT_DIR).join(name))?.enter()?;
     }
     // Where the system gives huge pages unasked, memory would grow in steps of 2 MiB. Other programs would
     // inherit this; a master starts none.

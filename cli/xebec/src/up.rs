@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Uid;
 use registry::DNS_ADDRESS_NUMBER;
@@ -300,7 +300,7 @@ fn free_number(folder: &Folder) -> Result<u8> {
 }
 
 fn has_namespace(prefix: &str) -> bool {
-    let names = fs::read_dir(DEFAULT_FOLDER).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let names = fs::read_dir(DEFAULT_DIR).into_iter().flatten().flatten().map(|entry| entry.file_name());
     names.into_iter().any(|name| name.to_string_lossy().starts_with(prefix))
 }
 

@@ -16,7 +16,7 @@ use client::transport::{ConnectConfig, ConnectError, Connection, connect, connec
 use http::Uri;
 use kubelet::{Containerd, KubeletConfig, ManagedContainerd, ServerConfig};
 use network::Namespace;
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Uid;
 use proxy::ProxyConfig;
@@ -125,7 +125,7 @@ pub(crate) fn run(args: &WorkerArgs) -> Result<()> {
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     if let Some(name) = &args.netns {
         // Before the runtime starts threads: they all inherit the namespace.
-        Namespace::open(&Path::new(DEFAULT_FOLDER).join(name))?.enter()?;
+        Namespace::open(&Path::new(DEFAULT_DIR).join(name))?.enter()?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(if args.teardown {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use client::{ClientTls, Trust};
 use http::Uri;
 use network::Namespace;
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rcgen::{
@@ -88,7 +88,7 @@ impl Cluster {
             self.masters.push(Master {
                 url: format!("https://{address}:6443").parse()?,
                 address,
-                namespace: Namespace::open(&Path::new(DEFAULT_FOLDER).join(netns))?,
+                namespace: Namespace::open(&Path::new(DEFAULT_DIR).join(netns))?,
                 pid_file: self.dir.join("masters").join(&name).join("pid"),
                 name,
             });

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use network::Namespace;
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use parking_lot::Mutex;
 
 use crate::host_state;
@@ -55,11 +55,11 @@ impl Host {
     /// as `10.89.0`.
     pub fn on(bridge: &str, network: &str, number: u8) -> Result<Host> {
         let netns = format!("{bridge}-host-{number}");
-        if !Path::new(DEFAULT_FOLDER).exists() {
+        if !Path::new(DEFAULT_DIR).exists() {
             CREATED_NETNS_DIR.store(true, Ordering::Relaxed);
         }
         let host = Host {
-            namespace: Namespace::create(Path::new(DEFAULT_FOLDER), &netns)?,
+            namespace: Namespace::create(Path::new(DEFAULT_DIR), &netns)?,
             netns,
             // Interface names are limited to 15 characters.
             link: format!("{bridge}h{number}"),
@@ -92,7 +92,7 @@ impl Drop for Host {
         let _ = self.namespace.delete();
         if CREATED_NETNS_DIR.load(Ordering::Relaxed) {
             // Fails harmlessly while other namespaces exist.
-            let _ = std::fs::remove_dir(DEFAULT_FOLDER);
+            let _ = std::fs::remove_dir(DEFAULT_DIR);
         }
     }
 }

@@ -37,7 +37,7 @@ pub(crate) async fn keep(node: Arc<Node>, nodes: Informer<NodeObject>) {
                     name: "xebec".to_owned(),
                     bridge: bridge.clone(),
                     pod_cidr,
-                    data_folder: node.config.cni_data_folder(),
+                    data_dir: node.config.cni_data_folder(),
                     mtu,
                 };
                 match configure(&node, &network) {

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use network::Links;
 use nix::sys::socket::SockProtocol;
 
-use crate::ProxyError;
+use crate::error::ProxyError;
 use crate::netlink::{Socket, request};
 
 const HOST_PREFIX: u8 = 32;

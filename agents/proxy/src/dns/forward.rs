@@ -3,20 +3,20 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 
 /// Timeout for one upstream query.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an unresponsive upstream is tried last, so that not every query waits for its timeout.
-const SILENT_FOR: Duration = Duration::from_secs(10);
-const ANSWER_BYTES_MAX: usize = 65_535;
+const UNHEALTHY_FOR: Duration = Duration::from_secs(10);
+const RESPONSE_BYTES_MAX: usize = 65_535;
 /// The limit that resolv.conf(5) imposes; additional nameservers are ignored.
 const UPSTREAMS_MAX: usize = 3;
 /// Maximum number of in-flight forwarded queries. Additional queries fail immediately.
@@ -32,7 +32,7 @@ pub(crate) enum Transport {
 /// The upstream resolvers.
 pub(crate) struct Forwarder {
     upstreams: Vec<Upstream>,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 struct Upstream {
@@ -46,11 +46,8 @@ struct Upstream {
 }
 
 impl Upstream {
-    fn is_silent(&self) -> bool {
-        self.failed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_some_and(|at| at.elapsed() < SILENT_FOR)
+    fn is_unhealthy(&self) -> bool {
+        self.failed_at.lock().is_some_and(|at| at.elapsed() < UNHEALTHY_FOR)
     }
 }
 
@@ -90,7 +87,7 @@ impl Forwarder {
         };
         Forwarder {
             upstreams: upstreams.into_iter().map(probe).collect(),
-            places: Semaphore::new(FORWARDED_MAX),
+            permits: Semaphore::new(FORWARDED_MAX),
         }
     }
 
@@ -101,7 +98,7 @@ impl Forwarder {
             question.metadata.recursion_desired = true;
             question.add_query(Query::query(upstream.probe.clone(), RecordType::HINFO));
             if let Ok(question) = question.to_vec() {
-                let _ = ask(upstream.address, &question, Transport::Udp).await;
+                let _ = query_upstream(upstream.address, &question, Transport::Udp).await;
             }
         }
     }
@@ -120,15 +117,14 @@ impl Forwarder {
     /// Returns the raw response of the first upstream that responds, or `None` if none does or too many
     /// queries are in flight.
     pub(crate) async fn forward(&self, question: &[u8], over: Transport) -> Option<Vec<u8>> {
-        let _place = self.places.try_acquire().ok()?;
+        let _place = self.permits.try_acquire().ok()?;
         let usable = self.upstreams.iter().filter(|upstream| !upstream.loops.load(Ordering::Relaxed));
-        let (silent, others): (Vec<_>, Vec<_>) = usable.partition(|upstream| upstream.is_silent());
+        let (silent, others): (Vec<_>, Vec<_>) = usable.partition(|upstream| upstream.is_unhealthy());
         for upstream in others.into_iter().chain(silent) {
-            let asked = ask(upstream.address, question, over).await;
-            *upstream.failed_at.lock().unwrap_or_else(PoisonError::into_inner) =
-                asked.is_err().then(Instant::now);
-            match asked {
-                Ok(answer) => return Some(answer),
+            let result = query_upstream(upstream.address, question, over).await;
+            *upstream.failed_at.lock() = result.is_err().then(Instant::now);
+            match result {
+                Ok(response) => return Some(response),
                 Err(error) => {
                     tracing::debug!(upstream = %upstream.address, %error, "upstream DNS query failed");
                 }
@@ -144,8 +140,8 @@ impl Forwarder {
 
     /// Permanently exhausts the in-flight limit.
     #[cfg(test)]
-    pub(super) fn take_all_places(&self) {
-        self.places.forget_permits(FORWARDED_MAX);
+    pub(super) fn exhaust_permits(&self) {
+        self.permits.forget_permits(FORWARDED_MAX);
     }
 
     /// Returns whether any upstream is usable.
@@ -155,23 +151,23 @@ impl Forwarder {
 }
 
 /// Sends a query with a random ID from a new source port, to resist response spoofing.
-async fn ask(server: SocketAddr, question: &[u8], over: Transport) -> std::io::Result<Vec<u8>> {
+async fn query_upstream(server: SocketAddr, question: &[u8], over: Transport) -> std::io::Result<Vec<u8>> {
     let id: [u8; 2] = rand::random();
     let mut sent = question.to_vec();
-    let Some(place) = sent.get_mut(..2) else { return Err(std::io::ErrorKind::InvalidInput.into()) };
-    place.copy_from_slice(&id);
+    let Some(id_field) = sent.get_mut(..2) else { return Err(std::io::ErrorKind::InvalidInput.into()) };
+    id_field.copy_from_slice(&id);
     let exchange = async {
         match over {
-            Transport::Udp => ask_udp(server, &sent, id).await,
-            Transport::Tcp => ask_tcp(server, &sent, id).await,
+            Transport::Udp => exchange_udp(server, &sent, id).await,
+            Transport::Tcp => exchange_tcp(server, &sent, id).await,
         }
     };
-    let mut answer = tokio::time::timeout(ANSWER_TIMEOUT, exchange).await??;
-    answer[..2].copy_from_slice(&question[..2]);
-    Ok(answer)
+    let mut response = tokio::time::timeout(QUERY_TIMEOUT, exchange).await??;
+    response[..2].copy_from_slice(&question[..2]);
+    Ok(response)
 }
 
-async fn ask_udp(server: SocketAddr, question: &[u8], id: [u8; 2]) -> std::io::Result<Vec<u8>> {
+async fn exchange_udp(server: SocketAddr, question: &[u8], id: [u8; 2]) -> std::io::Result<Vec<u8>> {
     let any: SocketAddr = if server.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
@@ -180,37 +176,41 @@ async fn ask_udp(server: SocketAddr, question: &[u8], id: [u8; 2]) -> std::io::R
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
-    let mut buffer = vec![0; ANSWER_BYTES_MAX];
+    let mut buffer = vec![0; RESPONSE_BYTES_MAX];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if answers(&buffer[..length], question, id) {
+        if is_response_to(&buffer[..length], question, id) {
             buffer.truncate(length);
             return Ok(buffer);
         }
     }
 }
 
-async fn ask_tcp(server: SocketAddr, question: &[u8], id: [u8; 2]) -> std::io::Result<Vec<u8>> {
+async fn exchange_tcp(server: SocketAddr, question: &[u8], id: [u8; 2]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(question.len()).map_err(std::io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes(), question].concat()).await?;
     let length = stream.read_u16().await?;
-    let mut answer = vec![0; usize::from(length)];
-    stream.read_exact(&mut answer).await?;
-    if answers(&answer, question, id) { Ok(answer) } else { Err(std::io::ErrorKind::InvalidData.into()) }
+    let mut response = vec![0; usize::from(length)];
+    stream.read_exact(&mut response).await?;
+    if is_response_to(&response, question, id) {
+        Ok(response)
+    } else {
+        Err(std::io::ErrorKind::InvalidData.into())
+    }
 }
 
 /// Returns whether `response` matches the query and its ID.
-fn answers(answer: &[u8], question: &[u8], id: [u8; 2]) -> bool {
-    if answer.get(..2) != Some(&id[..]) {
+fn is_response_to(response: &[u8], question: &[u8], id: [u8; 2]) -> bool {
+    if response.get(..2) != Some(&id[..]) {
         return false;
     }
-    let (Ok(answer), Ok(question)) = (Message::from_vec(answer), Message::from_vec(question)) else {
+    let (Ok(response), Ok(question)) = (Message::from_vec(response), Message::from_vec(question)) else {
         return false;
     };
     // Some servers omit the question section from error responses.
-    answer.metadata.message_type == MessageType::Response
-        && (answer.queries.is_empty() || answer.queries == question.queries)
+    response.metadata.message_type == MessageType::Response
+        && (response.queries.is_empty() || response.queries == question.queries)
 }
 
 #[cfg(test)]

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RecordType};
+use parking_lot::RwLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
@@ -14,16 +15,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::forward::{FORWARDED_MAX, Forwarder, Transport};
-use super::zone::{Found, Zone};
+use super::zone::{Lookup, Zone};
 
 /// Maximum number of in-flight UDP queries. Excess queries are dropped, and resolvers retry. Twice the
 /// forwarding limit, so that slow upstreams cannot starve queries for cluster names.
-const UDP_QUESTIONS_MAX: usize = 2 * FORWARDED_MAX;
+const UDP_QUERIES_MAX: usize = 2 * FORWARDED_MAX;
 /// Maximum number of open TCP connections. Additional ones wait in the accept queue.
 const TCP_CONNECTIONS_MAX: usize = 256;
 const TCP_IDLE: Duration = Duration::from_secs(10);
 /// Maximum UDP response size, regardless of the client's EDNS payload size.
-const UDP_ANSWER_BYTES_MAX: u16 = 4096;
+const UDP_RESPONSE_BYTES_MAX: u16 = 4096;
 /// The advertised EDNS payload size, which avoids IP fragmentation.
 const PAYLOAD_BYTES: u16 = 1232;
 /// Maximum length of a CNAME chain.
@@ -57,7 +58,7 @@ impl Dns {
 
     /// Modifies the zone under its write lock.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Zone)) {
-        change(&mut self.zone.write().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.zone.write());
     }
 
     /// Serves until `stop` is canceled.
@@ -75,7 +76,7 @@ impl Dns {
     }
 
     async fn serve_udp(self: Arc<Dns>, socket: Arc<UdpSocket>, tasks: TaskTracker, stop: CancellationToken) {
-        let places = Arc::new(Semaphore::new(UDP_QUESTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(UDP_QUERIES_MAX));
         let mut buffer = vec![0; 65_535];
         loop {
             let received = match stop.run_until_cancelled(socket.recv_from(&mut buffer)).await {
@@ -84,29 +85,29 @@ impl Dns {
             };
             // An error here is an ICMP port unreachable for an earlier response and can be ignored.
             let Ok((length, from)) = received else { continue };
-            let Ok(place) = places.clone().try_acquire_owned() else { continue };
+            let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
             let (dns, socket, stop) = (self.clone(), socket.clone(), stop.clone());
             let question = buffer[..length].to_vec();
             tasks.spawn(async move {
                 let work = async {
-                    if let Some(answer) = dns.answer(&question, Transport::Udp).await {
-                        let _ = socket.send_to(&answer, from).await;
+                    if let Some(response) = dns.respond(&question, Transport::Udp).await {
+                        let _ = socket.send_to(&response, from).await;
                     }
                 };
                 stop.run_until_cancelled(work).await;
-                drop(place);
+                drop(permit);
             });
         }
     }
 
     async fn serve_tcp(self: Arc<Dns>, listener: TcpListener, tasks: TaskTracker, stop: CancellationToken) {
-        let places = Arc::new(Semaphore::new(TCP_CONNECTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(TCP_CONNECTIONS_MAX));
         loop {
             let next = async {
-                let place = places.clone().acquire_owned().await;
-                (place, listener.accept().await)
+                let permit = permits.clone().acquire_owned().await;
+                (permit, listener.accept().await)
             };
-            let Some((place, accepted)) = stop.run_until_cancelled(next).await else { return };
+            let Some((permit, accepted)) = stop.run_until_cancelled(next).await else { return };
             let Ok((stream, _)) = accepted else {
                 // Probably out of file descriptors; wait for other connections to close.
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -115,26 +116,26 @@ impl Dns {
             let (dns, stop) = (self.clone(), stop.clone());
             tasks.spawn(async move {
                 // Client disconnects and timeouts are not worth logging.
-                let _ = stop.run_until_cancelled(dns.converse(stream)).await;
-                drop(place);
+                let _ = stop.run_until_cancelled(dns.serve_connection(stream)).await;
+                drop(permit);
             });
         }
     }
 
-    async fn converse(&self, mut stream: TcpStream) -> io::Result<()> {
+    async fn serve_connection(&self, mut stream: TcpStream) -> io::Result<()> {
         loop {
             let length = tokio::time::timeout(TCP_IDLE, stream.read_u16()).await??;
             let mut question = vec![0; usize::from(length)];
             tokio::time::timeout(TCP_IDLE, stream.read_exact(&mut question)).await??;
-            let Some(answer) = self.answer(&question, Transport::Tcp).await else { return Ok(()) };
-            let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-            let framed = [&length.to_be_bytes(), answer.as_slice()].concat();
+            let Some(response) = self.respond(&question, Transport::Tcp).await else { return Ok(()) };
+            let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+            let framed = [&length.to_be_bytes(), response.as_slice()].concat();
             tokio::time::timeout(TCP_IDLE, stream.write_all(&framed)).await??;
         }
     }
 
     /// Returns the response to a raw query, or `None` if the message should be ignored.
-    pub(super) async fn answer(&self, raw: &[u8], over: Transport) -> Option<Vec<u8>> {
+    pub(super) async fn respond(&self, raw: &[u8], over: Transport) -> Option<Vec<u8>> {
         let Ok(question) = Message::from_vec(raw) else {
             let id = u16::from_be_bytes([*raw.first()?, *raw.get(1)?]);
             return Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec().ok();
@@ -142,126 +143,128 @@ impl Dns {
         if question.metadata.message_type == MessageType::Response {
             return None;
         }
-        let mut answer = reply_to(&question);
+        let mut response = reply_to(&question);
         let [query] = question.queries.as_slice() else {
-            answer.metadata.response_code = ResponseCode::FormErr;
-            return answer.to_vec().ok();
+            response.metadata.response_code = ResponseCode::FormErr;
+            return response.to_vec().ok();
         };
         if question.metadata.op_code != OpCode::Query {
-            answer.metadata.response_code = ResponseCode::NotImp;
-            return answer.to_vec().ok();
+            response.metadata.response_code = ResponseCode::NotImp;
+            return response.to_vec().ok();
         }
         if self.forwarder.is_own_probe(query.name()) {
-            answer.metadata.response_code = ResponseCode::Refused;
-            return answer.to_vec().ok();
+            response.metadata.response_code = ResponseCode::Refused;
+            return response.to_vec().ok();
         }
         let outside = query.query_class() != DNSClass::IN;
-        let found = if outside { Found::Outside } else { self.look_up(query, query.name()) };
-        if found == Found::Outside {
+        let found = if outside { Lookup::Outside } else { self.look_up(query, query.name()) };
+        if found == Lookup::Outside {
             if let Some(forwarded) = self.forwarder.forward(raw, over).await {
                 return Some(forwarded);
             }
-            answer.metadata.response_code =
+            response.metadata.response_code =
                 if self.forwarder.has_upstream() { ResponseCode::ServFail } else { ResponseCode::Refused };
-            return answer.to_vec().ok();
+            return response.to_vec().ok();
         }
-        self.fill(&mut answer, query, found, over).await;
+        self.fill(&mut response, query, found, over).await;
         match over {
-            Transport::Udp => shortened(answer, question.max_payload().min(UDP_ANSWER_BYTES_MAX).into()),
-            Transport::Tcp => answer.to_vec().ok(),
+            Transport::Udp => {
+                truncate_to(response, question.max_payload().min(UDP_RESPONSE_BYTES_MAX).into())
+            }
+            Transport::Tcp => response.to_vec().ok(),
         }
     }
 
-    fn look_up(&self, query: &Query, name: &hickory_proto::rr::Name) -> Found {
-        self.zone.read().unwrap_or_else(PoisonError::into_inner).look_up(name, query.query_type())
+    fn look_up(&self, query: &Query, name: &hickory_proto::rr::Name) -> Lookup {
+        self.zone.read().look_up(name, query.query_type())
     }
 
-    async fn fill(&self, answer: &mut Message, query: &Query, mut found: Found, over: Transport) {
-        answer.metadata.authoritative = true;
+    async fn fill(&self, response: &mut Message, query: &Query, mut found: Lookup, over: Transport) {
+        response.metadata.authoritative = true;
         for _ in 0..ALIASES_MAX {
             match found {
-                Found::Alias(alias, target) => {
-                    answer.add_answer(*alias);
+                Lookup::Alias(alias, target) => {
+                    response.add_answer(*alias);
                     if query.query_type() == RecordType::CNAME {
                         return;
                     }
                     found = self.look_up(query, &target);
-                    if found == Found::Outside {
-                        self.fill_from_outside(answer, &target, query.query_type(), over).await;
+                    if found == Lookup::Outside {
+                        self.fill_from_outside(response, &target, query.query_type(), over).await;
                         return;
                     }
                 }
-                Found::Records(mut records, spared) => {
+                Lookup::Records(mut records, additionals) => {
                     // Rotate the records by query ID, because many clients use only the first address.
-                    let turn = usize::from(answer.metadata.id) % records.len().max(1);
+                    let turn = usize::from(response.metadata.id) % records.len().max(1);
                     records.rotate_left(turn);
-                    answer.add_answers(records);
-                    answer.add_additionals(spared);
+                    response.add_answers(records);
+                    response.add_additionals(additionals);
                     return;
                 }
-                Found::Empty | Found::Missing => {
-                    if found == Found::Missing {
-                        answer.metadata.response_code = ResponseCode::NXDomain;
+                Lookup::Empty | Lookup::Missing => {
+                    if found == Lookup::Missing {
+                        response.metadata.response_code = ResponseCode::NXDomain;
                     }
-                    let soa = self.zone.read().unwrap_or_else(PoisonError::into_inner).start_of_authority();
-                    answer.add_authority(soa);
+                    let soa = self.zone.read().start_of_authority();
+                    response.add_authority(soa);
                     return;
                 }
-                Found::Unknown | Found::Outside => break,
+                Lookup::Unknown | Lookup::Outside => break,
             }
         }
-        answer.metadata.response_code = ResponseCode::ServFail;
+        response.metadata.response_code = ResponseCode::ServFail;
     }
 
     /// Resolves an external CNAME target, because stub resolvers do not follow CNAMEs themselves.
     async fn fill_from_outside(
         &self,
-        answer: &mut Message,
+        response: &mut Message,
         target: &hickory_proto::rr::Name,
         kind: RecordType,
         over: Transport,
     ) {
         let mut question = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         question.metadata.recursion_desired = true;
-        question.edns.clone_from(&answer.edns);
+        question.edns.clone_from(&response.edns);
         question.add_query(Query::query(target.clone(), kind));
         let Ok(raw) = question.to_vec() else { return };
         let Some(raw) = self.forwarder.forward(&raw, over).await else { return };
         if let Ok(theirs) = Message::from_vec(&raw) {
-            answer.metadata.response_code = theirs.metadata.response_code;
-            answer.metadata.truncation = theirs.metadata.truncation;
-            answer.add_answers(theirs.answers);
+            response.metadata.response_code = theirs.metadata.response_code;
+            response.metadata.truncation = theirs.metadata.truncation;
+            response.add_answers(theirs.answers);
         }
     }
 }
 
 /// Encodes `response` in at most `bytes_max` bytes. Drops the additional section first, then keeps as many
 /// answers as fit and sets the TC bit. A partial answer helps resolvers that do not retry over TCP.
-fn shortened(mut answer: Message, bytes_max: usize) -> Option<Vec<u8>> {
+fn truncate_to(mut response: Message, bytes_max: usize) -> Option<Vec<u8>> {
     loop {
-        let bytes = answer.to_vec().ok()?;
-        let count = answer.answers.len();
+        let bytes = response.to_vec().ok()?;
+        let count = response.answers.len();
         if bytes.len() <= bytes_max || count == 0 {
             return Some(bytes);
         }
-        if answer.additionals.is_empty() {
-            answer.metadata.truncation = true;
-            answer.answers.truncate((count * bytes_max / bytes.len()).min(count - 1));
+        if response.additionals.is_empty() {
+            response.metadata.truncation = true;
+            response.answers.truncate((count * bytes_max / bytes.len()).min(count - 1));
         }
-        answer.additionals.clear();
+        response.additionals.clear();
     }
 }
 
 /// Returns an empty response to `question`.
 fn reply_to(question: &Message) -> Message {
-    let mut answer = Message::response(question.metadata.id, question.metadata.op_code);
-    answer.metadata.recursion_desired = question.metadata.recursion_desired;
-    answer.metadata.recursion_available = true;
-    answer.add_queries(question.queries.iter().cloned());
+    let mut response = Message::response(question.metadata.id, question.metadata.op_code);
+    response.metadata.recursion_desired = question.metadata.recursion_desired;
+    response.metadata.recursion_available = true;
+    response.add_queries(question.queries.iter().cloned());
     if question.edns.is_some() {
         let mut edns = Edns::new();
         edns.set_max_payload(PAYLOAD_BYTES);
-        answer.set_edns(edns);
+        response.set_edns(edns);
     }
-    answer
+    response
 }

@@ -15,7 +15,7 @@ use tokio::net::UdpSocket;
 use super::forward::{Forwarder, Transport, upstreams};
 use super::records::service_records;
 use super::server::Dns;
-use super::zone::{Found, Zone};
+use super::zone::{Lookup, Zone};
 
 fn zone() -> Zone {
     let domain = Name::from_ascii("cluster.local.").expect("a name");
@@ -53,14 +53,14 @@ fn put(zone: &mut Zone, name: &str, spec: Value, endpoints: Value) {
 }
 
 /// Returns the record data of a lookup, or one word that describes a negative result.
-fn ask(zone: &Zone, name: &str, kind: RecordType) -> Vec<String> {
+fn look_up(zone: &Zone, name: &str, kind: RecordType) -> Vec<String> {
     match zone.look_up(&Name::from_ascii(name).expect("a name"), kind) {
-        Found::Records(records, _) => records.iter().map(|record| record.data.to_string()).collect(),
-        Found::Alias(record, _) => vec![record.data.to_string()],
-        Found::Empty => vec!["empty".to_owned()],
-        Found::Missing => vec!["missing".to_owned()],
-        Found::Unknown => vec!["unknown".to_owned()],
-        Found::Outside => vec!["outside".to_owned()],
+        Lookup::Records(records, _) => records.iter().map(|record| record.data.to_string()).collect(),
+        Lookup::Alias(record, _) => vec![record.data.to_string()],
+        Lookup::Empty => vec!["empty".to_owned()],
+        Lookup::Missing => vec!["missing".to_owned()],
+        Lookup::Unknown => vec!["unknown".to_owned()],
+        Lookup::Outside => vec!["outside".to_owned()],
     }
 }
 
@@ -100,25 +100,25 @@ fn names_follow_the_service_discovery_specification() {
         ("example.org.", A, &["outside"]),
         ("a.b.c.cluster.local.", A, &["missing"]),
     ] {
-        let mut found = ask(&zone, name, kind);
+        let mut found = look_up(&zone, name, kind);
         found.sort();
         assert_eq!(found, wanted, "{name} {kind}");
     }
 }
 
 #[test]
-fn before_everything_is_known_nothing_is_denied() {
+fn no_nxdomain_before_sync() {
     let zone = Zone::new(Name::from_ascii("cluster.local.").expect("a name"), Ipv4Addr::LOCALHOST);
-    assert_eq!(ask(&zone, "web.default.svc.cluster.local.", RecordType::A), ["unknown"]);
-    assert_eq!(ask(&zone, "example.org.", RecordType::A), ["outside"]);
+    assert_eq!(look_up(&zone, "web.default.svc.cluster.local.", RecordType::A), ["unknown"]);
+    assert_eq!(look_up(&zone, "example.org.", RecordType::A), ["outside"]);
 }
 
 #[test]
-fn what_is_gone_has_no_name_left() {
+fn deleted_service_has_no_records() {
     let mut zone = zone();
     zone.set(&ObjectKey::new("default", "web"), None);
-    assert_eq!(ask(&zone, "web.default.svc.cluster.local.", RecordType::A), ["missing"]);
-    assert_eq!(ask(&zone, "1.1.96.10.in-addr.arpa.", RecordType::PTR), ["outside"]);
+    assert_eq!(look_up(&zone, "web.default.svc.cluster.local.", RecordType::A), ["missing"]);
+    assert_eq!(look_up(&zone, "1.1.96.10.in-addr.arpa.", RecordType::PTR), ["outside"]);
 }
 
 /// Starts an upstream that resolves every name to the same address.
@@ -129,10 +129,10 @@ async fn upstream() -> SocketAddr {
         let mut buffer = [0; 512];
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
             let question = Message::from_vec(&buffer[..length]).expect("a question");
-            let mut answer = question.into_response();
-            let name = answer.queries[0].name().clone();
-            answer.add_answer(Record::from_rdata(name, 60, RData::A(A::new(192, 0, 2, 1))));
-            let _ = socket.send_to(&answer.to_vec().expect("an answer"), from).await;
+            let mut response = question.into_response();
+            let name = response.queries[0].name().clone();
+            response.add_answer(Record::from_rdata(name, 60, RData::A(A::new(192, 0, 2, 1))));
+            let _ = socket.send_to(&response.to_vec().expect("an answer"), from).await;
         }
     });
     address
@@ -141,15 +141,15 @@ async fn upstream() -> SocketAddr {
 async fn resolve(dns: &Dns, name: &Name, kind: RecordType) -> (ResponseCode, Vec<String>) {
     let mut question = Message::new(7, MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name.clone(), kind));
-    let raw = dns.answer(&question.to_vec().expect("a question"), Transport::Udp).await.expect("an answer");
-    let answer = Message::from_vec(&raw).expect("a message");
-    assert_eq!(answer.metadata.id, 7);
-    let data = answer.answers.iter().map(|record| record.data.to_string()).collect();
-    (answer.metadata.response_code, data)
+    let raw = dns.respond(&question.to_vec().expect("a question"), Transport::Udp).await.expect("an answer");
+    let response = Message::from_vec(&raw).expect("a message");
+    assert_eq!(response.metadata.id, 7);
+    let data = response.answers.iter().map(|record| record.data.to_string()).collect();
+    (response.metadata.response_code, data)
 }
 
 #[tokio::test]
-async fn other_names_are_asked_upstream() {
+async fn external_names_are_forwarded() {
     let dns = Dns::new(zone(), Forwarder::new(vec![upstream().await]));
     let name = |text: &str| Name::from_ascii(text).expect("a name");
     let kind = RecordType::A;
@@ -164,9 +164,9 @@ async fn other_names_are_asked_upstream() {
 }
 
 #[tokio::test]
-async fn busy_upstreams_hold_up_only_who_asks_for_them() {
+async fn busy_upstreams_do_not_block_cluster_names() {
     let forwarder = Forwarder::new(vec![upstream().await]);
-    forwarder.take_all_places();
+    forwarder.exhaust_permits();
     let dns = Dns::new(zone(), forwarder);
     let name = |text: &str| Name::from_ascii(text).expect("a name");
     let kind = RecordType::A;
@@ -176,7 +176,7 @@ async fn busy_upstreams_hold_up_only_who_asks_for_them() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_into_a_datagram_is_cut_and_not_left_out() {
+async fn oversized_udp_response_is_truncated() {
     let mut zone = zone();
     let endpoints = (0..100).map(|last| json!({ "addresses": [format!("10.244.2.{last}")] }));
     put(&mut zone, "many", json!({ "clusterIP": "None" }), endpoints.collect());
@@ -189,16 +189,16 @@ async fn what_does_not_fit_into_a_datagram_is_cut_and_not_left_out() {
     ] {
         let mut question = Message::new(7, MessageType::Query, OpCode::Query);
         question.add_query(Query::query(name.clone(), kind));
-        let raw = dns.answer(&question.to_vec().expect("a question"), over).await.expect("an answer");
-        let answer = Message::from_vec(&raw).expect("a message");
+        let raw = dns.respond(&question.to_vec().expect("a question"), over).await.expect("an answer");
+        let response = Message::from_vec(&raw).expect("a message");
         assert!(over == Transport::Tcp || raw.len() <= 512, "{} bytes", raw.len());
-        assert!(answer.answers.len() >= least, "{kind}: {} records", answer.answers.len());
-        assert_eq!(answer.metadata.truncation, cut, "{kind}");
+        assert!(response.answers.len() >= least, "{kind}: {} records", response.answers.len());
+        assert_eq!(response.metadata.truncation, cut, "{kind}");
     }
 }
 
 #[tokio::test]
-async fn an_upstream_that_asks_us_is_left_out() {
+async fn looping_upstream_is_disabled() {
     let forwarder = Forwarder::new(vec![upstream().await]);
     let probe = forwarder.probes().next().cloned().expect("a probe");
     let dns = Dns::new(zone(), forwarder);
@@ -208,22 +208,22 @@ async fn an_upstream_that_asks_us_is_left_out() {
 }
 
 #[test]
-fn we_are_never_our_own_upstream() {
+fn own_address_is_not_an_upstream() {
     let own = Ipv4Addr::new(169, 254, 20, 10);
     let other: SocketAddr = "192.0.2.1:53".parse().expect("an address");
     assert_eq!(upstreams(&[(own, 53).into(), other], &[own]), [other]);
 }
 
 #[test]
-fn a_port_without_a_name_is_found_under_its_service() {
+fn unnamed_port_has_an_srv_record() {
     let mut zone = zone();
     put(&mut zone, "one", json!({ "clusterIP": "10.96.1.2", "ports": [{ "port": 80 }] }), json!([]));
-    let found = ask(&zone, "one.default.svc.cluster.local.", RecordType::SRV);
+    let found = look_up(&zone, "one.default.svc.cluster.local.", RecordType::SRV);
     assert_eq!(found, ["0 100 80 one.default.svc.cluster.local."]);
 }
 
 #[tokio::test]
-async fn an_upstream_that_is_silent_is_waited_for_once() -> std::io::Result<()> {
+async fn unresponsive_upstream_is_tried_last() -> std::io::Result<()> {
     let silent = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     silent.set_nonblocking(true)?;
     let dns = Dns::new(zone(), Forwarder::new(vec![silent.local_addr()?, upstream().await]));

@@ -27,7 +27,7 @@ pub(crate) struct Zone {
 
 /// The result of a zone lookup.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Found {
+pub(crate) enum Lookup {
     /// The answer records and the additional records.
     Records(Vec<Record>, Vec<Record>),
     /// A CNAME record and its target, which may be outside the zone.
@@ -87,132 +87,132 @@ impl Zone {
     }
 
     /// Looks up a name case-insensitively. The returned records preserve the case of the query.
-    pub(crate) fn look_up(&self, asked: &Name, kind: RecordType) -> Found {
-        let name = asked.to_lowercase();
+    pub(crate) fn look_up(&self, qname: &Name, kind: RecordType) -> Lookup {
+        let name = qname.to_lowercase();
         if let Ok(address) = name.parse_arpa_name() {
-            return self.look_up_address(asked, address.addr(), kind);
+            return self.look_up_address(qname, address.addr(), kind);
         }
         if !self.domain.zone_of(&name) {
-            return Found::Outside;
+            return Lookup::Outside;
         }
         let depth = usize::from(name.num_labels() - self.domain.num_labels());
         let labels: Vec<String> =
             name.iter().take(depth).map(|label| String::from_utf8_lossy(label).into_owned()).collect();
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-        self.look_up_below(asked, &labels, kind)
+        self.look_up_below(qname, &labels, kind)
     }
 
-    fn look_up_below(&self, asked: &Name, labels: &[&str], kind: RecordType) -> Found {
-        let addresses = |addresses: &[Ipv4Addr]| self.addresses(asked, addresses, kind);
+    fn look_up_below(&self, qname: &Name, labels: &[&str], kind: RecordType) -> Lookup {
+        let addresses = |addresses: &[Ipv4Addr]| self.addresses(qname, addresses, kind);
         match *labels {
             [] => match kind {
-                RecordType::SOA => Found::Records(vec![self.start_of_authority()], Vec::new()),
+                RecordType::SOA => Lookup::Records(vec![self.start_of_authority()], Vec::new()),
                 RecordType::NS => {
                     let server = NS(self.below(&["ns", "dns"]));
-                    Found::Records(vec![record(asked, RData::NS(server))], Vec::new())
+                    Lookup::Records(vec![record(qname, RData::NS(server))], Vec::new())
                 }
-                _ => Found::Empty,
+                _ => Lookup::Empty,
             },
             ["dns-version"] => match kind {
                 RecordType::TXT => {
                     let version = TXT::new(vec!["1.1.0".to_owned()]);
-                    Found::Records(vec![record(asked, RData::TXT(version))], Vec::new())
+                    Lookup::Records(vec![record(qname, RData::TXT(version))], Vec::new())
                 }
-                _ => Found::Empty,
+                _ => Lookup::Empty,
             },
             ["ns", "dns"] => addresses(&[self.cluster_dns]),
-            ["svc" | "pod" | "dns"] => Found::Empty,
+            ["svc" | "pod" | "dns"] => Lookup::Empty,
             [pod, _namespace, "pod"] => match pod.replace('-', ".").parse() {
                 Ok(address) if !pod.contains('.') => addresses(&[address]),
-                _ => Found::Missing,
+                _ => Lookup::Missing,
             },
-            [_namespace, "pod"] => Found::Empty,
-            _ if !self.complete => Found::Unknown,
+            [_namespace, "pod"] => Lookup::Empty,
+            _ if !self.complete => Lookup::Unknown,
             [namespace, "svc"] => {
                 let first = ObjectKey::new(namespace, "");
                 let next = self.services.range(first..).next();
                 if next.is_some_and(|(key, _)| key.namespace == namespace) {
-                    Found::Empty
+                    Lookup::Empty
                 } else {
-                    Found::Missing
+                    Lookup::Missing
                 }
             }
             [ref below @ .., service, namespace, "svc"] => {
                 let key = ObjectKey::new(namespace, service);
                 match self.services.get(&key) {
-                    Some(records) => self.look_up_service(asked, &key, records, below, kind),
-                    None => Found::Missing,
+                    Some(records) => self.look_up_service(qname, &key, records, below, kind),
+                    None => Lookup::Missing,
                 }
             }
-            _ => Found::Missing,
+            _ => Lookup::Missing,
         }
     }
 
     fn look_up_service(
         &self,
-        asked: &Name,
+        qname: &Name,
         key: &ObjectKey,
         records: &ServiceRecords,
         below: &[&str],
         kind: RecordType,
-    ) -> Found {
+    ) -> Lookup {
         match (below, &records.own) {
             ([], Own::Alias(target)) => match Name::from_utf8(target) {
                 Ok(mut target) => {
                     target.set_fqdn(true);
-                    Found::Alias(Box::new(record(asked, RData::CNAME(CNAME(target.clone())))), target)
+                    Lookup::Alias(Box::new(record(qname, RData::CNAME(CNAME(target.clone())))), target)
                 }
-                Err(_) => Found::Empty,
+                Err(_) => Lookup::Empty,
             },
             ([], Own::Addresses(all)) if kind == RecordType::SRV && !all.is_empty() => {
-                self.services_at(asked, key, records, |_| true)
+                self.services_at(qname, key, records, |_| true)
             }
-            ([], Own::Addresses(all)) => self.addresses(asked, all, kind),
+            ([], Own::Addresses(all)) => self.addresses(qname, all, kind),
             ([port, protocol], _) if port.starts_with('_') && protocol.starts_with('_') => {
                 let wanted = (port[1..].to_owned(), protocol[1..].to_owned());
                 match (records.ports.contains_key(&wanted), kind) {
-                    (false, _) => Found::Missing,
-                    (true, RecordType::SRV) => self.services_at(asked, key, records, |at| *at == wanted),
-                    (true, _) => Found::Empty,
+                    (false, _) => Lookup::Missing,
+                    (true, RecordType::SRV) => self.services_at(qname, key, records, |at| *at == wanted),
+                    (true, _) => Lookup::Empty,
                 }
             }
             ([host], _) => match records.hosts.get(*host) {
-                Some(all) => self.addresses(asked, all, kind),
+                Some(all) => self.addresses(qname, all, kind),
                 None if host.starts_with('_') && records.ports.keys().any(|(_, p)| p == &host[1..]) => {
-                    Found::Empty
+                    Lookup::Empty
                 }
-                None => Found::Missing,
+                None => Lookup::Missing,
             },
-            _ => Found::Missing,
+            _ => Lookup::Missing,
         }
     }
 
-    fn addresses(&self, asked: &Name, all: &[Ipv4Addr], kind: RecordType) -> Found {
+    fn addresses(&self, qname: &Name, all: &[Ipv4Addr], kind: RecordType) -> Lookup {
         match kind {
-            _ if all.is_empty() => Found::Missing,
+            _ if all.is_empty() => Lookup::Missing,
             RecordType::A | RecordType::ANY => {
-                let records = all.iter().map(|address| record(asked, RData::A(A(*address))));
-                Found::Records(records.collect(), Vec::new())
+                let records = all.iter().map(|address| record(qname, RData::A(A(*address))));
+                Lookup::Records(records.collect(), Vec::new())
             }
-            _ => Found::Empty,
+            _ => Lookup::Empty,
         }
     }
 
     fn services_at(
         &self,
-        asked: &Name,
+        qname: &Name,
         key: &ObjectKey,
         records: &ServiceRecords,
         wanted: impl Fn(&(String, String)) -> bool,
-    ) -> Found {
+    ) -> Lookup {
         let targets: Vec<&PortTarget> =
             records.ports.iter().filter(|(at, _)| wanted(at)).flat_map(|(_, targets)| targets).collect();
         if targets.is_empty() {
-            return Found::Empty;
+            return Lookup::Empty;
         }
         let share = SRV_WEIGHT_TOTAL / u16::try_from(targets.len()).unwrap_or(u16::MAX);
         let mut answers = Vec::new();
-        let mut spared: Vec<Record> = Vec::new();
+        let mut additionals: Vec<Record> = Vec::new();
         for (host, port) in targets {
             let target = self.name_of(key, host.as_deref());
             let addresses = match (host, &records.own) {
@@ -222,28 +222,28 @@ impl Zone {
             };
             for address in addresses {
                 let fresh = record(&target, RData::A(A(*address)));
-                if !spared.contains(&fresh) {
-                    spared.push(fresh);
+                if !additionals.contains(&fresh) {
+                    additionals.push(fresh);
                 }
             }
-            answers.push(record(asked, RData::SRV(SRV::new(SRV_PRIORITY, share.max(1), *port, target))));
+            answers.push(record(qname, RData::SRV(SRV::new(SRV_PRIORITY, share.max(1), *port, target))));
         }
-        Found::Records(answers, spared)
+        Lookup::Records(answers, additionals)
     }
 
     /// Handles a reverse lookup. Addresses that belong to no Service or endpoint are outside the zone.
-    fn look_up_address(&self, asked: &Name, address: IpAddr, kind: RecordType) -> Found {
-        let IpAddr::V4(address) = address else { return Found::Outside };
+    fn look_up_address(&self, qname: &Name, address: IpAddr, kind: RecordType) -> Lookup {
+        let IpAddr::V4(address) = address else { return Lookup::Outside };
         let Some(names) = self.reverse.get(&address) else {
-            return if self.complete { Found::Outside } else { Found::Unknown };
+            return if self.complete { Lookup::Outside } else { Lookup::Unknown };
         };
         if !matches!(kind, RecordType::PTR | RecordType::ANY) {
-            return Found::Empty;
+            return Lookup::Empty;
         }
         let answers = names
             .iter()
-            .map(|(key, host)| record(asked, RData::PTR(PTR(self.name_of(key, host.as_deref())))));
-        Found::Records(answers.collect(), Vec::new())
+            .map(|(key, host)| record(qname, RData::PTR(PTR(self.name_of(key, host.as_deref())))));
+        Lookup::Records(answers.collect(), Vec::new())
     }
 
     fn name_of(&self, key: &ObjectKey, host: Option<&str>) -> Name {

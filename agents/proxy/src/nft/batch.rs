@@ -5,7 +5,7 @@ use std::time::Duration;
 use nftnl::{Batch, Chain, ChainType, FinalizedBatch, Hook as At, MsgType, ProtoFamily, Rule, Table};
 
 use super::expressions;
-use super::raw::{Quiet, Set, SetSpec, c_string};
+use super::raw::{NoAck, Set, SetSpec, c_string};
 use crate::ruleset::{Action, Change, Element, Frontend, Hook, Map, Verdict};
 
 /// The name of the proxy's table.
@@ -22,7 +22,7 @@ const AFFINITY_CLIENTS_MAX: u32 = 65_535;
 pub(super) fn rebuild(table: &str, maps: &[Map], changes: &[Change]) -> FinalizedBatch {
     let mut writer = Writer::new(table);
     writer.drop_table();
-    writer.batch.add(&Quiet(&writer.table), MsgType::Add);
+    writer.batch.add(&NoAck(&writer.table), MsgType::Add);
     for map in maps {
         let spec = writer.map_spec(*map);
         let name = c_string(map.name());
@@ -60,8 +60,8 @@ impl Writer {
 
     /// Deletes the table, creating it first because deleting a missing table fails.
     fn drop_table(&mut self) {
-        self.batch.add(&Quiet(&self.table), MsgType::Add);
-        self.batch.add(&Quiet(&self.table), MsgType::Del);
+        self.batch.add(&NoAck(&self.table), MsgType::Add);
+        self.batch.add(&NoAck(&self.table), MsgType::Del);
     }
 
     fn next_id(&mut self) -> u32 {
@@ -152,15 +152,15 @@ impl Writer {
                     chain.set_hook(at, priority);
                     chain.set_policy(nftnl::Policy::Accept);
                 }
-                self.batch.add(&Quiet(&chain), MsgType::Add);
+                self.batch.add(&NoAck(&chain), MsgType::Add);
             }
             Change::DeleteChain(name) => {
                 let chain = Chain::new(c_string(name), &self.table);
-                self.batch.add(&Quiet(&chain), MsgType::Del);
+                self.batch.add(&NoAck(&chain), MsgType::Del);
             }
             Change::FlushChain(name) => {
                 let chain = Chain::new(c_string(name), &self.table);
-                self.batch.add(&Quiet(&Rule::new(&chain)), MsgType::Del);
+                self.batch.add(&NoAck(&Rule::new(&chain)), MsgType::Del);
             }
             Change::AddRule(chain, rule) => {
                 let set_id = match &rule.action {
@@ -170,7 +170,7 @@ impl Writer {
                 let chain = Chain::new(c_string(chain), &self.table);
                 let mut message = Rule::new(&chain);
                 expressions::write(rule, set_id, &mut message);
-                self.batch.add(&Quiet(&message), MsgType::Add);
+                self.batch.add(&NoAck(&message), MsgType::Add);
             }
             // Handled in groups by `all`.
             Change::AddElement(..) | Change::DeleteElement(_) => {}

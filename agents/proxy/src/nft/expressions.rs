@@ -28,7 +28,7 @@ const DESTINATION_OFFSET: u32 = 16;
 const PORT_OFFSET: u32 = 2;
 
 const STATE_NEW: u32 = 8;
-const STATUS_DESTINATION_REWRITTEN: u32 = 1 << 5;
+const STATUS_DST_NAT: u32 = 1 << 5;
 const PORT_UNREACHABLE: u8 = 3;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: randomizes source ports, which makes SNAT port collisions unlikely.
 const FULLY_RANDOM: u32 = 1 << 4;
@@ -56,11 +56,11 @@ fn write_match(condition: &Match, to: &mut Message<'_>) {
             load_connection(libc::NFT_CT_STATE, to);
             any_bit(STATE_NEW, to);
         }
-        Match::Rewritten => {
+        Match::Dnatted => {
             load_connection(libc::NFT_CT_STATUS, to);
-            any_bit(STATUS_DESTINATION_REWRITTEN, to);
+            any_bit(STATUS_DST_NAT, to);
         }
-        Match::RememberedIn(set) => {
+        Match::InAffinitySet(set) => {
             load_header(libc::NFT_PAYLOAD_NETWORK_HEADER, SOURCE_OFFSET, 4, FIRST, to);
             let set = c_string(set);
             to.add_expr(&Raw {
@@ -95,7 +95,7 @@ fn write_action(action: &Action, random_map: u32, to: &mut Message<'_>) {
                 attributes: vec![(number(sys::NFTNL_EXPR_MASQ_FLAGS), Value::Number(FULLY_RANDOM))],
             });
         }
-        Action::Rewrite(address, port) => rewrite(*address, *port, to),
+        Action::Dnat(address, port) => dnat(*address, *port, to),
         Action::Dispatch(map) => dispatch(*map, to),
         Action::Random(chains) => {
             let modulus = u32::try_from(chains.len()).unwrap_or(u32::MAX);
@@ -109,7 +109,7 @@ fn write_action(action: &Action, random_map: u32, to: &mut Message<'_>) {
             });
             look_up(ANONYMOUS_MAP, random_map, to);
         }
-        Action::Remember(set) => {
+        Action::UpdateAffinitySet(set) => {
             load_header(libc::NFT_PAYLOAD_NETWORK_HEADER, SOURCE_OFFSET, 4, FIRST, to);
             let set = c_string(set);
             to.add_expr(&Raw {
@@ -224,7 +224,7 @@ fn verdict(code: i32, chain: Option<&str>, to: &mut Message<'_>) {
     to.add_expr(&Raw { name: c"immediate", attributes });
 }
 
-fn rewrite(address: Ipv4Addr, port: u16, to: &mut Message<'_>) {
+fn dnat(address: Ipv4Addr, port: u16, to: &mut Message<'_>) {
     let parts: [(u32, &[u8]); 2] = [(FIRST, &address.octets()), (SECOND, &port.to_be_bytes())];
     for (register, bytes) in parts {
         to.add_expr(&Raw {

@@ -17,10 +17,10 @@ const OUT_OF_MEMORY: &str = "invariant: libnftnl allocates small objects";
 
 /// A message with `NLM_F_ACK` cleared. The acknowledgments of a large batch would overflow the receive buffer
 /// and could hide an error.
-pub(super) struct Quiet<'a, T>(pub(super) &'a T);
+pub(super) struct NoAck<'a, T>(pub(super) &'a T);
 
 // SAFETY: the inner message respects the trait's size limit, and only a header flag is changed.
-unsafe impl<T: NlMsg> NlMsg for Quiet<'_, T> {
+unsafe impl<T: NlMsg> NlMsg for NoAck<'_, T> {
     unsafe fn write(&self, buffer: *mut c_void, sequence: u32, kind: MsgType) {
         // SAFETY: the caller guarantees that `buffer` is valid.
         unsafe { self.0.write(buffer, sequence, kind) };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use client::in_process;
@@ -10,6 +10,7 @@ use client::kube::{Client, client::Body};
 use futures::stream::{self, BoxStream, StreamExt};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -50,16 +51,16 @@ impl FakeApi {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let api = api.clone();
-            async move { Ok::<_, Infallible>(api.answer(&request)) }
+            async move { Ok::<_, Infallible>(api.respond(&request)) }
         });
         in_process::client(service, None)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, State> {
+        self.state.lock()
     }
 
-    fn answer(&self, request: &Request<Body>) -> Response<UnsyncBoxBody<Bytes, Infallible>> {
+    fn respond(&self, request: &Request<Body>) -> Response<UnsyncBoxBody<Bytes, Infallible>> {
         let path = request.uri().path().to_owned();
         let query = request.uri().query().unwrap_or_default();
         let parameter = |name: &str| {
@@ -88,7 +89,7 @@ impl FakeApi {
             async move {
                 let reached = *revision.wait_for(|reached| *reached > at).await.ok()?;
                 let lines: String = {
-                    let state = state.lock().unwrap_or_else(PoisonError::into_inner);
+                    let state = state.lock();
                     let fresh = state.events[at..reached].iter().filter(|(of, _)| *of == path);
                     fresh.map(|(_, event)| format!("{event}\n")).collect()
                 };

@@ -24,14 +24,6 @@ pub(crate) const NODE_1: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
 pub(crate) const NODE_2: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 12);
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
-pub(crate) fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: network namespaces need root");
-    }
-    root
-}
-
 /// Returns the proxy configuration of node1.
 pub(crate) fn config(upstream_dns: Vec<SocketAddr>) -> Outcome<ProxyConfig> {
     Ok(ProxyConfig {
@@ -48,17 +40,17 @@ pub(crate) fn config(upstream_dns: Vec<SocketAddr>) -> Outcome<ProxyConfig> {
 
 /// The host (10.77.0.1), node1 (pods a and b) and node2 (pod c). The namespaces are deleted on drop.
 pub(crate) struct Cluster {
-    folder: PathBuf,
+    dir: PathBuf,
     namespaces: Vec<Namespace>,
     proxies: Vec<(CancellationToken, JoinHandle<Result<(), ProxyError>>)>,
 }
 
 impl Cluster {
     pub(crate) async fn new(name: &str) -> Outcome<Cluster> {
-        let folder = std::env::temp_dir().join(format!("xebec-proxy-{name}-{}", std::process::id()));
-        let mut cluster = Cluster { folder, namespaces: Vec::new(), proxies: Vec::new() };
+        let dir = std::env::temp_dir().join(format!("xebec-proxy-{name}-{}", std::process::id()));
+        let mut cluster = Cluster { dir, namespaces: Vec::new(), proxies: Vec::new() };
         for name in ["host", "node1", "node2", "a", "b", "c"] {
-            let made = Namespace::create(&cluster.folder, name)?;
+            let made = Namespace::create(&cluster.dir, name)?;
             cluster.namespaces.push(made);
             Links::open(Some(cluster.ns(name)))?.up("lo").await?;
         }
@@ -205,32 +197,32 @@ impl Cluster {
     }
 
     /// Connects from namespace `from` and returns the server's reply.
-    pub(crate) async fn ask(&self, from: &str, to: SocketAddr) -> io::Result<String> {
+    pub(crate) async fn request(&self, from: &str, to: SocketAddr) -> io::Result<String> {
         let exchange = async {
             let mut stream = self.ns(from).connect(to).await?;
-            let mut said = String::new();
-            stream.read_to_string(&mut said).await?;
-            Ok::<String, io::Error>(said)
+            let mut reply = String::new();
+            stream.read_to_string(&mut reply).await?;
+            Ok::<String, io::Error>(reply)
         };
         tokio::time::timeout(Duration::from_secs(3), exchange).await?
     }
 
     /// Like `request`, but retries to tolerate host stalls.
-    pub(crate) async fn answer(&self, from: &str, to: SocketAddr) -> io::Result<String> {
+    pub(crate) async fn request_with_retry(&self, from: &str, to: SocketAddr) -> io::Result<String> {
         for _ in 0..10 {
-            if let Ok(said) = self.ask(from, to).await {
-                return Ok(said);
+            if let Ok(reply) = self.request(from, to).await {
+                return Ok(reply);
             }
         }
-        self.ask(from, to).await
+        self.request(from, to).await
     }
 
     /// Polls until the reply is `wanted`, since changes reach the kernel asynchronously.
     pub(crate) async fn expect(&self, from: &str, to: SocketAddr, wanted: &str) -> Outcome {
         let mut last = String::new();
         for _ in 0..100 {
-            last = match self.ask(from, to).await {
-                Ok(said) => said,
+            last = match self.request(from, to).await {
+                Ok(reply) => reply,
                 Err(error) => format!("{:?}", error.kind()),
             };
             if last == wanted {
@@ -258,6 +250,6 @@ impl Drop for Cluster {
         for namespace in &self.namespaces {
             let _ = namespace.delete();
         }
-        let _ = std::fs::remove_dir(&self.folder);
+        let _ = std::fs::remove_dir(&self.dir);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Kubectl, Scenario, binary, eventually};
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use serde_json::{Value, json};
 
 use crate::fixtures::{create_namespace, pod, shared, wait_for_value};
@@ -412,7 +412,7 @@ fn security_context_is_applied() -> Result<()> {
     let seen = logs("open", "mounts")?;
     let own = |kind: &str| std::fs::read_link(format!("/proc/self/ns/{kind}"));
     let node = kubectl.ok(&["get", "pod", "open", "-o", "jsonpath={.spec.nodeName}"])?;
-    let network = std::fs::metadata(Path::new(DEFAULT_FOLDER).join(cluster.netns(&node)?))?.ino();
+    let network = std::fs::metadata(Path::new(DEFAULT_DIR).join(cluster.netns(&node)?))?.ino();
     let own = format!("{}\n{}\nnet:[{network}]\nmounts\n", own("pid")?.display(), own("ipc")?.display());
     ensure!(seen == own, "{seen} instead of {own}");
     let seen = logs("whole", "\n")?;

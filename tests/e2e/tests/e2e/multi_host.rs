@@ -14,7 +14,7 @@ use e2e::host::{Bridge, ChildGuard, Host, simulate_power_loss};
 use e2e::leaks::ctr;
 use e2e::registry::Registry;
 use e2e::{Kubectl, Scenario, eventually};
-use network::namespace::DEFAULT_FOLDER;
+use network::namespace::DEFAULT_DIR;
 use serde_json::{Value, json};
 
 use crate::fixtures::pod;
@@ -74,7 +74,7 @@ impl Worker<'_> {
         let script =
             format!("echo worker-1 >/proc/sys/kernel/hostname && exec {} {more_flags}", self.line.trim());
         let path = std::env::var("PATH").unwrap_or_default();
-        let netns = Path::new(DEFAULT_FOLDER).join(self.host.netns());
+        let netns = Path::new(DEFAULT_DIR).join(self.host.netns());
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", netns.display())).args(["unshare", "--uts", "sh", "-c", &script]);
         command.env("PATH", format!("{}:{path}", self.path.display()));

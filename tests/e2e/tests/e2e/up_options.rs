@@ -30,7 +30,7 @@ fn custom_cidrs_and_domain() -> Result<()> {
     // The benchmarking range of RFC 2544, which no real network uses.
     let (services, pods) = ("198.18.0.0/16", "198.19.0.0/16");
     for (wrong, output) in [
-        (["--service-cidr", "nonsense", "--pod-cidr", pods], "is no IPv4 range"),
+        (["--service-cidr", "nonsense", "--pod-cidr", pods], "invalid IPv4 CIDR"),
         (["--service-cidr", services, "--pod-cidr", services], "overlap"),
     ] {
         let rejected = xebec(&[&["up", "--dir", &path], &small[..], &wrong[..]].concat())?.rejected()?;

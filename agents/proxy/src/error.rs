@@ -1,0 +1,31 @@
+//! The proxy's error type.
+
+use std::io;
+use std::net::Ipv4Addr;
+
+use crate::nft::NftError;
+
+/// An error from starting or tearing down the proxy.
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyError {
+    /// An nftables operation failed.
+    #[error("failed to use nftables")]
+    Nft(#[from] NftError),
+    /// The DNS address could not be assigned to the loopback interface.
+    #[error("failed to assign the node-local DNS address")]
+    Link(#[from] network::LinkError),
+    /// The DNS address could not be removed from the loopback interface.
+    #[error("failed to remove the node-local DNS address")]
+    Address(#[source] io::Error),
+    /// The DNS port could not be bound.
+    #[error("failed to listen on {address}:53: check whether another DNS server listens on all addresses")]
+    Dns {
+        /// The listen address.
+        address: Ipv4Addr,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The cluster domain is not a valid DNS name.
+    #[error("cluster domain {0:?} is not a valid DNS name")]
+    Domain(String),
+}
