@@ -27,6 +27,8 @@ pub mod node_fit;
 pub mod node_selector;
 pub mod pod_resources;
 pub mod quantity;
+pub mod quota;
+mod resource_views;
 pub mod tls;
 pub mod transport;
 pub mod volume_claims;

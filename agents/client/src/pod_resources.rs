@@ -1,137 +1,97 @@
-//! What a Pod asks for in all, and what it may use.
+//! Requests, limits and the QoS class of typed pods, as integers for the scheduler and the kubelet. The rules
+//! are in [`resources::pod`] and [`resources::qos`].
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use resources::list::Amount;
+use resources::view::RequirementsView;
+use resources::{QosClass, ResourceList};
+pub use resources::Section;
 
-use crate::quantity;
+use crate::resource_views::{TypedPodSpec, TypedRequirements, resource_list};
 
-/// Amounts by resource: CPU in thousandths of a core, the rest in units.
+/// Amounts by resource name: CPU in millicores, everything else in whole units.
 pub type Resources = BTreeMap<String, i64>;
 
-/// Which amounts of a container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Section {
-    /// What it is promised.
-    Requests,
-    /// What it may not exceed.
-    Limits,
+/// Converts exact quantities to integers. An amount that overflows saturates, so it fits on no node.
+pub(crate) fn to_integers(list: ResourceList) -> Resources {
+    list.into_iter()
+        .map(|(name, quantity)| {
+            let is_cpu = matches!(name.as_str(), "cpu" | "requests.cpu" | "limits.cpu");
+            (name, if is_cpu { quantity.millis() } else { quantity.value() })
+        })
+        .collect()
 }
 
-/// The amounts of one container.
-pub fn container_amounts(container: &Container, which: Section) -> Resources {
-    chosen(container.resources.as_ref(), which)
-}
-
-/// What a Pod says for itself as a whole, over the heads of its containers.
-pub fn pod_level_amounts(spec: &PodSpec, which: Section) -> Resources {
-    let mut own = chosen(spec.resources.as_ref(), which);
-    own.retain(|name, _| matches!(name.as_str(), "cpu" | "memory") || name.starts_with("hugepages-"));
-    own
-}
-
-fn chosen(resources: Option<&ResourceRequirements>, which: Section) -> Resources {
-    let chosen = resources.and_then(|resources| match which {
-        Section::Requests => resources.requests.as_ref(),
-        Section::Limits => resources.limits.as_ref(),
-    });
-    chosen.map(amounts).unwrap_or_default()
-}
-
-/// Quantities as numbers.
+/// Converts a map of quantities to integers.
 pub fn amounts(quantities: &BTreeMap<String, Quantity>) -> Resources {
-    let amount = |name: &str, quantity| match name {
-        "cpu" | "requests.cpu" | "limits.cpu" => quantity::milli(quantity),
-        _ => quantity::units(quantity),
-    };
-    // The API server has validated quantities; one too large to count fits nowhere.
-    quantities.iter().map(|(name, q)| (name.clone(), amount(name, q).unwrap_or(i64::MAX))).collect()
+    to_integers(resource_list(Some(quantities)))
 }
 
-/// Adds amounts up.
-pub fn add(total: &mut Resources, more: &Resources) {
-    for (name, amount) in more {
+/// Returns the requests or limits of one container.
+pub fn container_amounts(container: &Container, section: Section) -> Resources {
+    to_integers(TypedRequirements(container.resources.as_ref()).list(section))
+}
+
+/// Returns the pod-level requests or limits.
+pub fn pod_level_amounts(spec: &PodSpec, section: Section) -> Resources {
+    to_integers(resources::pod::pod_level(&TypedPodSpec(spec), section))
+}
+
+/// Adds `other` to `total`.
+pub fn add(total: &mut Resources, other: &Resources) {
+    for (name, amount) in other {
         let entry = total.entry(name.clone()).or_insert(0);
         *entry = entry.saturating_add(*amount);
     }
 }
 
-/// Takes off what was added. A resource of which nothing is left is no longer in the total.
-pub fn subtract(total: &mut Resources, less: &Resources) {
-    for (name, amount) in less {
+/// Subtracts `other` from `total` and removes the resources that reach zero.
+pub fn subtract(total: &mut Resources, other: &Resources) {
+    for (name, amount) in other {
         let entry = total.entry(name.clone()).or_insert(0);
         *entry = entry.saturating_sub(*amount);
     }
     total.retain(|_, amount| *amount != 0);
 }
 
-fn max(total: &mut Resources, other: &Resources) {
-    for (name, amount) in other {
-        let entry = total.entry(name.clone()).or_insert(0);
-        *entry = (*entry).max(*amount);
-    }
+/// Returns the name of the pod's QoS class: `Guaranteed`, `Burstable` or `BestEffort`.
+pub fn qos_class(spec: &PodSpec) -> &'static str {
+    QosClass::of(&TypedPodSpec(spec)).as_str()
 }
 
-/// The amounts of a Pod: its containers and sidecars together, or its largest init container if that
-/// is more, or what it says for itself; and its overhead. As upstream's `PodRequests` and `PodLimits`.
-///
-/// Example: containers of 100m and 200m and an init container of 500m ask for 500m.
-pub fn total(pod: &Pod, which: Section) -> Resources {
+/// Returns the [`resources::pod::peak`] of `amount` over the pod's containers, or `None` if `amount` is `None`
+/// for any of them.
+pub fn peak(spec: &PodSpec, amount: impl Fn(&Container) -> Option<i128>) -> Option<i128> {
+    let is_complete = Cell::new(true);
+    let peak = resources::pod::peak(&TypedPodSpec(spec), |container| {
+        amount(container.source).unwrap_or_else(|| {
+            is_complete.set(false);
+            0
+        })
+    });
+    is_complete.get().then_some(peak)
+}
+
+/// Returns the pod's total requests or limits; see [`resources::pod::total`].
+pub fn total(pod: &Pod, section: Section) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::new() };
-    total_of(spec, which, pod_level_amounts(spec, which), |container| container_amounts(container, which))
+    to_integers(resources::pod::total(&TypedPodSpec(spec), section))
 }
 
-/// The total of a Pod that says `own` for itself, and whose containers count as `of` says.
-fn total_of(
-    spec: &PodSpec,
-    which: Section,
-    own: Resources,
-    of: impl Fn(&Container) -> Resources,
-) -> Resources {
-    let mut total = Resources::new();
-    for container in &spec.containers {
-        add(&mut total, &of(container));
-    }
-    let mut sidecars = Resources::new();
-    let mut init_peak = Resources::new();
-    for container in spec.init_containers.iter().flatten() {
-        let own = of(container);
-        if container.restart_policy.as_deref() == Some("Always") {
-            add(&mut sidecars, &own);
-            add(&mut total, &own);
-            max(&mut init_peak, &sidecars);
-        } else {
-            let mut at_once = sidecars.clone();
-            add(&mut at_once, &own);
-            max(&mut init_peak, &at_once);
-        }
-    }
-    max(&mut total, &init_peak);
-    total.extend(own);
-    if let Some(overhead) = &spec.overhead {
-        match which {
-            Section::Requests => add(&mut total, &amounts(overhead)),
-            // Where nothing is limited, the overhead does not limit it either.
-            Section::Limits => {
-                let mut limited = amounts(overhead);
-                limited.retain(|name, _| total.contains_key(name));
-                add(&mut total, &limited);
-            }
-        }
-    }
-    total
-}
-
-/// What a Pod asks for, and its place on a node (`pods`).
+/// Returns the pod's total requests, plus one of the node's `pods`.
 pub fn requests(pod: &Pod) -> Resources {
     let mut total = total(pod, Section::Requests);
     total.insert("pods".to_owned(), 1);
     total
 }
 
-/// What a Pod takes of the node that it is on. While its resources change, that is the most of what it asks for,
-/// what the node has allocated to it and what its containers have; what the node can never give does not count.
+/// Returns the resources that a pod occupies on its node. During an in-place resize (KEP-1287) this is the
+/// maximum of the desired, allocated and actual requests. The desired requests are ignored if the resize is
+/// infeasible.
 pub fn effective_requests(pod: &Pod) -> Resources {
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return requests(pod) };
     let conditions = status.conditions.iter().flatten();
@@ -141,29 +101,29 @@ pub fn effective_requests(pod: &Pod) -> Resources {
         return requests(pod);
     }
     let is_infeasible = reasons.contains(&Some("Infeasible"));
-    let most = |asked: Resources, actual: Option<&ResourceRequirements>, allocated: Option<Resources>| {
+    let effective = |desired: ResourceList, actual: Option<&ResourceRequirements>, allocated| {
         if actual.is_none() {
-            return asked;
+            return desired;
         }
-        let mut most = if is_infeasible { Resources::new() } else { asked };
-        max(&mut most, &chosen(actual, Section::Requests));
-        max(&mut most, &allocated.unwrap_or_default());
-        most
+        let mut effective = if is_infeasible { ResourceList::new() } else { desired };
+        effective.raise_to(&TypedRequirements(actual).list(Section::Requests));
+        effective.raise_to(&resource_list(allocated));
+        effective
     };
-    let own = match pod_level_amounts(spec, Section::Requests) {
-        own if own.is_empty() => own,
-        own => most(own, status.resources.as_ref(), status.allocated_resources.as_ref().map(amounts)),
-    };
-    let mut total = total_of(spec, Section::Requests, own, |container| {
-        let asked = container_amounts(container, Section::Requests);
-        let mut told = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-        match told.find(|told| told.name == container.name) {
-            Some(told) => {
-                most(asked, told.resources.as_ref(), told.allocated_resources.as_ref().map(amounts))
-            }
-            None => asked,
+    let spec = TypedPodSpec(spec);
+    let mut pod_level = resources::pod::pod_level(&spec, Section::Requests);
+    if !pod_level.is_empty() {
+        pod_level = effective(pod_level, status.resources.as_ref(), status.allocated_resources.as_ref());
+    }
+    let containers = resources::pod::peak(&spec, |container| {
+        let desired = container.resources.list(Section::Requests);
+        let mut statuses = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+        match statuses.find(|status| status.name == container.name) {
+            Some(status) => effective(desired, status.resources.as_ref(), status.allocated_resources.as_ref()),
+            None => desired,
         }
     });
+    let mut total = to_integers(resources::pod::with_pod_level(&spec, Section::Requests, containers, pod_level));
     total.insert("pods".to_owned(), 1);
     total
 }

@@ -19,6 +19,7 @@ use client::k8s_openapi::api::core::v1::{
 use client::k8s_openapi::api::{apps::v1 as apps, batch::v1 as batch, networking::v1 as networking};
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::pod_resources::{Resources, add};
+use client::quota::{claim_matches_scopes, claim_usage, has_scopes, object_count_usage, pod_matches_scopes, pod_usage, service_usage};
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
@@ -27,7 +28,7 @@ use crate::action::{Action, ActionError, Answer};
 use crate::pods::{is_ending, is_finished};
 use crate::reconcile::{Cached, Controller, Planned};
 use crate::workload::{Notes, Queue, keys_of};
-use measure::{claim_usage, is_in_scopes, pod_usage, service_usage, written};
+use measure::written;
 
 /// What nobody told of is found after this time.
 const RESYNC: Duration = Duration::from_secs(60);
@@ -261,24 +262,19 @@ pub fn plan(quota: &ResourceQuota, content: &Content, now: Timestamp) -> Option<
 
 fn usage(quota: &ResourceQuota, content: &Content, now: Timestamp) -> Resources {
     let spec = quota.spec.clone().unwrap_or_default();
-    let has_scopes = spec.scopes.as_ref().is_some_and(|scopes| !scopes.is_empty())
-        || spec.scope_selector.as_ref().is_some_and(|selector| selector.match_expressions.is_some());
     let mut total = Resources::new();
-    for pod in content.pods.iter().filter(|pod| is_in_scopes(&spec, pod)) {
+    for pod in content.pods.iter().filter(|pod| pod_matches_scopes(&spec, pod)) {
         add(&mut total, &pod_usage(pod, now));
     }
-    if has_scopes {
+    for claim in content.claims.iter().filter(|claim| claim_matches_scopes(&spec, claim)) {
+        add(&mut total, &claim_usage(claim));
+    }
+    if has_scopes(&spec) {
         return total;
     }
     content.services.iter().for_each(|service| add(&mut total, &service_usage(service)));
-    content.claims.iter().for_each(|claim| add(&mut total, &claim_usage(claim)));
-    for (name, count) in &content.counts {
-        total.insert(format!("count/{name}"), *count);
-        // These have been counted under their bare names since before there were others.
-        let old_names = ["configmaps", "secrets", "replicationcontrollers", "resourcequotas"];
-        if old_names.contains(&name.as_str()) {
-            total.insert(name.clone(), *count);
-        }
+    for (resource, count) in &content.counts {
+        total.extend(object_count_usage(resource, usize::try_from(*count).unwrap_or(0)));
     }
     total
 }

@@ -26,7 +26,7 @@ pub mod names;
 
 pub mod selector;
 
-pub mod quantity;
+pub use resources::quantity;
 
 pub mod int_or_string;
 

@@ -14,7 +14,7 @@ use client::k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use super::execute::Node;
 use super::identity;
-use super::resources::{PERIOD_MICROS, SHARES_MIN, amount, most_at_once, qos_class, quota, shares};
+use super::resources::{PERIOD_MICROS, SHARES_MIN, amount, peak, qos_class, quota, shares};
 use crate::node::Offered;
 
 const ROOT: &str = "/sys/fs/cgroup";
@@ -51,10 +51,10 @@ pub(crate) fn of_pod(spec: &PodSpec) -> Allowance {
     let of =
         |container: &Container, limits: bool, name: &str| amount(container.resources.as_ref(), limits, name);
     let request = |container: &Container| of(container, false, "cpu").or(of(container, true, "cpu"));
-    let of_containers = || most_at_once(spec, |container| Some(request(container).unwrap_or(0)));
+    let of_containers = || peak(spec, |container| Some(request(container).unwrap_or(0)));
     let cpu = own(false, "cpu").or_else(of_containers).unwrap_or(0);
     let limit =
-        |name: &str| own(true, name).or_else(|| most_at_once(spec, |container| of(container, true, name)));
+        |name: &str| own(true, name).or_else(|| peak(spec, |container| of(container, true, name)));
     let (cpu_limit, memory_limit) = (limit("cpu"), limit("memory"));
     Allowance {
         cpu_shares: shares(cpu),

@@ -1,6 +1,8 @@
 //! Quantities, quality of service, and what they mean for cgroups.
 
 use client::k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
+pub(crate) use client::pod_resources::{peak, qos_class};
+use client::quantity;
 use k8s_cri::v1 as cri;
 
 use super::plan::is_sidecar;
@@ -9,66 +11,19 @@ pub(crate) const PERIOD_MICROS: i64 = 100_000;
 pub(crate) const SHARES_MIN: i64 = 2;
 const SHARES_MAX: i64 = 262_144;
 
-/// The value of a quantity such as `250m`, `1Gi`, `2e3`, in thousandths. `None` if it is none.
-pub(crate) fn milli_value(quantity: &str) -> Option<i128> {
-    let text = quantity.trim();
-    let digits_end =
-        text.find(|c: char| !(c.is_ascii_digit() || matches!(c, '.' | '+' | '-'))).unwrap_or(text.len());
-    let (number, suffix) = text.split_at(digits_end);
-    let (factor, divisor): (i128, i128) = match suffix {
-        "" => (1000, 1),
-        "n" => (1, 1_000_000),
-        "u" => (1, 1000),
-        "m" => (1, 1),
-        "k" => (1_000_000, 1),
-        "M" => (1_000_000_000, 1),
-        "G" => (1_000_000_000_000, 1),
-        "T" => (1_000_000_000_000_000, 1),
-        "P" => (1_000_000_000_000_000_000, 1),
-        "E" => (1_000_000_000_000_000_000_000, 1),
-        "Ki" => (1000 << 10, 1),
-        "Mi" => (1000 << 20, 1),
-        "Gi" => (1000 << 30, 1),
-        "Ti" => (1000 << 40, 1),
-        "Pi" => (1000 << 50, 1),
-        "Ei" => (1000 << 60, 1),
-        exponent => {
-            let power: i32 = exponent.strip_prefix(['e', 'E'])?.parse().ok()?;
-            match u32::try_from(power) {
-                Ok(power) => (1000 * 10i128.checked_pow(power)?, 1),
-                Err(_) => (1000, 10i128.checked_pow(power.unsigned_abs())?),
-            }
-        }
-    };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let negative = whole.starts_with('-');
-    let mantissa: i128 = format!("{whole}{fraction}").parse().ok()?;
-    let scale = 10i128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let product = mantissa.checked_mul(factor)?;
-    let divisor = divisor.checked_mul(scale)?;
-    // As upstream, what cannot be shown exactly is rounded away from zero.
-    let rounded = product / divisor
-        + if product % divisor == 0 {
-            0
-        } else if negative {
-            -1
-        } else {
-            1
-        };
-    Some(rounded)
+/// Parses a quantity such as `250m` or `1Gi` into milli-units, rounded up.
+pub(crate) fn milli_value(text: &str) -> Option<i128> {
+    quantity::parse(text).map(|quantity| quantity.millis().into())
 }
 
-/// The value of a quantity, rounded up.
-pub(crate) fn value(quantity: &str) -> Option<i128> {
-    milli_value(quantity).map(|milli| milli / 1000 + i128::from(milli % 1000 > 0))
+/// Parses a quantity into whole units, rounded up.
+pub(crate) fn value(text: &str) -> Option<i128> {
+    quantity::parse(text).map(|quantity| quantity.value().into())
 }
 
-/// Bytes as quantities show them: in the largest unit that needs no fraction.
+/// Formats a byte count as a binary quantity, such as `50Mi`.
 pub(crate) fn binary(bytes: u64) -> String {
-    let units = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-    let step = if bytes == 0 { 0 } else { (bytes.trailing_zeros() / 10) as usize };
-    let step = step.min(units.len() - 1);
-    format!("{}{}", bytes >> (10 * step), units[step])
+    quantity::format_bytes(i64::try_from(bytes).unwrap_or(i64::MAX))
 }
 
 /// Whether a pod may not use as much of the node's disk as it likes.
@@ -79,60 +34,12 @@ pub(crate) fn wants_storage_limit(pod: &Pod) -> bool {
         .any(|limits| limits.contains_key("ephemeral-storage"))
 }
 
-/// `Guaranteed`, `Burstable` or `BestEffort`: by what the pod says for itself, or else by what all its
-/// containers say.
-pub(crate) fn qos_class(spec: &PodSpec) -> &'static str {
-    let set = |resources: &ResourceRequirements, limits: bool, name: &str| -> Option<i128> {
-        amount(Some(resources), limits, name).filter(|value| *value > 0)
-    };
-    let compute = ["cpu", "memory"];
-    let says = |resources: &&ResourceRequirements| {
-        compute
-            .iter()
-            .any(|name| set(resources, false, name).is_some() || set(resources, true, name).is_some())
-    };
-    let nothing = ResourceRequirements::default();
-    let all: Vec<&ResourceRequirements> = match spec.resources.as_ref().filter(says) {
-        Some(own) => vec![own],
-        None => {
-            let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-            containers.map(|container| container.resources.as_ref().unwrap_or(&nothing)).collect()
-        }
-    };
-    if !all.iter().any(says) {
-        return "BestEffort";
-    }
-    let guaranteed = all.iter().all(|resources| {
-        compute.iter().all(|name| {
-            let limit = set(resources, true, name);
-            limit.is_some() && set(resources, false, name).is_none_or(|request| Some(request) == limit)
-        })
-    });
-    if guaranteed { "Guaranteed" } else { "Burstable" }
-}
-
 /// An amount that is asked for, or the limit: of CPU in thousandths of a core, of the rest in units.
 pub(crate) fn amount(resources: Option<&ResourceRequirements>, limits: bool, name: &str) -> Option<i128> {
     let resources = resources?;
     let list = if limits { resources.limits.as_ref() } else { resources.requests.as_ref() }?;
     let text = &list.get(name)?.0;
     if name == "cpu" { milli_value(text) } else { value(text) }
-}
-
-/// The most that a pod's containers have at the same time: the main ones with the sidecars, or an init
-/// container with the sidecars before it. `None` if one of them says nothing.
-pub(super) fn most_at_once(spec: &PodSpec, amount: impl Fn(&Container) -> Option<i128>) -> Option<i128> {
-    let mut sidecars = 0;
-    let mut most = 0;
-    for init in spec.init_containers.iter().flatten() {
-        let own = amount(init)?;
-        if is_sidecar(init) {
-            sidecars += own;
-        }
-        most = most.max(sidecars + if is_sidecar(init) { 0 } else { own });
-    }
-    let main: Option<Vec<i128>> = spec.containers.iter().map(amount).collect();
-    Some(most.max(main?.iter().sum::<i128>() + sidecars))
 }
 
 /// A container's share of the node. What it does not limit is limited by its pod.
@@ -169,7 +76,7 @@ fn memory_request(container: &Container) -> i128 {
 fn unassigned_memory(pod: &PodSpec) -> i128 {
     let Some(whole) = amount(pod.resources.as_ref(), false, "memory") else { return 0 };
     let of = |container: &Container| Some(amount(container.resources.as_ref(), false, "memory").unwrap_or(0));
-    let assigned = most_at_once(pod, of).unwrap_or(0);
+    let assigned = peak(pod, of).unwrap_or(0);
     let containers = pod.containers.len() + pod.init_containers.as_ref().map_or(0, Vec::len);
     (whole - assigned).max(0) / i128::try_from(containers.max(1)).unwrap_or(1)
 }

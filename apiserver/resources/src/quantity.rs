@@ -1,14 +1,15 @@
-//! Resource quantities such as `500m`, `1.5Gi` or `12e6`, exactly and without floating point.
+//! Resource quantities such as `500m`, `1.5Gi` or `12e6`, with exact arithmetic. The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/api/resource`.
 //!
-//! A quantity is held in billionths as an `i128`: more precision than upstream keeps and room for
-//! 1.7e29. Finer values are rounded up, larger ones are capped, as upstream does with its own limits.
+//! A quantity is stored in nano-units as an `i128`, which covers values up to 1.7e29. Finer values are
+//! rounded up and larger ones saturate, as they do at upstream's limits.
 
 use std::cmp::Ordering;
 use std::fmt;
 
 use serde_json::Value;
 
-/// How a quantity was written, which decides how it is printed.
+/// The notation of a quantity, which is preserved when it is formatted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QuantityFormat {
     /// `12e6`
@@ -22,23 +23,23 @@ pub enum QuantityFormat {
 
 /// An exact amount of a resource.
 ///
-/// Equality and order look at the amount alone: `1Gi` equals `1024Mi`.
+/// Comparisons ignore the format: `1Gi` equals `1024Mi`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Quantity {
     nanos: i128,
     format: QuantityFormat,
 }
 
-/// Why a text is no quantity; the messages are upstream's.
+/// A quantity parse error. The messages match upstream's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseQuantityError {
-    /// It is not a number with a suffix.
+    /// The input is not a number followed by an optional suffix.
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
     Format,
-    /// There is no such suffix.
+    /// The suffix is unknown.
     #[error("unable to parse quantity's suffix")]
     Suffix,
-    /// The number cannot be read.
+    /// The numeric part is malformed.
     #[error("unable to parse numeric part of quantity")]
     Numeric,
 }
@@ -52,10 +53,10 @@ const BINARY_SUFFIXES: [(&str, u32); 6] =
     [("Ki", 10), ("Mi", 20), ("Gi", 30), ("Ti", 40), ("Pi", 50), ("Ei", 60)];
 
 impl Quantity {
-    /// Nothing.
+    /// The zero quantity.
     pub const ZERO: Self = Self { nanos: 0, format: QuantityFormat::DecimalSi };
 
-    /// Reads a quantity.
+    /// Parses a quantity.
     pub fn parse(text: &str) -> Result<Self, ParseQuantityError> {
         let (negative, rest) = match text.as_bytes().first() {
             None => return Err(ParseQuantityError::Format),
@@ -87,7 +88,7 @@ impl Quantity {
         Ok(quantity)
     }
 
-    /// Reads a JSON string or number.
+    /// Parses a JSON string or number. Returns `None` if it is not a valid quantity.
     pub fn from_value(value: &Value) -> Option<Self> {
         match value {
             Value::String(text) => Self::parse(text.trim()).ok(),
@@ -96,66 +97,77 @@ impl Quantity {
         }
     }
 
-    /// A whole number.
+    /// Creates a quantity from a number of whole units.
     pub fn from_i64(value: i64, format: QuantityFormat) -> Self {
         Self { nanos: i128::from(value) * NANOS, format }
     }
 
-    /// A number of thousandths.
+    /// Creates a quantity from a number of milli-units.
     pub fn from_millis(millis: i64) -> Self {
         Self { nanos: i128::from(millis) * (NANOS / 1000), format: QuantityFormat::DecimalSi }
     }
 
-    /// The amount, rounded away from zero to a whole number; capped at the limits of `i64`.
+    /// Returns the amount in whole units, rounded away from zero and saturating at the limits of `i64`.
     pub fn value(&self) -> i64 {
-        self.rounded(NANOS)
+        saturate(self.rounded(NANOS))
     }
 
-    /// The amount in thousandths, rounded away from zero; capped at the limits of `i64`.
+    /// Returns the amount in milli-units, rounded away from zero and saturating at the limits of `i64`.
     pub fn millis(&self) -> i64 {
-        self.rounded(NANOS / 1000)
+        saturate(self.rounded(NANOS / 1000))
     }
 
-    /// Whether the amount is zero.
+    /// Returns whether the amount is zero.
     pub fn is_zero(&self) -> bool {
         self.nanos == 0
     }
 
-    /// Whether the amount is below zero.
+    /// Returns whether the amount is negative.
     pub fn is_negative(&self) -> bool {
         self.nanos < 0
     }
 
-    /// Whether the amount is a whole number.
+    /// Returns whether the amount is a whole number.
     pub fn is_integer(&self) -> bool {
         self.nanos % NANOS == 0
     }
 
-    /// How it was written.
+    /// Returns the notation of the quantity.
     pub fn format(&self) -> QuantityFormat {
         self.format
     }
 
-    /// The sum; a zero takes the other's format.
+    /// Returns the sum, in the format of `self` unless `self` is zero.
     #[must_use]
     pub fn add(&self, other: &Self) -> Self {
         let format = if self.is_zero() { other.format } else { self.format };
         Self { nanos: self.nanos.saturating_add(other.nanos), format }
     }
 
-    /// The difference; a zero takes the other's format.
+    /// Returns the difference, in the format of `self` unless `self` is zero.
     #[must_use]
     pub fn sub(&self, other: &Self) -> Self {
         let format = if self.is_zero() { other.format } else { self.format };
         Self { nanos: self.nanos.saturating_sub(other.nanos), format }
     }
 
-    fn rounded(&self, unit: i128) -> i64 {
-        let whole = self.nanos / unit;
-        let rest = self.nanos % unit;
-        let up = whole + rest.signum();
-        up.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
+    /// Like [`Quantity::value`], but returns `None` on overflow.
+    pub fn checked_value(&self) -> Option<i64> {
+        i64::try_from(self.rounded(NANOS)).ok()
     }
+
+    /// Like [`Quantity::millis`], but returns `None` on overflow.
+    pub fn checked_millis(&self) -> Option<i64> {
+        i64::try_from(self.rounded(NANOS / 1000)).ok()
+    }
+
+    fn rounded(&self, unit: i128) -> i128 {
+        self.nanos / unit + (self.nanos % unit).signum()
+    }
+}
+
+fn saturate(number: i128) -> i64 {
+    number.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
 }
 
 impl PartialEq for Quantity {
@@ -242,15 +254,15 @@ fn parse_suffix(suffix: &str) -> Result<(QuantityFormat, Scale), ParseQuantityEr
     }
     let exponent = suffix.strip_prefix(['e', 'E']).ok_or(ParseQuantityError::Suffix)?;
     let exponent: i64 = exponent.parse().map_err(|_| ParseQuantityError::Suffix)?;
-    // Beyond this every value is either capped or rounded up to one billionth.
+    // Beyond this range every value either saturates or rounds up to 1n.
     let exponent = exponent.clamp(-1000, 1000) as i32;
     Ok((QuantityFormat::DecimalExponent, Scale::Ten(exponent)))
 }
 
-/// The amount in billionths, rounded up and saturating.
+/// Returns `whole.fraction * 10^exponent` in nano-units, rounded up and saturating.
 fn decimal_nanos(whole: &str, fraction: &str, exponent: i32) -> i128 {
     let mut digits = whole.bytes().chain(fraction.bytes()).map(|b| i128::from(b - b'0'));
-    // The digits taken as one integer have to be multiplied by ten to this power.
+    // The digits, read as one integer, must be multiplied by 10^shift.
     let shift = exponent.saturating_add(9).saturating_sub(i32::try_from(fraction.len()).unwrap_or(i32::MAX));
     let count = i32::try_from(whole.len() + fraction.len()).unwrap_or(i32::MAX);
     let kept = if shift < 0 { count.saturating_add(shift).max(0) } else { count };
@@ -270,7 +282,7 @@ fn decimal_nanos(whole: &str, fraction: &str, exponent: i32) -> i128 {
     nanos
 }
 
-/// The amount in billionths of a number times a power of two, rounded up and saturating.
+/// Returns `whole.fraction * 2^bits` in nano-units, rounded up and saturating.
 fn binary_nanos(whole: &str, fraction: &str, bits: u32) -> i128 {
     let factor: i128 = 1 << bits;
     let whole_nanos = decimal_nanos(whole, "", 0).saturating_mul(factor);
@@ -331,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_with_upstreams_words() {
+    fn malformed_input_is_rejected_with_upstream_errors() {
         for (text, error) in [
             ("", ParseQuantityError::Format),
             ("a", ParseQuantityError::Format),
@@ -364,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_in_json_are_quantities_too() {
+    fn json_numbers_parse_as_quantities() {
         let canonical = |json: &str| {
             let value: Value = serde_json::from_str(json).expect(json);
             Quantity::from_value(&value).map(|quantity| quantity.to_string())

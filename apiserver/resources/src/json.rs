@@ -1,0 +1,138 @@
+//! The views of [`crate::view`] over JSON objects, as the API server holds them.
+
+use serde_json::Value;
+
+use crate::list::ResourceList;
+use crate::quantity::Quantity;
+use crate::quota::scope::Scope;
+use crate::view::{ClaimView, ContainerView, PodSpecView, RequirementsView, Section, ServiceView};
+
+/// Parses a JSON map of quantities, skipping malformed entries.
+pub fn resource_list(map: &Value) -> ResourceList {
+    let entries = map.as_object().into_iter().flatten();
+    entries.filter_map(|(name, amount)| Some((name.clone(), Quantity::from_value(amount)?))).collect()
+}
+
+/// A `ResourceRequirements` as JSON.
+#[derive(Clone, Copy, Debug)]
+pub struct JsonRequirements<'a>(&'a Value);
+
+impl<'a> JsonRequirements<'a> {
+    fn section(self, section: Section) -> &'a Value {
+        match section {
+            Section::Requests => &self.0["requests"],
+            Section::Limits => &self.0["limits"],
+        }
+    }
+}
+
+impl RequirementsView for JsonRequirements<'_> {
+    fn list(self, section: Section) -> ResourceList {
+        resource_list(self.section(section))
+    }
+
+    fn get(self, section: Section, name: &str) -> Option<Quantity> {
+        Quantity::from_value(&self.section(section)[name])
+    }
+}
+
+/// A `PodSpec` as JSON.
+#[derive(Clone, Copy, Debug)]
+pub struct JsonPodSpec<'a>(pub &'a Value);
+
+impl<'a> PodSpecView for JsonPodSpec<'a> {
+    type Container = Value;
+    type Requirements = JsonRequirements<'a>;
+
+    fn containers(&self) -> impl Iterator<Item = ContainerView<'_, Self>> {
+        items(&self.0["containers"]).iter().map(|value| container(value))
+    }
+
+    fn init_containers(&self) -> impl Iterator<Item = ContainerView<'_, Self>> {
+        items(&self.0["initContainers"]).iter().map(|value| container(value))
+    }
+
+    fn resources(&self) -> Self::Requirements {
+        JsonRequirements(&self.0["resources"])
+    }
+
+    fn overhead(&self) -> ResourceList {
+        resource_list(&self.0["overhead"])
+    }
+
+    fn active_deadline_seconds(&self) -> Option<i64> {
+        self.0["activeDeadlineSeconds"].as_i64()
+    }
+
+    fn priority_class_name(&self) -> &str {
+        text(&self.0["priorityClassName"])
+    }
+
+    fn has_cross_namespace_affinity(&self) -> bool {
+        ["podAffinity", "podAntiAffinity"].iter().any(|field| {
+            let affinity = &self.0["affinity"][field];
+            let required = items(&affinity["requiredDuringSchedulingIgnoredDuringExecution"]).iter();
+            let preferred = items(&affinity["preferredDuringSchedulingIgnoredDuringExecution"]).iter();
+            required
+                .chain(preferred.map(|weighted| &weighted["podAffinityTerm"]))
+                .any(|term| !items(&term["namespaces"]).is_empty() || term["namespaceSelector"].is_object())
+        })
+    }
+}
+
+fn container<'n, 'a: 'n>(container: &'a Value) -> ContainerView<'n, JsonPodSpec<'a>> {
+    ContainerView {
+        source: container,
+        name: text(&container["name"]),
+        restart_policy: text(&container["restartPolicy"]),
+        resources: JsonRequirements(&container["resources"]),
+    }
+}
+
+/// Returns the view of a Service.
+pub fn service(service: &Value) -> ServiceView<'_> {
+    let spec = &service["spec"];
+    let ports = items(&spec["ports"]);
+    ServiceView {
+        service_type: text(&spec["type"]),
+        allocate_load_balancer_node_ports: spec["allocateLoadBalancerNodePorts"].as_bool(),
+        ports: ports.len(),
+        explicit_node_ports: ports.iter().filter(|port| port["nodePort"].as_i64().unwrap_or(0) != 0).count(),
+    }
+}
+
+/// Returns the view of a PersistentVolumeClaim.
+pub fn claim(claim: &Value) -> ClaimView<'_> {
+    let (spec, status) = (&claim["spec"], &claim["status"]);
+    let annotation = claim["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"].as_str();
+    ClaimView {
+        storage_class: annotation.unwrap_or_else(|| text(&spec["storageClassName"])),
+        requested: Quantity::from_value(&spec["resources"]["requests"]["storage"]),
+        allocated: Quantity::from_value(&status["allocatedResources"]["storage"]),
+        attributes_classes: [
+            text(&spec["volumeAttributesClassName"]),
+            text(&status["currentVolumeAttributesClassName"]),
+            text(&status["modifyVolumeStatus"]["targetVolumeAttributesClassName"]),
+        ],
+    }
+}
+
+/// Returns the scopes of a ResourceQuota. An object must match all of them.
+pub fn scopes(quota: &Value) -> Vec<Scope<'_>> {
+    let spec = &quota["spec"];
+    let named = items(&spec["scopes"]).iter().map(|name| Scope::named(text(name)));
+    let selected = items(&spec["scopeSelector"]["matchExpressions"]).iter().map(|scope| Scope {
+        name: text(&scope["scopeName"]),
+        operator: text(&scope["operator"]),
+        values: items(&scope["values"]).iter().map(text).collect(),
+    });
+    named.chain(selected).collect()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
