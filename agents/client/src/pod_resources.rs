@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+pub use resources::Section;
 use resources::list::Amount;
 use resources::view::RequirementsView;
 use resources::{QosClass, ResourceList};
-pub use resources::Section;
 
 use crate::resource_views::{TypedPodSpec, TypedRequirements, resource_list};
 
@@ -119,11 +119,14 @@ pub fn effective_requests(pod: &Pod) -> Resources {
         let desired = container.resources.list(Section::Requests);
         let mut statuses = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
         match statuses.find(|status| status.name == container.name) {
-            Some(status) => effective(desired, status.resources.as_ref(), status.allocated_resources.as_ref()),
+            Some(status) => {
+                effective(desired, status.resources.as_ref(), status.allocated_resources.as_ref())
+            }
             None => desired,
         }
     });
-    let mut total = to_integers(resources::pod::with_pod_level(&spec, Section::Requests, containers, pod_level));
+    let mut total =
+        to_integers(resources::pod::with_pod_level(&spec, Section::Requests, containers, pod_level));
     total.insert("pods".to_owned(), 1);
     total
 }

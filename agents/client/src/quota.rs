@@ -57,7 +57,8 @@ pub fn claim_matches_scopes(quota: &ResourceQuotaSpec, claim: &PersistentVolumeC
 
 fn scopes(quota: &ResourceQuotaSpec) -> impl Iterator<Item = Scope<'_>> {
     let named = quota.scopes.iter().flatten().map(|name| Scope::named(name));
-    let selected = quota.scope_selector.iter().flat_map(|selector| selector.match_expressions.iter().flatten());
+    let selected =
+        quota.scope_selector.iter().flat_map(|selector| selector.match_expressions.iter().flatten());
     named.chain(selected.map(|scope| Scope {
         name: &scope.scope_name,
         operator: &scope.operator,

@@ -87,7 +87,8 @@ impl<'a> PodSpecView for TypedPodSpec<'a> {
         affine.chain(anti_affine).any(|(required, preferred)| {
             let preferred = preferred.iter().flatten().map(|weighted| &weighted.pod_affinity_term);
             required.iter().flatten().chain(preferred).any(|term| {
-                term.namespaces.as_ref().is_some_and(|names| !names.is_empty()) || term.namespace_selector.is_some()
+                term.namespaces.as_ref().is_some_and(|names| !names.is_empty())
+                    || term.namespace_selector.is_some()
             })
         })
     }

@@ -19,7 +19,10 @@ use client::k8s_openapi::api::core::v1::{
 use client::k8s_openapi::api::{apps::v1 as apps, batch::v1 as batch, networking::v1 as networking};
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::pod_resources::{Resources, add};
-use client::quota::{claim_matches_scopes, claim_usage, has_scopes, object_count_usage, pod_matches_scopes, pod_usage, service_usage};
+use client::quota::{
+    claim_matches_scopes, claim_usage, has_scopes, object_count_usage, pod_matches_scopes, pod_usage,
+    service_usage,
+};
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;

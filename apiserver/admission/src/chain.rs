@@ -1,84 +1,94 @@
-//! The chain of plugins in their order.
+//! The admission chain: runs an ordered list of plugins and stops at the first rejection.
 
+use std::fmt;
 use std::sync::Arc;
 
 use apimachinery::ApiError;
 use auth::{Attributes, Decision};
 use serde_json::Value;
 
-use crate::remarks::Diagnostics;
+use crate::diagnostics::Diagnostics;
+use crate::plugin::Plugin;
+use crate::plugins::{built_in_plugins, resource_quota};
 use crate::request::AdmissionRequest;
 use crate::view::View;
-use crate::{
-    certificates, claim_resize, default_classes, default_toleration_seconds, limit_ranger,
-    namespace_lifecycle, node_restriction, object_in_use, pod_security, priority, resource_quota,
-    runtime_class, service_account, taint_nodes, topology_labels,
-};
 
-/// All built-in plugins.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Admission {}
+/// An ordered list of admission plugins.
+#[derive(Clone)]
+pub struct Admission {
+    plugins: Vec<Arc<dyn Plugin>>,
+}
 
 impl Admission {
-    /// The chain with upstream's default plugins, as far as they exist here, in upstream's order.
+    /// Creates a chain of the [`built_in_plugins`].
     pub fn new() -> Self {
-        Self {}
+        Self::with_plugins(built_in_plugins())
     }
 
-    /// Fills in and changes `request.object`. The chain may also refuse here: a plugin that cannot fill in what it
-    /// must says so at once.
+    /// Creates a chain that runs `plugins` in order.
+    pub fn with_plugins(plugins: Vec<Arc<dyn Plugin>>) -> Self {
+        Self { plugins }
+    }
+
+    /// Runs the mutating step of each plugin on `request.object`.
     pub async fn mutate(&self, request: &mut AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
-        namespace_lifecycle::admit(request, view).await?;
-        topology_labels::mutate(request, view).await?;
-        limit_ranger::mutate(request, view).await?;
-        service_account::mutate(request, view).await?;
-        taint_nodes::mutate(request);
-        priority::mutate(request, view).await?;
-        default_toleration_seconds::mutate(request);
-        default_classes::mutate(request, view).await?;
-        object_in_use::mutate(request);
-        runtime_class::mutate(request, view).await?;
-        resource_quota::keep_account(request, view).await
+        for plugin in &self.plugins {
+            if plugin.handles(request) {
+                plugin.mutate(request, view).await?;
+            }
+        }
+        Ok(())
     }
 
-    /// Refuses what must not be stored. Call it after `mutate`, defaulting and validation. What there is to
-    /// say of it goes to `remarks`, whether it is refused or not.
+    /// Runs the validating step of each plugin. Call it after `mutate`, defaulting and object validation.
+    /// `diagnostics` is filled in even if the request is rejected.
     pub async fn validate(
         &self,
         request: &AdmissionRequest,
         view: &dyn View,
-        remarks: &mut Diagnostics,
+        diagnostics: &mut Diagnostics,
     ) -> Result<(), ApiError> {
-        limit_ranger::validate(request, view).await?;
-        service_account::validate(request, view).await?;
-        node_restriction::validate(request, view).await?;
-        pod_security::validate(request, view, remarks).await?;
-        priority::validate(request, view).await?;
-        claim_resize::validate(request, view).await?;
-        runtime_class::validate(request, view).await?;
-        certificates::validate(request)
+        for plugin in &self.plugins {
+            if plugin.handles(request) {
+                plugin.validate(request, view, diagnostics).await?;
+            }
+        }
+        Ok(())
     }
 
-    /// Refuses what needs a permission of its own beside that for the request. `authorize` answers for the user;
-    /// it is not kept across any waiting.
+    /// Runs the additional permission checks of each plugin.
     pub fn authorize(
         &self,
         request: &AdmissionRequest,
         authorize: impl Fn(&Attributes<'_>) -> Decision,
     ) -> Result<(), ApiError> {
-        certificates::authorize(request, authorize)
+        self.plugins
+            .iter()
+            .filter(|plugin| plugin.handles(request))
+            .try_for_each(|plugin| plugin.authorize(request, &authorize))
     }
 
-    /// Whether the request can use up a ResourceQuota, so that [`Admission::charge`] must be asked.
+    /// Returns whether the request can consume quota, in which case [`Admission::charge`] must be called.
     pub fn affects_quota(&self, request: &AdmissionRequest) -> bool {
-        resource_quota::concerns(request)
+        resource_quota::applies_to(request)
     }
 
-    /// Charges the request to the ResourceQuotas of its namespace, or refuses it because one would be exceeded.
-    /// Comes last. Answers the quotas that change, to be written in the same transaction as the object and only
-    /// if each still has the resourceVersion that it has here.
+    /// Charges the request to the ResourceQuotas of its namespace, or rejects it if one would be exceeded. This is
+    /// the last step. Returns the updated quotas, which the caller must write in the same transaction as the
+    /// object, each conditional on its resourceVersion.
     pub fn charge(&self, request: &AdmissionRequest, quotas: &[Arc<Value>]) -> Result<Vec<Value>, ApiError> {
         resource_quota::charge(request, quotas)
+    }
+}
+
+impl Default for Admission {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl fmt::Debug for Admission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.plugins.iter().map(|plugin| plugin.name())).finish()
     }
 }

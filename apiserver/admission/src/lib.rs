@@ -1,41 +1,33 @@
-//! Admission: what happens to an object between authorization and the store. Mutating plugins fill in what the
-//! cluster knows and the client does not; validating plugins refuse what the cluster does not want.
+//! Admission control: an ordered list of [`Plugin`]s that mutate and validate a request between authorization
+//! and storage. The upstream counterparts are `k8s.io/apiserver/pkg/admission` and `plugin/pkg/admission`.
 //!
-//! Invariants:
-//! - Plugins run in the fixed order of [`Admission::new`]; all mutating ones run before any validating one.
-//! - A plugin reads the cluster only through [`View`], and no clock and no randomness at all: the time and a random
-//!   suffix come with the request.
-//! - Running the chain twice over its own result changes nothing.
-//! - An error names the object and says why, in the words that upstream uses.
+//! To add a plugin, implement [`Plugin`] in a file under `plugins/` and list it in [`built_in_plugins`].
 //!
-//! - What a request uses of a quota is decided here and written by the caller, together with the object.
+//! # Invariants
+//! - Plugins run in list order, and all mutating steps run before any validating step.
+//! - Plugins match on group and resource, so a custom resource is never mistaken for a built-in one.
+//! - Plugins read cluster state only through [`View`]. The time and random input come with the request.
+//! - Admission is idempotent: running the chain on its own output changes nothing.
+//! - A rejection names the object and gives the reason in upstream's wording.
+//! - Quota usage is calculated here and written by the caller in the same transaction as the object.
 //!
-//! Deliberately absent: webhooks and CEL policies, and defaults and validation that depend on the
-//! object alone (those are in `kinds`).
+//! Webhooks and CEL policies are not implemented. Defaulting and validation that depend only on the object are
+//! in the `kinds` crate.
 
-mod certificates;
 mod chain;
-mod claim_resize;
-mod default_classes;
-mod default_toleration_seconds;
-mod limit_ranger;
-mod namespace_lifecycle;
-mod node_restriction;
-mod object_in_use;
-mod pod_resources;
-mod pod_security;
-mod priority;
-mod remarks;
+mod csr;
+mod default_class;
+mod diagnostics;
+mod json;
+mod plugin;
+mod plugins;
 mod request;
-mod resource_quota;
-mod runtime_class;
-mod service_account;
-mod taint_nodes;
-mod topology_labels;
 mod view;
 
 pub use chain::Admission;
-pub use priority::system_priority_classes;
-pub use remarks::Diagnostics;
+pub use diagnostics::Diagnostics;
+pub use plugin::{Authorize, Plugin};
+pub use plugins::built_in_plugins;
+pub use plugins::priority::system_priority_classes;
 pub use request::{AdmissionRequest, Operation};
 pub use view::View;

@@ -1,4 +1,4 @@
-//! What plugins may read.
+//! Read access to cluster state for plugins.
 
 use std::sync::Arc;
 
@@ -6,11 +6,10 @@ use apimachinery::ApiError;
 use async_trait::async_trait;
 use serde_json::Value;
 
-/// Read access to the cluster; the API server implements it over its registry. Objects come in their stored
-/// version.
+/// Read access to stored objects, in their storage version. The API server implements it over its registry.
 #[async_trait]
 pub trait View: Send + Sync {
-    /// One object, or `None`. `namespace` is empty for cluster-scoped resources.
+    /// Returns an object, or `None` if it does not exist. `namespace` is empty for cluster-scoped resources.
     async fn get(
         &self,
         group: &str,
@@ -19,8 +18,8 @@ pub trait View: Send + Sync {
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError>;
 
-    /// One object that a controller is about to make, such as what every new namespace gets: whoever can wait does
-    /// so for a moment before it answers that there is none.
+    /// Like [`View::get`], for an object that a controller is about to create, such as a new namespace's
+    /// default service account. An implementation may wait briefly before it returns `None`.
     async fn get_or_wait(
         &self,
         group: &str,
@@ -31,6 +30,6 @@ pub trait View: Send + Sync {
         self.get(group, resource, namespace, name).await
     }
 
-    /// All objects of a resource, in one namespace or, with an empty one, in all.
+    /// Lists the objects of a resource in one namespace, or in all namespaces if `namespace` is empty.
     async fn list(&self, group: &str, resource: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError>;
 }

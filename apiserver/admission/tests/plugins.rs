@@ -1,4 +1,4 @@
-//! What the chain does to requests, through its public interface.
+//! Tests of the built-in plugins through the public interface of the chain.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -97,10 +97,10 @@ async fn run(mut request: AdmissionRequest, view: &Cluster) -> Result<Value, Str
 }
 
 async fn check(request: AdmissionRequest, expected: Result<(), &str>) {
-    let shown =
+    let context =
         format!("{:?} {}/{} as {}", request.operation, request.gvr.resource, request.name, request.user.name);
     let found = run(request, &cluster()).await.map(|_| ());
-    assert_eq!(found, expected.map_err(str::to_owned), "{shown}");
+    assert_eq!(found, expected.map_err(str::to_owned), "{context}");
 }
 
 fn pod(name: &str, spec: Value) -> Value {
@@ -108,7 +108,7 @@ fn pod(name: &str, spec: Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_pod_gets_account_token_tolerations_and_priority() {
+async fn pod_gets_service_account_token_tolerations_and_priority() {
     let spec = json!({"containers": [{"name": "a"}, {"name": "b", "volumeMounts": [
         {"name": "own", "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount"},
     ]}], "initContainers": [{"name": "i"}]});
@@ -133,11 +133,11 @@ async fn a_pod_gets_account_token_tolerations_and_priority() {
     );
     let twice =
         run(request(Operation::Create, "", "pods", once.clone()), &cluster()).await.expect("admitted");
-    assert_eq!(twice, once, "a second pass changes nothing");
+    assert_eq!(twice, once, "admission must be idempotent");
 }
 
 #[tokio::test]
-async fn an_account_can_forbid_the_mount_and_bring_pull_secrets() {
+async fn service_account_disables_automount_and_supplies_pull_secrets() {
     let spec = json!({"serviceAccountName": "quiet", "containers": [{"name": "a"}]});
     let quiet =
         run(request(Operation::Create, "", "pods", pod("web", spec)), &cluster()).await.expect("admitted");
@@ -159,7 +159,7 @@ async fn an_account_can_forbid_the_mount_and_bring_pull_secrets() {
 }
 
 #[tokio::test]
-async fn namespaces_have_a_life() {
+async fn missing_terminating_and_system_namespaces_are_protected() {
     let map = |namespace: &str| json!({"metadata": {"namespace": namespace, "name": "m"}});
     let namespace = |name: &str| json!({"metadata": {"name": name}});
     check(request(Operation::Create, "", "configmaps", map("dev")), Ok(())).await;
@@ -182,7 +182,7 @@ async fn namespaces_have_a_life() {
 }
 
 #[tokio::test]
-async fn a_priority_class_becomes_a_number() {
+async fn priority_class_resolves_to_a_priority() {
     let class = json!({"metadata": {"name": "high"}, "value": 1000, "preemptionPolicy": "Never"});
     let default = json!({"metadata": {"name": "usual"}, "value": 7, "globalDefault": true});
     let view = cluster().with("priorityclasses", class).with("priorityclasses", default);
@@ -243,7 +243,7 @@ async fn new_objects_get_taints_finalizers_and_default_classes() {
 }
 
 #[tokio::test]
-async fn a_runtime_class_shapes_its_pods() {
+async fn runtime_class_sets_overhead_and_scheduling() {
     let class = json!({
         "metadata": {"name": "vm"},
         "overhead": {"podFixed": {"memory": "64Mi"}},
@@ -269,7 +269,7 @@ async fn a_runtime_class_shapes_its_pods() {
 }
 
 #[tokio::test]
-async fn a_kubelet_writes_only_its_own_pods() {
+async fn kubelet_can_only_modify_its_own_pods() {
     let mirror = |node: &str| {
         json!({
             "metadata": {
@@ -283,13 +283,13 @@ async fn a_kubelet_writes_only_its_own_pods() {
     };
     let create = |object: Value| as_node(request(Operation::Create, "", "pods", object), None);
     check(create(mirror("n1")), Ok(())).await;
-    for (source, why) in [
+    for (source, message) in [
         ("secretRef", "a mirror pod may not reference secrets"),
         ("configMapRef", "node \"n1\" can not create pods that reference configmaps"),
     ] {
-        let mut prying = mirror("n1");
-        prying["spec"]["containers"] = json!([{"envFrom": [{source: {"name": "of-others"}}]}]);
-        check(create(prying), Err(&format!("403 pods \"static\" is forbidden: {why}"))).await;
+        let mut referencing = mirror("n1");
+        referencing["spec"]["containers"] = json!([{"envFrom": [{source: {"name": "of-others"}}]}]);
+        check(create(referencing), Err(&format!("403 pods \"static\" is forbidden: {message}"))).await;
     }
     check(
         create(mirror("n2")),
@@ -330,15 +330,15 @@ async fn a_kubelet_writes_only_its_own_pods() {
 }
 
 #[tokio::test]
-async fn a_kubelet_writes_only_its_own_node_and_tokens() {
+async fn kubelet_can_only_modify_its_own_node_lease_and_tokens() {
     let node = |name: &str, labels: Value| json!({"metadata": {"name": name, "labels": labels}});
     let create = |object: Value| as_node(request(Operation::Create, "", "nodes", object), None);
     let update = |object: Value| {
         as_node(request(Operation::Update, "", "nodes", object), Some(node("n1", Value::Null)))
     };
-    let fine = json!({"kubernetes.io/hostname": "n1", "node.kubernetes.io/x": "y", "team": "z"});
-    check(create(node("n1", fine.clone())), Ok(())).await;
-    check(update(node("n1", fine)), Ok(())).await;
+    let allowed = json!({"kubernetes.io/hostname": "n1", "node.kubernetes.io/x": "y", "team": "z"});
+    check(create(node("n1", allowed.clone())), Ok(())).await;
+    check(update(node("n1", allowed)), Ok(())).await;
     check(
         create(node("n2", Value::Null)),
         Err("403 nodes \"n2\" is forbidden: node \"n1\" is not allowed to modify node \"n2\""),
@@ -364,11 +364,11 @@ async fn a_kubelet_writes_only_its_own_node_and_tokens() {
         as_node(request(Operation::Create, "", "serviceaccounts/token", object), None)
     };
     check(token(json!({"kind": "Pod", "name": "mine", "uid": "u"})), Ok(())).await;
-    let mut for_others = token(json!({"kind": "Pod", "name": "mine", "uid": "u"}));
-    for_others.object.get_or_insert_default()["spec"]["audiences"] = json!(["vault"]);
-    let refused =
+    let mut wrong_audience = token(json!({"kind": "Pod", "name": "mine", "uid": "u"}));
+    wrong_audience.object.get_or_insert_default()["spec"]["audiences"] = json!(["vault"]);
+    let rejected =
         "403 serviceaccounts \"default\" is forbidden: audience \"vault\" not found in pod spec volume";
-    check(for_others, Err(refused)).await;
+    check(wrong_audience, Err(rejected)).await;
     check(
         token(Value::Null),
         Err("403 serviceaccounts \"default\" is forbidden: node requested token not bound to a pod"),
@@ -390,7 +390,7 @@ async fn a_kubelet_writes_only_its_own_node_and_tokens() {
 }
 
 #[tokio::test]
-async fn a_limit_range_fills_in_and_bounds() {
+async fn limit_range_defaults_and_bounds_resources() {
     let range = json!({
         "metadata": {"namespace": "dev", "name": "bounds"},
         "spec": {"limits": [
@@ -425,7 +425,7 @@ async fn a_limit_range_fills_in_and_bounds() {
     );
     let grown =
         request(Operation::Update, "", "pods/resize", pod("web", json!({"containers": [limit("2")]})));
-    assert!(run(grown, &view).await.is_err(), "a Pod is not resized beyond its bounds");
+    assert!(run(grown, &view).await.is_err(), "a resize beyond the LimitRange must be rejected");
     let claim = json!({
         "metadata": {"namespace": "dev", "name": "c"},
         "spec": {"resources": {"requests": {"storage": "2Gi"}}},
@@ -438,16 +438,16 @@ async fn a_limit_range_fills_in_and_bounds() {
     );
 }
 
-async fn remarks(mut request: AdmissionRequest, view: &Cluster) -> Diagnostics {
+async fn diagnostics(mut request: AdmissionRequest, view: &Cluster) -> Diagnostics {
     let chain = Admission::new();
-    let mut remarks = Diagnostics::default();
+    let mut diagnostics = Diagnostics::default();
     chain.mutate(&mut request, view).await.expect("mutated");
-    chain.validate(&request, view, &mut remarks).await.expect("admitted");
-    remarks
+    chain.validate(&request, view, &mut diagnostics).await.expect("admitted");
+    diagnostics
 }
 
 #[tokio::test]
-async fn a_namespace_says_what_its_pods_may_do() {
+async fn pod_security_applies_the_namespace_policy() {
     let labels = |enforce: &str| json!({"pod-security.kubernetes.io/enforce": enforce});
     let with = |enforce: &str| {
         cluster().with(
@@ -455,28 +455,27 @@ async fn a_namespace_says_what_its_pods_may_do() {
             json!({"metadata": {"name": "dev", "labels": labels(enforce)}, "status": {"phase": "Active"}}),
         )
     };
-    let bold = json!({"containers": [{"name": "c"}], "hostNetwork": true});
+    let host_network = json!({"containers": [{"name": "c"}], "hostNetwork": true});
     let create = |resource: &str, object: Value| {
         let (group, resource) = resource.split_once('/').unwrap_or(("", resource));
         request(Operation::Create, group, resource, object)
     };
-    let refused = run(create("pods", pod("bold", bold.clone())), &with("baseline")).await;
+    let rejected = run(create("pods", pod("bold", host_network.clone())), &with("baseline")).await;
     assert_eq!(
-        refused.expect_err("refused"),
+        rejected.expect_err("the pod is rejected"),
         "403 pods \"bold\" is forbidden: violates PodSecurity \"baseline:latest\": host namespaces (hostNetwork=true)"
     );
     let plain = pod("plain", json!({"containers": [{"name": "c"}]}));
-    assert_eq!(remarks(create("pods", plain), &with("baseline")).await.warnings, [] as [String; 0]);
+    assert_eq!(diagnostics(create("pods", plain), &with("baseline")).await.warnings, [] as [String; 0]);
 
-    // Of a workload only the client is warned: it is the pods that are refused.
-    let deployment =
-        json!({"metadata": {"namespace": "dev", "name": "web"}, "spec": {"template": {"spec": bold}}});
-    let said = remarks(create("apps/deployments", deployment), &with("baseline")).await;
+    // A workload only produces a warning; enforcement applies to its pods.
+    let deployment = json!({"metadata": {"namespace": "dev", "name": "web"}, "spec": {"template": {"spec": host_network}}});
+    let reported = diagnostics(create("apps/deployments", deployment), &with("baseline")).await;
     let would = "would violate PodSecurity \"baseline:latest\": host namespaces (hostNetwork=true)";
-    assert_eq!(said.warnings, [would]);
-    assert_eq!(said.audit["pod-security.kubernetes.io/audit-violations"], would);
+    assert_eq!(reported.warnings, [would]);
+    assert_eq!(reported.audit["pod-security.kubernetes.io/audit-violations"], would);
 
-    // A namespace that becomes stricter names the pods that it would not have let in.
+    // Raising a namespace's level warns about existing pods that violate it.
     let mut update = request(
         Operation::Update,
         "",
@@ -485,9 +484,10 @@ async fn a_namespace_says_what_its_pods_may_do() {
     );
     update.namespace = "dev".to_owned();
     update.old_object = Some(Arc::new(json!({"metadata": {"name": "dev"}})));
-    let crowd = cluster().with("pods", pod("bold", bold.clone())).with("pods", pod("bolder", bold));
+    let view =
+        cluster().with("pods", pod("bold", host_network.clone())).with("pods", pod("bolder", host_network));
     assert_eq!(
-        remarks(update, &crowd).await.warnings,
+        diagnostics(update, &view).await.warnings,
         [
             "existing pods in namespace \"dev\" violate the new PodSecurity enforce level \"baseline:latest\"",
             "bold (and 1 other pod): host namespaces",
@@ -502,22 +502,21 @@ async fn a_namespace_says_what_its_pods_may_do() {
     .await;
 }
 
-/// A certificate request of `jane` in `system:masters`.
+/// A CSR for user `jane` in group `system:masters`.
 const MASTER_REQUEST: &str = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlIa01JR0tBZ0VBTUNneEZ6QVZCZ05WQkFvTURuTjVjM1JsYlRwdFlYTjBaWEp6TVEwd0N3WURWUVFEREFScQpZVzVsTUZrd0V3WUhLb1pJemowQ0FRWUlLb1pJemowREFRY0RRZ0FFL2lvOXV0bk85dVFYLzh4d2RiNk05QVBFClkya3M3UHFCS1NJWmpUdWtzaStTK0Fia2k4czNKbHBUeURWcFd4NVJLaTBnZXhuQ1RYb2tBSDJNWkg0bVk2QUEKTUFvR0NDcUdTTTQ5QkFNQ0Ewa0FNRVlDSVFESDZLOFBKL0hlRW1Wd1RTVDJJbmV5RjhGWmVRUS81TmlRb05mZApMT0tZRWdJaEFQYUN3T0NNQ3BCMmRpSkw2dVk5WU83dlczdWljallYUnRLL3ZoRjNsdUphCi0tLS0tRU5EIENFUlRJRklDQVRFIFJFUVVFU1QtLS0tLQo=";
 
 #[tokio::test]
-async fn certificates_are_the_say_of_those_who_may_use_the_signer() {
+async fn csr_approval_and_signing_require_signer_permission() {
     let group = "certificates.k8s.io";
-    let asking = |signer: &str| json!({"metadata": {"name": "csr"}, "spec": {"signerName": signer, "request": MASTER_REQUEST}});
-    let create =
-        |signer: &str| request(Operation::Create, group, "certificatesigningrequests", asking(signer));
+    let csr = |signer: &str| json!({"metadata": {"name": "csr"}, "spec": {"signerName": signer, "request": MASTER_REQUEST}});
+    let create = |signer: &str| request(Operation::Create, group, "certificatesigningrequests", csr(signer));
     check(create("example.com/own"), Ok(())).await;
-    let refused = "403 certificatesigningrequests.certificates.k8s.io \"csr\" is forbidden: use of \
+    let rejected = "403 certificatesigningrequests.certificates.k8s.io \"csr\" is forbidden: use of \
                    kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
-    check(create("kubernetes.io/kube-apiserver-client"), Err(refused)).await;
+    check(create("kubernetes.io/kube-apiserver-client"), Err(rejected)).await;
 
     let decide = |subresource: &str, status: Value, allowed: &str| {
-        let mut object = asking("example.com/own");
+        let mut object = csr("example.com/own");
         let old = object.clone();
         object["status"] = status;
         let resource = format!("certificatesigningrequests/{subresource}");
@@ -548,7 +547,7 @@ async fn certificates_are_the_say_of_those_who_may_use_the_signer() {
 }
 
 #[tokio::test]
-async fn claims_grow_if_their_class_lets_them() {
+async fn claim_expansion_requires_an_expandable_class() {
     let class = |name: &str, grows: bool| json!({"metadata": {"name": name}, "allowVolumeExpansion": grows});
     let view = cluster()
         .with("storageclasses", class("elastic", true))
@@ -564,23 +563,47 @@ async fn claims_grow_if_their_class_lets_them() {
         update.old_object = Some(Arc::new(claim("1Gi")));
         run(update, &view).await.map(|_| ())
     };
-    let refused = |why: &str| Err(format!("403 persistentvolumeclaims \"c\" is forbidden: {why}"));
+    let rejected = |message: &str| Err(format!("403 persistentvolumeclaims \"c\" is forbidden: {message}"));
     assert_eq!(grow("elastic", "Bound", "2Gi").await, Ok(()));
     assert_eq!(grow("stiff", "Bound", "1024Mi").await, Ok(()));
-    let unbound = refused("Only bound persistent volume claims can be expanded");
+    let unbound = rejected("Only bound persistent volume claims can be expanded");
     assert_eq!(grow("elastic", "Pending", "2Gi").await, unbound);
-    let stiff = refused(
+    let not_expandable = rejected(
         "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support \
          resize",
     );
-    assert_eq!(grow("stiff", "Bound", "2Gi").await, stiff);
+    assert_eq!(grow("stiff", "Bound", "2Gi").await, not_expandable);
 }
 
 #[tokio::test]
-async fn a_pod_is_labelled_with_the_place_of_its_node() {
+async fn bound_pod_gets_the_topology_labels_of_its_node() {
     let labels = json!({"topology.kubernetes.io/zone": "z1", "kubernetes.io/hostname": "n1"});
     let view = cluster().with("nodes", json!({"metadata": {"name": "n1", "labels": labels}}));
     let bound = pod("web", json!({"nodeName": "n1", "containers": []}));
-    let labelled = run(request(Operation::Create, "", "pods/binding", bound), &view).await.expect("admitted");
-    assert_eq!(labelled["metadata"]["labels"], json!({"topology.kubernetes.io/zone": "z1"}));
+    let labeled = run(request(Operation::Create, "", "pods/binding", bound), &view).await.expect("admitted");
+    assert_eq!(labeled["metadata"]["labels"], json!({"topology.kubernetes.io/zone": "z1"}));
+}
+
+#[tokio::test]
+async fn custom_resource_with_a_built_in_name_is_a_plain_object() {
+    for resource in ["pods", "events", "services", "nodes", "namespaces", "persistentvolumeclaims", "secrets"]
+    {
+        let object = pod("web", json!({"type": "LoadBalancer", "containers": [{"name": "c"}]}));
+        let create = request(Operation::Create, "example.com", resource, object.clone());
+        assert_eq!(run(create.clone(), &cluster()).await, Ok(object), "{resource}");
+
+        // Only the qualified object count is charged.
+        let count = format!("count/{resource}.example.com");
+        let amounts =
+            |objects: &str| json!({&count: objects, resource: "0", format!("count/{resource}"): "0"});
+        let quota =
+            json!({"metadata": {"name": "q"}, "status": {"hard": amounts("1"), "used": amounts("0")}});
+        let chain = Admission::new();
+        let charged =
+            chain.charge(&create, &[Arc::new(quota)]).expect("the first object is within the quota");
+        assert_eq!(charged[0]["status"]["used"], amounts("1"), "{resource}");
+        let exceeded =
+            chain.charge(&create, &[Arc::new(charged[0].clone())]).expect_err("the quota is used up");
+        assert!(exceeded.message.contains(&format!("limited: {count}=1")), "{}", exceeded.message);
+    }
 }

@@ -19,10 +19,7 @@ pub fn containers_total<S: PodSpecView>(spec: &S, section: Section) -> ResourceL
 /// sidecars together, or one init container and the sidecars that start before it.
 ///
 /// Example: containers of 100m and 200m with an init container of 500m peak at 500m.
-pub fn peak<S: PodSpecView, A: Amount>(
-    spec: &S,
-    amount: impl Fn(ContainerView<'_, S>) -> A,
-) -> A {
+pub fn peak<S: PodSpecView, A: Amount>(spec: &S, amount: impl Fn(ContainerView<'_, S>) -> A) -> A {
     let mut running = A::default();
     let mut init_peak = A::default();
     for container in spec.init_containers() {

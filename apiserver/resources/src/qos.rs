@@ -63,7 +63,8 @@ mod tests {
     use crate::json::JsonPodSpec;
 
     fn class(pod_level: &Value, containers: &[&Value]) -> QosClass {
-        let containers: Vec<Value> = containers.iter().map(|resources| json!({"resources": resources})).collect();
+        let containers: Vec<Value> =
+            containers.iter().map(|resources| json!({"resources": resources})).collect();
         QosClass::of(&JsonPodSpec(&json!({"resources": pod_level, "containers": containers})))
     }
 

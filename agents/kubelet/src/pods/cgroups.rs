@@ -53,8 +53,7 @@ pub(crate) fn of_pod(spec: &PodSpec) -> Allowance {
     let request = |container: &Container| of(container, false, "cpu").or(of(container, true, "cpu"));
     let of_containers = || peak(spec, |container| Some(request(container).unwrap_or(0)));
     let cpu = own(false, "cpu").or_else(of_containers).unwrap_or(0);
-    let limit =
-        |name: &str| own(true, name).or_else(|| peak(spec, |container| of(container, true, name)));
+    let limit = |name: &str| own(true, name).or_else(|| peak(spec, |container| of(container, true, name)));
     let (cpu_limit, memory_limit) = (limit("cpu"), limit("memory"));
     Allowance {
         cpu_shares: shares(cpu),

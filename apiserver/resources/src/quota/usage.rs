@@ -57,7 +57,8 @@ pub fn of_pod<S: PodSpecView>(pod: &PodView<'_, S>, now: i64) -> ResourceList {
 
 /// Returns the usage of a Service, including node ports that are yet to be allocated.
 pub fn of_service(service: &ServiceView<'_>) -> ResourceList {
-    let (node_ports, load_balancers) = match (service.service_type, service.allocate_load_balancer_node_ports) {
+    let (node_ports, load_balancers) = match (service.service_type, service.allocate_load_balancer_node_ports)
+    {
         ("NodePort", _) => (service.ports, 0),
         ("LoadBalancer", Some(false)) => (service.explicit_node_ports, 1),
         ("LoadBalancer", _) => (service.ports, 1),
@@ -158,7 +159,8 @@ mod tests {
 
     #[test]
     fn every_name_in_a_pods_usage_is_tracked() {
-        let amounts = json!({"cpu": "1", "hugepages-2Mi": "4Mi", "example.com/gpu": "1", "kubernetes.io/x": "1"});
+        let amounts =
+            json!({"cpu": "1", "hugepages-2Mi": "4Mi", "example.com/gpu": "1", "kubernetes.io/x": "1"});
         let spec = json!({"containers": [{"resources": {"requests": amounts, "limits": amounts}}]});
         let mut pod = PodView {
             spec: JsonPodSpec(&spec),

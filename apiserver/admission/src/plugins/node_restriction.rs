@@ -1,15 +1,20 @@
-//! NodeRestriction: a kubelet that may write Nodes, Pods, Lease objects and tokens writes only its own.
+//! NodeRestriction: limits a kubelet to modifying its own Node, pods, Lease and CSINode, and to requesting
+//! tokens for its own pods. The upstream counterpart is `plugin/pkg/admission/noderestriction`.
 
 use std::collections::BTreeSet;
 
 use apimachinery::status::quote;
 use apimachinery::{ApiError, GroupResource, object};
+use async_trait::async_trait;
 use serde_json::Value;
 
-use crate::request::{AdmissionRequest, MIRROR, Operation, is_mirror, items, text};
+use crate::diagnostics::Diagnostics;
+use crate::json::{MIRROR, is_mirror, items, text};
+use crate::plugin::Plugin;
+use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
 
-/// Labels under kubernetes.io and k8s.io that a kubelet sets on its own Node.
+/// Labels under kubernetes.io and k8s.io that a kubelet may set on its own Node.
 const KUBELET_LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
     "topology.kubernetes.io/zone",
@@ -26,27 +31,42 @@ const KUBELET_LABELS: [&str; 11] = [
 /// Prefixes under which a kubelet may set any label.
 const KUBELET_PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-pub(crate) async fn validate(request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
-    if !request.user.in_group(auth::NODES) || !request.user.name.starts_with(auth::NODE_USER_PREFIX) {
-        return Ok(());
+pub(super) struct NodeRestriction;
+
+#[async_trait]
+impl Plugin for NodeRestriction {
+    fn name(&self) -> &str {
+        "NodeRestriction"
     }
-    let Some(node) = request.user.node_name() else {
-        let why = format!("could not determine node from user {}", quote(&request.user.name));
-        return Err(request.forbidden(why));
-    };
-    match (request.gvr.group.as_str(), request.gvr.resource.as_str(), request.subresource.as_str()) {
-        ("", "pods", "") => pod(request, node, view).await,
-        ("", "pods", "status") => pod_status(request, node),
-        ("", "pods", "eviction") => eviction(request, node, view).await,
-        ("", "pods", other) => Err(request.forbidden(format_args!(
-            "unexpected pod subresource {}, only 'status' and 'eviction' are allowed",
-            quote(other)
-        ))),
-        ("", "nodes", _) => own_node(request, node),
-        ("", "serviceaccounts", "token") => token(request, node, view).await,
-        ("coordination.k8s.io", "leases", _) => lease(request, node),
-        ("storage.k8s.io", "csinodes", _) => csi_node(request, node),
-        _ => Ok(()),
+
+    fn handles(&self, request: &AdmissionRequest) -> bool {
+        request.user.in_group(auth::NODES) && request.user.name.starts_with(auth::NODE_USER_PREFIX)
+    }
+
+    async fn validate(
+        &self,
+        request: &AdmissionRequest,
+        view: &dyn View,
+        _diagnostics: &mut Diagnostics,
+    ) -> Result<(), ApiError> {
+        let Some(node) = request.user.node_name() else {
+            let message = format!("could not determine node from user {}", quote(&request.user.name));
+            return Err(request.forbidden(message));
+        };
+        match (request.gvr.group.as_str(), request.gvr.resource.as_str(), request.subresource.as_str()) {
+            ("", "pods", "") => pod(request, node, view).await,
+            ("", "pods", "status") => pod_status(request, node),
+            ("", "pods", "eviction") => eviction(request, node, view).await,
+            ("", "pods", other) => Err(request.forbidden(format_args!(
+                "unexpected pod subresource {}, only 'status' and 'eviction' are allowed",
+                quote(other)
+            ))),
+            ("", "nodes", _) => check_own_node(request, node),
+            ("", "serviceaccounts", "token") => token(request, node, view).await,
+            ("coordination.k8s.io", "leases", _) => lease(request, node),
+            ("storage.k8s.io", "csinodes", _) => csi_node(request, node),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -62,7 +82,7 @@ async fn pod(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<
             let Some(stored) = stored else {
                 return Err(ApiError::not_found(&GroupResource::new("", "pods"), &request.name));
             };
-            own_pod(request, node, &stored, "delete pods")
+            check_own_pod(request, node, &stored, "delete pods")
         }
         operation => Err(request.forbidden(format_args!(
             "unexpected operation {}, node {node_text} can only create and delete mirror pods",
@@ -81,25 +101,25 @@ fn mirror_pod(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
         )));
     }
     if text(&pod["spec"]["nodeName"]) != node {
-        let why = format!("node {node_text} can only create pods with spec.nodeName set to itself");
-        return Err(request.forbidden(why));
+        let message = format!("node {node_text} can only create pods with spec.nodeName set to itself");
+        return Err(request.forbidden(message));
     }
     let owners: Vec<_> = object::owner_references(pod).collect();
-    let owner_fits = match &owners[..] {
+    let is_owned_by_node = match &owners[..] {
         [owner] => owner.kind == "Node" && owner.api_version == "v1" && owner.name == node,
         _ => false,
     };
-    if !owner_fits {
-        let why = format!("node {node_text} can only create pods with an owner reference set to itself");
-        return Err(request.forbidden(why));
+    if !is_owned_by_node {
+        let message = format!("node {node_text} can only create pods with an owner reference set to itself");
+        return Err(request.forbidden(message));
     }
     if !text(&pod["spec"]["serviceAccountName"]).is_empty() {
-        let why = format!("node {node_text} can not create pods that reference a service account");
-        return Err(request.forbidden(why));
+        let message = format!("node {node_text} can not create pods that reference a service account");
+        return Err(request.forbidden(message));
     }
     if let Some(what) = auth::referenced_resources(pod).first() {
-        let why = format!("node {node_text} can not create pods that reference {what}");
-        return Err(request.forbidden(why));
+        let message = format!("node {node_text} can not create pods that reference {what}");
+        return Err(request.forbidden(message));
     }
     Ok(())
 }
@@ -113,7 +133,7 @@ fn pod_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
         )));
     }
     let Some(stored) = &request.old_object else { return Ok(()) };
-    own_pod(request, node, stored, "update pod status for pods")?;
+    check_own_pod(request, node, stored, "update pod status for pods")?;
     for (part, field, what) in
         [("metadata", "labels", "labels"), ("status", "resourceClaimStatuses", "resource claim statuses")]
     {
@@ -132,48 +152,53 @@ async fn eviction(request: &AdmissionRequest, node: &str, view: &dyn View) -> Re
     let Some(stored) = view.get("", "pods", &request.namespace, name).await? else {
         return Err(ApiError::not_found(&GroupResource::new("", "pods"), name));
     };
-    own_pod(request, node, &stored, "evict pods")
+    check_own_pod(request, node, &stored, "evict pods")
 }
 
-fn own_pod(request: &AdmissionRequest, node: &str, stored: &Value, action: &str) -> Result<(), ApiError> {
+fn check_own_pod(
+    request: &AdmissionRequest,
+    node: &str,
+    stored: &Value,
+    action: &str,
+) -> Result<(), ApiError> {
     if text(&stored["spec"]["nodeName"]) == node {
         return Ok(());
     }
-    let why = format!("node {} can only {action} with spec.nodeName set to itself", quote(node));
-    Err(request.forbidden(why))
+    let message = format!("node {} can only {action} with spec.nodeName set to itself", quote(node));
+    Err(request.forbidden(message))
 }
 
-fn own_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
+fn check_own_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
     let named = request.object.as_ref().map(object::name).unwrap_or_default();
     let name = if request.operation == Operation::Create { named } else { &request.name };
     if name != node {
-        let why = format!("node {} is not allowed to modify node {}", quote(node), quote(name));
-        return Err(request.forbidden(why));
+        let message = format!("node {} is not allowed to modify node {}", quote(node), quote(name));
+        return Err(request.forbidden(message));
     }
     let Some(new) = &request.object else { return Ok(()) };
     match (request.operation, request.old_object.as_deref()) {
         (Operation::Create, _) => {
-            let refused = refused_labels(new, &Value::Null);
-            if !refused.is_empty() {
+            let forbidden = forbidden_labels(new, &Value::Null);
+            if !forbidden.is_empty() {
                 return Err(request.forbidden(format_args!(
-                    "node {} is not allowed to set the following labels: {refused}",
+                    "node {} is not allowed to set the following labels: {forbidden}",
                     quote(node)
                 )));
             }
         }
         (Operation::Update, Some(old)) => {
-            if normal(&new["spec"]["taints"]) != normal(&old["spec"]["taints"]) {
-                let why = format!("node {} is not allowed to modify taints", quote(node));
-                return Err(request.forbidden(why));
+            if items(&new["spec"]["taints"]) != items(&old["spec"]["taints"]) {
+                let message = format!("node {} is not allowed to modify taints", quote(node));
+                return Err(request.forbidden(message));
             }
-            if normal(&new["metadata"]["ownerReferences"]) != normal(&old["metadata"]["ownerReferences"]) {
-                let why = format!("node {} is not allowed to modify ownerReferences", quote(node));
-                return Err(request.forbidden(why));
+            if items(&new["metadata"]["ownerReferences"]) != items(&old["metadata"]["ownerReferences"]) {
+                let message = format!("node {} is not allowed to modify ownerReferences", quote(node));
+                return Err(request.forbidden(message));
             }
-            let refused = refused_labels(new, old);
-            if !refused.is_empty() {
-                let why = format!("node {} is not allowed to modify labels: {refused}", quote(node));
-                return Err(request.forbidden(why));
+            let forbidden = forbidden_labels(new, old);
+            if !forbidden.is_empty() {
+                let message = format!("node {} is not allowed to modify labels: {forbidden}", quote(node));
+                return Err(request.forbidden(message));
             }
         }
         _ => {}
@@ -181,14 +206,14 @@ fn own_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The labels that differ and that a kubelet must not touch, joined by commas.
-fn refused_labels(new: &Value, old: &Value) -> String {
+/// Returns the changed labels that a kubelet may not modify, separated by commas.
+fn forbidden_labels(new: &Value, old: &Value) -> String {
     let labels = |object: &Value| object["metadata"]["labels"].as_object().cloned().unwrap_or_default();
     let (new, old) = (labels(new), labels(old));
     let changed: BTreeSet<&String> =
         new.keys().chain(old.keys()).filter(|key| new.get(*key) != old.get(*key)).collect();
-    let refused: Vec<&str> = changed.into_iter().map(String::as_str).filter(|key| !may_set(key)).collect();
-    refused.join(", ")
+    let forbidden: Vec<&str> = changed.into_iter().map(String::as_str).filter(|key| !may_set(key)).collect();
+    forbidden.join(", ")
 }
 
 fn may_set(key: &str) -> bool {
@@ -204,8 +229,8 @@ fn may_set(key: &str) -> bool {
 }
 
 async fn token(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<(), ApiError> {
-    let Some(asked) = &request.object else { return Ok(()) };
-    let bound = &asked["spec"]["boundObjectRef"];
+    let Some(requested) = &request.object else { return Ok(()) };
+    let bound = &requested["spec"]["boundObjectRef"];
     if text(&bound["kind"]) != "Pod" || text(&bound["name"]).is_empty() {
         return Err(request.forbidden("node requested token not bound to a pod"));
     }
@@ -228,7 +253,7 @@ async fn token(request: &AdmissionRequest, node: &str, view: &dyn View) -> Resul
     }
     let sources =
         items(&pod["spec"]["volumes"]).iter().flat_map(|volume| items(&volume["projected"]["sources"]));
-    for audience in items(&asked["spec"]["audiences"]) {
+    for audience in items(&requested["spec"]["audiences"]) {
         if !sources.clone().any(|source| source["serviceAccountToken"]["audience"] == *audience) {
             return Err(request.forbidden(format_args!("audience {audience} not found in pod spec volume")));
         }
@@ -240,20 +265,15 @@ fn lease(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
     if request.namespace != "kube-node-lease" {
         return Err(request.forbidden("can only access leases in the \"kube-node-lease\" system namespace"));
     }
-    own_name(request, node, "can only access node lease with the same name as the requesting node")
+    check_own_name(request, node, "can only access node lease with the same name as the requesting node")
 }
 
 fn csi_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
-    own_name(request, node, "can only access CSINode with the same name as the requesting node")
+    check_own_name(request, node, "can only access CSINode with the same name as the requesting node")
 }
 
-fn own_name(request: &AdmissionRequest, node: &str, why: &str) -> Result<(), ApiError> {
+fn check_own_name(request: &AdmissionRequest, node: &str, message: &str) -> Result<(), ApiError> {
     let named = request.object.as_ref().map(object::name).unwrap_or_default();
     let name = if request.operation == Operation::Create { named } else { &request.name };
-    if name == node { Ok(()) } else { Err(request.forbidden(why)) }
-}
-
-/// An empty list and an absent one are the same.
-fn normal(value: &Value) -> &[Value] {
-    items(value)
+    if name == node { Ok(()) } else { Err(request.forbidden(message)) }
 }

@@ -1,6 +1,7 @@
-//! The checks of the Pod Security Standards, with upstream's words. Pure.
+//! The checks of the Pod Security Standards, with upstream's messages. The upstream counterpart is
+//! `k8s.io/pod-security-admission/policy`.
 //!
-//! A check of a stricter level may stand for one of a laxer level: then only the stricter one speaks.
+//! A restricted check can override a baseline check, in which case only the restricted one is reported.
 
 use std::collections::BTreeSet;
 
@@ -8,9 +9,9 @@ use apimachinery::object;
 use serde_json::Value;
 
 use super::policy::{Level, Standard, Version};
-use crate::request::{items, text};
+use crate::json::{items, text};
 
-/// What a check objects to.
+/// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Violation {
     pub(super) reason: String,
@@ -25,25 +26,26 @@ impl Violation {
 
 type Check = fn(&Pod<'_>, Version) -> Option<Violation>;
 
-/// A check, the release that it came with and, of a stricter level, the check of the baseline that it stands for.
-struct Row {
+/// A check, the Kubernetes minor version that introduced it, and the baseline check that it overrides, if
+/// any.
+struct CheckEntry {
     id: &'static str,
     since: u32,
-    replaces: &'static str,
+    overrides: &'static str,
     check: Check,
 }
 
-const fn row(id: &'static str, since: u32, check: Check) -> Row {
-    Row { id, since, replaces: "", check }
+const fn row(id: &'static str, since: u32, check: Check) -> CheckEntry {
+    CheckEntry { id, since, overrides: "", check }
 }
 
-const BASELINE: [Row; 12] = [
+const BASELINE: [CheckEntry; 12] = [
     row("appArmorProfile", 0, app_armor),
     row("capabilities_baseline", 0, capabilities_baseline),
     row("hostNamespaces", 0, host_namespaces),
     row("hostPathVolumes", 0, host_path),
     row("hostPorts", 0, host_ports),
-    row("hostProbesAndHostLifecycle", 34, hosts_of_probes),
+    row("hostProbesAndHostLifecycle", 34, probe_hosts),
     row("privileged", 0, privileged),
     row("procMount", 0, proc_mount),
     row("seLinuxOptions", 0, selinux),
@@ -52,50 +54,56 @@ const BASELINE: [Row; 12] = [
     row("windowsHostProcess", 0, windows_host_process),
 ];
 
-const RESTRICTED: [Row; 6] = [
+const RESTRICTED: [CheckEntry; 6] = [
     row("allowPrivilegeEscalation", 8, escalation),
-    Row { replaces: "capabilities_baseline", ..row("capabilities_restricted", 22, capabilities_restricted) },
-    Row { replaces: "hostPathVolumes", ..row("restrictedVolumes", 0, volume_types) },
+    CheckEntry {
+        overrides: "capabilities_baseline",
+        ..row("capabilities_restricted", 22, capabilities_restricted)
+    },
+    CheckEntry { overrides: "hostPathVolumes", ..row("restrictedVolumes", 0, volume_types) },
     row("runAsNonRoot", 0, non_root),
     row("runAsUser", 23, root_user),
-    Row { replaces: "seccompProfile_baseline", ..row("seccompProfile_restricted", 19, seccomp_restricted) },
+    CheckEntry {
+        overrides: "seccompProfile_baseline",
+        ..row("seccompProfile_restricted", 19, seccomp_restricted)
+    },
 ];
 
-/// A pod, or the template of one.
+/// A pod or pod template.
 pub(super) struct Pod<'a> {
     meta: &'a Value,
     spec: &'a Value,
 }
 
-/// All that a standard objects to in a pod or a template of pods (with `metadata` and `spec`).
+/// Returns all violations of `standard` by a pod or pod template (an object with `metadata` and `spec`).
 pub(super) fn violations(standard: Standard, pod: &Value) -> Vec<Violation> {
-    let counts = |row: &&Row| standard.version >= Version::Minor(row.since);
-    let restricted: Vec<&Row> = match standard.level {
-        Level::Restricted => RESTRICTED.iter().filter(counts).collect(),
+    let applies = |row: &&CheckEntry| standard.version >= Version::Minor(row.since);
+    let restricted: Vec<&CheckEntry> = match standard.level {
+        Level::Restricted => RESTRICTED.iter().filter(applies).collect(),
         Level::Baseline => Vec::new(),
         Level::Privileged => return Vec::new(),
     };
-    let stands = |row: &&Row| !restricted.iter().any(|strict| strict.replaces == row.id);
-    let baseline = BASELINE.iter().filter(counts).filter(stands);
+    let is_not_overridden = |row: &&CheckEntry| !restricted.iter().any(|strict| strict.overrides == row.id);
+    let baseline = BASELINE.iter().filter(applies).filter(is_not_overridden);
     let pod = Pod { meta: pod, spec: &pod["spec"] };
     let all = baseline.chain(restricted.iter().copied());
     all.filter_map(|row| (row.check)(&pod, standard.version)).collect()
 }
 
-/// What a refusal says of violations.
+/// Formats violations with their details, for a rejection or warning.
 pub(super) fn details(violations: &[Violation]) -> String {
-    let shown = violations.iter().map(|violation| format!("{} ({})", violation.reason, violation.detail));
-    shown.collect::<Vec<_>>().join(", ")
+    let display = violations.iter().map(|violation| format!("{} ({})", violation.reason, violation.detail));
+    display.collect::<Vec<_>>().join(", ")
 }
 
-/// What a list of pods says of each.
+/// Formats violations without details, for the warning that lists existing pods.
 pub(super) fn reasons(violations: &[Violation]) -> String {
     let reasons = violations.iter().map(|violation| violation.reason.as_str());
     reasons.collect::<Vec<_>>().join(", ")
 }
 
 impl Pod<'_> {
-    /// Init containers, containers and ephemeral ones, in upstream's order.
+    /// Returns the init, regular and ephemeral containers, in upstream's order.
     fn containers(&self) -> impl Iterator<Item = &Value> {
         ["initContainers", "containers", "ephemeralContainers"]
             .into_iter()
@@ -110,17 +118,18 @@ impl Pod<'_> {
         version >= Version::Minor(25) && self.spec["os"]["name"] == "windows"
     }
 
-    /// Who has a bad value at `field` of its security context: `pod`, `containers "a", "b"`; and the values.
+    /// Finds forbidden values at `field` of a security context. Returns where they are set (such as `pod and
+    /// containers "a", "b"`) and the values.
     fn setters(&self, field: &[&str], is_bad: impl Fn(&Value) -> bool) -> Option<(String, BTreeSet<String>)> {
         let value = |holder: &Value| {
             let found = field.iter().try_fold(&holder["securityContext"], |value, name| value.get(*name));
             found.filter(|value| !value.is_null() && is_bad(value)).cloned()
         };
-        let mut values: BTreeSet<String> = self.containers().filter_map(value).map(|v| shown(&v)).collect();
+        let mut values: BTreeSet<String> = self.containers().filter_map(value).map(|v| display(&v)).collect();
         let mut setters = Vec::new();
         if let Some(own) = value(self.spec) {
             setters.push("pod".to_owned());
-            values.insert(shown(&own));
+            values.insert(display(&own));
         }
         let names = self.names(|container| value(container).is_some());
         if !names.is_empty() {
@@ -130,7 +139,7 @@ impl Pod<'_> {
     }
 }
 
-fn shown(value: &Value) -> String {
+fn display(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
@@ -213,10 +222,10 @@ fn capabilities_restricted(pod: &Pod<'_>, version: Version) -> Option<Violation>
     if pod.is_windows(version) {
         return None;
     }
-    let keeps = |container: &Value| {
+    let keeps_capabilities = |container: &Value| {
         !items(&container["securityContext"]["capabilities"]["drop"]).iter().any(|dropped| dropped == "ALL")
     };
-    let names = pod.names(keeps);
+    let names = pod.names(keeps_capabilities);
     let missing = (!names.is_empty())
         .then(|| format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", containers(&names)));
     let details: Vec<String> =
@@ -241,12 +250,12 @@ fn host_path(pod: &Pod<'_>, _: Version) -> Option<Violation> {
 }
 
 fn host_ports(pod: &Pod<'_>, _: Version) -> Option<Violation> {
-    let taken = |container: &Value| {
+    let host_ports_of = |container: &Value| {
         let ports = items(&container["ports"]).iter().filter_map(|port| port["hostPort"].as_i64());
         ports.filter(|port| *port != 0).map(|port| port.to_string()).collect::<Vec<_>>()
     };
-    let names = pod.names(|container| !taken(container).is_empty());
-    let ports: BTreeSet<String> = pod.containers().flat_map(taken).collect();
+    let names = pod.names(|container| !host_ports_of(container).is_empty());
+    let ports: BTreeSet<String> = pod.containers().flat_map(host_ports_of).collect();
     uses("hostPort", &names, ports)
 }
 
@@ -261,7 +270,7 @@ fn uses(what: &str, names: &[&str], values: BTreeSet<String>) -> Option<Violatio
     Violation::new(what, format!("{} {verb} {noun} {values}", containers(names)))
 }
 
-fn hosts_of_probes(pod: &Pod<'_>, _: Version) -> Option<Violation> {
+fn probe_hosts(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let hosts = |container: &Value| {
         let probes = ["livenessProbe", "readinessProbe", "startupProbe"].map(|probe| &container[probe]);
         let hooks = ["postStart", "preStop"].map(|hook| &container["lifecycle"][hook]);
@@ -354,7 +363,7 @@ fn seccomp_restricted(pod: &Pod<'_>, version: Version) -> Option<Violation> {
 }
 
 fn sysctls(pod: &Pod<'_>, version: Version) -> Option<Violation> {
-    /// With the release that took each up.
+    /// Safe sysctls, with the minor version that first allowed each.
     const ALLOWED: [(&str, u32); 12] = [
         ("kernel.shm_rmid_forced", 0),
         ("net.ipv4.ip_local_port_range", 0),

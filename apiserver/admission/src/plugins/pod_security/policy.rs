@@ -1,4 +1,4 @@
-//! What the labels of a Namespace ask of its pods. Pure.
+//! Parsing of a namespace's `pod-security.kubernetes.io/` labels.
 
 use apimachinery::field_error::{FieldError, FieldErrors, Path};
 use apimachinery::object;
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 const PREFIX: &str = "pod-security.kubernetes.io/";
 
-/// How much a pod may do. Later ones allow less.
+/// A Pod Security level, from least to most restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     Privileged,
@@ -14,16 +14,16 @@ pub(super) enum Level {
     Restricted,
 }
 
-/// Which release's rules count.
+/// The Kubernetes version whose checks apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Version {
-    /// The rules of Kubernetes 1.N.
+    /// Kubernetes 1.N.
     Minor(u32),
-    /// The newest.
+    /// The latest version.
     Latest,
 }
 
-/// A level in the form of a release.
+/// A level at a specific version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Standard {
     pub(super) level: Level,
@@ -31,7 +31,7 @@ pub(super) struct Standard {
 }
 
 impl Standard {
-    const OPEN: Standard = Standard { level: Level::Privileged, version: Version::Latest };
+    const PRIVILEGED: Standard = Standard { level: Level::Privileged, version: Version::Latest };
 }
 
 impl std::fmt::Display for Standard {
@@ -48,7 +48,7 @@ impl std::fmt::Display for Standard {
     }
 }
 
-/// What a Namespace refuses, what it warns of and what it notes in the audit log.
+/// The standard for each mode of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
     pub(super) enforce: Standard,
@@ -57,29 +57,30 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    /// Nothing that anybody asks for.
-    pub(super) fn is_open(&self) -> bool {
+    /// Returns whether every mode is at the privileged level, so that nothing needs checking.
+    pub(super) fn is_privileged(&self) -> bool {
         [self.enforce, self.warn, self.audit].iter().all(|standard| standard.level == Level::Privileged)
     }
 }
 
-/// The policy of a Namespace, and what is wrong with its labels. Where they are wrong it refuses all that the
-/// strictest level refuses, but neither warns nor notes.
+/// Parses a namespace's policy and returns it with any label errors. An invalid `enforce` level falls back to
+/// restricted; an invalid `warn` or `audit` level falls back to privileged.
 pub(super) fn policy(namespace: &Value) -> (Policy, FieldErrors) {
     let mut errors = FieldErrors::new();
     let enforce = standard(namespace, "enforce", Level::Restricted, &mut errors);
-    // Who enforces without another word wants to hear of it early, as of workloads that make such pods.
-    let mut beside = |mode: &str| {
+    // `warn` and `audit` default to `enforce`, so that users hear about a violating workload before its pods
+    // are rejected.
+    let mut with_enforce_default = |mode: &str| {
         let own = standard(namespace, mode, Level::Privileged, &mut errors);
         let is_given = object::label(namespace, &format!("{PREFIX}{mode}")).is_some();
         if !is_given && enforce.level > own.level { enforce } else { own }
     };
-    let (audit, warn) = (beside("audit"), beside("warn"));
+    let (audit, warn) = (with_enforce_default("audit"), with_enforce_default("warn"));
     (Policy { enforce, warn, audit }, errors)
 }
 
 fn standard(namespace: &Value, mode: &str, on_error: Level, errors: &mut FieldErrors) -> Standard {
-    let mut standard = Standard::OPEN;
+    let mut standard = Standard::PRIVILEGED;
     let read = |name: String| -> Option<(String, Path)> {
         let key = format!("{PREFIX}{name}");
         let text = object::label(namespace, &key)?.to_owned();
@@ -130,14 +131,14 @@ mod tests {
             .map(|(key, value)| (format!("{PREFIX}{key}"), value.clone()))
             .collect();
         let (policy, found) = policy(&json!({"metadata": {"name": "n", "labels": labels}}));
-        let shown = [policy.enforce, policy.warn, policy.audit].map(|standard| standard.to_string());
-        assert_eq!(shown, expected);
+        let display = [policy.enforce, policy.warn, policy.audit].map(|standard| standard.to_string());
+        assert_eq!(display, expected);
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(found, errors);
     }
 
     #[test]
-    fn labels_say_what_is_refused_warned_of_and_noted() {
+    fn labels_select_enforce_warn_and_audit_levels() {
         let open = "privileged:latest";
         check(json!({}), [open; 3], &[]);
         let restricted = "restricted:latest";

@@ -15,7 +15,6 @@ fn restricted(spec: Value, expected: &str) {
     check(Level::Restricted, Version::Latest, json!({}), spec, expected);
 }
 
-/// A container with this security context.
 fn container(name: &str, security: Value) -> Value {
     json!({"name": name, "securityContext": security})
 }
@@ -24,8 +23,8 @@ fn one(security: Value) -> Value {
     json!({"containers": [container("c", security)]})
 }
 
-/// A pod of which nobody can complain, with one thing changed.
-fn tame(field: &str, value: Value) -> Value {
+/// Returns a pod spec that satisfies the restricted level, with one security context field overridden.
+fn compliant(field: &str, value: Value) -> Value {
     let mut security = json!({
         "allowPrivilegeEscalation": false, "runAsNonRoot": true,
         "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"},
@@ -35,7 +34,7 @@ fn tame(field: &str, value: Value) -> Value {
 }
 
 #[test]
-fn a_plain_pod_is_well_for_the_baseline_and_not_for_restricted() {
+fn minimal_pod_passes_baseline_and_fails_restricted() {
     let plain = json!({"containers": [{"name": "nginx"}]});
     baseline(plain.clone(), "");
     check(Level::Privileged, Version::Latest, json!({}), json!({"hostPID": true}), "");
@@ -47,11 +46,11 @@ fn a_plain_pod_is_well_for_the_baseline_and_not_for_restricted() {
          seccompProfile (pod or container \"nginx\" must set securityContext.seccompProfile.type to \"RuntimeDefault\" \
          or \"Localhost\")",
     );
-    restricted(tame("readOnlyRootFilesystem", json!(true)), "");
+    restricted(compliant("readOnlyRootFilesystem", json!(true)), "");
 }
 
 #[test]
-fn the_baseline_keeps_pods_off_the_node() {
+fn baseline_rejects_host_access() {
     baseline(
         json!({"hostNetwork": true, "hostPID": true, "containers": []}),
         "host namespaces (hostNetwork=true, hostPID=true)",
@@ -107,7 +106,7 @@ fn the_baseline_keeps_pods_off_the_node() {
 }
 
 #[test]
-fn releases_add_rules_and_allow_more() {
+fn checks_depend_on_the_policy_version() {
     let sysctl = json!({"containers": [], "securityContext": {"sysctls": [{"name": "net.ipv4.tcp_rmem"}]}});
     baseline(sysctl.clone(), "");
     let forbidden = "forbidden sysctls (net.ipv4.tcp_rmem)";
@@ -117,17 +116,17 @@ fn releases_add_rules_and_allow_more() {
     baseline(probe, "probe or lifecycle host (container \"c\" uses probe or lifecycle host 10.0.0.1)");
     let windows = json!({"os": {"name": "windows"}, "securityContext": {"runAsNonRoot": true}, "containers": [{"name": "c"}]});
     restricted(windows, "");
-    let keeps = tame("capabilities", json!({}));
-    check(Level::Restricted, Version::Minor(21), json!({}), keeps, "");
+    let keeps_capabilities = compliant("capabilities", json!({}));
+    check(Level::Restricted, Version::Minor(21), json!({}), keeps_capabilities, "");
 }
 
 #[test]
-fn restricted_says_more_than_the_baseline_and_nothing_twice() {
+fn restricted_checks_override_baseline_checks() {
     restricted(
-        tame("capabilities", json!({"drop": ["ALL"], "add": ["NET_BIND_SERVICE", "CHOWN"]})),
+        compliant("capabilities", json!({"drop": ["ALL"], "add": ["NET_BIND_SERVICE", "CHOWN"]})),
         "unrestricted capabilities (container \"c\" must not include \"CHOWN\" in securityContext.capabilities.add)",
     );
-    let mut volumes = tame("runAsNonRoot", json!(true));
+    let mut volumes = compliant("runAsNonRoot", json!(true));
     volumes["volumes"] =
         json!([{"name": "v", "hostPath": {}}, {"name": "w", "nfs": {}}, {"name": "x", "secret": {}}]);
     restricted(
@@ -135,16 +134,16 @@ fn restricted_says_more_than_the_baseline_and_nothing_twice() {
         "restricted volume types (volumes \"v\", \"w\" use restricted volume types \"hostPath\", \"nfs\")",
     );
     restricted(
-        tame("runAsNonRoot", json!(false)),
+        compliant("runAsNonRoot", json!(false)),
         "runAsNonRoot != true (container \"c\" must not set securityContext.runAsNonRoot=false)",
     );
-    restricted(tame("runAsUser", json!(0)), "runAsUser=0 (container \"c\" must not set runAsUser=0)");
+    restricted(compliant("runAsUser", json!(0)), "runAsUser=0 (container \"c\" must not set runAsUser=0)");
     restricted(
-        tame("seccompProfile", json!({"type": "Unconfined"})),
+        compliant("seccompProfile", json!({"type": "Unconfined"})),
         "seccompProfile (container \"c\" must not set securityContext.seccompProfile.type to \"Unconfined\")",
     );
     restricted(
-        tame("allowPrivilegeEscalation", Value::Null),
+        compliant("allowPrivilegeEscalation", Value::Null),
         "allowPrivilegeEscalation != false (container \"c\" must set securityContext.allowPrivilegeEscalation=false)",
     );
 }

@@ -1,0 +1,48 @@
+//! The built-in admission plugins, one module each, under their upstream names.
+
+mod certificate_approval;
+mod certificate_signing;
+mod certificate_subject_restriction;
+mod default_ingress_class;
+mod default_storage_class;
+mod default_toleration_seconds;
+mod limit_ranger;
+mod namespace_lifecycle;
+mod node_restriction;
+mod persistent_volume_claim_resize;
+mod pod_security;
+mod pod_topology_labels;
+pub(crate) mod priority;
+pub(crate) mod resource_quota;
+mod runtime_class;
+mod service_account;
+mod storage_object_in_use_protection;
+mod taint_nodes_by_condition;
+
+use std::sync::Arc;
+
+use crate::plugin::Plugin;
+
+/// Returns the built-in plugins in execution order. Upstream runs webhooks just before ResourceQuota.
+pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
+    vec![
+        Arc::new(namespace_lifecycle::NamespaceLifecycle),
+        Arc::new(pod_topology_labels::PodTopologyLabels),
+        Arc::new(limit_ranger::LimitRanger),
+        Arc::new(service_account::ServiceAccount),
+        Arc::new(node_restriction::NodeRestriction),
+        Arc::new(taint_nodes_by_condition::TaintNodesByCondition),
+        Arc::new(pod_security::PodSecurity),
+        Arc::new(priority::Priority),
+        Arc::new(default_toleration_seconds::DefaultTolerationSeconds),
+        Arc::new(default_storage_class::DefaultStorageClass),
+        Arc::new(default_ingress_class::DefaultIngressClass),
+        Arc::new(storage_object_in_use_protection::StorageObjectInUseProtection),
+        Arc::new(persistent_volume_claim_resize::PersistentVolumeClaimResize),
+        Arc::new(runtime_class::RuntimeClass),
+        Arc::new(certificate_approval::CertificateApproval),
+        Arc::new(certificate_signing::CertificateSigning),
+        Arc::new(certificate_subject_restriction::CertificateSubjectRestriction),
+        Arc::new(resource_quota::ResourceQuota),
+    ]
+}

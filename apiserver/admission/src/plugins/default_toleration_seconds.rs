@@ -1,0 +1,47 @@
+//! DefaultTolerationSeconds: lets a pod tolerate the not-ready and unreachable taints for five minutes unless
+//! it already tolerates them. The upstream counterpart is `plugin/pkg/admission/defaulttolerationseconds`.
+
+use apimachinery::ApiError;
+use async_trait::async_trait;
+use serde_json::{Value, json};
+
+use crate::json::{array_mut, items, text};
+use crate::plugin::Plugin;
+use crate::request::{AdmissionRequest, Operation};
+use crate::view::View;
+
+const SECONDS: i64 = 300;
+
+pub(super) struct DefaultTolerationSeconds;
+
+#[async_trait]
+impl Plugin for DefaultTolerationSeconds {
+    fn name(&self) -> &str {
+        "DefaultTolerationSeconds"
+    }
+
+    fn handles(&self, request: &AdmissionRequest) -> bool {
+        matches!(request.operation, Operation::Create | Operation::Update) && request.is("", "pods")
+    }
+
+    async fn mutate(&self, request: &mut AdmissionRequest, _view: &dyn View) -> Result<(), ApiError> {
+        let Some(pod) = request.object.as_mut() else { return Ok(()) };
+        for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+            let tolerated = items(&pod["spec"]["tolerations"]).iter().any(|t| tolerates(t, key));
+            if !tolerated {
+                array_mut(&mut pod["spec"], "tolerations").push(json!({
+                    "key": key,
+                    "operator": "Exists",
+                    "effect": "NoExecute",
+                    "tolerationSeconds": SECONDS,
+                }));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn tolerates(toleration: &Value, key: &str) -> bool {
+    let same_key = text(&toleration["key"]).is_empty() || text(&toleration["key"]) == key;
+    same_key && matches!(text(&toleration["effect"]), "" | "NoExecute")
+}
