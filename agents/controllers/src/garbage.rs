@@ -186,7 +186,7 @@ impl Controller for GarbageCollector {
     }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Planned {
-        let reached = self.caches.iter().map(Cached::reached).min().unwrap_or(0);
+        let reached = self.caches.iter().map(Cached::synced_version).min().unwrap_or(0);
         if lock(&self.graph).is_ahead(&key.name, reached) {
             return Planned { actions: Vec::new(), again_after: Some(CATCH_UP) };
         }

@@ -75,7 +75,7 @@ pub trait Cache: Send + Sync {
 
 impl<K: Kind> Cache for Informer<K> {
     fn synced_version(&self) -> u64 {
-        Informer::reached(self)
+        Informer::synced_version(self)
     }
 
     fn shows_alive(&self, key: &ObjectKey, uid: &str) -> bool {
