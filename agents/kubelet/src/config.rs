@@ -1,4 +1,4 @@
-//! What a kubelet is told. Checked by the command line; below it plain values.
+//! Kubelet configuration, the counterpart of upstream's `KubeletConfiguration`. The CLI builds it from flags.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -9,118 +9,122 @@ use client::k8s_openapi::api::core::v1::Taint;
 use network::Subnet;
 use tokio::sync::watch;
 
-/// Everything one kubelet needs to know. The process is in the node's network namespace already.
+/// The default hard eviction thresholds, as upstream on Linux.
+pub(crate) const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
+
+/// Configuration of one kubelet. The process must already be in the node's network namespace.
 #[derive(Clone, Debug)]
 pub struct KubeletConfig {
-    /// The Node's name.
+    /// Name of the Node object.
     pub node_name: String,
-    /// The Node's InternalIP, where masters dial the kubelet.
+    /// The Node's InternalIP, at which masters connect to the kubelet.
     pub node_ip: Ipv4Addr,
-    /// Labels to register the Node with, beside the well-known ones.
+    /// Labels to register the Node with, in addition to the well-known ones.
     pub node_labels: BTreeMap<String, String>,
     /// Taints to register the Node with.
     pub node_taints: Vec<Taint>,
-    /// The node's share of the pod range; `None` waits for the Node's `spec.podCIDR`.
+    /// The node's pod CIDR. If `None`, the kubelet waits for the Node's `spec.podCIDR`.
     pub pod_cidr: Option<Subnet>,
-    /// The address of the cluster DNS Service.
+    /// ClusterIP of the cluster DNS Service.
     pub cluster_dns: Ipv4Addr,
-    /// As `cluster.local`.
+    /// Cluster DNS domain, such as `cluster.local`.
     pub cluster_domain: String,
-    /// Where volumes and the managed containerd's data live. Survives restarts.
+    /// Directory for volumes and the managed containerd's data. Must persist across restarts.
     pub root_dir: PathBuf,
-    /// Where pods' logs are, each pod's in a folder `NAMESPACE_NAME_UID` of its own; upstream's
-    /// `podLogsDir`. Workers of one machine may share it.
+    /// Directory for pod logs (upstream's `podLogsDir`), with one `NAMESPACE_NAME_UID` subdirectory per pod.
+    /// Workers on the same host may share it.
     pub pod_logs_dir: PathBuf,
-    /// Which containerd to use.
+    /// The container runtime to use.
     pub containerd: Containerd,
-    /// Who makes the pod network.
+    /// Pod network provider.
     pub pod_network: PodNetwork,
-    /// The HTTPS server for logs and exec.
+    /// Settings of the HTTPS server for logs, exec and port forwarding.
     pub server: ServerConfig,
-    /// The most pods the Node says it takes.
+    /// Pod capacity that the Node reports (upstream's `maxPods`).
     pub pods_max: u32,
-    /// The cgroup under which all pods' cgroups are, as `/kubepods`. Unique per worker on a machine.
+    /// Parent cgroup of all pod cgroups, such as `/kubepods`. Must be unique per worker on a host.
     pub cgroup_root: String,
-    /// How often the Node's Lease is renewed.
+    /// Interval between renewals of the node Lease.
     pub lease_renew_interval: Duration,
-    /// How long a Lease counts without renewal.
+    /// Validity of the node Lease after a renewal.
     pub lease_duration: Duration,
-    /// How often the Node's status is computed; an unchanged one is written every five minutes only.
+    /// Interval between node status computations. An unchanged status is written only every five minutes.
     pub node_status_interval: Duration,
-    /// A folder of JSON or YAML files with pods of the node's own; `None`: there are none.
+    /// Directory of static pod manifests in JSON or YAML. `None` disables static pods.
     pub static_pods_dir: Option<PathBuf>,
-    /// When pods are evicted, as `memory.available<100Mi,nodefs.available<10%`.
+    /// Hard eviction thresholds, such as `memory.available<100Mi,nodefs.available<10%`.
     pub eviction_hard: String,
-    /// When pods are evicted once it has lasted, in the same words.
+    /// Soft eviction thresholds, in the same syntax.
     pub eviction_soft: String,
-    /// How long each soft threshold has to last, as `memory.available=1m30s`. Every one needs it.
+    /// Grace periods of the soft thresholds, such as `memory.available=1m30s`. Each soft threshold requires
+    /// one.
     pub eviction_soft_grace_period: String,
-    /// The longest that a pod may take to end which a soft threshold evicts.
+    /// Maximum termination grace period for a pod evicted by a soft threshold.
     pub eviction_pod_grace_max: Duration,
-    /// What is kept from pods for the kubelet and its runtime, as `cpu=100m,memory=200Mi`.
+    /// Resources reserved for the kubelet and the container runtime, such as `cpu=100m,memory=200Mi`.
     pub kube_reserved: String,
-    /// What is kept from pods for the rest of the system.
+    /// Resources reserved for other system processes.
     pub system_reserved: String,
-    /// Unused images go when the disk is fuller than this; 100 keeps them.
+    /// Disk usage, in percent, at which image garbage collection starts. 100 disables it.
     pub image_gc_high_percent: u8,
-    /// They go until the disk is no fuller than this.
+    /// Disk usage, in percent, that image garbage collection tries to reach.
     pub image_gc_low_percent: u8,
-    /// An image stays at least this long after the kubelet saw it first, however full the disk is.
+    /// Minimum time since the kubelet first saw an image before it may be garbage collected.
     pub image_gc_age_min: Duration,
 }
 
-/// Which containerd serves the node.
+/// The containerd instance that runs the node's containers.
 #[derive(Clone, Debug)]
 pub enum Containerd {
-    /// One that the kubelet starts, configures and supervises.
+    /// An instance that the kubelet configures, starts and supervises.
     Managed(ManagedContainerd),
-    /// One that runs already, by its socket. Its sandbox image and CNI folders are its own affair.
+    /// The socket of an externally managed instance, which has its own sandbox image and CNI directories.
     Endpoint(PathBuf),
 }
 
-/// How to run a containerd of our own.
+/// Settings of a kubelet-managed containerd.
 #[derive(Clone, Debug)]
 pub struct ManagedContainerd {
-    /// The program, as `containerd` or a path.
+    /// The containerd executable: a path, or a name to look up in `PATH`.
     pub binary: PathBuf,
-    /// Sockets and running state: short (socket paths have 107 bytes) and not surviving a reboot, as
-    /// `/run/xebec/<cluster>/<node>`.
+    /// Directory for sockets and runtime state, such as `/run/xebec/<cluster>/<node>`. It must be short
+    /// (socket paths are limited to 107 bytes) and must not survive a reboot.
     pub state_dir: PathBuf,
-    /// Where the CNI plugins are.
+    /// Directory of the CNI plugin binaries.
     pub cni_bin_dir: PathBuf,
-    /// Registries, as `10.0.0.1:5000`, that speak plain HTTP.
+    /// Registries to access over plain HTTP, such as `10.0.0.1:5000`.
     pub plain_http_registries: Vec<String>,
-    /// The snapshotter: `overlayfs` unless the file system cannot.
+    /// Snapshotter name. Use `overlayfs` unless the filesystem does not support it.
     pub snapshotter: String,
 }
 
-/// Who makes the pod network.
+/// Provider of the pod network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PodNetwork {
-    /// The kubelet: CNI bridge configuration and routes to the other nodes.
+    /// The kubelet writes a CNI bridge configuration and maintains routes to the other nodes.
     Bridge {
-        /// The bridge's name in the node's namespace.
+        /// Name of the bridge in the node's network namespace.
         bridge: String,
-        /// The links' MTU; 0 leaves the kernel's.
+        /// Link MTU; 0 keeps the kernel default.
         mtu: u32,
     },
-    /// Somebody else writes the CNI configuration and the routes.
+    /// Another component provides the CNI configuration and the routes.
     External,
 }
 
-/// The kubelet's HTTPS server.
+/// Settings of the kubelet's HTTPS server.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// 10250 unless there is a reason.
+    /// Listening port, normally 10250.
     pub port: u16,
-    /// The serving certificate chain and its private key, PEM. New connections get the newest.
+    /// PEM-encoded serving certificate chain and private key. New connections use the latest value.
     pub certificate_pem: watch::Receiver<String>,
-    /// The authority of client certificates, PEM.
+    /// PEM-encoded CA bundle for verifying client certificates.
     pub client_ca_pem: String,
 }
 
 impl KubeletConfig {
-    /// A configuration with the usual intervals and limits.
+    /// Creates a configuration with the default intervals and limits.
     pub fn new(
         node_name: impl Into<String>,
         node_ip: Ipv4Addr,
@@ -148,7 +152,7 @@ impl KubeletConfig {
             lease_duration: Duration::from_secs(40),
             node_status_interval: Duration::from_secs(10),
             static_pods_dir: None,
-            eviction_hard: crate::eviction::thresholds::USUAL.to_owned(),
+            eviction_hard: DEFAULT_EVICTION_HARD.to_owned(),
             eviction_soft: String::new(),
             eviction_soft_grace_period: String::new(),
             eviction_pod_grace_max: Duration::ZERO,
@@ -160,29 +164,30 @@ impl KubeletConfig {
         }
     }
 
-    pub(crate) fn pod_folder(&self, uid: &str) -> PathBuf {
+    pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.root_dir.join("pods").join(uid)
     }
 
-    /// Where local-path volumes on this node are; it is told to others, so that it has to be absolute.
-    pub(crate) fn local_path_folder(&self) -> PathBuf {
+    /// Returns the directory of local-path volumes. The path is absolute because it is published on the Node.
+    pub(crate) fn local_path_dir(&self) -> PathBuf {
         let root = std::path::absolute(&self.root_dir).unwrap_or_else(|_| self.root_dir.clone());
         root.join("local-path")
     }
 
-    /// Where the pipes of commands in containers are: not where a full disk would keep them from being made.
-    pub(crate) fn exec_folder(&self) -> PathBuf {
+    /// Returns the directory for exec FIFOs. The state directory is preferred so that exec works on a full
+    /// disk.
+    pub(crate) fn exec_dir(&self) -> PathBuf {
         match &self.containerd {
             Containerd::Managed(managed) => managed.state_dir.join("exec"),
             Containerd::Endpoint(_) => self.root_dir.join("exec"),
         }
     }
 
-    pub(crate) fn cni_conf_folder(&self) -> PathBuf {
+    pub(crate) fn cni_conf_dir(&self) -> PathBuf {
         self.root_dir.join("cni/net.d")
     }
 
-    pub(crate) fn cni_data_folder(&self) -> PathBuf {
+    pub(crate) fn cni_data_dir(&self) -> PathBuf {
         self.root_dir.join("cni/networks")
     }
 
@@ -192,7 +197,7 @@ impl KubeletConfig {
 }
 
 impl ManagedContainerd {
-    /// A Debian installation's paths, with state under `state_dir`.
+    /// Returns the settings for a Debian installation, with runtime state under `state_dir`.
     pub fn debian(state_dir: impl Into<PathBuf>) -> ManagedContainerd {
         ManagedContainerd {
             binary: "containerd".into(),

@@ -1,5 +1,6 @@
-//! The calls to containerd: CRI v1, and its own services where CRI does not suffice. Each has a time
-//! limit, and an error type that keeps what pods' statuses and events show.
+//! Container Runtime Interface (CRI v1) client for containerd, the counterpart of `k8s.io/cri-client`.
+//!
+//! Every call has a timeout. Errors keep the gRPC code and message, which appear in pod statuses and events.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -11,22 +12,23 @@ use futures::future::BoxFuture;
 use k8s_cri::v1 as cri;
 use k8s_cri::v1::image_service_client::ImageServiceClient;
 use k8s_cri::v1::runtime_service_client::RuntimeServiceClient;
+use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-/// The containerd namespace that its CRI plugin keeps everything in.
+/// The containerd namespace used by the CRI plugin.
 pub(crate) const NAMESPACE: &str = "k8s.io";
 
-/// Most calls; as upstream.
-const CALL_LIMIT: Duration = Duration::from_secs(120);
-/// Making a sandbox includes the CNI plugins.
-const SANDBOX_LIMIT: Duration = Duration::from_secs(240);
-/// containerd gives a pull up itself when nothing arrives any more; this is a last resort.
-const PULL_LIMIT: Duration = Duration::from_secs(3600);
-/// The answer that lists the containers of a full node is larger than gRPC's usual 4 MiB.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Default call timeout, as upstream.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout of sandbox operations, which include running the CNI plugins.
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(240);
+/// Last-resort timeout of image pulls; containerd aborts stalled pulls by itself.
+const PULL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Response size limit. The container list of a full node exceeds gRPC's default of 4 MiB.
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// A refused or failed call.
+/// A failed CRI call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("rpc error: code = {code:?} desc = {message}")]
 pub(crate) struct CriError {
@@ -46,7 +48,7 @@ impl From<Status> for CriError {
     }
 }
 
-/// A connection to one containerd. Cloning shares it; it reconnects by itself.
+/// A connection to containerd. Clones share the channel, which reconnects automatically.
 #[derive(Clone)]
 pub(crate) struct Cri {
     channel: Channel,
@@ -54,7 +56,7 @@ pub(crate) struct Cri {
     images: ImageServiceClient<Channel>,
 }
 
-/// What one call to exec a probe or hook brought.
+/// Result of a synchronous exec for a probe or lifecycle hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExecOutput {
     pub(crate) exit_code: i32,
@@ -65,38 +67,39 @@ impl Cri {
     pub(crate) async fn connect(socket: &Path) -> Result<Cri, CriError> {
         let channel = connect(socket).await.map_err(|error| CriError {
             code: Code::Unavailable,
-            message: format!("cannot connect to {}: {error}", socket.display()),
+            message: format!("failed to connect to {}: {error}", socket.display()),
         })?;
-        let runtime = RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let images = ImageServiceClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let runtime =
+            RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let images = ImageServiceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Ok(Cri { channel, runtime, images })
     }
 
-    /// A runtime that cannot be reached.
+    /// Returns a client whose runtime is unreachable.
     #[cfg(test)]
-    pub(crate) fn nowhere() -> Cri {
+    pub(crate) fn unreachable() -> Cri {
         let channel = tonic::transport::Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
         let (runtime, images) = (channel.clone(), channel.clone());
         let (runtime, images) = (RuntimeServiceClient::new(runtime), ImageServiceClient::new(images));
         Cri { channel, runtime, images }
     }
 
-    /// For containerd's own services.
+    /// Returns the gRPC channel, for calls to containerd's native services.
     pub(crate) fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
     pub(crate) async fn version(&self) -> Result<cri::VersionResponse, CriError> {
         let request = cri::VersionRequest { version: "v1".to_owned() };
-        limited(Duration::from_secs(10), self.runtime.clone().version(request)).await
+        with_timeout(Duration::from_secs(10), self.runtime.clone().version(request)).await
     }
 
-    /// Whether the runtime and its network are ready; the message says why one is not.
+    /// Returns the `RuntimeReady` and `NetworkReady` conditions.
     pub(crate) async fn ready(&self) -> Result<Readiness, CriError> {
         let request = cri::StatusRequest { verbose: false };
-        let answer = limited(CALL_LIMIT, self.runtime.clone().status(request)).await?;
+        let response = with_timeout(CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
         let mut readiness = Readiness::default();
-        for condition in answer.status.map(|status| status.conditions).unwrap_or_default() {
+        for condition in response.status.map(|status| status.conditions).unwrap_or_default() {
             let message = if condition.status {
                 None
             } else {
@@ -114,56 +117,56 @@ impl Cri {
     pub(crate) async fn sandboxes(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::PodSandbox>, CriError> {
         let filter = cri::PodSandboxFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListPodSandboxRequest { filter: Some(filter) };
-        Ok(limited(CALL_LIMIT, self.runtime.clone().list_pod_sandbox(request)).await?.items)
+        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().list_pod_sandbox(request)).await?.items)
     }
 
     pub(crate) async fn sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatusResponse, CriError> {
         let request = cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
-        limited(CALL_LIMIT, self.runtime.clone().pod_sandbox_status(request)).await
+        with_timeout(CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await
     }
 
-    /// The file of a sandbox's network namespace; `None`: it is the node's.
+    /// Returns the path of a sandbox's network namespace, or `None` if it uses the host network.
     pub(crate) async fn sandbox_network(&self, id: &str) -> Result<Option<PathBuf>, CriError> {
         let request = cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };
-        let answer = limited(CALL_LIMIT, self.runtime.clone().pod_sandbox_status(request)).await?;
-        let info = answer.info.get("info").map(String::as_str).unwrap_or_default();
+        let response = with_timeout(CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await?;
+        let info = response.info.get("info").map(String::as_str).unwrap_or_default();
         let info: serde_json::Value = serde_json::from_str(info).unwrap_or_default();
         let namespaces = info["runtimeSpec"]["linux"]["namespaces"].as_array();
         let network = namespaces.into_iter().flatten().find(|namespace| namespace["type"] == "network");
         Ok(network.and_then(|network| network["path"].as_str()).map(PathBuf::from))
     }
 
-    /// `handler` is one of the runtime's; empty stands for its usual one.
+    /// Creates and starts a sandbox. An empty `handler` selects the default runtime handler.
     pub(crate) async fn run_sandbox(
         &self,
         config: cri::PodSandboxConfig,
         handler: String,
     ) -> Result<String, CriError> {
         let request = cri::RunPodSandboxRequest { config: Some(config), runtime_handler: handler };
-        Ok(limited(SANDBOX_LIMIT, self.runtime.clone().run_pod_sandbox(request)).await?.pod_sandbox_id)
+        Ok(with_timeout(SANDBOX_TIMEOUT, self.runtime.clone().run_pod_sandbox(request)).await?.pod_sandbox_id)
     }
 
     pub(crate) async fn stop_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        gone_is_fine(limited(SANDBOX_LIMIT, self.runtime.clone().stop_pod_sandbox(request)).await)
+        ignore_not_found(with_timeout(SANDBOX_TIMEOUT, self.runtime.clone().stop_pod_sandbox(request)).await)
     }
 
     pub(crate) async fn remove_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        gone_is_fine(limited(CALL_LIMIT, self.runtime.clone().remove_pod_sandbox(request)).await)
+        ignore_not_found(with_timeout(CALL_TIMEOUT, self.runtime.clone().remove_pod_sandbox(request)).await)
     }
 
     pub(crate) async fn containers(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::Container>, CriError> {
         let filter = cri::ContainerFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListContainersRequest { filter: Some(filter) };
-        Ok(limited(CALL_LIMIT, self.runtime.clone().list_containers(request)).await?.containers)
+        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().list_containers(request)).await?.containers)
     }
 
-    /// `None`: removed meanwhile.
+    /// Returns a container's status, or `None` if it has been removed.
     pub(crate) async fn container_status(&self, id: &str) -> Result<Option<cri::ContainerStatus>, CriError> {
         let request = cri::ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
-        match limited(CALL_LIMIT, self.runtime.clone().container_status(request)).await {
-            Ok(answer) => Ok(answer.status),
+        match with_timeout(CALL_TIMEOUT, self.runtime.clone().container_status(request)).await {
+            Ok(response) => Ok(response.status),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
         }
@@ -180,15 +183,15 @@ impl Cri {
             config: Some(config),
             sandbox_config: Some(sandbox_config),
         };
-        Ok(limited(CALL_LIMIT, self.runtime.clone().create_container(request)).await?.container_id)
+        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().create_container(request)).await?.container_id)
     }
 
     pub(crate) async fn start_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::StartContainerRequest { container_id: id.to_owned() };
-        limited(CALL_LIMIT, self.runtime.clone().start_container(request)).await.map(|_| ())
+        with_timeout(CALL_TIMEOUT, self.runtime.clone().start_container(request)).await.map(|_| ())
     }
 
-    /// Tells the cgroup of a running container what it may use by now.
+    /// Updates the cgroup limits of a running container.
     pub(crate) async fn update_container(
         &self,
         id: &str,
@@ -199,28 +202,30 @@ impl Cri {
             linux: Some(resources),
             ..Default::default()
         };
-        limited(CALL_LIMIT, self.runtime.clone().update_container_resources(request)).await.map(|_| ())
+        with_timeout(CALL_TIMEOUT, self.runtime.clone().update_container_resources(request)).await.map(|_| ())
     }
 
-    /// Asks the container to end and kills it after `grace`.
+    /// Sends the stop signal to a container and kills it after `grace`.
     pub(crate) async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), CriError> {
         let timeout = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
         let request = cri::StopContainerRequest { container_id: id.to_owned(), timeout };
-        gone_is_fine(limited(grace + CALL_LIMIT, self.runtime.clone().stop_container(request)).await)
+        ignore_not_found(
+            with_timeout(grace + CALL_TIMEOUT, self.runtime.clone().stop_container(request)).await,
+        )
     }
 
     pub(crate) async fn remove_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemoveContainerRequest { container_id: id.to_owned() };
-        gone_is_fine(limited(CALL_LIMIT, self.runtime.clone().remove_container(request)).await)
+        ignore_not_found(with_timeout(CALL_TIMEOUT, self.runtime.clone().remove_container(request)).await)
     }
 
-    /// Makes the container's log start a new file at its path.
+    /// Makes the runtime reopen a container's log file after rotation.
     pub(crate) async fn reopen_log(&self, id: &str) -> Result<(), CriError> {
         let request = cri::ReopenContainerLogRequest { container_id: id.to_owned() };
-        limited(CALL_LIMIT, self.runtime.clone().reopen_container_log(request)).await.map(|_| ())
+        with_timeout(CALL_TIMEOUT, self.runtime.clone().reopen_container_log(request)).await.map(|_| ())
     }
 
-    /// Runs a command in a container and waits at most `limit` for its end.
+    /// Runs a command in a container and waits up to `limit` for it to exit.
     pub(crate) async fn exec(
         &self,
         id: &str,
@@ -229,13 +234,17 @@ impl Cri {
     ) -> Result<ExecOutput, CriError> {
         let timeout = i64::try_from(limit.as_secs()).unwrap_or(i64::MAX).max(1);
         let request = cri::ExecSyncRequest { container_id: id.to_owned(), cmd: command, timeout };
-        let answer = limited(limit + Duration::from_secs(5), self.runtime.clone().exec_sync(request)).await?;
-        let mut output = answer.stdout;
-        output.extend_from_slice(&answer.stderr);
-        Ok(ExecOutput { exit_code: answer.exit_code, output: String::from_utf8_lossy(&output).into_owned() })
+        let response =
+            with_timeout(limit + Duration::from_secs(5), self.runtime.clone().exec_sync(request)).await?;
+        let mut output = response.stdout;
+        output.extend_from_slice(&response.stderr);
+        Ok(ExecOutput {
+            exit_code: response.exit_code,
+            output: String::from_utf8_lossy(&output).into_owned(),
+        })
     }
 
-    /// The URL at which containerd serves an attached session.
+    /// Returns the URL of containerd's streaming server for an attach session.
     pub(crate) async fn attach_url(
         &self,
         id: &str,
@@ -245,32 +254,32 @@ impl Cri {
         tty: bool,
     ) -> Result<String, CriError> {
         let request = cri::AttachRequest { container_id: id.to_owned(), stdin, stdout, stderr, tty };
-        Ok(limited(CALL_LIMIT, self.runtime.clone().attach(request)).await?.url)
+        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().attach(request)).await?.url)
     }
 
-    /// The image, if the node has it.
+    /// Returns an image, or `None` if it is not present on the node.
     pub(crate) async fn image(&self, name: &str) -> Result<Option<cri::Image>, CriError> {
         let request = cri::ImageStatusRequest { image: Some(image_spec(name)), verbose: false };
-        Ok(limited(CALL_LIMIT, self.images.clone().image_status(request)).await?.image)
+        Ok(with_timeout(CALL_TIMEOUT, self.images.clone().image_status(request)).await?.image)
     }
 
-    /// The name of the snapshot that an image's layers make together, as the runtime's verbose answer has
-    /// it; `None` if the node does not have the image.
+    /// Returns the chain ID of an image, which names the snapshot of its layers, or `None` if it is not
+    /// present.
     pub(crate) async fn image_chain(&self, name: &str) -> Result<Option<String>, CriError> {
         let request = cri::ImageStatusRequest { image: Some(image_spec(name)), verbose: true };
-        let answer = limited(CALL_LIMIT, self.images.clone().image_status(request)).await?;
+        let response = with_timeout(CALL_TIMEOUT, self.images.clone().image_status(request)).await?;
         let info =
-            answer.info.get("info").and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
+            response.info.get("info").and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
         Ok(info.and_then(|info| info["chainID"].as_str().map(str::to_owned)))
     }
 
-    /// All images, for the Node's status.
+    /// Lists all images on the node.
     pub(crate) async fn images(&self) -> Result<Vec<cri::Image>, CriError> {
         let request = cri::ListImagesRequest { filter: None };
-        Ok(limited(CALL_LIMIT, self.images.clone().list_images(request)).await?.images)
+        Ok(with_timeout(CALL_TIMEOUT, self.images.clone().list_images(request)).await?.images)
     }
 
-    /// Pulls `name` and returns the reference to start containers with.
+    /// Pulls `name` and returns the image reference to create containers with.
     pub(crate) async fn pull(
         &self,
         name: &str,
@@ -282,30 +291,30 @@ impl Cri {
             auth,
             sandbox_config: Some(sandbox_config),
         };
-        Ok(limited(PULL_LIMIT, self.images.clone().pull_image(request)).await?.image_ref)
+        Ok(with_timeout(PULL_TIMEOUT, self.images.clone().pull_image(request)).await?.image_ref)
     }
 
     pub(crate) async fn remove_image(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemoveImageRequest { image: Some(image_spec(id)) };
-        gone_is_fine(limited(CALL_LIMIT, self.images.clone().remove_image(request)).await)
+        ignore_not_found(with_timeout(CALL_TIMEOUT, self.images.clone().remove_image(request)).await)
     }
 
-    /// What images take of the disk.
+    /// Returns the disk space used by images, in bytes.
     pub(crate) async fn image_bytes(&self) -> Result<u64, CriError> {
-        let answer =
-            limited(CALL_LIMIT, self.images.clone().image_fs_info(cri::ImageFsInfoRequest {})).await?;
-        let used = answer.image_filesystems.into_iter().filter_map(|fs| fs.used_bytes);
+        let response =
+            with_timeout(CALL_TIMEOUT, self.images.clone().image_fs_info(cri::ImageFsInfoRequest {})).await?;
+        let used = response.image_filesystems.into_iter().filter_map(|fs| fs.used_bytes);
         Ok(used.map(|bytes| bytes.value).sum())
     }
 
-    /// What the containers use.
+    /// Lists the resource usage of all containers.
     pub(crate) async fn stats(&self) -> Result<Vec<cri::ContainerStats>, CriError> {
         let request = cri::ListContainerStatsRequest { filter: None };
-        Ok(limited(CALL_LIMIT, self.runtime.clone().list_container_stats(request)).await?.stats)
+        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().list_container_stats(request)).await?.stats)
     }
 }
 
-/// What the runtime says is not ready, and why; `None`: ready.
+/// Runtime and network readiness. Each field holds the reason for not being ready, or `None` if ready.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Readiness {
     pub(crate) runtime: Option<String>,
@@ -320,15 +329,16 @@ fn selector(labels: &[(&str, &str)]) -> HashMap<String, String> {
     labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-fn gone_is_fine<T>(result: Result<T, CriError>) -> Result<(), CriError> {
+fn ignore_not_found<T>(result: Result<T, CriError>) -> Result<(), CriError> {
     match result {
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Boxed: generated calls are large, and would make every future that contains one large.
-fn limited<'a, T: 'a>(
+/// Applies a timeout to a call. The future is boxed because generated calls are large and would bloat
+/// callers.
+fn with_timeout<'a, T: 'a>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a,
 ) -> BoxFuture<'a, Result<T, CriError>> {
@@ -338,8 +348,15 @@ fn limited<'a, T: 'a>(
             Ok(Err(status)) => Err(status.into()),
             Err(_) => Err(CriError {
                 code: Code::DeadlineExceeded,
-                message: format!("no answer within {} s", limit.as_secs()),
+                message: format!("no response within {} s", limit.as_secs()),
             }),
         }
     })
+}
+
+/// Wraps a request to one of containerd's native services, selecting the CRI namespace.
+pub(crate) fn namespaced<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("containerd-namespace", MetadataValue::<Ascii>::from_static(NAMESPACE));
+    request
 }

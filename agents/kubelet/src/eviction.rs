@@ -1,70 +1,73 @@
-//! Pressure on the node: what is short, who has to go for it, and what the Node and new pods are told.
+//! Eviction manager: detects node pressure, evicts pods to relieve it, and rejects new pods while it lasts.
+//! The upstream counterpart is `pkg/kubelet/eviction`.
 //!
-//! What is decided is pure (`decide`); this loop looks at each measurement and acts. One pod goes at a
-//! time: the first measurement without it shows whether that was enough. Before a pod goes for the disk's
-//! sake, images go that nobody uses.
+//! The decisions are pure functions in [`policy`]; the loop here applies them to each stats snapshot. Pods
+//! are evicted one at a time, and the first snapshot without the victim shows whether that was enough. Under
+//! disk pressure, unused images are removed before any pod is evicted.
 
-mod decide;
+pub(crate) mod policy;
 pub(crate) mod thresholds;
 
-pub(crate) use decide::Victim;
-
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Pod;
+use client::pod_resources::qos_class;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::pods::execute::Node;
-use crate::pods::identity::runtime_uid;
-use crate::pods::resources::qos_class;
-use decide::Lasting;
+use crate::context::{NodeContext, node_ref};
+use crate::eviction::policy::{ThresholdTimers, Victim};
+use crate::eviction::thresholds::{Pressure, Signal, Threshold};
+use crate::images::gc::ImageGc;
+use crate::pod::identity::runtime_uid;
+use crate::stats::Stats;
 
-use thresholds::{Pressure, Signal, Threshold};
-
-/// A condition of the Node lasts at least this long after its cause was last seen, as upstream.
-const PRESSURE_LASTS: Duration = Duration::from_secs(300);
-/// So long beyond its grace a victim is waited for before the next one is chosen, as upstream.
+/// Time for which a pressure condition persists after its threshold was last met, as upstream.
+const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
+/// Time to wait for a victim beyond its grace period before choosing the next one, as upstream.
 const VICTIM_WAIT: Duration = Duration::from_secs(30);
 
-/// What everybody may know: the pressures there are, and the pods that have to go.
+/// Current pressure conditions and pending evictions, shared with the pod workers and the node status loop.
 #[derive(Default)]
-pub(crate) struct Eviction {
+pub(crate) struct EvictionManager {
     pressures: Mutex<BTreeMap<Pressure, Instant>>,
-    /// By UID, until the pod is gone. Bounded by the pods of the node.
+    /// Pods being evicted, by UID, until they are deleted. Bounded by the number of pods on the node.
     victims: Mutex<HashMap<String, Victim>>,
-    /// A pod was added to the victims.
+    /// Notified when a victim is added.
     pub(crate) changed: Notify,
-    /// Something has just run short: the Node is to say so before more pods are sent here.
-    pub(crate) pressed: Notify,
+    /// Notified when a pressure condition appears, so that it is reported before more pods are scheduled
+    /// here.
+    pub(crate) pressure_changed: Notify,
 }
 
-impl Eviction {
-    /// What the node is short of now, or was a while ago.
+impl EvictionManager {
+    /// Returns the conditions observed within the transition period.
     pub(crate) fn pressures(&self) -> BTreeSet<Pressure> {
-        lock(&self.pressures)
+        self.pressures
+            .lock()
             .iter()
-            .filter(|(_, seen)| seen.elapsed() < PRESSURE_LASTS)
+            .filter(|(_, seen)| seen.elapsed() < PRESSURE_TRANSITION_PERIOD)
             .map(|(p, _)| *p)
             .collect()
     }
 
-    /// Why a pod has to go, if it has to.
-    pub(crate) fn verdict(&self, uid: &str) -> Option<Victim> {
-        lock(&self.victims).get(uid).cloned()
+    /// Returns the eviction decision for a pod, if there is one.
+    pub(crate) fn victim(&self, uid: &str) -> Option<Victim> {
+        self.victims.lock().get(uid).cloned()
     }
 
-    /// Why a pod that has not begun must not begin now; `None`: it may.
-    pub(crate) fn refusal(&self, pod: &Pod) -> Option<String> {
+    /// Returns the rejection message for a new pod under the current pressure, or `None` to admit it.
+    pub(crate) fn admission_rejection(&self, pod: &Pod) -> Option<String> {
         let pressures = self.pressures();
-        if pressures.is_empty() || decide::is_critical(pod) {
+        if pressures.is_empty() || policy::is_critical(pod) {
             return None;
         }
         let spec = pod.spec.as_ref()?;
-        // Who asked for memory is let in when only memory is short; so is who tolerates it.
+        // Memory pressure alone rejects only BestEffort pods that do not tolerate it.
         if pressures.iter().all(|pressure| *pressure == Pressure::Memory) {
             let tolerates = spec.tolerations.iter().flatten().any(|toleration| {
                 let key = toleration.key.as_deref().unwrap_or_default();
@@ -80,50 +83,53 @@ impl Eviction {
         Some(format!("The node had condition: [{}]. ", names.join(" ")))
     }
 
-    fn note_pressure(&self, pressure: Pressure) -> bool {
-        let mut pressures = lock(&self.pressures);
+    fn record_pressure(&self, pressure: Pressure) -> bool {
+        let mut pressures = self.pressures.lock();
         let before = pressures.insert(pressure, Instant::now());
-        let is_news = before.is_none_or(|seen| seen.elapsed() >= PRESSURE_LASTS);
-        if is_news {
-            self.pressed.notify_one();
+        let is_new = before.is_none_or(|seen| seen.elapsed() >= PRESSURE_TRANSITION_PERIOD);
+        if is_new {
+            self.pressure_changed.notify_one();
         }
-        is_news
+        is_new
     }
 
     fn add(&self, victim: Victim) {
-        lock(&self.victims).insert(victim.uid.clone(), victim);
+        self.victims.lock().insert(victim.uid.clone(), victim);
         self.changed.notify_one();
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Looks at every measurement, for ever.
-pub(crate) async fn keep(node: Arc<Node>, pods: Informer<Pod>, thresholds: Vec<Threshold>) {
-    let mut measured = node.stats.watch();
-    let mut lasting = Lasting::default();
-    // The last victim, and until when it is waited for.
-    let mut leaving: Option<(String, Instant)> = None;
-    // The sender lives as long as the node.
+/// Runs the eviction loop, once per stats snapshot.
+pub(crate) async fn run(
+    manager: Arc<EvictionManager>,
+    node: Arc<NodeContext>,
+    stats: Arc<Stats>,
+    image_gc: Arc<ImageGc>,
+    pods: Informer<Pod>,
+    thresholds: Vec<Threshold>,
+) {
+    let mut measured = stats.watch();
+    let mut timers = ThresholdTimers::default();
+    // UID of the last victim, and the deadline for its termination.
+    let mut last_victim: Option<(String, Instant)> = None;
+    // The sender outlives this task.
     while measured.changed().await.is_ok() {
         let snapshot = measured.borrow_and_update().clone();
         let listed = pods.list();
         let uids: BTreeSet<&str> = listed.iter().map(|pod| runtime_uid(pod)).collect();
-        lock(&node.eviction.victims).retain(|uid, _| uids.contains(uid.as_str()));
-        let gone: BTreeSet<String> = lock(&node.eviction.victims).keys().cloned().collect();
-        let own: Vec<Victim> = decide::over_own_limits(&listed, &snapshot)
+        manager.victims.lock().retain(|uid, _| uids.contains(uid.as_str()));
+        let evicted: BTreeSet<String> = manager.victims.lock().keys().cloned().collect();
+        let own: Vec<Victim> = policy::over_storage_limits(&listed, &snapshot)
             .into_iter()
-            .filter(|victim| !gone.contains(&victim.uid))
+            .filter(|victim| !evicted.contains(&victim.uid))
             .collect();
         let found_some = !own.is_empty();
-        own.into_iter().for_each(|victim| node.eviction.add(victim));
+        own.into_iter().for_each(|victim| manager.add(victim));
 
-        let met = decide::met(&thresholds, &snapshot);
+        let met = policy::met(&thresholds, &snapshot);
         for (threshold, available) in &met {
-            if node.eviction.note_pressure(threshold.signal.pressure()) {
-                let about = crate::node::reference(&node.config.node_name);
+            if manager.record_pressure(threshold.signal.pressure()) {
+                let about = node_ref(&node.config.node_name);
                 let reason = match threshold.signal.pressure() {
                     Pressure::Memory => "NodeHasInsufficientMemory",
                     Pressure::Disk => "NodeHasDiskPressure",
@@ -131,31 +137,32 @@ pub(crate) async fn keep(node: Arc<Node>, pods: Informer<Pod>, thresholds: Vec<T
                 };
                 let name = &node.config.node_name;
                 node.events.normal(about, reason, format!("Node {name} status is now: {reason}"));
-                tracing::warn!(?threshold, available, "the node runs short");
+                tracing::warn!(?threshold, available, "eviction threshold met");
             }
         }
-        // Memory first: it cannot wait.
-        let due = lasting.due(&met, Instant::now());
+        // Memory takes priority because it is the most urgent.
+        let due = timers.due(&met, Instant::now());
         let first = due
             .iter()
             .min_by_key(|(threshold, _)| (threshold.signal != Signal::MemoryAvailable, !threshold.is_hard()));
         let Some((threshold, available)) = first else { continue };
-        leaving = leaving.filter(|(uid, until)| snapshot.pods.contains_key(uid) && Instant::now() < *until);
-        if found_some || leaving.is_some() {
+        last_victim =
+            last_victim.filter(|(uid, until)| snapshot.pods.contains_key(uid) && Instant::now() < *until);
+        if found_some || last_victim.is_some() {
             continue;
         }
         let message = format!("Attempting to reclaim {}", threshold.signal.resource());
-        node.events.warning(crate::node::reference(&node.config.node_name), "EvictionThresholdMet", message);
-        if threshold.signal.pressure() == Pressure::Disk && crate::images::drop_unused(&node).await {
+        node.events.warning(node_ref(&node.config.node_name), "EvictionThresholdMet", message);
+        if threshold.signal.pressure() == Pressure::Disk && image_gc.remove_unused().await {
             continue;
         }
-        match decide::choose(threshold, *available, &listed, &snapshot, &gone) {
+        match policy::choose(threshold, *available, &listed, &snapshot, &evicted) {
             Some(victim) => {
                 let grace = if victim.is_soft { node.config.eviction_pod_grace_max } else { Duration::ZERO };
-                leaving = Some((victim.uid.clone(), Instant::now() + grace + VICTIM_WAIT));
-                node.eviction.add(victim);
+                last_victim = Some((victim.uid.clone(), Instant::now() + grace + VICTIM_WAIT));
+                manager.add(victim);
             }
-            None => tracing::warn!(?threshold, "the node runs short and no pod can be evicted for it"),
+            None => tracing::warn!(?threshold, "eviction threshold met, but no pod is evictable"),
         }
     }
 }
@@ -167,23 +174,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn under_pressure_only_some_pods_begin() {
+    fn node_pressure_rejects_pods_by_qos_class_and_priority() {
         let pod = |spec: Value| -> Pod {
-            serde_json::from_value(json!({ "metadata": {}, "spec": spec })).expect("a pod")
+            serde_json::from_value(json!({ "metadata": {}, "spec": spec })).expect("valid pod")
         };
         let best_effort = pod(json!({ "containers": [{ "name": "c" }] }));
         let burstable =
             pod(json!({ "containers": [{ "name": "c", "resources": { "requests": { "memory": "1Mi" } } }] }));
         let critical = pod(json!({ "containers": [{ "name": "c" }], "priority": 2_000_001_000 }));
-        let eviction = Eviction::default();
-        assert_eq!(eviction.refusal(&best_effort), None);
-        assert!(eviction.note_pressure(Pressure::Memory), "it is news once");
-        assert!(!eviction.note_pressure(Pressure::Memory));
-        let refusal = |pod: &Pod| eviction.refusal(pod).unwrap_or_default();
-        assert_eq!(refusal(&best_effort), "The node had condition: [MemoryPressure]. ");
-        assert_eq!((refusal(&burstable), refusal(&critical)), (String::new(), String::new()));
-        eviction.note_pressure(Pressure::Disk);
-        assert_eq!(refusal(&burstable), "The node had condition: [MemoryPressure DiskPressure]. ");
-        assert_eq!(refusal(&critical), "");
+        let eviction = EvictionManager::default();
+        assert_eq!(eviction.admission_rejection(&best_effort), None);
+        assert!(eviction.record_pressure(Pressure::Memory), "first observation is a transition");
+        assert!(!eviction.record_pressure(Pressure::Memory));
+        let admission_rejection = |pod: &Pod| eviction.admission_rejection(pod).unwrap_or_default();
+        assert_eq!(admission_rejection(&best_effort), "The node had condition: [MemoryPressure]. ");
+        assert_eq!(
+            (admission_rejection(&burstable), admission_rejection(&critical)),
+            (String::new(), String::new())
+        );
+        eviction.record_pressure(Pressure::Disk);
+        assert_eq!(
+            admission_rejection(&burstable),
+            "The node had condition: [MemoryPressure DiskPressure]. "
+        );
+        assert_eq!(admission_rejection(&critical), "");
     }
 }

@@ -1,109 +1,113 @@
-//! The kubelet: makes the pods bound to its Node run through containerd, and says how they are.
+//! The kubelet: runs the pods bound to its Node through containerd and reports their status. The upstream
+//! counterpart is `pkg/kubelet`.
 //!
 //! # Invariants
-//! - What to do is decided by `plan`, a pure function of the desired pod, what the
-//!   runtime really has and the time; workers only execute it. The runtime's events are a hint to look,
-//!   what it lists is the truth, so that a restarted kubelet adopts running containers and restarts none.
-//! - One worker task per pod: nothing happens to a pod concurrently, except that its probes run beside.
-//! - A Pod object is deleted from the API only when nothing of it runs any more, and only with its UID.
+//! - `plan`, a pure function of the desired pod, the runtime's state and the time, makes all decisions; pod
+//!   workers only execute them.
+//! - Runtime events only trigger a relist. The listed state is authoritative, so a restarted kubelet adopts
+//!   running containers without restarting them.
+//! - Each pod has one worker task. Apart from its probes, operations on a pod never run concurrently.
+//! - A Pod object is deleted only after all its containers have stopped, and only with a UID precondition.
 //!
-//! # Deliberately absent
-//! Host ports and Services (the proxy's), devices, volumes of CSI drivers.
+//! # Out of scope
+//! Host ports and Services (see the proxy), device plugins and CSI volumes.
 //!
-//! Reading order: [`config`]; `containerd` (starting it, the pause image); `cri` (the calls);
-//! `pods` (observe, plan, execute, report); `volumes` and `mounts`; `node` (the Node object); `stats` (what
-//! is used), `eviction` and `images` (what has to go); `server` (logs, exec, port-forward, usage).
+//! # Modules
+//! Each layer depends only on the layers listed after it, and on itself.
+//!
+//! - Entry points: `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics) and `node`
+//!   (node status, lease and routes).
+//! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
+//! - Node reobjects: `eviction`, `images`, `volumes`, `stats`, `containerd`, `cgroups` and `admission`.
+//! - Foundations: `resize`, `qos`, `context`, `pod`, `cri`, `mounts`, `backoff`, `error` and [`config`].
 
+mod admission;
+mod backoff;
+mod cgroups;
 pub mod config;
 mod containerd;
+mod context;
 mod cri;
+mod error;
 mod eviction;
 mod images;
 #[cfg(test)]
 mod live_tests;
 mod mounts;
 mod node;
-mod pods;
+mod plan;
+mod pleg;
+mod pod;
+mod pod_workers;
+mod prober;
+mod qos;
+mod resize;
+mod runtime;
 mod server;
+mod static_pods;
 mod stats;
+mod status;
+#[cfg(test)]
+mod test_support;
 mod volumes;
 
 use std::sync::Arc;
 
-use client::k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
+use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::{Informers, Recorder, kube};
 use futures::FutureExt;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::eviction::Eviction;
-use crate::images::ImageUse;
-use crate::pods::config::names::Resolver;
-use crate::pods::execute::Node;
-use crate::pods::room::Admitted;
-use crate::pods::sources::Sources;
-use crate::pods::turns::Turns;
-use crate::server::Server;
+use crate::admission::fit::{AdmittedPods, FitAdmission};
+use crate::context::NodeContext;
+use crate::error::io_error;
+use crate::eviction::EvictionManager;
+use crate::images::gc::ImageGc;
+use crate::node::machine;
+use crate::pod::object_cache::ObjectCache;
+use crate::pod_workers::worker::WorkerContext;
+use crate::runtime::manager::RuntimeManager;
+use crate::server::listener;
+use crate::server::state::Server;
 use crate::stats::Stats;
-use crate::volumes::Volumes;
+use crate::volumes::manager::create_pods_dir;
 
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig};
+pub use error::KubeletError;
 
-/// Images pulled at the same time; more only share the same line.
-const PULLS_MAX: usize = 3;
-/// What pods ask of the API or tell it at the same time.
+/// Maximum number of concurrent API requests, not counting informers and node lease renewals.
 const REQUESTS_MAX: usize = 2;
 
-/// Why a kubelet stopped or could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum KubeletError {
-    /// containerd is missing, too old or does not start.
-    #[error("containerd cannot be used: {0}")]
-    Containerd(String),
-    /// The HTTPS server cannot start.
-    #[error("the kubelet's server cannot start: {0}")]
-    Server(String),
-    /// A value of the configuration makes no sense.
-    #[error("the kubelet's configuration is not valid: {0}")]
-    Configuration(String),
-    /// Something of the file system.
-    #[error("cannot {doing}")]
-    Io {
-        /// What was tried, with the path.
-        doing: String,
-        /// The system's answer.
-        source: std::io::Error,
-    },
-}
-
-/// Runs a kubelet until `stop` is cancelled. Pods go on running when it ends: their shims need neither
-/// the kubelet nor containerd, and the next kubelet on the same folders adopts them. The informers stay the
-/// caller's; their client is the kubelet's, too.
+/// Runs a kubelet until `stop` is cancelled, using the API client of `informers`.
+///
+/// Pods keep running after it returns, because their shims need neither the kubelet nor containerd. The next
+/// kubelet that uses the same directories adopts them. The caller remains responsible for stopping
+/// `informers`.
 pub async fn run(
     config: KubeletConfig,
     informers: Arc<Informers>,
     stop: CancellationToken,
 ) -> Result<(), KubeletError> {
     let thresholds = eviction::thresholds::of(&config).map_err(KubeletError::Configuration)?;
-    let reserved = node::reserved(&config).map_err(KubeletError::Configuration)?;
-    let listener = server::listen(&config.server, config.node_ip).await?;
-    // containerd outlives everything that uses it.
+    let reserved = machine::reserved(&config).map_err(KubeletError::Configuration)?;
+    let listener = listener::listen(&config.server, config.node_ip).await?;
+    // containerd must outlive every task that uses it.
     let containerd_stop = CancellationToken::new();
     let mut running = containerd::start(&config, &containerd_stop).await?;
     let limits = Limits { thresholds, reserved };
     let result = serve(config, limits, &informers, running.cri, listener, stop).await;
     containerd_stop.cancel();
-    // A supervisor that panicked has said so.
+    // A panic in the supervisor has already been logged.
     while running.supervisor.join_next().await.is_some() {}
     result
 }
 
-/// What the node keeps from its pods, read from the configuration.
+/// Parsed eviction thresholds and resource reservations.
 struct Limits {
     thresholds: Vec<eviction::thresholds::Threshold>,
-    reserved: node::Reserved,
+    reserved: machine::Reserved,
 }
 
 async fn serve(
@@ -111,97 +115,97 @@ async fn serve(
     limits: Limits,
     informers: &Informers,
     cri: cri::Cri,
-    listener: server::Listener,
+    listener: listener::Listener,
     stop: CancellationToken,
 ) -> Result<(), KubeletError> {
     let version = cri.version().await.map_err(|error| KubeletError::Containerd(error.to_string()))?;
     let runtime = format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v'));
-    volumes::make_pods_folder(&config.root_dir)
-        .map_err(io_error(format!("make the folder {:?}", config.root_dir)))?;
-    let machine = node::Machine::look(&config.root_dir, runtime);
+    create_pods_dir(&config.root_dir).map_err(io_error(format!("create directory {:?}", config.root_dir)))?;
+    let machine = machine::MachineInfo::read(&config.root_dir, runtime);
     let allocatable = machine.allocatable(limits.reserved, &limits.thresholds);
-    let offered = machine.offered(limits.reserved);
+    let unreserved = machine.unreserved(limits.reserved);
     let pods = informers.selected::<Pod>(&format!("spec.nodeName={}", config.node_name));
-    let nodes = informers.of::<NodeObject>();
     let heartbeats = informers.client();
-    let client = few_at_once(heartbeats.clone());
+    let client = limit_concurrency(heartbeats.clone());
     let recorder = Recorder::new(client.clone(), "kubelet", &config.node_name);
     let (events, writer) = client::event_queue::channel(recorder);
-    let node = Arc::new(Node {
+    let registered = node::status::object(&config, &machine, allocatable, jiff::Timestamp::now());
+    let node = Arc::new(NodeContext {
         cri,
-        heartbeats,
         client: client.clone(),
         events,
-        sources: Sources::new(client.clone()),
-        volumes: Volumes::new(&config.root_dir, client),
+        objects: ObjectCache::new(client),
         services: informers.of::<Service>(),
-        nodes: nodes.clone(),
-        facts: node::node_facts(&machine, allocatable, config.node_ip),
-        registered: node::object(&config, &machine, allocatable, jiff::Timestamp::now()),
-        allocatable,
-        admitted: Admitted::default(),
-        resolver: resolver("/etc/resolv.conf").or_behind(resolver("/run/systemd/resolve/resolv.conf")),
-        pulls: Semaphore::new(PULLS_MAX),
-        // Beginning takes a processor more than anything else.
-        turns: Turns::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
-        stats: Stats::new(),
-        eviction: Eviction::default(),
-        image_use: ImageUse::default(),
+        nodes: informers.of::<Node>(),
+        info: machine::node_info(&machine, allocatable, config.node_ip),
         config,
     });
-
+    let admitted = Arc::new(AdmittedPods::default());
+    let stats = Arc::new(Stats::new());
+    let eviction = Arc::new(EvictionManager::default());
+    let image_gc = Arc::new(ImageGc::new(node.clone(), admitted.clone()));
+    let workers = Arc::new(WorkerContext {
+        node: node.clone(),
+        runtime: RuntimeManager::new(node.clone()),
+        admission: FitAdmission::new(node.clone(), registered, admitted.clone()),
+        admitted: admitted.clone(),
+        eviction: eviction.clone(),
+    });
     let server = Arc::new(Server {
         node: node.clone(),
+        stats: stats.clone(),
         pods: pods.clone(),
         stop: stop.clone(),
         tasks: TaskTracker::new(),
     });
+    let loops = [
+        node::status_updater::run(node.clone(), eviction.clone(), machine, allocatable).boxed(),
+        node::lease::run(node.clone(), heartbeats).boxed(),
+        node::network::run(node.clone(), node.nodes.clone()).boxed(),
+        volumes::local_path::run(node.clone(), node.nodes.clone()).boxed(),
+        runtime::log_rotation::run(node.clone()).boxed(),
+        writer.run().boxed(),
+        eviction::run(
+            eviction,
+            node.clone(),
+            stats.clone(),
+            image_gc.clone(),
+            pods.clone(),
+            limits.thresholds,
+        )
+        .boxed(),
+        stats::run(stats, node.clone(), pods.clone()).boxed(),
+        cgroups::run(node, admitted, unreserved.cpu_milli, unreserved.memory_bytes).boxed(),
+        image_gc.run().boxed(),
+    ];
     let mut tasks = JoinSet::new();
-    let until = || stop.clone();
-    tasks.spawn(until().run_until_cancelled_owned(node::keep_status(node.clone(), machine)));
-    tasks.spawn(until().run_until_cancelled_owned(node::keep_lease(node.clone())));
-    tasks.spawn(until().run_until_cancelled_owned(node::keep_network(node.clone(), nodes.clone())));
-    tasks.spawn(until().run_until_cancelled_owned(node::remove_volumes(node.clone(), nodes)));
-    tasks.spawn(until().run_until_cancelled_owned(pods::rotation::keep(node.clone())));
-    tasks.spawn(until().run_until_cancelled_owned(writer.run()));
-    let evict = eviction::keep(node.clone(), pods.clone(), limits.thresholds);
-    tasks.spawn(until().run_until_cancelled_owned(evict));
-    tasks.spawn(until().run_until_cancelled_owned(stats::keep(node.clone(), pods.clone())));
-    tasks.spawn(until().run_until_cancelled_owned(pods::cgroups::keep(node.clone(), offered)));
-    tasks.spawn(until().run_until_cancelled_owned(images::keep(node.clone())));
-    // These two end by themselves, in order.
-    tasks.spawn(server::serve(listener, server).map(Some));
-    tasks.spawn(pods::run(node, pods, stop.clone()).map(Some));
+    for task in loops {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(task));
+    }
+    // These two watch `stop` themselves and shut down gracefully.
+    tasks.spawn(listener::serve(listener, server).map(Some));
+    tasks.spawn(pod_workers::sync_loop::run(workers, pods, stop.clone()).map(Some));
     stop.cancelled().await;
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended {
-            tracing::error!(%error, "a task of the kubelet failed");
+            tracing::error!(%error, "kubelet task failed");
         }
     }
     Ok(())
 }
 
-/// Hundreds of pods that come at once have thousands of things to ask and to tell. They wait here and not in the API
-/// server, where everybody else would wait behind them.
-fn few_at_once(client: kube::Client) -> kube::Client {
-    let ask = tower::service_fn(move |request| {
+/// Wraps `client` in a concurrency limit. A burst of pods causes thousands of requests, which should queue
+/// here rather than in the API server, where they would delay other clients.
+fn limit_concurrency(client: kube::Client) -> kube::Client {
+    let service = tower::service_fn(move |request| {
         let client = client.clone();
         async move { client.send(request).await }
     });
-    kube::Client::new(tower::limit::ConcurrencyLimit::new(ask, REQUESTS_MAX), "default")
+    kube::Client::new(tower::limit::ConcurrencyLimit::new(service, REQUESTS_MAX), "default")
 }
 
-fn resolver(path: &str) -> Resolver {
-    Resolver::parse(&std::fs::read_to_string(path).unwrap_or_default())
-}
-
-/// Stops and removes everything the kubelet of `config` runs, its containerd included, and undoes its
-/// mounts and cgroups: what is left is the root folder's files. For `xebec down`.
+/// Stops and removes all pods of the kubelet with this `config`, and its managed containerd, mounts and
+/// cgroups. Only the files in the root directory remain. Used by `xebec down`.
 pub async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError> {
-    containerd::teardown(config).await
-}
-
-fn io_error(doing: impl Into<String>) -> impl FnOnce(std::io::Error) -> KubeletError {
-    let doing = doing.into();
-    move |source| KubeletError::Io { doing, source }
+    containerd::teardown::teardown(config).await
 }

@@ -1,11 +1,14 @@
-//! A whole kubelet against a real containerd, in a network namespace of its own, with an API server in
-//! memory. Needs root and the containerd package; says so and passes without.
+//! Harness for integration tests that run a complete kubelet against a real containerd and an in-memory API
+//! server, in a separate network namespace.
+//!
+//! The tests require root, containerd, runc and busybox. Without them, each test reports that it was skipped.
 
-mod alone;
-mod api;
-mod forward;
-mod kinds_of_pods;
-mod pressure;
+mod fake_api;
+mod lifecycle;
+mod memory_pressure;
+mod offline;
+mod pod_features;
+mod port_forward_client;
 mod reboot;
 mod volumes;
 
@@ -22,7 +25,7 @@ use network::{Links, Namespace};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -33,9 +36,8 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Containerd, KubeletConfig, ManagedContainerd, ServerConfig};
 use crate::containerd::{import, pause};
 use crate::cri::Cri;
-use crate::pods::cgroups::{self, Allowance};
-use crate::pods::identity::cgroup_parent;
-use api::Api;
+use crate::live_tests::fake_api::Api;
+use crate::test_support::report_skipped;
 
 type Failure = Box<dyn Error + Send + Sync>;
 type Outcome = Result<(), Failure>;
@@ -50,14 +52,14 @@ fn can_run() -> bool {
     let installed = ["/usr/bin/containerd", "/usr/sbin/runc", "/bin/busybox"];
     let installed = installed.iter().all(|program| Path::new(program).exists());
     if !(root && installed) {
-        eprintln!("skipped: this needs root and the packages containerd and busybox-static");
+        report_skipped("root, containerd, runc and busybox-static");
     }
     root && installed
 }
 
-/// Certificates of one authority for the kubelet and for the API server.
+/// A test CA with a serving certificate for the kubelet and a client certificate for the API server.
 struct Certificates {
-    authority: String,
+    ca: String,
     server: (String, String),
     client: (String, String),
 }
@@ -67,7 +69,7 @@ impl Certificates {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(Vec::<String>::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let authority = params.self_signed(&key)?.pem();
+        let ca = params.self_signed(&key)?.pem();
         let issuer = Issuer::new(params, key);
         let leaf = |name: &str, addresses: Vec<String>| -> Result<(String, String), rcgen::Error> {
             let key = KeyPair::generate()?;
@@ -78,13 +80,13 @@ impl Certificates {
         Ok(Certificates {
             server: leaf("system:node:worker-1", vec![NODE_IP.to_string()])?,
             client: leaf("system:kube-apiserver", Vec::new())?,
-            authority,
+            ca,
         })
     }
 
     async fn dial(&self) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Failure> {
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.as_bytes())?)?;
+        roots.add(CertificateDer::from_pem_slice(self.ca.as_bytes())?)?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -102,29 +104,30 @@ impl Certificates {
         let mut stream = self.dial().await?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: kubelet\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        Ok(String::from_utf8_lossy(&response).into_owned())
     }
 
-    /// Runs a command with `stdin`, closes stdin, and returns its output and how it ended.
+    /// Runs a command, writes `stdin` to it, closes stdin, and returns the output and the exit status.
     async fn exec(&self, query: &str, stdin: &[u8]) -> Result<(String, Value), Failure> {
         self.session("exec", query, &[&[&[0], stdin].concat(), &[255, 0]], usize::MAX).await
     }
 
-    /// Everything that a WebSocket with this protocol brings until its end.
-    async fn hear(&self, target: &str, protocol: &str) -> Result<String, Failure> {
+    /// Opens a WebSocket with the given subprotocol and reads it to the end.
+    async fn read_websocket(&self, target: &str, protocol: &str) -> Result<String, Failure> {
         let mut request = format!("ws://kubelet/{target}").into_client_request()?;
         request.headers_mut().insert("Sec-WebSocket-Protocol", protocol.parse()?);
         let (mut socket, _) = tokio_tungstenite::client_async(request, self.dial().await?).await?;
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         while let Some(Message::Binary(data)) = socket.next().await.transpose()? {
-            heard.extend_from_slice(&data);
+            received.extend_from_slice(&data);
         }
-        Ok(String::from_utf8_lossy(&heard).into_owned())
+        Ok(String::from_utf8_lossy(&received).into_owned())
     }
 
-    /// Opens a session, sends `messages`, and reads to its end or until there is enough output.
+    /// Opens an exec or attach session, sends `messages`, and reads until it closes or `enough` bytes have
+    /// arrived.
     async fn session(
         &self,
         verb: &str,
@@ -155,25 +158,25 @@ impl Certificates {
     }
 }
 
-fn config(folder: &Path, certificates: &Certificates, name: &str) -> KubeletConfig {
-    let managed = ManagedContainerd::debian(folder.join("run"));
+fn config(dir: &Path, certificates: &Certificates, name: &str) -> KubeletConfig {
+    let managed = ManagedContainerd::debian(dir.join("run"));
     let server = ServerConfig {
         port: 10250,
         certificate_pem: watch::channel([&*certificates.server.0, &certificates.server.1].concat()).1,
-        client_ca_pem: certificates.authority.clone(),
+        client_ca_pem: certificates.ca.clone(),
     };
-    let root = folder.join("root");
+    let root = dir.join("root");
     let mut config = KubeletConfig::new("worker-1", NODE_IP, root, Containerd::Managed(managed), server);
     config.cgroup_root = format!("/xebec-test-{}-{name}", std::process::id());
-    // The machine's own disk is nothing that a test should stand on.
+    // Keep the tests independent of the host's disk usage.
     config.eviction_hard = "memory.available<1Mi".to_owned();
     config.image_gc_high_percent = 100;
     config
 }
 
-/// Runs `work` on a thread that is in a fresh network namespace with everything it starts.
-fn in_namespace<F: Future<Output = Outcome>>(folder: &Path, work: impl FnOnce() -> F + Send) -> Outcome {
-    let namespace = Namespace::create(&folder.join("netns"), "worker")?;
+/// Runs `work` in a new network namespace, on a dedicated thread whose children inherit the namespace.
+fn in_namespace<F: Future<Output = Outcome>>(dir: &Path, work: impl FnOnce() -> F + Send) -> Outcome {
+    let namespace = Namespace::create(&dir.join("netns"), "worker")?;
     let result = std::thread::scope(|scope| {
         let inside = || -> Outcome {
             namespace.enter()?;
@@ -185,7 +188,10 @@ fn in_namespace<F: Future<Output = Outcome>>(folder: &Path, work: impl FnOnce() 
                 work().await
             })
         };
-        scope.spawn(inside).join().expect("the test's thread ends without panic")
+        // The thread inherits the test's name for skip reports and panic messages.
+        let name = std::thread::current().name().unwrap_or_default().to_owned();
+        let thread = std::thread::Builder::new().name(name).spawn_scoped(scope, inside)?;
+        thread.join().expect("test thread does not panic")
     });
     namespace.delete()?;
     result
@@ -195,44 +201,14 @@ async fn eventually(what: &str, mut check: impl AsyncFnMut() -> bool) -> Outcome
     let deadline = tokio::time::Instant::now() + WAIT;
     while !check().await {
         if tokio::time::Instant::now() > deadline {
-            return Err(format!("not within {WAIT:?}: {what}").into());
+            return Err(format!("timed out after {WAIT:?} waiting until {what}").into());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
 }
 
-fn pod() -> Value {
-    let script = "echo hello $GREETING; cat /etc/c/k; trap 'echo bye; exit 7' TERM; \
-                  while :; do echo tick; /bin/busybox sleep 0.1; done";
-    json!({
-        "metadata": { "name": "a", "namespace": "default", "uid": "u-1", "labels": { "app": "web" } },
-        "spec": {
-            "nodeName": "worker-1",
-            "terminationGracePeriodSeconds": 5,
-            "volumes": [
-                { "name": "c", "configMap": { "name": "m" } },
-                { "name": "t", "projected": { "sources": [
-                    { "serviceAccountToken": { "path": "token" } },
-                    { "downwardAPI": { "items": [{ "path": "labels", "fieldRef": { "fieldPath": "metadata.labels" } }] } },
-                ] } },
-            ],
-            "containers": [{
-                "name": "c",
-                "image": IMAGE,
-                "imagePullPolicy": "Never",
-                "command": ["/bin/busybox", "sh", "-c", script.replace("cat ", "/bin/busybox cat ")],
-                "env": [{ "name": "GREETING", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } }],
-                "volumeMounts": [{ "name": "c", "mountPath": "/etc/c" }, { "name": "t", "mountPath": "/t" }],
-                "readinessProbe": {
-                    "exec": { "command": ["/bin/busybox", "true"] }, "periodSeconds": 1, "timeoutSeconds": 60,
-                },
-            }],
-        },
-    })
-}
-
-/// Runs `work` with what a kubelet needs, takes everything down and checks that nothing is left.
+/// Runs `work` with a node configuration, then tears the node down and checks for leaks.
 fn with_a_node(
     name: &str,
     work: impl AsyncFnOnce(&KubeletConfig, &Certificates, &CancellationToken) -> Outcome + Send,
@@ -240,17 +216,17 @@ fn with_a_node(
     if !can_run() {
         return Ok(());
     }
-    let folder = tempfile::Builder::new().prefix("xk").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("xk").tempdir()?;
     let certificates = Certificates::make()?;
-    let mut config = config(folder.path(), &certificates, name);
-    config.static_pods_dir = Some(folder.path().join("static"));
-    in_namespace(folder.path(), || async {
+    let mut config = config(dir.path(), &certificates, name);
+    config.static_pods_dir = Some(dir.path().join("static"));
+    in_namespace(dir.path(), || async {
         let stop = CancellationToken::new();
-        // A failed assertion must not keep the machine from being cleaned.
-        let lives = AssertUnwindSafe(work(&config, &certificates, &stop)).catch_unwind().await;
-        let result = lives.unwrap_or_else(|_| Err("an assertion failed".into()));
+        // Catch panics so that a failed assertion does not skip the teardown.
+        let outcome = AssertUnwindSafe(work(&config, &certificates, &stop)).catch_unwind().await;
+        let result = outcome.unwrap_or_else(|_| Err("an assertion failed".into()));
         stop.cancel();
-        // The kubelet's tasks end before what they use is taken from under them.
+        // Let the kubelet's tasks stop before tearing down their resources.
         tokio::time::sleep(Duration::from_millis(if result.is_err() { 2000 } else { 0 })).await;
         if result.is_err() {
             let log = std::fs::read_to_string(config.containerd_root().join("containerd.log"))?;
@@ -260,18 +236,13 @@ fn with_a_node(
         result
     })?;
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-    assert!(!mounts.contains(&*folder.path().to_string_lossy()), "mounts are left: {mounts}");
+    assert!(!mounts.contains(&*dir.path().to_string_lossy()), "leaked mounts: {mounts}");
     let cgroup = Path::new("/sys/fs/cgroup/memory").join(config.cgroup_root.trim_start_matches('/'));
-    assert!(!cgroup.exists(), "cgroups are left");
+    assert!(!cgroup.exists(), "leaked cgroups");
     Ok(())
 }
 
-#[test]
-fn a_pod_runs_is_asked_adopted_and_ended_and_nothing_is_left() -> Outcome {
-    with_a_node("life", pod_lives)
-}
-
-/// Starts a kubelet and waits until its Node is ready and the image is there.
+/// Starts a kubelet, waits until its Node is ready, and imports the test image.
 async fn ready_kubelet(
     config: &KubeletConfig,
     api: &Api,
@@ -292,97 +263,6 @@ async fn ready_kubelet(
     let busybox = std::fs::read("/bin/busybox")?;
     import::import(&cri, IMAGE, &pause::image_of("bin/busybox", &busybox, "amd64", "0")).await?;
     Ok((kubelet, cri))
-}
-
-async fn pod_lives(config: &KubeletConfig, certificates: &Certificates, end: &CancellationToken) -> Outcome {
-    let api = Api::default();
-    api.put(
-        "/api/v1/namespaces/default/configmaps/m",
-        json!({ "metadata": { "name": "m" }, "data": { "k": "one\n" } }),
-    );
-    let status = || api.get(POD).map(|pod| pod["status"].clone()).unwrap_or_default();
-    let container = || status()["containerStatuses"][0].clone();
-
-    // As a shim leaves it that outlived its pod.
-    let abandoned = cgroup_parent(config, "BestEffort", "gone");
-    cgroups::write(&format!("{abandoned}/container"), &Allowance::default())?;
-    // As a kubelet leaves it that is killed before a pod has a sandbox.
-    let folder = config.pod_folder("u-gone");
-    std::fs::create_dir_all(folder.join("volumes"))?;
-    let (kubelet, cri) = ready_kubelet(config, &api, end.child_token()).await?;
-    eventually("no cgroup is abandoned", async || cgroups::folders(&abandoned).is_empty()).await?;
-    eventually("no folder is abandoned", async || !folder.exists()).await?;
-
-    api.put(POD, pod());
-    eventually("the pod is ready", async || container()["ready"] == true).await?;
-    assert_eq!(status()["phase"], "Running");
-    let ip = status()["podIP"].as_str().unwrap_or_default().to_owned();
-    assert!(ip.starts_with("10.98.8."), "{ip}");
-    let id = container()["containerID"].clone();
-
-    let greeting = format!("hello {ip}\none\n");
-    let told = async || {
-        let logs = certificates.get("/containerLogs/default/a/c").await;
-        logs.is_ok_and(|logs| logs.contains(&greeting))
-    };
-    eventually("its log is told", told).await?;
-    let busybox = "command=/bin/busybox&command=";
-    let (output, ended) = certificates.exec(&format!("input=1&output=1&{busybox}cat"), b"piped").await?;
-    assert_eq!((output.as_str(), &ended["status"]), ("piped", &json!("Success")), "{ended}");
-    let (output, ended) = certificates
-        .exec(&format!("output=1&{busybox}sh&command=-c&command=/bin/busybox+cat+/t/*;exit+3"), b"")
-        .await?;
-    assert_eq!(output, "app=\"web\"secret-token");
-    assert_eq!(ended["details"]["causes"][0], json!({ "reason": "ExitCode", "message": "3" }));
-    let echo = format!("exec/default/a/c?output=1&{busybox}echo&command=hi");
-    assert_eq!(certificates.hear(&echo, "channel.k8s.io").await?, "\u{1}\u{1}hi\n");
-    let log = certificates.hear("containerLogs/default/a/c?limitBytes=5", "binary.k8s.io").await?;
-    assert_eq!(log, "hello");
-    let (_, ended) = certificates.exec("output=1&command=nothing", b"").await?;
-    assert_eq!(ended["reason"], "InternalError");
-
-    // The size may come behind the command's start, and on a busy machine behind its end.
-    let is_sized = async || {
-        let size = "input=1&output=1&tty=1&command=/bin/busybox&command=sh&command=-c\
-                    &command=/bin/busybox+sleep+0.3;/bin/busybox+stty+size";
-        let told: &[&[u8]] = &[b"\x04{\"Width\":100,\"Height\":40}"];
-        let shown = certificates.session("exec", size, told, 100).await;
-        shown.is_ok_and(|(output, _)| output.trim() == "40 100")
-    };
-    eventually("a terminal has the size that it was given", is_sized).await?;
-    let (output, _) = certificates.session("attach", "output=1", &[], 10).await?;
-    assert!(output.contains("tick"), "{output}");
-
-    // The kubelet dies. The next one finds containerd and the container running and lets them run.
-    kubelet.abort();
-    assert!(kubelet.await.is_err_and(|error| error.is_cancelled()));
-    let stop = end.child_token();
-    let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), stop.clone()));
-    eventually("the kubelet answers again", async || certificates.get("/healthz").await.is_ok()).await?;
-    api.put(
-        "/api/v1/namespaces/default/configmaps/m",
-        json!({ "metadata": { "name": "m" }, "data": { "k": "two\n" } }),
-    );
-    let changed = async || {
-        let cat = format!("output=1&{busybox}cat&command=/etc/c/k");
-        certificates.exec(&cat, b"").await.is_ok_and(|(output, _)| output == "two\n")
-    };
-    eventually("the volume follows its ConfigMap", changed).await?;
-    assert_eq!((container()["containerID"].clone(), container()["ready"].clone()), (id, json!(true)));
-
-    let mut ending = api.get(POD).unwrap_or_default();
-    ending["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-    ending["metadata"]["deletionGracePeriodSeconds"] = json!(5);
-    api.put(POD, ending);
-    eventually("the pod is gone", async || api.get(POD).is_none()).await?;
-    assert!(cri.sandboxes(&[]).await?.is_empty());
-    assert!(!config.pod_folder("u-1").exists());
-    for reason in ["Pulled", "Created", "Started", "Killing"] {
-        eventually(reason, async || api.reasons().iter().any(|seen| seen == reason)).await?;
-    }
-    stop.cancel();
-    kubelet.await??;
-    Ok(())
 }
 
 fn config_state(config: &KubeletConfig) -> std::path::PathBuf {

@@ -1,6 +1,6 @@
-//! What is mounted, as the kernel's table says it.
+//! Mount table helpers based on `/proc/self/mountinfo`, the counterpart of `k8s.io/mount-utils`.
 //!
-//! The table has real paths: a folder that was reached through a link is looked up without it.
+//! The table holds canonical paths, so symlinks are resolved before every lookup.
 
 use std::cmp::Reverse;
 use std::ffi::OsString;
@@ -12,51 +12,52 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 
-/// Whether something is mounted just here.
-pub(crate) fn is_mounted(folder: &Path) -> io::Result<bool> {
-    match folder.canonicalize() {
-        Ok(folder) => Ok(points()?.contains(&folder)),
+/// Returns whether `dir` is a mount point.
+pub(crate) fn is_mounted(dir: &Path) -> io::Result<bool> {
+    match dir.canonicalize() {
+        Ok(dir) => Ok(points()?.contains(&dir)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-/// Unmounts what is mounted below a folder, the deepest first. An error says that something stays: whoever
-/// removed the folder then would remove what is mounted there, which may be anybody's.
-pub(crate) fn unmount_below(folder: &Path) -> io::Result<()> {
-    let folder = match folder.canonicalize() {
-        Ok(folder) => folder,
+/// Unmounts everything below `dir`, deepest first.
+///
+/// Fails if any mount remains. The caller must not remove `dir` then, as that would delete the mounted data.
+pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
+    let dir = match dir.canonicalize() {
+        Ok(dir) => dir,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
     let below = || -> io::Result<Vec<PathBuf>> {
         let mut below = points()?;
-        below.retain(|point| point.starts_with(&folder) && *point != folder);
+        below.retain(|point| point.starts_with(&dir) && *point != dir);
         below.sort_by_key(|point| Reverse(point.components().count()));
         Ok(below)
     };
     for point in below()? {
         match umount2(&point, MntFlags::MNT_DETACH) {
-            // It may have gone with another one.
+            // It may have been unmounted together with another mount.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
-            Err(error) => tracing::warn!(%error, ?point, "this cannot be unmounted"),
+            Err(error) => tracing::warn!(%error, ?point, "unmount failed"),
         }
     }
     match below()?.first() {
         None => Ok(()),
-        Some(point) => Err(io::Error::other(format!("{} stays mounted", point.display()))),
+        Some(point) => Err(io::Error::other(format!("{} is still mounted", point.display()))),
     }
 }
 
-/// Everywhere that something is mounted.
+/// Lists all mount points.
 fn points() -> io::Result<Vec<PathBuf>> {
-    // Paths are bytes: one that is no text, anywhere on the machine, must not hide the others.
+    // Read bytes, so that one non-UTF-8 path on the host does not fail the whole lookup.
     let table = fs::read("/proc/self/mountinfo")?;
     let lines = table.split(|byte| *byte == b'\n');
     Ok(lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4)).map(unescaped).collect())
 }
 
-/// The kernel writes blanks, backslashes and line ends as a backslash and three octal digits.
+/// Decodes the three-digit octal escapes that the kernel uses for whitespace and backslashes.
 fn unescaped(mut text: &[u8]) -> PathBuf {
     let mut path = Vec::with_capacity(text.len());
     while let Some((first, rest)) = text.split_first() {
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_read_as_they_are() {
+    fn mountinfo_escapes_are_decoded() {
         let check = |text: &str, expected: &str| assert_eq!(unescaped(text.as_bytes()), Path::new(expected));
         check("/var/lib", "/var/lib");
         check(r"/my\040disk/a\134b", r"/my disk/a\b");
@@ -89,12 +90,12 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_found_through_a_link() -> io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let link = folder.path().join("link");
+    fn mount_point_is_detected_through_a_symlink() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let link = dir.path().join("link");
         std::os::unix::fs::symlink("/proc", &link)?;
         assert!(is_mounted(&link)?);
-        assert!(!is_mounted(folder.path())? && !is_mounted(&folder.path().join("none"))?);
+        assert!(!is_mounted(dir.path())? && !is_mounted(&dir.path().join("none"))?);
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
-//! What the node, its pods and their volumes use, measured every few seconds. `/stats/summary`,
-//! `/metrics/resource` and eviction under pressure all look at the newest measurement.
+//! Periodically collects node, pod, container and volume resource usage for `/stats/summary`,
+//! `/metrics/resource` and the eviction manager. The upstream counterpart is the CRI stats provider in
+//! `pkg/kubelet/stats`.
 
-mod machine;
+pub(crate) mod machine;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -15,43 +16,44 @@ use k8s_cri::v1 as cri;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::pods::execute::Node;
-use crate::pods::identity::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity, runtime_uid};
-use crate::pods::resources::{value, wants_storage_limit};
+use crate::context::NodeContext;
+use crate::cri::{Cri, CriError};
+use crate::pod::identity::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity, runtime_uid};
+use crate::pod::resources::{has_storage_limit, value};
+use crate::stats::machine::{FileSystem, MachineUsage};
 
-pub(crate) use machine::{FileSystem, MachineUsage, boot_time};
-
-/// How often is measured; rates are averages over this time.
+/// Collection interval, which is also the window of CPU usage rates.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
-/// How often is counted what volumes without a limit take, as upstream: each count is a walk.
+/// Interval for measuring volumes without a size limit, as upstream. Each measurement walks the directory
+/// tree.
 const UNLIMITED_INTERVAL: Duration = Duration::from_secs(60);
-/// The second measurement comes soon: without it there are no rates.
+/// Delay before the second collection, which is short because rates need two samples.
 const FIRST_INTERVAL: Duration = Duration::from_secs(2);
 
-/// One measurement.
+/// Resource usage at one point in time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) at: Timestamp,
     pub(crate) machine: MachineUsage,
-    /// Processors in use, in billionths, since the measurement before.
+    /// Node CPU usage since the previous snapshot, in nanocores.
     pub(crate) nano_cores: Option<u64>,
-    /// Where pods write to.
+    /// The filesystem that holds pod volumes (`nodefs`).
     pub(crate) node_fs: FileSystem,
-    /// Where images and containers' own layers are.
+    /// The filesystem that holds images and writable layers (`imagefs`).
     pub(crate) image_fs: FileSystem,
-    /// What images alone take of it.
+    /// Space used by images on `image_fs`.
     pub(crate) images_bytes: u64,
-    /// By the UID that the runtime knows the pod by.
+    /// Pod usage, by runtime UID.
     pub(crate) pods: BTreeMap<String, PodUsage>,
 }
 
-/// What one pod uses.
+/// Resource usage of one pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodUsage {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) containers: Vec<ContainerUsage>,
-    /// Bytes on disk, by volume. Those of volumes without a limit may be a minute old.
+    /// Disk usage in bytes, by volume name. Values for volumes without a limit may be a minute old.
     pub(crate) volumes: BTreeMap<String, u64>,
 }
 
@@ -66,23 +68,23 @@ impl PodUsage {
     }
 }
 
-/// What one container uses.
+/// Resource usage of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContainerUsage {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) created: Timestamp,
-    /// When the runtime read the numbers.
+    /// The time at which the runtime took the sample.
     pub(crate) at: Timestamp,
     pub(crate) cpu_nanoseconds: u64,
-    /// Since the measurement before.
+    /// CPU usage since the previous snapshot, in nanocores.
     pub(crate) nano_cores: Option<u64>,
     pub(crate) memory_bytes: u64,
     pub(crate) working_set_bytes: u64,
     pub(crate) rss_bytes: u64,
     pub(crate) page_faults: u64,
     pub(crate) major_page_faults: u64,
-    /// What it wrote outside volumes.
+    /// Size of the writable layer.
     pub(crate) layer_bytes: u64,
     pub(crate) layer_inodes: u64,
     pub(crate) log_bytes: u64,
@@ -94,7 +96,7 @@ impl ContainerUsage {
     }
 }
 
-/// The newest measurement, for everybody who asks.
+/// Publishes the latest snapshot.
 pub(crate) struct Stats {
     latest: watch::Sender<Arc<Snapshot>>,
 }
@@ -108,26 +110,26 @@ impl Stats {
         self.latest.borrow().clone()
     }
 
-    /// Tells of each measurement from the next one on.
+    /// Subscribes to future snapshots.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.latest.subscribe()
     }
 }
 
-/// Measures for ever.
-pub(crate) async fn keep(node: Arc<Node>, pods: Informer<Pod>) {
+/// Collects snapshots periodically.
+pub(crate) async fn run(stats: Arc<Stats>, node: Arc<NodeContext>, pods: Informer<Pod>) {
     let mut pause = FIRST_INTERVAL;
     let mut all_walked = Instant::now();
     loop {
         let walks_all = all_walked.elapsed() >= UNLIMITED_INTERVAL;
-        match measure(&node, &pods, walks_all).await {
+        match measure(&node, &pods, stats.latest(), walks_all).await {
             Ok(snapshot) => {
-                node.stats.latest.send_replace(Arc::new(snapshot));
+                stats.latest.send_replace(Arc::new(snapshot));
                 if walks_all {
                     all_walked = Instant::now();
                 }
             }
-            Err(error) => tracing::debug!(%error, "what containers use is not known"),
+            Err(error) => tracing::debug!(%error, "failed to collect container stats"),
         }
         tokio::time::sleep(pause).await;
         pause = INTERVAL;
@@ -135,10 +137,11 @@ pub(crate) async fn keep(node: Arc<Node>, pods: Informer<Pod>) {
 }
 
 async fn measure(
-    node: &Node,
+    node: &NodeContext,
     pods: &Informer<Pod>,
+    before: Arc<Snapshot>,
     walks_all: bool,
-) -> Result<Snapshot, crate::cri::CriError> {
+) -> Result<Snapshot, CriError> {
     let stats = node.cri.stats().await?;
     let created: HashMap<String, i64> =
         node.cri.containers(&[]).await?.into_iter().map(|c| (c.id, c.created_at)).collect();
@@ -149,16 +152,15 @@ async fn measure(
             snapshot.pods.entry(uid).or_insert(pod).containers.push(container);
         }
     }
-    let wanted: Vec<(String, Wanted)> = pods.list().iter().map(|pod| wanted(node, pod)).collect();
+    let targets: Vec<(String, DiskTargets)> = pods.list().iter().map(|pod| disk_targets(node, pod)).collect();
     let root = node.config.root_dir.clone();
     let images = node.config.containerd_root();
-    let before = node.stats.latest();
     let known = before.clone();
-    // Walks of folders take as long as the disk does.
+    // Directory walks block on disk I/O.
     let walked = tokio::task::spawn_blocking(move || {
-        for (uid, wanted) in wanted {
+        for (uid, targets) in targets {
             if let Some(pod) = snapshot.pods.get_mut(&uid) {
-                wanted.walk(pod, known.pods.get(&uid).filter(|_| !walks_all));
+                targets.walk(pod, known.pods.get(&uid).filter(|_| !walks_all));
             }
         }
         snapshot.machine = MachineUsage::read();
@@ -166,19 +168,15 @@ async fn measure(
         snapshot.image_fs = FileSystem::of(if images.exists() { &images } else { &root });
         snapshot
     });
-    let mut snapshot = walked
-        .await
-        .map_err(|error| crate::cri::CriError { code: tonic::Code::Internal, message: error.to_string() })?;
+    let mut snapshot =
+        walked.await.map_err(|error| CriError { code: tonic::Code::Internal, message: error.to_string() })?;
     rates(&before, &mut snapshot);
     Ok(snapshot)
 }
 
-/// The memory that each container of a pod uses now, by id.
-pub(crate) async fn memory_bytes(
-    node: &Node,
-    uid: &str,
-) -> Result<BTreeMap<String, u64>, crate::cri::CriError> {
-    let all = node.cri.stats().await?.into_iter().filter_map(|stats| usage(stats, &HashMap::new()));
+/// Returns the current memory usage of a pod's containers, by container ID.
+pub(crate) async fn memory_bytes(cri: &Cri, uid: &str) -> Result<BTreeMap<String, u64>, CriError> {
+    let all = cri.stats().await?.into_iter().filter_map(|stats| usage(stats, &HashMap::new()));
     let own = all.filter(|(of, ..)| of == uid);
     Ok(own.map(|(_, _, container)| (container.id, container.memory_bytes)).collect())
 }
@@ -216,7 +214,7 @@ fn time(nanoseconds: i64) -> Timestamp {
     Timestamp::from_nanosecond(i128::from(nanoseconds)).unwrap_or_default()
 }
 
-/// Fills in rates from what was counted before. Pure.
+/// Computes the CPU usage rates in `now` from the counters in `before`.
 fn rates(before: &Snapshot, now: &mut Snapshot) {
     now.nano_cores = rate((before.machine.cpu_nanoseconds, before.at), (now.machine.cpu_nanoseconds, now.at));
     let known: HashMap<&str, &ContainerUsage> = before
@@ -227,7 +225,7 @@ fn rates(before: &Snapshot, now: &mut Snapshot) {
         .collect();
     for container in now.pods.values_mut().flat_map(|pod| &mut pod.containers) {
         container.nano_cores = known.get(container.id.as_str()).and_then(|old| {
-            // The runtime answers from a copy of its own at times: then nothing has happened since.
+            // The runtime may return a cached sample; keep the previous rate then.
             if old.at == container.at {
                 return old.nano_cores;
             }
@@ -245,30 +243,30 @@ fn rate(before: (u64, Timestamp), now: (u64, Timestamp)) -> Option<u64> {
     u64::try_from(used * 1_000_000_000 / elapsed).ok()
 }
 
-/// What to walk of a pod.
-struct Wanted {
+/// The directories that count toward a pod's disk usage.
+struct DiskTargets {
     logs: PathBuf,
-    /// Those on disk, with whether they have a limit.
+    /// Disk-backed emptyDir volumes: name, path and whether a limit applies.
     volumes: Vec<(String, PathBuf, bool)>,
 }
 
-fn wanted(node: &Node, pod: &Pod) -> (String, Wanted) {
+fn disk_targets(node: &NodeContext, pod: &Pod) -> (String, DiskTargets) {
     let mut identity = PodIdentity::of(pod);
     identity.uid = runtime_uid(pod).to_owned();
-    let folder = node.config.pod_folder(&identity.uid).join("volumes/kubernetes.io~empty-dir");
-    let limited = wants_storage_limit(pod);
+    let dir = node.config.pod_dir(&identity.uid).join("volumes/kubernetes.io~empty-dir");
+    let limited = has_storage_limit(pod);
     let empty = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).filter_map(|volume| {
         let source = volume.empty_dir.as_ref().filter(|source| source.medium.as_deref() != Some("Memory"))?;
         let has_limit =
             source.size_limit.as_ref().and_then(|limit| value(&limit.0)).is_some_and(|limit| limit > 0);
-        Some((volume.name.clone(), folder.join(&volume.name), limited || has_limit))
+        Some((volume.name.clone(), dir.join(&volume.name), limited || has_limit))
     });
     let volumes = empty.collect();
-    (identity.uid.clone(), Wanted { logs: identity.log_folder(&node.config), volumes })
+    (identity.uid.clone(), DiskTargets { logs: identity.log_dir(&node.config), volumes })
 }
 
-impl Wanted {
-    /// Counts what is on disk; of volumes without a limit `known` is believed.
+impl DiskTargets {
+    /// Measures disk usage. Volumes without a limit reuse their value from `known`, if present.
     fn walk(&self, pod: &mut PodUsage, known: Option<&PodUsage>) {
         for container in &mut pod.containers {
             container.log_bytes = machine::disk_usage(&self.logs.join(&container.name));
@@ -286,20 +284,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_without_a_limit_is_not_counted_every_time() -> std::io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let volume = |name: &str, is_limited| (name.to_owned(), folder.path().join(name), is_limited);
-        let wanted = Wanted {
-            logs: folder.path().join("logs"),
+    fn unlimited_volume_reuses_its_previous_measurement() -> std::io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let volume = |name: &str, is_limited| (name.to_owned(), dir.path().join(name), is_limited);
+        let targets = DiskTargets {
+            logs: dir.path().join("logs"),
             volumes: vec![volume("limited", true), volume("free", false)],
         };
         let measure = |known: Option<&PodUsage>| {
             let mut pod = PodUsage::default();
-            wanted.walk(&mut pod, known);
+            targets.walk(&mut pod, known);
             pod
         };
         let empty = measure(None);
-        for (_, path, _) in &wanted.volumes {
+        for (_, path, _) in &targets.volumes {
             std::fs::create_dir(path)?;
             std::fs::write(path.join("file"), [1u8; 10_000])?;
         }
@@ -311,8 +309,8 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_what_was_used_since_the_time_before() {
-        let at = |second| Timestamp::from_second(second).expect("a time");
+    fn cpu_rates_are_computed_from_consecutive_samples() {
+        let at = |second| Timestamp::from_second(second).expect("valid timestamp");
         let container = |second, nanoseconds| ContainerUsage {
             id: "c".to_owned(),
             at: at(second),
@@ -332,15 +330,15 @@ mod tests {
         let of = |snapshot: &Snapshot| snapshot.pods["u"].containers[0].nano_cores;
         let mut first = snapshot(100, 5_000_000_000);
         rates(&Snapshot::default(), &mut first);
-        assert_eq!((first.nano_cores, of(&first)), (None, None), "one measurement has no rate");
+        assert_eq!((first.nano_cores, of(&first)), (None, None), "a single sample has no rate");
         let mut second = snapshot(110, 10_000_000_000);
         rates(&first, &mut second);
         assert_eq!((second.nano_cores, of(&second)), (Some(500_000_000), Some(500_000_000)));
         let mut same = snapshot(110, 10_000_000_000);
         rates(&second, &mut same);
-        assert_eq!(of(&same), Some(500_000_000), "the runtime had nothing newer");
+        assert_eq!(of(&same), Some(500_000_000), "a cached sample keeps the rate");
         let mut restarted = snapshot(120, 0);
         rates(&same, &mut restarted);
-        assert_eq!(of(&restarted), None, "a counter that starts anew has no rate");
+        assert_eq!(of(&restarted), None, "a counter reset has no rate");
     }
 }

@@ -1,4 +1,4 @@
-//! Bringing the pause image into containerd through its content and image services.
+//! Imports the pause image through containerd's content and image services, like `ctr images import`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,32 +14,32 @@ use containerd_client::types::Descriptor;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request};
 
-use super::pause::{self, Blob, PAUSE_IMAGE};
+use crate::containerd::pause::{self, Blob, PAUSE_IMAGE};
 use crate::cri::{Cri, CriError, NAMESPACE};
 
-/// CRI learns of a new image by an event; it takes a moment.
-const SEEN_WAIT: Duration = Duration::from_secs(10);
+/// Maximum wait for an imported image to appear in CRI, which learns about it asynchronously.
+const VISIBLE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASE: &str = "xebec-pause-import";
 
-/// Imports the pause image unless CRI has it already.
+/// Imports the pause image unless it is already present.
 pub(crate) async fn pause_image(cri: &Cri) -> Result<(), CriError> {
     if cri.image(PAUSE_IMAGE).await?.is_some() {
         return Ok(());
     }
     let image = pause::image().ok_or_else(|| CriError {
         code: Code::Unimplemented,
-        message: format!("there is no pause program for {}", std::env::consts::ARCH),
+        message: format!("no pause binary for architecture {}", std::env::consts::ARCH),
     })?;
     import(cri, PAUSE_IMAGE, &image).await
 }
 
-/// Imports `image` under `name` and waits until CRI sees it.
+/// Imports `image` as `name` and waits until it is visible through CRI.
 pub(crate) async fn import(cri: &Cri, name: &str, image: &pause::Image) -> Result<(), CriError> {
-    // Content that no image refers to yet may be collected as garbage, unless a lease holds it.
+    // The lease protects the blobs from garbage collection until an image references them.
     let mut leases = LeasesClient::new(cri.channel());
     let expires = (jiff::Timestamp::now() + Duration::from_secs(600)).to_string();
     let labels = HashMap::from([("containerd.io/gc.expire".to_owned(), expires)]);
-    already_is_fine(leases.create(within(CreateRequest { id: LEASE.to_owned(), labels })).await)?;
+    ignore_already_exists(leases.create(with_lease(CreateRequest { id: LEASE.to_owned(), labels })).await)?;
 
     let references = HashMap::from([
         ("containerd.io/gc.ref.content.config".to_owned(), image.config.digest.clone()),
@@ -62,22 +62,22 @@ pub(crate) async fn import(cri: &Cri, name: &str, image: &pause::Image) -> Resul
     };
     let mut images = ImagesClient::new(cri.channel());
     let create = CreateImageRequest { image: Some(record.clone()), source_date_epoch: None };
-    match images.create(within(create)).await {
+    match images.create(with_lease(create)).await {
         Err(status) if status.code() == Code::AlreadyExists => {
             let update = UpdateImageRequest { image: Some(record), ..Default::default() };
-            images.update(within(update)).await?;
+            images.update(with_lease(update)).await?;
         }
         created => drop(created?),
     }
     let delete = DeleteRequest { id: LEASE.to_owned(), sync: false };
-    leases.delete(within(delete)).await?;
+    leases.delete(with_lease(delete)).await?;
 
-    let deadline = tokio::time::Instant::now() + SEEN_WAIT;
+    let deadline = tokio::time::Instant::now() + VISIBLE_TIMEOUT;
     while cri.image(name).await?.is_none() {
         if tokio::time::Instant::now() > deadline {
             return Err(CriError {
                 code: Code::DeadlineExceeded,
-                message: format!("CRI does not see the imported image {name}"),
+                message: format!("imported image {name} did not appear in CRI"),
             });
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -97,16 +97,16 @@ async fn write(cri: &Cri, blob: &Blob, labels: HashMap<String, String>) -> Resul
     };
     let mut content = ContentClient::new(cri.channel());
     let stream = futures::stream::iter([request]);
-    match content.write(within(stream)).await {
-        Err(status) => already_is_fine(Err::<(), _>(status)),
-        // The write's own outcome comes with the answers.
-        Ok(answers) => {
-            let mut answers = answers.into_inner();
+    match content.write(with_lease(stream)).await {
+        Err(status) => ignore_already_exists(Err::<(), _>(status)),
+        // Write errors are reported on the response stream.
+        Ok(responses) => {
+            let mut responses = responses.into_inner();
             loop {
-                match answers.message().await {
+                match responses.message().await {
                     Ok(Some(_)) => {}
                     Ok(None) => return Ok(()),
-                    Err(status) => return already_is_fine(Err::<(), _>(status)),
+                    Err(status) => return ignore_already_exists(Err::<(), _>(status)),
                 }
             }
         }
@@ -114,10 +114,10 @@ async fn write(cri: &Cri, blob: &Blob, labels: HashMap<String, String>) -> Resul
 }
 
 fn size(blob: &Blob) -> i64 {
-    i64::try_from(blob.bytes.len()).expect("invariant: the image has a few kilobytes")
+    i64::try_from(blob.bytes.len()).expect("image size fits in i64")
 }
 
-fn within<T>(message: T) -> Request<T> {
+fn with_lease<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     let metadata = request.metadata_mut();
     metadata.insert("containerd-namespace", MetadataValue::<Ascii>::from_static(NAMESPACE));
@@ -125,7 +125,7 @@ fn within<T>(message: T) -> Request<T> {
     request
 }
 
-fn already_is_fine<T>(result: Result<T, tonic::Status>) -> Result<(), CriError> {
+fn ignore_already_exists<T>(result: Result<T, tonic::Status>) -> Result<(), CriError> {
     match result {
         Err(status) if status.code() != Code::AlreadyExists => Err(status.into()),
         _ => Ok(()),

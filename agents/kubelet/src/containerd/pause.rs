@@ -1,28 +1,29 @@
-//! The pause image: what holds a pod's namespaces while containers come and go.
+//! The pause (sandbox) image, whose process holds a pod's namespaces open across container restarts. It
+//! replaces upstream's `registry.k8s.io/pause`.
 //!
-//! The project makes it itself, so that a node needs no registry for it and no file of the machine.
-//! Its program is a few instructions: ignore SIGCHLD (the kernel then reaps the orphans of a shared
-//! process namespace) and sleep for ever. The runtime ends it with SIGKILL.
+//! The image is generated in memory, so a node needs neither a registry nor a host file for it. The binary
+//! ignores SIGCHLD, which makes the kernel reap orphans in a shared PID namespace, and then sleeps until the
+//! runtime sends SIGKILL.
 
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-/// Under a name nobody can register, so that nothing ever pulls it.
+/// The reserved `.invalid` domain guarantees that this image is never pulled.
 pub(crate) const PAUSE_IMAGE: &str = "xebec.invalid/pause:1";
 
-/// Where the program is loaded.
+/// Load address of the binary.
 const BASE: u64 = 0x40_0000;
-/// ELF header and one program header.
+/// Size of the ELF header plus one program header, in bytes.
 const HEADERS: u64 = 64 + 56;
 
-/// One piece of content: its bytes under their digest.
+/// A content-addressed OCI blob.
 pub(crate) struct Blob {
     pub(crate) media_type: &'static str,
     pub(crate) digest: String,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// An image's pieces.
+/// The blobs of a single-layer OCI image.
 pub(crate) struct Image {
     pub(crate) layer: Blob,
     pub(crate) config: Blob,
@@ -35,7 +36,7 @@ impl Blob {
     }
 }
 
-/// The pause image for this machine's architecture; `None` where there is no program for it.
+/// Builds the pause image for the host architecture, or returns `None` if that is unsupported.
 pub(crate) fn image() -> Option<Image> {
     let (machine, architecture, code): (u16, &str, Vec<u8>) = match std::env::consts::ARCH {
         "x86_64" => (62, "amd64", code_x86_64()),
@@ -45,7 +46,7 @@ pub(crate) fn image() -> Option<Image> {
     Some(image_of("pause", &elf(machine, &code), architecture, "65535:65535"))
 }
 
-/// An image of one executable file, which is its entry point.
+/// Builds an image whose only file is its entrypoint.
 pub(crate) fn image_of(path: &str, program: &[u8], architecture: &str, user: &str) -> Image {
     let layer = Blob::new("application/vnd.oci.image.layer.v1.tar", tar(path, program));
     let config = json!({
@@ -67,18 +68,14 @@ pub(crate) fn image_of(path: &str, program: &[u8], architecture: &str, user: &st
 }
 
 fn digest(bytes: &[u8]) -> String {
-    let mut text = "sha256:".to_owned();
-    for byte in Sha256::digest(bytes) {
-        text.push_str(&format!("{byte:02x}"));
-    }
-    text
+    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
-/// `rt_sigaction(SIGCHLD, {SIG_IGN}, NULL, 8)`, then `pause()` for ever.
+/// Returns machine code that calls `rt_sigaction(SIGCHLD, {SIG_IGN}, NULL, 8)` and then loops on `pause()`.
 fn code_x86_64() -> Vec<u8> {
     const LEN: u64 = 34;
     let mut code = vec![0xbf, 17, 0, 0, 0]; // mov edi, SIGCHLD
-    code.push(0xbe); // mov esi, the action behind the code
+    code.push(0xbe); // mov esi, address of the sigaction struct
     code.extend(u32_of(action_at(LEN)).to_le_bytes());
     code.extend([0x31, 0xd2]); // xor edx, edx
     code.extend([0x41, 0xba, 8, 0, 0, 0]); // mov r10d, 8
@@ -91,7 +88,7 @@ fn code_x86_64() -> Vec<u8> {
     code
 }
 
-/// The same; this architecture has no `pause`: `ppoll(NULL, 0, NULL, NULL, 0)` sleeps too.
+/// Returns the aarch64 equivalent, which sleeps in `ppoll(NULL, 0, NULL, NULL, 0)` for lack of `pause`.
 fn code_aarch64() -> Vec<u8> {
     const LEN: u64 = 16 * 4;
     let action = u32_of(action_at(LEN));
@@ -117,21 +114,21 @@ fn code_aarch64() -> Vec<u8> {
     instructions.iter().flat_map(|instruction| instruction.to_le_bytes()).collect()
 }
 
-/// The address of the signal action, behind `code_len` bytes of code.
+/// Returns the address of the sigaction struct that follows `code_len` bytes of code.
 fn action_at(code_len: u64) -> u64 {
     (BASE + HEADERS + code_len).next_multiple_of(8)
 }
 
 fn u32_of(address: u64) -> u32 {
-    u32::try_from(address).expect("invariant: the program is loaded below 4 GiB")
+    u32::try_from(address).expect("load address is below 4 GiB")
 }
 
-/// A static executable of one segment: headers, code, and a signal action whose handler is SIG_IGN.
+/// Builds a static single-segment executable: headers, code and a sigaction struct with handler SIG_IGN.
 fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
     let action = action_at(code.len() as u64) - BASE;
     let size = action + 32;
     let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    file.extend(2u16.to_le_bytes()); // an executable
+    file.extend(2u16.to_le_bytes()); // ET_EXEC
     file.extend(machine.to_le_bytes());
     file.extend(1u32.to_le_bytes());
     file.extend((BASE + HEADERS).to_le_bytes()); // entry
@@ -141,8 +138,8 @@ fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
     for field in [64u16, 56, 1, 0, 0, 0] {
         file.extend(field.to_le_bytes());
     }
-    file.extend(1u32.to_le_bytes()); // load
-    file.extend(5u32.to_le_bytes()); // readable, executable
+    file.extend(1u32.to_le_bytes()); // PT_LOAD
+    file.extend(5u32.to_le_bytes()); // PF_R | PF_X
     for field in [0, BASE, BASE, size, size, 0x1_0000] {
         file.extend(u64::to_le_bytes(field));
     }
@@ -153,7 +150,7 @@ fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
     file
 }
 
-/// A tar archive (ustar) of one executable file.
+/// Builds a ustar archive containing one executable file.
 fn tar(name: &str, content: &[u8]) -> Vec<u8> {
     let mut header = vec![0u8; 512];
     let mut put = |at: usize, text: &[u8]| header[at..at + text.len()].copy_from_slice(text);
@@ -182,17 +179,17 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn the_pause_program_of_this_machine_starts_and_sleeps() -> Result<(), Box<dyn std::error::Error>> {
-        let image = image().expect("an image for this architecture");
+    fn pause_binary_starts_and_keeps_running() -> Result<(), Box<dyn std::error::Error>> {
+        let image = image().expect("host architecture is supported");
         let layer = &image.layer.bytes;
         let size = usize::from_str_radix(std::str::from_utf8(&layer[124..135])?, 8)?;
-        let folder = tempfile::tempdir()?;
-        let path = folder.path().join("pause");
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("pause");
         std::fs::write(&path, &layer[512..512 + size])?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))?;
         let mut child = loop {
             match Command::new(&path).stdin(Stdio::null()).spawn() {
-                // A process that another test is just beginning still has the file open for writing.
+                // A child forked by a concurrent test may still hold the file open for writing.
                 Err(error) if error.kind() == std::io::ErrorKind::ExecutableFileBusy => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -203,7 +200,7 @@ mod tests {
         let ended = child.try_wait()?;
         child.kill()?;
         child.wait()?;
-        assert_eq!(ended, None, "it ended by itself");
+        assert_eq!(ended, None, "pause exited unexpectedly");
         Ok(())
     }
 }

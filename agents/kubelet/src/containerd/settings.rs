@@ -1,13 +1,12 @@
-//! The configuration files of the containerd that the kubelet runs.
+//! Generates `config.toml` and the registry `hosts.toml` files of the managed containerd.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use super::pause::PAUSE_IMAGE;
 use crate::config::{KubeletConfig, ManagedContainerd};
+use crate::containerd::pause::PAUSE_IMAGE;
 
-/// Snapshotters and exporters that a node of ours never uses; each costs start time or a warning.
+/// Unused plugins, each of which would slow down startup or log a warning.
 const DISABLED: [&str; 7] = [
     "io.containerd.snapshotter.v1.aufs",
     "io.containerd.snapshotter.v1.btrfs",
@@ -18,16 +17,16 @@ const DISABLED: [&str; 7] = [
     "io.containerd.nri.v1.nri",
 ];
 
-/// Writes everything that containerd reads at its start and returns the main file's path.
+/// Writes all configuration files and returns the path of `config.toml`.
 pub(crate) fn write(config: &KubeletConfig, managed: &ManagedContainerd) -> io::Result<PathBuf> {
     let root = config.containerd_root();
     fs::create_dir_all(&root)?;
     fs::create_dir_all(&managed.state_dir)?;
-    fs::create_dir_all(config.cni_conf_folder())?;
+    fs::create_dir_all(config.cni_conf_dir())?;
     for registry in &managed.plain_http_registries {
-        let folder = registries_folder(config).join(registry);
-        fs::create_dir_all(&folder)?;
-        fs::write(folder.join("hosts.toml"), hosts_toml(registry))?;
+        let dir = registries_dir(config).join(registry);
+        fs::create_dir_all(&dir)?;
+        fs::write(dir.join("hosts.toml"), hosts_toml(registry))?;
     }
     let path = config_path(config);
     fs::write(&path, config_toml(config, managed))?;
@@ -38,7 +37,7 @@ pub(crate) fn config_path(config: &KubeletConfig) -> PathBuf {
     config.containerd_root().join("config.toml")
 }
 
-fn registries_folder(config: &KubeletConfig) -> PathBuf {
+fn registries_dir(config: &KubeletConfig) -> PathBuf {
     config.containerd_root().join("certs.d")
 }
 
@@ -47,8 +46,8 @@ fn hosts_toml(registry: &str) -> String {
     format!("server = {url}\n\n[host.{url}]\n  capabilities = [\"pull\", \"resolve\"]\n")
 }
 
-/// Nothing of it lies outside the two folders, so that containerds of several workers share a machine
-/// and nothing is left behind.
+/// Renders `config.toml`. All paths are under the root and state directories, so that several workers can
+/// share a host and teardown is complete.
 fn config_toml(config: &KubeletConfig, managed: &ManagedContainerd) -> String {
     let root = config.containerd_root();
     let state = &managed.state_dir;
@@ -110,13 +109,13 @@ oom_score = {oom_score}
         snapshotter = quoted(&managed.snapshotter),
         runc = quoted_path(&state.join("runc")),
         cni_bin = quoted_path(&managed.cni_bin_dir),
-        cni_conf = quoted_path(&config.cni_conf_folder()),
-        registries = quoted_path(&registries_folder(config)),
+        cni_conf = quoted_path(&config.cni_conf_dir()),
+        registries = quoted_path(&registries_dir(config)),
     )
 }
 
-/// Whether this process may make itself less likely to be killed when memory is short: not every root
-/// may (CAP_SYS_RESOURCE, bit 24), and then runc must not try either.
+/// Returns whether this process may lower its OOM score, which requires CAP_SYS_RESOURCE (bit 24). Root does
+/// not always have that capability, and runc must not try without it.
 fn may_lower_oom_score() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
@@ -128,7 +127,7 @@ fn quoted_path(path: &Path) -> String {
     quoted(&path.to_string_lossy())
 }
 
-/// A TOML basic string has JSON's escapes.
+/// Quotes a TOML basic string, which uses the same escapes as JSON.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }

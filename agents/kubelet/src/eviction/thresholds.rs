@@ -1,15 +1,13 @@
-//! Thresholds such as `memory.available<100Mi`, in the words of upstream's `evictionHard`.
+//! Eviction signals and thresholds such as `memory.available<100Mi`, in the syntax of upstream's
+//! `evictionHard` and `evictionSoft`.
 
 use std::time::Duration;
 
 use crate::config::KubeletConfig;
-use crate::pods::resources::value;
+use crate::pod::resources::value;
 use crate::stats::{PodUsage, Snapshot};
 
-/// What a kubelet has that is told nothing, as upstream on Linux.
-pub(crate) const USUAL: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
-
-/// Something of the node that can run short.
+/// An eviction signal: a node resource that can run low.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signal {
     MemoryAvailable,
@@ -20,7 +18,7 @@ pub(crate) enum Signal {
     PidAvailable,
 }
 
-/// The condition of the Node that a signal causes.
+/// The node condition that a signal maps to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pressure {
     Memory,
@@ -38,7 +36,7 @@ impl Pressure {
     }
 }
 
-/// The signals by upstream's names.
+/// Signals by their upstream names.
 const SIGNALS: [(&str, Signal); 6] = [
     ("memory.available", Signal::MemoryAvailable),
     ("nodefs.available", Signal::NodeFsAvailable),
@@ -65,7 +63,7 @@ impl Signal {
         }
     }
 
-    /// The resource as messages, and requests of containers, name it.
+    /// Returns the resource name used in messages and container requests.
     pub(crate) fn resource(self) -> &'static str {
         match self {
             Signal::MemoryAvailable => "memory",
@@ -79,7 +77,7 @@ impl Signal {
         matches!(self, Signal::MemoryAvailable | Signal::NodeFsAvailable | Signal::ImageFsAvailable)
     }
 
-    /// What is available and what there is in all; `None` where it is not known.
+    /// Returns the available amount and the capacity, or `None` if unknown.
     pub(crate) fn observe(self, snapshot: &Snapshot) -> Option<(u64, u64)> {
         let machine = &snapshot.machine;
         let (available, capacity) = match self {
@@ -92,11 +90,11 @@ impl Signal {
                 (machine.processes_max.saturating_sub(machine.processes), machine.processes_max)
             }
         };
-        // Some file systems do not count inodes.
+        // Some filesystems do not report inodes.
         (capacity > 0).then_some((available, capacity))
     }
 
-    /// What a pod uses of it. Where pods are not told apart they rank by disk.
+    /// Returns a pod's usage for ranking. Signals without per-pod accounting rank by disk usage.
     pub(crate) fn used(self, pod: &PodUsage) -> u64 {
         match self {
             Signal::MemoryAvailable => pod.working_set_bytes(),
@@ -105,70 +103,70 @@ impl Signal {
     }
 }
 
-/// A signal and the least that has to be there of it.
+/// An eviction threshold: a signal and its minimum available amount.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Threshold {
     pub(crate) signal: Signal,
-    least: Least,
-    /// How long it has to last before pods go; zero: they go at once.
-    pub(crate) patience: Duration,
+    minimum: Minimum,
+    /// Time for which the threshold must be met before pods are evicted; zero for a hard threshold.
+    pub(crate) grace_period: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Least {
+enum Minimum {
     Amount(u64),
     Percent(f64),
 }
 
 impl Threshold {
-    /// Whether there is no waiting, and what it keeps free is not for pods to ask for.
+    /// Returns whether this is a hard threshold, which evicts immediately and reduces node allocatable.
     pub(crate) fn is_hard(&self) -> bool {
-        self.patience.is_zero()
+        self.grace_period.is_zero()
     }
 
-    /// The least that has to be there, of `capacity`.
+    /// Returns the minimum available amount for a resource of the given `capacity`.
     pub(crate) fn quantity(&self, capacity: u64) -> u64 {
-        match self.least {
-            Least::Amount(amount) => amount,
-            Least::Percent(percent) => (capacity as f64 * percent / 100.0) as u64,
+        match self.minimum {
+            Minimum::Amount(amount) => amount,
+            Minimum::Percent(percent) => (capacity as f64 * percent / 100.0) as u64,
         }
     }
 }
 
-/// Reads thresholds with commas between them. The error says which one is wrong.
+/// Parses a comma-separated list of thresholds.
 pub(crate) fn parse(text: &str) -> Result<Vec<Threshold>, String> {
     let one = |part: &str| -> Option<Threshold> {
-        let (name, least) = part.split_once('<')?;
-        let least = match least.strip_suffix('%') {
-            Some(percent) => Least::Percent(percent.parse().ok().filter(|p| (0.0..=100.0).contains(p))?),
-            None => Least::Amount(u64::try_from(value(least)?).ok()?),
+        let (name, minimum) = part.split_once('<')?;
+        let minimum = match minimum.strip_suffix('%') {
+            Some(percent) => Minimum::Percent(percent.parse().ok().filter(|p| (0.0..=100.0).contains(p))?),
+            None => Minimum::Amount(u64::try_from(value(minimum)?).ok()?),
         };
-        Some(Threshold { signal: Signal::named(name.trim())?, least, patience: Duration::ZERO })
+        Some(Threshold { signal: Signal::named(name.trim())?, minimum, grace_period: Duration::ZERO })
     };
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    parts.map(|part| one(part).ok_or_else(|| format!("{part:?} is no eviction threshold"))).collect()
+    parts.map(|part| one(part).ok_or_else(|| format!("invalid eviction threshold {part:?}"))).collect()
 }
 
-/// All thresholds of a kubelet. The error says what is wrong.
+/// Parses the hard and soft thresholds of a configuration.
 pub(crate) fn of(config: &KubeletConfig) -> Result<Vec<Threshold>, String> {
     all(&config.eviction_hard, &config.eviction_soft, &config.eviction_soft_grace_period)
 }
 
-/// Hard thresholds, soft ones, and how long these have to last.
-pub(crate) fn all(hard: &str, soft_ones: &str, patience: &str) -> Result<Vec<Threshold>, String> {
+/// Parses hard thresholds, soft thresholds and the grace periods of the latter.
+pub(crate) fn all(hard: &str, soft_thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> {
     let mut all = parse(hard)?;
-    all.extend(soft(soft_ones, patience)?);
+    all.extend(soft(soft_thresholds, grace_period)?);
     Ok(all)
 }
 
-fn soft(thresholds: &str, patience: &str) -> Result<Vec<Threshold>, String> {
+fn soft(thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> {
     let mut soft = parse(thresholds)?;
-    for part in patience.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let wrong = || format!("{part:?} is no grace period of an eviction threshold");
-        let (name, text) = part.split_once('=').ok_or_else(wrong)?;
-        let signal = Signal::named(name.trim()).ok_or_else(wrong)?;
-        let lasting = duration(text).filter(|lasting| !lasting.is_zero()).ok_or_else(wrong)?;
-        soft.iter_mut().filter(|one| one.signal == signal).for_each(|one| one.patience = lasting);
+    for part in grace_period.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let invalid = || format!("invalid eviction grace period {part:?}");
+        let (name, text) = part.split_once('=').ok_or_else(invalid)?;
+        let signal = Signal::named(name.trim()).ok_or_else(invalid)?;
+        let period = duration(text).filter(|period| !period.is_zero()).ok_or_else(invalid)?;
+        soft.iter_mut().filter(|one| one.signal == signal).for_each(|one| one.grace_period = period);
     }
     match soft.iter().find(|threshold| threshold.is_hard()) {
         Some(threshold) => Err(format!(
@@ -179,7 +177,7 @@ fn soft(thresholds: &str, patience: &str) -> Result<Vec<Threshold>, String> {
     }
 }
 
-/// Reads a time as Go writes it: `90s`, `1m30s`, `2h`.
+/// Parses a Go-style duration such as `90s`, `1m30s` or `2h`.
 fn duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     let mut seconds: u64 = 0;
@@ -202,25 +200,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_are_amounts_or_percentages() {
-        let parsed = parse(USUAL).expect("thresholds");
+    fn thresholds_parse_as_quantities_or_percentages() {
+        let parsed = parse(crate::config::DEFAULT_EVICTION_HARD).expect("valid thresholds");
         assert_eq!(parsed.len(), 5);
         assert_eq!(parsed[0].quantity(1 << 40), 100 << 20);
         assert_eq!(parsed[1].quantity(1000), 100);
         assert_eq!(parse(""), Ok(Vec::new()));
-        for wrong in ["memory.available<x", "memory.available", "cpu<1", "nodefs.available<101%"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["memory.available<x", "memory.available", "cpu<1", "nodefs.available<101%"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn soft_thresholds_need_a_time_to_last() {
-        let parsed = soft("memory.available<1Gi", "memory.available=1m30s").expect("a threshold");
-        assert_eq!((parsed[0].patience, parsed[0].is_hard()), (Duration::from_secs(90), false));
-        let error = soft("memory.available<1Gi", "").expect_err("no time");
+    fn soft_thresholds_require_a_grace_period() {
+        let parsed = soft("memory.available<1Gi", "memory.available=1m30s").expect("valid threshold");
+        assert_eq!((parsed[0].grace_period, parsed[0].is_hard()), (Duration::from_secs(90), false));
+        let error = soft("memory.available<1Gi", "").expect_err("grace period is missing");
         assert_eq!(error, "grace period must be specified for the soft eviction threshold memory.available");
-        for wrong in ["memory.available=", "memory.available=90", "memory.available=0s", "cpu=1s", "x"] {
-            assert!(soft("memory.available<1Gi", wrong).is_err(), "{wrong}");
+        for invalid in ["memory.available=", "memory.available=90", "memory.available=0s", "cpu=1s", "x"] {
+            assert!(soft("memory.available<1Gi", invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,19 +1,19 @@
-//! A node that lost its power: nothing runs any more, what is on its disk is there.
+//! Recovery after a power failure, which kills all processes but preserves the disk.
 
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::api::Api;
-use super::{Certificates, IMAGE, Outcome, POD, eventually, ready_kubelet, with_a_node};
 use crate::config::KubeletConfig;
-use crate::containerd::teardown::power_cut;
+use crate::containerd::teardown::simulate_power_failure;
+use crate::live_tests::fake_api::Api;
+use crate::live_tests::{Certificates, IMAGE, Outcome, POD, eventually, ready_kubelet, with_a_node};
 
 #[test]
-fn after_a_power_cut_everything_that_should_run_runs_again() -> Outcome {
-    with_a_node("reboot", reboots)
+fn pods_restart_after_a_power_failure() -> Outcome {
+    with_a_node("reboot", scenario)
 }
 
-async fn reboots(config: &KubeletConfig, certificates: &Certificates, end: &CancellationToken) -> Outcome {
+async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &CancellationToken) -> Outcome {
     let api = Api::default();
     let stop = end.child_token();
     let (kubelet, _) = ready_kubelet(config, &api, stop.clone()).await?;
@@ -46,7 +46,7 @@ async fn reboots(config: &KubeletConfig, certificates: &Certificates, end: &Canc
 
     stop.cancel();
     kubelet.await??;
-    power_cut(config).await?;
+    simulate_power_failure(config).await?;
     let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), end.child_token()));
     let again = async || {
         let now = container();
@@ -54,13 +54,13 @@ async fn reboots(config: &KubeletConfig, certificates: &Certificates, end: &Canc
     };
     eventually("the pod runs again", again).await?;
     assert_eq!(container()["restartCount"], 1, "{}", container());
-    let granted = std::fs::read_dir(config.cni_data_folder().join("xebec"))?.flatten();
+    let granted = std::fs::read_dir(config.cni_data_dir().join("xebec"))?.flatten();
     let is_address =
         |file: &std::fs::DirEntry| file.file_name().to_string_lossy().parse::<std::net::Ipv4Addr>().is_ok();
-    assert_eq!(granted.filter(is_address).count(), 1, "the address from before is free again");
-    let log = config.pod_folder("u-1").join("volumes/kubernetes.io~empty-dir/kept/log");
+    assert_eq!(granted.filter(is_address).count(), 1, "the previous pod IP is released");
+    let log = config.pod_dir("u-1").join("volumes/kubernetes.io~empty-dir/kept/log");
     let twice = async || std::fs::read_to_string(&log).is_ok_and(|text| text == "started\nstarted\n");
-    eventually("its volume was kept", twice).await?;
+    eventually("the emptyDir volume is preserved", twice).await?;
     let mounts =
         "output=1&command=/bin/busybox&command=sh&command=-c&command=/bin/busybox+grep+/memory+/proc/mounts";
     let (output, _) = certificates.exec(mounts, b"").await?;

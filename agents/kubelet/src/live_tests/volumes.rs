@@ -1,19 +1,20 @@
-//! Volumes that are neither folders of the node nor content of the API: images and block devices.
+//! Image volumes and raw block volumes.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::api::Api;
-use super::{Certificates, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
 use crate::config::KubeletConfig;
+use crate::live_tests::fake_api::Api;
+use crate::live_tests::{Certificates, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
+use crate::test_support::report_skipped;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 #[test]
-fn images_and_block_devices_are_volumes() -> Outcome {
-    with_a_node("volumes", live)
+fn image_and_block_volumes_are_mounted() -> Outcome {
+    with_a_node("volumes", scenario)
 }
 
 fn pod(name: &str, script: &str, spec: Value) -> Value {
@@ -30,8 +31,8 @@ fn pod(name: &str, script: &str, spec: Value) -> Value {
     json!({ "metadata": { "name": name, "namespace": "default", "uid": format!("u-{name}") }, "spec": whole })
 }
 
-/// Runs a pod to its end and returns its last words.
-async fn said(api: &Api, pod: Value) -> Result<String, super::Failure> {
+/// Runs a pod to completion and returns its termination message.
+async fn termination_message(api: &Api, pod: Value) -> Result<String, super::Failure> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let path = format!("{PODS}/{name}");
     api.put(&path, pod);
@@ -39,16 +40,17 @@ async fn said(api: &Api, pod: Value) -> Result<String, super::Failure> {
         let status = api.get(&path).map(|pod| pod["status"].clone()).unwrap_or_default();
         status["containerStatuses"][0]["state"]["terminated"].clone()
     };
-    let result = eventually(&format!("{name} ends"), async || ended().is_object()).await;
+    let result = eventually(&format!("{name} terminates"), async || ended().is_object()).await;
     result.map_err(|error| format!("{error}: {}", api.get(&path).unwrap_or_default()["status"]))?;
     Ok(ended()["message"].as_str().unwrap_or_default().trim().to_owned())
 }
 
-async fn live(config: &KubeletConfig, _: &Certificates, end: &CancellationToken) -> Outcome {
+async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationToken) -> Outcome {
     let api = Api::default();
     let (kubelet, cri) = ready_kubelet(config, &api, end.child_token()).await?;
-    // What was imported and not pulled has its layers unpacked when a container is made from it.
-    let unpacked = said(&api, pod("first", "echo ran >/dev/termination-log", json!({}))).await?;
+    // An imported image is only unpacked when the first container is created from it.
+    let unpacked =
+        termination_message(&api, pod("first", "echo ran >/dev/termination-log", json!({}))).await?;
     assert_eq!(unpacked, "ran");
 
     let script = "cd /image; { /bin/busybox ls bin; echo x >x || echo read-only; } \
@@ -58,7 +60,7 @@ async fn live(config: &KubeletConfig, _: &Certificates, end: &CancellationToken)
         "volumes": [{ "name": "i", "image": image }],
         "volumeMounts": [{ "name": "i", "mountPath": "/image" }],
     });
-    assert_eq!(said(&api, pod("reads", script, reads)).await?, "busybox\nread-only");
+    assert_eq!(termination_message(&api, pod("reads", script, reads)).await?, "busybox\nread-only");
     let missing = json!({
         "volumes": [{ "name": "i", "image": { "reference": "registry.invalid/none:1", "pullPolicy": "Never" } }],
         "volumeMounts": [{ "name": "i", "mountPath": "/image" }],
@@ -68,7 +70,7 @@ async fn live(config: &KubeletConfig, _: &Certificates, end: &CancellationToken)
         let pod = api.get(&format!("{PODS}/misses")).unwrap_or_default();
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "ErrImageNeverPull"
     };
-    eventually("an image that is not there is told of", waits).await?;
+    eventually("the missing image is reported", waits).await?;
 
     if let Some(device) = LoopDevice::make(config)? {
         api.put(
@@ -88,7 +90,9 @@ async fn live(config: &KubeletConfig, _: &Certificates, end: &CancellationToken)
             "volumes": [{ "name": "d", "persistentVolumeClaim": { "claimName": "disk" } }],
             "volumeDevices": [{ "name": "d", "devicePath": "/dev/xvda" }],
         });
-        assert_eq!(said(&api, pod("writes", script, writes)).await?, "on the disk");
+        assert_eq!(termination_message(&api, pod("writes", script, writes)).await?, "on the disk");
+    } else {
+        report_skipped("a loop device; only the block volume check was skipped");
     }
     for pod in ["first", "reads", "misses", "writes"] {
         let path = format!("{PODS}/{pod}");
@@ -99,17 +103,17 @@ async fn live(config: &KubeletConfig, _: &Certificates, end: &CancellationToken)
         }
     }
     let gone = async || cri.sandboxes(&[]).await.is_ok_and(|left| left.is_empty());
-    eventually("the pods are gone", gone).await?;
+    eventually("all sandboxes are removed", gone).await?;
     end.cancel();
     kubelet.await??;
     Ok(())
 }
 
-/// A block device with a file behind it, until this is dropped.
+/// A file-backed loop device that is detached on drop.
 struct LoopDevice(String);
 
 impl LoopDevice {
-    /// `None`: the machine has none to give.
+    /// Attaches a loop device, or returns `None` if the host cannot provide one.
     fn make(config: &KubeletConfig) -> Result<Option<LoopDevice>, super::Failure> {
         let file = config.root_dir.join("disk.img");
         std::fs::write(&file, vec![0; 1 << 20])?;
@@ -123,7 +127,7 @@ impl LoopDevice {
 
 impl Drop for LoopDevice {
     fn drop(&mut self) {
-        // What is left of a test on a machine that cannot take it back is one device without a use.
+        // Best effort: a failure leaks one unused loop device.
         let _ = Command::new("losetup").args(["--detach", &self.0]).status();
     }
 }

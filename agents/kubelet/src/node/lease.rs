@@ -1,42 +1,42 @@
-//! The node's heartbeat: its Lease object in `kube-node-lease`.
+//! Node heartbeat: renews the node's Lease in `kube-node-lease` (KEP-589).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
-use client::k8s_openapi::api::core::v1::Node as NodeObject;
+use client::k8s_openapi::api::core::v1::Node;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use client::kube::api::PostParams;
 use client::kube::{self, Api};
 use jiff::Timestamp;
 
-use crate::pods::execute::Node;
+use crate::context::NodeContext;
 
 const NAMESPACE: &str = "kube-node-lease";
-/// After a failed renewal; several fit into the time a Lease counts.
+/// Delay before retrying a failed renewal. Several attempts fit into one lease duration.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Renews the Lease for ever.
-pub(crate) async fn keep(node: Arc<Node>) {
-    let api: Api<Lease> = Api::namespaced(node.heartbeats.clone(), NAMESPACE);
-    let mut held: Option<Lease> = None;
+/// Renews the Lease periodically. `client` must not share a request queue with pod traffic.
+pub(crate) async fn run(node: Arc<NodeContext>, client: kube::Client) {
+    let api: Api<Lease> = Api::namespaced(client, NAMESPACE);
+    let mut cached: Option<Lease> = None;
     loop {
-        match renew(&api, &node, held.take()).await {
+        match renew(&api, &node, cached.take()).await {
             Ok(lease) => {
-                held = Some(lease);
+                cached = Some(lease);
                 tokio::time::sleep(node.config.lease_renew_interval).await;
             }
             Err(error) => {
-                tracing::warn!(%error, node = node.config.node_name, "the node's Lease cannot be renewed");
+                tracing::warn!(%error, node = node.config.node_name, "failed to renew node lease");
                 tokio::time::sleep(RETRY).await;
             }
         }
     }
 }
 
-async fn renew(api: &Api<Lease>, node: &Node, held: Option<Lease>) -> Result<Lease, kube::Error> {
+async fn renew(api: &Api<Lease>, node: &NodeContext, cached: Option<Lease>) -> Result<Lease, kube::Error> {
     let name = &node.config.node_name;
-    let known = match held {
+    let known = match cached {
         Some(lease) => Some(lease),
         None => api.get_opt(name).await?,
     };
@@ -72,9 +72,10 @@ async fn renew(api: &Api<Lease>, node: &Node, held: Option<Lease>) -> Result<Lea
     }
 }
 
-/// With the Node gone, its Lease goes, too. Before the Node is registered there is no owner yet.
-async fn owner(node: &Node) -> Option<Vec<OwnerReference>> {
-    let api: Api<NodeObject> = Api::all(node.client.clone());
+/// Returns an owner reference that has the Lease garbage collected with the Node, or `None` before
+/// registration.
+async fn owner(node: &NodeContext) -> Option<Vec<OwnerReference>> {
+    let api: Api<Node> = Api::all(node.client.clone());
     let object = api.get_opt(&node.config.node_name).await.ok()??;
     Some(vec![OwnerReference {
         api_version: "v1".to_owned(),

@@ -1,25 +1,26 @@
-//! The node's part of the pod network: forwarding, CNI configuration, routes to the other nodes' pods.
+//! Pod network setup on the node: IP forwarding, the CNI bridge configuration and routes to the pod CIDRs of
+//! other nodes, comparable to flannel's `host-gw` backend.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::network::cni::{self, BridgeNetwork};
-use ::network::{Links, Route, Subnet, sysctl};
 use client::Informer;
-use client::k8s_openapi::api::core::v1::Node as NodeObject;
+use client::k8s_openapi::api::core::v1::Node;
+use network::cni::{self, BridgeNetwork};
+use network::{Links, Route, Subnet, sysctl};
 use tokio::sync::Notify;
 
 use crate::config::PodNetwork;
-use crate::pods::execute::Node;
+use crate::context::NodeContext;
 
-/// Routes are compared with what the kernel has this often even if no Node changes.
-const LOOK: Duration = Duration::from_secs(30);
+/// Interval at which routes are reconciled even if no Node has changed.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Keeps the pod network, for ever. Does nothing if it is somebody else's.
-pub(crate) async fn keep(node: Arc<Node>, nodes: Informer<NodeObject>) {
+/// Reconciles the pod network. Returns immediately if the network is managed externally.
+pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
     let PodNetwork::Bridge { bridge, mtu } = node.config.pod_network.clone() else { return };
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
@@ -30,26 +31,26 @@ pub(crate) async fn keep(node: Arc<Node>, nodes: Informer<NodeObject>) {
             let me = nodes.get(&client::ObjectKey::new("", node.config.node_name.clone()))?;
             pod_cidr(&me)
         });
-        let mut pause = LOOK;
+        let mut pause = RESYNC_INTERVAL;
         if let Some(pod_cidr) = pod_cidr {
             if configured != Some(pod_cidr) {
                 let network = BridgeNetwork {
                     name: "xebec".to_owned(),
                     bridge: bridge.clone(),
                     pod_cidr,
-                    data_dir: node.config.cni_data_folder(),
+                    data_dir: node.config.cni_data_dir(),
                     mtu,
                 };
                 match configure(&node, &network) {
                     Ok(()) => configured = Some(pod_cidr),
                     Err(error) => {
-                        tracing::warn!(error, "the pod network cannot be configured");
+                        tracing::warn!(error, "failed to configure pod network");
                         pause = RETRY;
                     }
                 }
             }
-            if let Err(error) = keep_routes(&node, &nodes).await {
-                tracing::warn!(error, "routes to other nodes' pods cannot be kept");
+            if let Err(error) = sync_routes(&node, &nodes).await {
+                tracing::warn!(error, "failed to sync routes to other nodes");
                 pause = RETRY;
             }
         }
@@ -60,17 +61,17 @@ pub(crate) async fn keep(node: Arc<Node>, nodes: Informer<NodeObject>) {
     }
 }
 
-fn configure(node: &Node, network: &BridgeNetwork) -> Result<(), String> {
+fn configure(node: &NodeContext, network: &BridgeNetwork) -> Result<(), String> {
     sysctl::set(None, "net.ipv4.ip_forward", "1").map_err(|error| format!("{error}"))?;
-    let folder = node.config.cni_conf_folder();
-    let changed = cni::write(&folder, network).map_err(|error| format!("{}: {error}", folder.display()))?;
+    let dir = node.config.cni_conf_dir();
+    let changed = cni::write(&dir, network).map_err(|error| format!("{}: {error}", dir.display()))?;
     if changed {
-        tracing::info!(pod_cidr = %network.pod_cidr, "the pod network is configured");
+        tracing::info!(pod_cidr = %network.pod_cidr, "configured pod network");
     }
     Ok(())
 }
 
-async fn keep_routes(node: &Node, nodes: &Informer<NodeObject>) -> Result<(), String> {
+async fn sync_routes(node: &NodeContext, nodes: &Informer<Node>) -> Result<(), String> {
     let links = Links::open(None).map_err(|error| error.to_string())?;
     let local: Vec<Subnet> = links
         .addresses()
@@ -93,7 +94,7 @@ async fn keep_routes(node: &Node, nodes: &Informer<NodeObject>) -> Result<(), St
         links.delete_route(destination).await.map_err(|error| error.to_string())?;
     }
     if !plan.unreachable.is_empty() {
-        return Err(format!("no link of this node reaches {:?} directly", plan.unreachable));
+        return Err(format!("nodes {:?} are not on a directly connected network", plan.unreachable));
     }
     Ok(())
 }
@@ -102,11 +103,11 @@ async fn keep_routes(node: &Node, nodes: &Informer<NodeObject>) -> Result<(), St
 struct RoutePlan {
     add: Vec<(Subnet, Ipv4Addr)>,
     remove: Vec<Subnet>,
-    /// Nodes that are not on a link of ours.
+    /// Addresses of nodes that are not on a directly connected network.
     unreachable: Vec<Ipv4Addr>,
 }
 
-/// Which routes to add and which of ours to remove.
+/// Computes the routes to add and the stale kubelet-owned routes to remove.
 fn routes(others: BTreeMap<Subnet, Ipv4Addr>, local: &[Subnet], existing: &[Route]) -> RoutePlan {
     let mut plan = RoutePlan::default();
     for (destination, gateway) in &others {
@@ -124,11 +125,11 @@ fn routes(others: BTreeMap<Subnet, Ipv4Addr>, local: &[Subnet], existing: &[Rout
     plan
 }
 
-fn pod_cidr(node: &NodeObject) -> Option<Subnet> {
+fn pod_cidr(node: &Node) -> Option<Subnet> {
     node.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()
 }
 
-fn internal_ip(node: &NodeObject) -> Option<Ipv4Addr> {
+fn internal_ip(node: &Node) -> Option<Ipv4Addr> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()
 }
@@ -138,8 +139,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routes_lead_to_other_nodes_and_stale_ones_go() {
-        let subnet = |text: &str| text.parse::<Subnet>().expect("a range");
+    fn missing_routes_are_added_and_stale_routes_removed() {
+        let subnet = |text: &str| text.parse::<Subnet>().expect("valid CIDR");
         let gateway = |last| Ipv4Addr::new(172, 30, 0, last);
         let route = |destination: &str, last, ours| Route {
             destination: subnet(destination),

@@ -1,4 +1,4 @@
-//! The Node's object and status. Pure.
+//! Pure functions that build the Node object and its status, the counterpart of `pkg/kubelet/nodestatus`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,17 +13,21 @@ use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 use serde_json::{Value, json};
 
-use super::facts::Reserved;
-use super::{IMAGES_MAX, Machine, Offered, VERSION};
 use crate::config::KubeletConfig;
 use crate::cri::Readiness;
 use crate::eviction::thresholds::Pressure;
+use crate::node::machine::{MachineInfo, NodeResources, Reserved};
 
-/// The Node to register, with a status that does not claim to be ready.
+/// The Kubernetes version that the kubelet reports.
+const VERSION: &str = "v1.36.0";
+/// Maximum number of images in the status, largest first, as upstream.
+const IMAGES_MAX: usize = 50;
+
+/// Builds the Node to register, initially not ready.
 pub(crate) fn object(
     config: &KubeletConfig,
-    machine: &Machine,
-    allocatable: Offered,
+    machine: &MachineInfo,
+    allocatable: NodeResources,
     now: Timestamp,
 ) -> Node {
     let mut labels = config.node_labels.clone();
@@ -37,14 +41,15 @@ pub(crate) fn object(
         labels.insert(key.to_owned(), value.to_owned());
     }
     let starting = "container runtime status check may not have completed yet".to_owned();
-    let starting = Seen { readiness: Err(starting), images: Vec::new(), pressures: BTreeSet::new() };
+    let starting =
+        NodeObservation { readiness: Err(starting), images: Vec::new(), pressures: BTreeSet::new() };
     Node {
         metadata: ObjectMeta {
             name: Some(config.node_name.clone()),
             labels: Some(labels),
             annotations: Some(BTreeMap::from([(
                 LOCAL_PATH_DIR.to_owned(),
-                config.local_path_folder().display().to_string(),
+                config.local_path_dir().display().to_string(),
             )])),
             ..ObjectMeta::default()
         },
@@ -56,21 +61,21 @@ pub(crate) fn object(
     }
 }
 
-/// What changes about a node.
-pub(crate) struct Seen {
-    /// What the runtime says of itself; the error is why it says nothing.
+/// The dynamic inputs of the node status.
+pub(crate) struct NodeObservation {
+    /// Runtime readiness, or the error if the runtime is down.
     pub(crate) readiness: Result<Readiness, String>,
     pub(crate) images: Vec<cri::Image>,
-    /// What the node is short of.
+    /// Active pressure conditions.
     pub(crate) pressures: BTreeSet<Pressure>,
 }
 
-/// The status now. Transition times of conditions that did not change are those of `old`.
+/// Builds the current status. Unchanged conditions keep their transition times from `old`.
 pub(crate) fn status(
     config: &KubeletConfig,
-    machine: &Machine,
-    allocatable: Offered,
-    seen: &Seen,
+    machine: &MachineInfo,
+    allocatable: NodeResources,
+    seen: &NodeObservation,
     old: &NodeStatus,
     now: Timestamp,
 ) -> NodeStatus {
@@ -82,7 +87,7 @@ pub(crate) fn status(
         ]),
         capacity: Some(resources(
             config,
-            machine.offered(Reserved::default()),
+            machine.unreserved(Reserved::default()),
             &format!("{}Ki", machine.storage_bytes / 1024),
         )),
         allocatable: Some(resources(config, allocatable, &allocatable.storage_bytes.to_string())),
@@ -108,17 +113,17 @@ pub(crate) fn status(
     }
 }
 
-/// Offers pods all that somebody else has added to the capacity `shown`, as devices that were counted by hand.
-pub(crate) fn offer_added(status: &mut NodeStatus, shown: &NodeStatus) {
-    let mut added = shown.capacity.clone().unwrap_or_default();
+/// Copies extended resources that were patched into the `published` capacity to allocatable.
+pub(crate) fn add_extended_resources(status: &mut NodeStatus, published: &NodeStatus) {
+    let mut added = published.capacity.clone().unwrap_or_default();
     added.retain(|name, _| status.capacity.as_ref().is_none_or(|own| !own.contains_key(name)));
     status.allocatable.get_or_insert_default().extend(added);
 }
 
-/// What turns `shown` into `status`. An offer that is not repeated is taken back.
-pub(crate) fn patch(status: &NodeStatus, shown: &NodeStatus) -> Value {
+/// Builds the patch from `published` to `status`, deleting allocatable resources that no longer exist.
+pub(crate) fn patch(status: &NodeStatus, published: &NodeStatus) -> Value {
     let mut patch = json!({ "status": status });
-    for name in shown.allocatable.iter().flat_map(BTreeMap::keys) {
+    for name in published.allocatable.iter().flat_map(BTreeMap::keys) {
         if status.allocatable.as_ref().is_none_or(|offered| !offered.contains_key(name)) {
             patch["status"]["allocatable"][name] = Value::Null;
         }
@@ -126,7 +131,7 @@ pub(crate) fn patch(status: &NodeStatus, shown: &NodeStatus) -> Value {
     patch
 }
 
-/// Whether two statuses say the same, heartbeats apart.
+/// Returns whether two statuses are equal, ignoring heartbeat times.
 pub(crate) fn is_same(a: &NodeStatus, b: &NodeStatus) -> bool {
     let still = |status: &NodeStatus| {
         let mut status = status.clone();
@@ -138,13 +143,13 @@ pub(crate) fn is_same(a: &NodeStatus, b: &NodeStatus) -> bool {
     still(a) == still(b)
 }
 
-/// Whether what the API shows has all conditions as they are.
-pub(crate) fn is_told(shown: &NodeStatus, status: &NodeStatus) -> bool {
-    let said = |condition: &NodeCondition| {
-        let mut shown = shown.conditions.iter().flatten();
-        shown.any(|shown| shown.type_ == condition.type_ && shown.status == condition.status)
+/// Returns whether every condition in `status` has the same value in `published`.
+pub(crate) fn has_same_conditions(published: &NodeStatus, status: &NodeStatus) -> bool {
+    let is_published = |condition: &NodeCondition| {
+        let mut published = published.conditions.iter().flatten();
+        published.any(|published| published.type_ == condition.type_ && published.status == condition.status)
     };
-    status.conditions.iter().flatten().all(said)
+    status.conditions.iter().flatten().all(is_published)
 }
 
 pub(crate) fn is_ready(status: &NodeStatus) -> bool {
@@ -152,7 +157,7 @@ pub(crate) fn is_ready(status: &NodeStatus) -> bool {
     conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-fn resources(config: &KubeletConfig, offered: Offered, storage: &str) -> BTreeMap<String, Quantity> {
+fn resources(config: &KubeletConfig, offered: NodeResources, storage: &str) -> BTreeMap<String, Quantity> {
     let milli = offered.cpu_milli;
     let cpu = if milli % 1000 == 0 { (milli / 1000).to_string() } else { format!("{milli}m") };
     BTreeMap::from([
@@ -163,7 +168,7 @@ fn resources(config: &KubeletConfig, offered: Offered, storage: &str) -> BTreeMa
     ])
 }
 
-fn conditions(seen: &Seen, old: &NodeStatus, now: Timestamp) -> Vec<NodeCondition> {
+fn conditions(seen: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<NodeCondition> {
     let condition = |kind: &str, status: &str, reason: &str, message: String| {
         let before = old.conditions.iter().flatten().find(|condition| condition.type_ == kind);
         let since =
@@ -229,13 +234,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_added_to_the_capacity_is_offered_until_it_is_gone() {
-        let parse = |value: Value| serde_json::from_value::<NodeStatus>(value).expect("a status");
-        let check = |shown: Value, expected: Value| {
+    fn extended_resources_are_allocatable_until_removed() {
+        let parse = |value: Value| serde_json::from_value::<NodeStatus>(value).expect("valid status");
+        let check = |published: Value, expected: Value| {
             let own = json!({ "capacity": { "cpu": "2" }, "allocatable": { "cpu": "1" } });
-            let (mut status, shown) = (parse(own), parse(shown));
-            offer_added(&mut status, &shown);
-            assert_eq!(patch(&status, &shown)["status"]["allocatable"], expected);
+            let (mut status, published) = (parse(own), parse(published));
+            add_extended_resources(&mut status, &published);
+            assert_eq!(patch(&status, &published)["status"]["allocatable"], expected);
         };
         check(json!({}), json!({ "cpu": "1" }));
         let added = json!({ "cpu": "2", "example.com/dongle": "4" });

@@ -1,5 +1,5 @@
-//! `kubectl attach`: a container's own streams are containerd's, which serves them as streams of a SPDY
-//! connection. What they carry is passed on to the client's channels and back, the end of stdin included.
+//! The `/attach` endpoint (`kubectl attach`): proxies between the client's WebSocket channels and the SPDY
+//! streams of containerd's CRI streaming server, including the close of stdin.
 
 use std::sync::Arc;
 
@@ -15,57 +15,57 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 
-use super::channels::{self, Received, STDERR, STDOUT, Upgrading};
-use super::query::Query;
-use super::routes::{Refusal, running};
-use super::spdy::{self, Decoder, Encoder, Frame};
-use super::{Body, Server};
+use crate::server::channels::{self, Received, STDERR, STDOUT, Upgrading};
+use crate::server::query::Query;
+use crate::server::response::{Body, HttpError};
+use crate::server::spdy::{self, Decoder, Encoder, Frame};
+use crate::server::state::{Server, running};
 
-/// What containerd speaks on its streams: the end is told as a Status on one of its own.
+/// The protocol used with containerd. It reports the exit as a `Status` on the error stream.
 const PROTOCOL: &str = "v4.channel.k8s.io";
 const CHUNK_BYTES: usize = 32 * 1024;
-/// A Status that is longer is not read to its end.
+/// Size limit of the `Status` on the error stream.
 const STATUS_BYTES_MAX: usize = 64 * 1024;
 
-/// The streams that the client wants.
+/// The streams that the client requested.
 #[derive(Clone, Copy, Debug)]
-struct Wanted {
+struct StreamOptions {
     stdin: bool,
     stdout: bool,
     stderr: bool,
     tty: bool,
 }
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Arc<Server>,
     pod: &Pod,
     container: &str,
     query: &Query,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, HttpError> {
     let id = running(server, pod, container).await?;
     let either = |ours: &str, also: &str| query.flag(ours) || query.flag(also);
     let tty = query.flag("tty");
-    let wanted = Wanted {
+    let options = StreamOptions {
         stdin: either("input", "stdin"),
         stdout: either("output", "stdout"),
-        // A terminal has one output only.
+        // A TTY merges stderr into stdout.
         stderr: either("error", "stderr") && !tty,
         tty,
     };
-    let url = server.node.cri.attach_url(&id, wanted.stdin, wanted.stdout, wanted.stderr, tty).await;
-    let url = url.map_err(|error| Refusal::internal(error.to_string()))?;
+    let url = server.node.cri.attach_url(&id, options.stdin, options.stdout, options.stderr, tty).await;
+    let url = url.map_err(|error| HttpError::internal(error.to_string()))?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
     let stop = server.stop.clone();
     server.tasks.spawn(async move {
-        stop.run_until_cancelled(Box::pin(bridge(upgrading, url, wanted))).await;
+        stop.run_until_cancelled(Box::pin(bridge(upgrading, url, options))).await;
     });
     Ok(response)
 }
 
-async fn bridge(upgrading: Upgrading, url: String, wanted: Wanted) {
+async fn bridge(upgrading: Upgrading, url: String, options: StreamOptions) {
     let Ok((mut sender, mut receiver)) = upgrading.done().await else { return };
-    let mut backend = match Backend::open(&url, wanted).await {
+    let mut backend = match Backend::open(&url, options).await {
         Ok(backend) => backend,
         Err(error) => {
             let message = format!("error attaching to container: {error}");
@@ -77,7 +77,7 @@ async fn bridge(upgrading: Upgrading, url: String, wanted: Wanted) {
         tokio::select! {
             received = receiver.next() => {
                 let Some(received) = received else { return };
-                if !backend.pass_on(received).await {
+                if !backend.forward(received).await {
                     return;
                 }
             }
@@ -94,18 +94,18 @@ async fn bridge(upgrading: Upgrading, url: String, wanted: Wanted) {
     }
 }
 
-/// What containerd tells.
+/// An event from containerd.
 enum Event {
     Output { channel: u8, data: Bytes },
     Ended(Value),
 }
 
-/// A container's streams at containerd.
+/// A SPDY connection to containerd's streaming server.
 struct Backend {
     from: ReadHalf<TokioIo<Upgraded>>,
     to: WriteHalf<TokioIo<Upgraded>>,
     decoder: Decoder,
-    /// The numbers of the streams that were opened.
+    /// Stream IDs. Optional streams are `None` unless requested.
     error: u32,
     stdin: Option<u32>,
     stdout: Option<u32>,
@@ -115,7 +115,7 @@ struct Backend {
 }
 
 impl Backend {
-    async fn open(url: &str, wanted: Wanted) -> Result<Backend, String> {
+    async fn open(url: &str, options: StreamOptions) -> Result<Backend, String> {
         let (from, to) = tokio::io::split(TokioIo::new(dial(url).await?));
         let mut encoder = Encoder::new().map_err(|error| error.to_string())?;
         let mut backend = Backend {
@@ -123,10 +123,10 @@ impl Backend {
             to,
             decoder: Decoder::new(),
             error: 1,
-            stdin: wanted.stdin.then_some(3),
-            stdout: wanted.stdout.then_some(5),
-            stderr: wanted.stderr.then_some(7),
-            resize: wanted.tty.then_some(9),
+            stdin: options.stdin.then_some(3),
+            stdout: options.stdout.then_some(5),
+            stderr: options.stderr.then_some(7),
+            resize: options.tty.then_some(9),
             status: Vec::new(),
         };
         let streams = [
@@ -149,8 +149,8 @@ impl Backend {
         self.to.flush().await
     }
 
-    /// False: containerd is gone.
-    async fn pass_on(&mut self, received: Received) -> bool {
+    /// Forwards a client message. Returns false if containerd has closed the connection.
+    async fn forward(&mut self, received: Received) -> bool {
         let frame = match (received, self.stdin, self.resize) {
             (Received::Stdin(data), Some(stdin), _) => spdy::data(stdin, &data, false),
             (Received::StdinClosed, Some(stdin), _) => spdy::data(stdin, b"", true),
@@ -158,13 +158,13 @@ impl Backend {
                 let size = serde_json::json!({ "Width": width, "Height": height });
                 spdy::data(resize, size.to_string().as_bytes(), false)
             }
-            // It was not asked for.
+            // The client did not request this stream.
             _ => return true,
         };
         self.send(&frame).await.is_ok()
     }
 
-    /// What comes next; `None`: containerd ended the connection. Loses nothing when it is dropped.
+    /// Returns the next event, or `None` if containerd has closed the connection. Cancel safe.
     async fn next(&mut self) -> Option<Event> {
         loop {
             match self.decoder.next() {
@@ -192,9 +192,9 @@ impl Backend {
             if self.status.len() + data.len() <= STATUS_BYTES_MAX {
                 self.status.extend_from_slice(&data);
             }
-            let told = serde_json::from_slice(&self.status).ok();
-            // Without a word at its end it ended well.
-            return told.or_else(|| end.then(|| channels::exit_status(0))).map(Event::Ended);
+            let status = serde_json::from_slice(&self.status).ok();
+            // An error stream that closes without a status means success.
+            return status.or_else(|| end.then(|| channels::exit_status(0))).map(Event::Ended);
         }
         let channel = if Some(stream) == self.stdout {
             STDOUT
@@ -207,7 +207,7 @@ impl Backend {
     }
 }
 
-/// A connection to containerd's own server, upgraded.
+/// Connects to containerd's streaming server and upgrades the connection to SPDY.
 async fn dial(url: &str) -> Result<Upgraded, String> {
     let uri: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
     let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
@@ -226,7 +226,7 @@ async fn dial(url: &str) -> Result<Upgraded, String> {
             .map_err(|error| error.to_string())?;
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(format!("containerd answers {}", response.status()));
+            return Err(format!("containerd responded with {}", response.status()));
         }
         hyper::upgrade::on(response).await.map_err(|error| error.to_string())
     };
@@ -234,7 +234,7 @@ async fn dial(url: &str) -> Result<Upgraded, String> {
     let connection = connection.with_upgrades();
     tokio::select! {
         upgraded = &mut upgrade => upgraded,
-        // It ends by handing its stream over.
+        // The connection future completes when it hands over the upgraded stream.
         _ = connection => upgrade.await,
     }
 }

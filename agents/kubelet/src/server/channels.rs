@@ -1,5 +1,7 @@
-//! `v5.channel.k8s.io` and its forerunners: several byte streams over one WebSocket. The first byte of a
-//! message is the channel; version 5 can close one (255, channel), which ends stdin.
+//! The WebSocket remote command protocol, `v5.channel.k8s.io` (KEP-4006), and its predecessors.
+//!
+//! The first byte of each message selects the channel. Version 5 adds a close message (255, channel), which
+//! is used to close stdin.
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::{SplitSink, SplitStream};
@@ -17,8 +19,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
-use super::Body;
-use super::routes::Refusal;
+use crate::server::response::{Body, HttpError};
 
 pub(crate) const STDIN: u8 = 0;
 pub(crate) const STDOUT: u8 = 1;
@@ -27,12 +28,12 @@ pub(crate) const ERROR: u8 = 3;
 pub(crate) const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-/// The protocols of exec and attach, newest first.
+/// Subprotocols for exec and attach, newest first.
 pub(crate) const PROTOCOLS: [&str; 3] = ["v5.channel.k8s.io", "v4.channel.k8s.io", OLDEST];
 const OLDEST: &str = "channel.k8s.io";
-/// The protocol of a single stream of bytes.
+/// Subprotocol for a single byte stream without channels.
 pub(crate) const PLAIN: &str = "binary.k8s.io";
-/// A client that sends larger messages is not kubectl.
+/// Size limit of a client message, well above anything that kubectl sends.
 const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(crate) type Socket = WebSocketStream<TokioIo<Upgraded>>;
@@ -45,38 +46,41 @@ pub(crate) enum Received {
     Resize { width: u32, height: u32 },
 }
 
-/// An upgrade that was agreed on; it is there once the answer has been sent.
+/// An accepted upgrade, which completes once the response has been sent.
 pub(crate) struct Upgrading {
     upgrade: OnUpgrade,
     protocol: &'static str,
 }
 
-/// The sending half.
+/// The sending half of a session.
 pub(crate) struct Sender {
     socket: SplitSink<Socket, Message>,
     protocol: &'static str,
 }
 
-/// The receiving half.
+/// The receiving half of a session.
 pub(crate) struct Receiver(SplitStream<Socket>);
 
-/// Whether the request asks to go on with `protocol`.
+/// Returns whether the request asks to upgrade to `protocol`.
 pub(crate) fn wants(request: &Request<Incoming>, protocol: &str) -> bool {
     let upgrade = request.headers().get(UPGRADE).and_then(|value| value.to_str().ok());
     upgrade.is_some_and(|value| value.eq_ignore_ascii_case(protocol))
 }
 
-/// Agrees to a WebSocket with the first of `protocols` that the client offers, or says what is wrong
-/// with the request.
+/// Accepts a WebSocket upgrade with the first of `protocols` that the client offers.
 pub(crate) fn accept(
     mut request: Request<Incoming>,
     protocols: &[&'static str],
-) -> Result<(Response<Body>, Upgrading), Refusal> {
+) -> Result<(Response<Body>, Upgrading), HttpError> {
     if !wants(&request, "websocket") {
-        return Err(Refusal::bad(format!("unable to upgrade: only WebSocket is served, with {protocols:?}")));
+        return Err(HttpError::bad_request(format!(
+            "unable to upgrade: only WebSocket is supported, with {protocols:?}"
+        )));
     }
     let headers = request.headers();
-    let key = headers.get(SEC_WEBSOCKET_KEY).ok_or_else(|| Refusal::bad("Sec-WebSocket-Key is missing"))?;
+    let key = headers
+        .get(SEC_WEBSOCKET_KEY)
+        .ok_or_else(|| HttpError::bad_request("Sec-WebSocket-Key is missing"))?;
     let key = derive_accept_key(key.as_bytes());
     let offered: Vec<&str> = headers
         .get_all(SEC_WEBSOCKET_PROTOCOL)
@@ -87,17 +91,20 @@ pub(crate) fn accept(
         .collect();
     let mut served = protocols.iter().copied();
     let protocol = served.find(|protocol| offered.contains(protocol)).ok_or_else(|| {
-        Refusal::bad(format!("none of the protocols {offered:?} is served; {protocols:?} are"))
+        HttpError::bad_request(format!(
+            "unsupported protocols {offered:?}; supported protocols are {protocols:?}"
+        ))
     })?;
     let mut response = switching("websocket");
     let own = response.headers_mut();
     own.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
-    let key = HeaderValue::from_str(&key).map_err(|_| Refusal::bad("Sec-WebSocket-Key is malformed"))?;
+    let key =
+        HeaderValue::from_str(&key).map_err(|_| HttpError::bad_request("Sec-WebSocket-Key is malformed"))?;
     own.insert(SEC_WEBSOCKET_ACCEPT, key);
     Ok((response, Upgrading { upgrade: hyper::upgrade::on(&mut request), protocol }))
 }
 
-/// The answer that switches to `protocol`.
+/// Builds the `101 Switching Protocols` response for `protocol`.
 pub(crate) fn switching(protocol: &'static str) -> Response<Body> {
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -113,7 +120,7 @@ impl Upgrading {
         Ok((Sender { socket, protocol }, Receiver(receiver)))
     }
 
-    /// The WebSocket itself.
+    /// Completes the upgrade and returns the raw WebSocket.
     pub(crate) async fn socket(self) -> Result<Socket, hyper::Error> {
         let stream = TokioIo::new(self.upgrade.await?);
         let config = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX));
@@ -122,7 +129,7 @@ impl Upgrading {
 }
 
 impl Sender {
-    /// False: the client is gone.
+    /// Sends data on a channel. Returns false if the client has disconnected.
     pub(crate) async fn send(&mut self, channel: u8, data: &[u8]) -> bool {
         let mut message = BytesMut::with_capacity(data.len() + 1);
         message.extend_from_slice(&[channel]);
@@ -130,35 +137,35 @@ impl Sender {
         self.socket.send(Message::Binary(message.freeze())).await.is_ok()
     }
 
-    /// Tells how it ended, and ends the connection.
+    /// Sends the final status and closes the connection.
     pub(crate) async fn finish(mut self, status: &Value) {
-        if let Some(words) = last_words(self.protocol, status)
-            && !self.send(ERROR, words.as_bytes()).await
+        if let Some(payload) = status_payload(self.protocol, status)
+            && !self.send(ERROR, payload.as_bytes()).await
         {
             return;
         }
         self.close().await;
     }
 
-    /// Sends bytes that belong to no channel. False: the client is gone.
+    /// Sends data without a channel prefix. Returns false if the client has disconnected.
     pub(crate) async fn send_plain(&mut self, data: Bytes) -> bool {
         self.socket.send(Message::Binary(data)).await.is_ok()
     }
 
     pub(crate) async fn close(mut self) {
-        // A close without a code reads as an abnormal end to kubectl. The client may have gone already.
+        // kubectl treats a close frame without a code as abnormal. The client may have disconnected already.
         let normally = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
         let _ = self.socket.send(Message::Close(Some(normally))).await;
     }
 }
 
-/// What the error channel says of an end. In the oldest protocol it is silent unless something went wrong.
-fn last_words(protocol: &str, status: &Value) -> Option<String> {
+/// Returns the error channel's payload for a final status. The oldest protocol sends only failure messages.
+fn status_payload(protocol: &str, status: &Value) -> Option<String> {
     if protocol == OLDEST { status["message"].as_str().map(str::to_owned) } else { Some(status.to_string()) }
 }
 
 impl Receiver {
-    /// The next message that means something; `None`: the client is gone.
+    /// Returns the next recognized message, or `None` if the client has disconnected.
     pub(crate) async fn next(&mut self) -> Option<Received> {
         loop {
             let data = match self.0.next().await? {
@@ -187,7 +194,7 @@ fn parse(message: &Bytes) -> Option<Received> {
     }
 }
 
-/// How a command ended, as the error channel tells it.
+/// Builds the `Status` that reports a command's exit code.
 pub(crate) fn exit_status(code: u32) -> Value {
     if code == 0 {
         return json!({ "metadata": {}, "status": "Success" });
@@ -201,7 +208,7 @@ pub(crate) fn exit_status(code: u32) -> Value {
     })
 }
 
-/// That something failed before there was an exit code.
+/// Builds the `Status` for a failure without an exit code.
 pub(crate) fn failure_status(message: &str) -> Value {
     json!({
         "metadata": {},
@@ -218,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_told_apart_by_their_first_byte() {
+    fn first_byte_selects_the_channel() {
         let parse = |message: &'static [u8]| parse(&Bytes::from_static(message));
         assert_eq!(parse(b"\x00hi"), Some(Received::Stdin(Bytes::from_static(b"hi"))));
         assert_eq!(parse(b"\xff\x00"), Some(Received::StdinClosed));
@@ -231,10 +238,10 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_protocol_tells_only_what_went_wrong() {
-        let words = |protocol, code| last_words(protocol, &exit_status(code)).unwrap_or_default();
-        assert_eq!(words(OLDEST, 0), "");
-        assert_eq!(words(OLDEST, 3), "command terminated with non-zero exit code: exit code 3");
-        assert_eq!(words("v4.channel.k8s.io", 0), exit_status(0).to_string());
+    fn oldest_protocol_reports_only_failures() {
+        let payload = |protocol, code| status_payload(protocol, &exit_status(code)).unwrap_or_default();
+        assert_eq!(payload(OLDEST, 0), "");
+        assert_eq!(payload(OLDEST, 3), "command terminated with non-zero exit code: exit code 3");
+        assert_eq!(payload("v4.channel.k8s.io", 0), exit_status(0).to_string());
     }
 }

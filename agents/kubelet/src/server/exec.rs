@@ -1,4 +1,5 @@
-//! `kubectl exec`: a command's streams over a WebSocket.
+//! The `/exec` endpoint (`kubectl exec`): runs a command in a container and streams its I/O over a WebSocket.
+//! The upstream counterpart is the `remotecommand` package of the CRI streaming server.
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -14,27 +15,26 @@ use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::channels::{self, Received, Receiver, STDERR, STDOUT, Sender, Upgrading};
-use super::process::{Command, Process, ProcessHandle};
-use super::query::Query;
-use super::routes::{Refusal, running};
-use super::{Body, Server};
 use crate::cri::Cri;
+use crate::server::channels::{self, Received, Receiver, STDERR, STDOUT, Sender, Upgrading};
+use crate::server::exec_process::{Command, Process, ProcessHandle};
+use crate::server::query::Query;
+use crate::server::response::{Body, HttpError};
+use crate::server::state::{Server, running};
 
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Chunks of output on their way to the client; when they are full, the command waits.
+/// Number of output chunks buffered for the client. A full buffer applies backpressure to the command.
 const CHUNKS_MAX: usize = 8;
-/// After a command's end its output is read on until it ends or is silent for so long: something that
-/// it left running may hold it open.
-const SILENCE: Duration = Duration::from_secs(2);
+/// Idle timeout for output after the command has exited, since a background child may keep the pipes open.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Arc<Server>,
     pod: &Pod,
     container: &str,
     query: &Query,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, HttpError> {
     let either = |ours: &str, also: &str| query.flag(ours) || query.flag(also);
     let tty = query.flag("tty");
     let command = Command {
@@ -45,19 +45,15 @@ pub(crate) async fn answer(
         stderr: either("error", "stderr") && !tty,
     };
     if command.arguments.is_empty() {
-        return Err(Refusal::bad("a command is needed"));
+        return Err(HttpError::bad_request("a command is required"));
     }
     if !(command.stdin || command.stdout || command.stderr) {
-        return Err(Refusal::bad("you must specify at least 1 of stdin, stdout, stderr"));
+        return Err(HttpError::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
     let container_id = running(server, pod, container).await?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
-    let session = Session {
-        cri: server.node.cri.clone(),
-        folder: server.node.config.exec_folder(),
-        container_id,
-        command,
-    };
+    let session =
+        Session { cri: server.node.cri.clone(), dir: server.node.config.exec_dir(), container_id, command };
     let stop = server.stop.clone();
     server.tasks.spawn(async move {
         stop.run_until_cancelled(Box::pin(session.run(upgrading))).await;
@@ -67,7 +63,7 @@ pub(crate) async fn answer(
 
 struct Session {
     cri: Cri,
-    folder: PathBuf,
+    dir: PathBuf,
     container_id: String,
     command: Command,
 }
@@ -75,10 +71,10 @@ struct Session {
 impl Session {
     async fn run(self, upgrading: Upgrading) {
         let Ok((mut sender, receiver)) = upgrading.done().await else { return };
-        // An empty message on the first output tells the client that it is connected.
+        // An empty message on the first output channel signals to the client that the session is established.
         sender.send(if self.command.stdout { STDOUT } else { STDERR }, b"").await;
-        match Process::start(&self.cri, &self.folder, &self.container_id, &self.command).await {
-            Ok(process) => attend(process, sender, receiver).await,
+        match Process::start(&self.cri, &self.dir, &self.container_id, &self.command).await {
+            Ok(process) => stream_io(process, sender, receiver).await,
             Err(error) => {
                 let message = format!("error executing command in container: {error}");
                 sender.finish(&channels::failure_status(&message)).await;
@@ -87,8 +83,8 @@ impl Session {
     }
 }
 
-/// Carries the streams until the command ends or the client goes; then the command is killed.
-async fn attend(mut process: Process, sender: Sender, receiver: Receiver) {
+/// Streams I/O until the command exits. Kills the command if the client disconnects first.
+async fn stream_io(mut process: Process, sender: Sender, receiver: Receiver) {
     let handle = process.handle();
     let (chunks, queue) = mpsc::channel::<(u8, Bytes)>(CHUNKS_MAX);
     let exited = CancellationToken::new();
@@ -105,7 +101,7 @@ async fn attend(mut process: Process, sender: Sender, receiver: Receiver) {
     let ended = loop {
         tokio::select! {
             ended = &mut work => break Some(ended),
-            // The queue is still open here: the client is gone.
+            // The queue is still open, so the client must have disconnected.
             _ = &mut output => break None,
             () = &mut input, if !input_over => input_over = true,
         }
@@ -119,7 +115,7 @@ async fn attend(mut process: Process, sender: Sender, receiver: Receiver) {
                 Ok(code) => channels::exit_status(code),
                 Err(error) => channels::failure_status(&error),
             };
-            // What is queued goes out first.
+            // Flush the queued output before sending the status.
             drop(chunks);
             if let Some(sender) = output.await {
                 sender.finish(&status).await;
@@ -130,7 +126,7 @@ async fn attend(mut process: Process, sender: Sender, receiver: Receiver) {
     handle.delete().await;
 }
 
-/// The exit code, once the outputs have ended, too. They hear of the exit by `exited`.
+/// Returns the exit code once the outputs have been drained. Cancels `exited` when the command exits.
 async fn finish_when_done<T>(
     exit: impl Future<Output = Result<u32, String>>,
     outputs: impl Future<Output = T>,
@@ -145,8 +141,8 @@ async fn finish_when_done<T>(
     code
 }
 
-/// Reads one output to its end, or, once the command has `exited`, until nothing comes any more. How long the client
-/// takes for what came does not count: it may be at the end of a slow line, or somebody who reads page by page.
+/// Forwards one output until EOF, or until it is idle after the command has exited. Time spent waiting for a
+/// slow client, such as a pager, does not count as idle.
 async fn pump(
     channel: u8,
     from: Option<pipe::Receiver>,
@@ -156,14 +152,14 @@ async fn pump(
     let Some(mut from) = from else { return };
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        let silence = async {
+        let idle = async {
             exited.cancelled().await;
-            tokio::time::sleep(SILENCE).await;
+            tokio::time::sleep(IDLE_TIMEOUT).await;
         };
         let read = tokio::select! {
             biased;
             read = from.read(&mut buffer) => read,
-            () = silence => return,
+            () = idle => return,
         };
         match read {
             Ok(0) | Err(_) => return,
@@ -176,8 +172,8 @@ async fn pump(
     }
 }
 
-/// Sends what is queued; returns the sender once the queue is closed and empty, or nothing if the
-/// client is gone.
+/// Sends queued chunks. Returns the sender once the queue is closed and drained, or `None` if the client has
+/// disconnected.
 async fn deliver(mut sender: Sender, mut queue: mpsc::Receiver<(u8, Bytes)>) -> Option<Sender> {
     while let Some((channel, chunk)) = queue.recv().await {
         if !sender.send(channel, &chunk).await {
@@ -187,7 +183,7 @@ async fn deliver(mut sender: Sender, mut queue: mpsc::Receiver<(u8, Bytes)>) -> 
     Some(sender)
 }
 
-/// Takes the client's messages until it is gone.
+/// Forwards the client's stdin and resize messages until it disconnects.
 async fn feed(mut receiver: Receiver, mut stdin: Option<pipe::Sender>, handle: &ProcessHandle) {
     while let Some(received) = receiver.next().await {
         match received {
@@ -213,7 +209,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_its_time_gets_all_of_the_output() -> std::io::Result<()> {
+    async fn slow_client_receives_all_output() -> std::io::Result<()> {
         let (mut command, output) = pipe::pipe()?;
         command.write_all(&[b'x'; 2 * CHUNK_BYTES]).await?;
         drop(command);
@@ -223,7 +219,7 @@ mod tests {
         let client = async {
             let mut bytes = 0;
             loop {
-                tokio::time::sleep(2 * SILENCE).await;
+                tokio::time::sleep(2 * IDLE_TIMEOUT).await;
                 match queue.recv().await {
                     Some((_, chunk)) => bytes += chunk.len(),
                     None => return bytes,
@@ -235,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_command_left_running_holds_nobody_up() -> std::io::Result<()> {
+    async fn background_process_does_not_block_the_exit() -> std::io::Result<()> {
         let (left_running, output) = pipe::pipe()?;
         let (chunks, _queue) = mpsc::channel(1);
         let exited = CancellationToken::new();

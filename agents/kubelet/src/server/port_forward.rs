@@ -1,8 +1,8 @@
-//! `kubectl port-forward`: connections into a pod's network namespace, as streams of one SPDY
-//! connection. Newer clients send the SPDY frames as messages of a WebSocket, older ones upgrade to SPDY.
+//! The `/portForward` endpoint (`kubectl port-forward`): forwards SPDY streams to TCP connections in a pod's
+//! network namespace. Newer clients tunnel SPDY over a WebSocket (KEP-4006); older ones upgrade to it
+//! directly.
 //!
-//! Each forwarded connection has two streams with the same `requestID`: one for its data, one on which
-//! the client is told what went wrong.
+//! Each forwarded connection uses a data stream and an error stream with the same `requestID`.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,78 +28,78 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::Message;
 
-use super::channels::{self, Socket, Upgrading};
-use super::routes::{Refusal, observed};
-use super::spdy::{self, Decoder, Encoder, Frame};
-use super::{Body, Server};
+use crate::server::channels::{self, Socket, Upgrading};
+use crate::server::response::{Body, HttpError};
+use crate::server::spdy::{self, Decoder, Encoder, Frame};
+use crate::server::state::{Server, observed};
 
-/// The name of the protocol, and of the same one inside a WebSocket.
+/// Protocol names for direct and for WebSocket-tunneled SPDY.
 const PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELED: [&str; 1] = ["SPDY/3.1+portforward.k8s.io"];
 const UPGRADE_TO: &str = "SPDY/3.1";
-/// Connections that one client forwards at the same time; more are refused.
+/// Maximum number of concurrent forwarded connections per client. Further streams are refused.
 const FORWARDS_MAX: usize = 512;
-/// How long a stream waits for its pair, as upstream.
+/// Maximum wait for the second stream of a pair, as upstream.
 const PAIR_WAIT: Duration = Duration::from_secs(30);
-const DIAL_LIMIT: Duration = Duration::from_secs(10);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Chunks on their way, to the client and to each connection. When they are full, who sends waits.
+/// Number of chunks buffered for the client and for each connection. A full buffer applies backpressure.
 const CHUNKS_MAX: usize = 8;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     server: &Arc<Server>,
     pod: &Pod,
     mut request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, HttpError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let seen = observed(server, pod).await?;
     let sandbox = seen
         .ready_sandbox()
-        .ok_or_else(|| Refusal::internal(format!("pod {name:?} is not running: it has no sandbox")))?;
+        .ok_or_else(|| HttpError::internal(format!("pod {name:?} is not running: it has no sandbox")))?;
     let namespace = server.node.cri.sandbox_network(&sandbox.id).await;
-    let namespace = namespace.map_err(|error| Refusal::internal(error.to_string()))?;
-    let (response, agreed) = if channels::wants(&request, UPGRADE_TO) {
+    let namespace = namespace.map_err(|error| HttpError::internal(error.to_string()))?;
+    let (response, transport) = if channels::wants(&request, UPGRADE_TO) {
         let mut response = channels::switching(UPGRADE_TO);
         response.headers_mut().insert("x-stream-protocol-version", HeaderValue::from_static(PROTOCOL));
-        (response, Agreed::Spdy(hyper::upgrade::on(&mut request)))
+        (response, Transport::Spdy(hyper::upgrade::on(&mut request)))
     } else {
         let (response, upgrading) = channels::accept(request, &TUNNELED)?;
-        (response, Agreed::WebSocket(upgrading))
+        (response, Transport::WebSocket(upgrading))
     };
     let target = Arc::new(Target { sandbox: sandbox.id.clone(), namespace });
     let stop = server.stop.clone();
     server.tasks.spawn(async move {
-        stop.run_until_cancelled(Box::pin(run(agreed, target))).await;
+        stop.run_until_cancelled(Box::pin(run(transport, target))).await;
     });
     Ok(response)
 }
 
-/// What the client and the kubelet agreed on.
-enum Agreed {
+/// The negotiated transport.
+enum Transport {
     WebSocket(Upgrading),
     Spdy(OnUpgrade),
 }
 
-/// Where bytes come from.
+/// The reading half of the transport.
 enum Source {
     WebSocket(SplitStream<Socket>),
     Spdy(ReadHalf<TokioIo<Upgraded>>),
 }
 
-/// Where bytes go to.
+/// The writing half of the transport.
 enum Sink {
     WebSocket(SplitSink<Socket, Message>),
     Spdy(WriteHalf<TokioIo<Upgraded>>),
 }
 
-impl Agreed {
+impl Transport {
     async fn open(self) -> Result<(Source, Sink), hyper::Error> {
         match self {
-            Agreed::WebSocket(upgrading) => {
+            Transport::WebSocket(upgrading) => {
                 let (sink, source) = upgrading.socket().await?.split();
                 Ok((Source::WebSocket(source), Sink::WebSocket(sink)))
             }
-            Agreed::Spdy(upgrade) => {
+            Transport::Spdy(upgrade) => {
                 let (source, sink) = tokio::io::split(TokioIo::new(upgrade.await?));
                 Ok((Source::Spdy(source), Sink::Spdy(sink)))
             }
@@ -108,7 +108,7 @@ impl Agreed {
 }
 
 impl Source {
-    /// `None`: the client is gone.
+    /// Returns the next bytes, or `None` if the client has disconnected.
     async fn next(&mut self) -> Option<Bytes> {
         match self {
             Source::WebSocket(socket) => loop {
@@ -137,15 +137,15 @@ impl Sink {
     }
 }
 
-/// The pod's network.
+/// The pod network to connect to.
 struct Target {
     sandbox: String,
-    /// `None`: the node's own.
+    /// Path of the network namespace, or `None` for the host network.
     namespace: Option<PathBuf>,
 }
 
-async fn run(agreed: Agreed, target: Arc<Target>) {
-    let Ok((source, mut sink)) = agreed.open().await else { return };
+async fn run(transport: Transport, target: Arc<Target>) {
+    let Ok((source, mut sink)) = transport.open().await else { return };
     let (outgoing, mut queue) = mpsc::channel::<Bytes>(CHUNKS_MAX);
     let deliver = async move {
         while let Some(bytes) = queue.recv().await {
@@ -157,41 +157,41 @@ async fn run(agreed: Agreed, target: Arc<Target>) {
     let session = async move {
         match Session::new(target, outgoing) {
             Ok(session) => session.serve(source).await,
-            Err(error) => tracing::warn!(%error, "a port cannot be forwarded"),
+            Err(error) => tracing::warn!(%error, "failed to start port-forward session"),
         }
     };
-    // Whichever ends first, the client is gone: with it end the connections that it had.
+    // Either future completes only when the client disconnects, which also closes its forwarded connections.
     tokio::select! {
         () = deliver => {}
         () = session => {}
     }
 }
 
-/// One client's connection.
+/// One client's SPDY session.
 struct Session {
     target: Arc<Target>,
     outgoing: mpsc::Sender<Bytes>,
     encoder: Encoder,
-    /// Streams that wait for the other of their pair, by request.
-    waiting: HashMap<String, Half>,
-    /// Data streams, by number, that still take data of the client.
+    /// Streams waiting for their pair, by request ID.
+    waiting: HashMap<String, PendingStream>,
+    /// Data streams that still accept client data, by stream ID.
     inputs: HashMap<u32, Input>,
     forwards: JoinSet<()>,
 }
 
 /// The first stream of a pair.
-struct Half {
+struct PendingStream {
     stream: u32,
     is_error: bool,
     port: u16,
     since: Instant,
-    /// Of a data stream: what the client sends on it.
+    /// Data from the client, if this is the data stream.
     chunks: Option<mpsc::Receiver<Bytes>>,
 }
 
 struct Input {
     chunks: mpsc::Sender<Bytes>,
-    /// Set once the pair is complete, with the number of the error stream.
+    /// The forwarding task and the error stream's ID, set once the pair is complete.
     task: Option<(AbortHandle, u32)>,
 }
 
@@ -216,7 +216,7 @@ impl Session {
                     Ok(Some(frame)) => self.take(frame).await,
                     Ok(None) => break,
                     Err(error) => {
-                        tracing::debug!(%error, "a client that forwards ports does not speak SPDY/3.1");
+                        tracing::debug!(%error, "invalid SPDY frame from port-forward client");
                         return;
                     }
                 }
@@ -230,8 +230,8 @@ impl Session {
             Frame::Open { stream, headers } => self.open(stream, &headers).await,
             Frame::Data { stream, data, end } => {
                 let Some(input) = self.inputs.get(&stream) else { return };
-                // A connection that does not read holds up the others, as upstream; one that has
-                // ended takes nothing.
+                // As upstream, a connection that does not read blocks the others. Data for a closed one is
+                // dropped.
                 let ready = input.task.is_some();
                 let taken = data.is_empty()
                     || if ready {
@@ -248,12 +248,12 @@ impl Session {
                     && !task.is_finished()
                 {
                     task.abort();
-                    // The client waits for the end of the errors, too.
+                    // The client also waits for the error stream to close.
                     self.send(spdy::data(error, b"", true)).await;
                 }
                 self.waiting.retain(|_, half| half.stream != stream);
             }
-            // The client counts in odd numbers.
+            // Client-initiated pings have odd IDs.
             Frame::Ping { id } if id % 2 == 1 => self.send(spdy::ping(id)).await,
             Frame::Ping { .. } | Frame::Accept { .. } | Frame::GoAway => {}
         }
@@ -277,9 +277,9 @@ impl Session {
         }
         match self.encoder.accept(stream) {
             Ok(reply) => self.send(reply).await,
-            Err(error) => tracing::debug!(%error, "a stream cannot be accepted"),
+            Err(error) => tracing::debug!(%error, "failed to accept SPDY stream"),
         }
-        // Clients without request IDs open the error stream first and its data stream next.
+        // Clients without request IDs open the error stream immediately before its data stream.
         let request = header("requestid")
             .map(str::to_owned)
             .unwrap_or_else(|| (if is_error { stream } else { stream.saturating_sub(2) }).to_string());
@@ -288,7 +288,7 @@ impl Session {
             self.inputs.insert(stream, Input { chunks: sender, task: None });
             chunks
         });
-        let half = Half { stream, is_error, port, since: Instant::now(), chunks };
+        let half = PendingStream { stream, is_error, port, since: Instant::now(), chunks };
         match self.waiting.remove(&request) {
             Some(other) if other.is_error != is_error => self.forward(half, other),
             _ => {
@@ -297,7 +297,7 @@ impl Session {
         }
     }
 
-    fn forward(&mut self, one: Half, other: Half) {
+    fn forward(&mut self, one: PendingStream, other: PendingStream) {
         let (error, data) = if one.is_error { (one, other) } else { (other, one) };
         let Some(chunks) = data.chunks else { return };
         let forward = Forward {
@@ -313,7 +313,7 @@ impl Session {
         }
     }
 
-    /// Gives streams up whose pair did not come.
+    /// Resets streams whose pair did not arrive in time.
     async fn expire(&mut self) {
         let late: Vec<String> = self
             .waiting
@@ -334,7 +334,7 @@ impl Session {
     }
 
     async fn send(&self, frame: Bytes) {
-        // Without a receiver the session is being ended.
+        // A closed channel means that the session is shutting down.
         let _ = self.outgoing.send(frame).await;
     }
 }
@@ -385,12 +385,12 @@ impl Forward {
     }
 
     async fn send(&self, frame: Bytes) {
-        // Without a receiver the session is being ended.
+        // A closed channel means that the session is shutting down.
         let _ = self.outgoing.send(frame).await;
     }
 }
 
-/// Hands on what the client sends; its end closes this direction only.
+/// Copies client data to the connection, then half-closes it.
 async fn upload(mut chunks: mpsc::Receiver<Bytes>, mut to: OwnedWriteHalf) {
     while let Some(chunk) = chunks.recv().await {
         if to.write_all(&chunk).await.is_err() {
@@ -401,8 +401,8 @@ async fn upload(mut chunks: mpsc::Receiver<Bytes>, mut to: OwnedWriteHalf) {
 }
 
 impl Target {
-    /// A connection to a port of the pod's loopback interface. The error is containerd's text, which
-    /// kubectl shows.
+    /// Connects to a port on the pod's loopback interface. The error, which kubectl prints, matches
+    /// containerd's.
     async fn dial(&self, port: u16) -> Result<TcpStream, String> {
         let path = self.namespace.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
         let failed =
@@ -416,8 +416,8 @@ impl Target {
             Err(second) => Err(failed(format!(
                 "failed to connect to localhost:{port} inside namespace {:?}, IPv4: dial tcp4 127.0.0.1:{port}: {} IPv6 dial tcp6: [::1]:{port}: {} ",
                 self.sandbox,
-                shown(&first),
-                shown(&second)
+                go_error_text(&first),
+                go_error_text(&second)
             ))),
         }
     }
@@ -434,14 +434,14 @@ impl Target {
             }
         };
         let stream =
-            timeout(DIAL_LIMIT, dial).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+            timeout(DIAL_TIMEOUT, dial).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
 }
 
-/// An error as Go words it.
-fn shown(error: &io::Error) -> String {
+/// Formats an error as Go's `net` package does.
+fn go_error_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
         io::ErrorKind::TimedOut => "i/o timeout".to_owned(),

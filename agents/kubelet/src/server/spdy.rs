@@ -1,8 +1,8 @@
-//! SPDY/3.1 frames, as far as port-forward and attach need them: streams that are opened with headers,
-//! data, resets, pings. Pure: bytes in, frames out, and back.
+//! A sans-I/O SPDY/3.1 codec for the frames that port-forward and attach need: stream creation, data, resets
+//! and pings. Upstream uses `github.com/moby/spdystream`.
 //!
-//! Headers are compressed with zlib from a dictionary that the protocol fixes, as one stream for each
-//! direction of a connection: every block has to be read, in order, also one that nobody wants.
+//! Headers are compressed with zlib and a dictionary fixed by the protocol. Each direction of a connection is
+//! one zlib stream, so every header block must be decompressed in order, even if it is then ignored.
 
 use bytes::{Buf, Bytes, BytesMut};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
@@ -15,51 +15,51 @@ const RST_STREAM: u16 = 3;
 const PING: u16 = 6;
 const GO_AWAY: u16 = 7;
 const FLAG_FIN: u8 = 1;
-/// Of a control frame; those of port-forward have a few dozen bytes.
+/// Size limit of a control frame. Those of port-forward are a few dozen bytes.
 const CONTROL_BYTES_MAX: usize = 64 * 1024;
-/// Of a header block after it is unpacked.
+/// Size limit of a decompressed header block.
 const HEADERS_BYTES_MAX: usize = 64 * 1024;
-/// The length of a frame has 24 bits.
+/// The frame length field has 24 bits.
 const DATA_BYTES_MAX: usize = (1 << 24) - 1;
 
-/// Why a stream was reset: the receiver does not want it.
+/// RST_STREAM status: the receiver refused the stream.
 pub(crate) const REFUSED: u32 = 3;
-/// Why a stream was reset: its headers are wrong, or it is not needed any more.
+/// RST_STREAM status: the stream has invalid headers or is no longer needed.
 pub(crate) const CANCEL: u32 = 5;
 
-/// What the peer sent that makes no sense. The connection is of no use after it.
+/// A protocol error. The connection is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SpdyError {
-    #[error("a frame of SPDY version {0}")]
+    #[error("unsupported SPDY version {0}")]
     Version(u16),
-    #[error("a control frame of {0} bytes")]
+    #[error("invalid control frame length {0}")]
     Length(usize),
-    #[error("headers that cannot be read: {0}")]
+    #[error("invalid header block: {0}")]
     Headers(String),
 }
 
-/// One frame, or a part of a data frame.
+/// A frame, or a fragment of a data frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
-    /// Opens a stream.
+    /// SYN_STREAM: opens a stream.
     Open { stream: u32, headers: Vec<(String, String)> },
-    /// Accepts a stream.
+    /// SYN_REPLY: accepts a stream.
     Accept { stream: u32 },
-    /// `end`: nothing follows in this direction.
+    /// Stream data. `end` half-closes the stream.
     Data { stream: u32, data: Bytes, end: bool },
-    /// Ends a stream in both directions.
+    /// RST_STREAM: aborts a stream in both directions.
     Reset { stream: u32, status: u32 },
-    /// To be sent back if the number is the peer's.
+    /// PING: must be echoed if the peer initiated it.
     Ping { id: u32 },
-    /// The peer opens no more streams.
+    /// GOAWAY: the peer opens no more streams.
     GoAway,
 }
 
-/// Takes frames out of the bytes that arrive.
+/// Incremental frame decoder.
 pub(crate) struct Decoder {
     buffer: BytesMut,
     inflate: Decompress,
-    /// The data frame that has not arrived in full: its stream, what is missing, and its flag.
+    /// The partially received data frame: stream ID, remaining length and FIN flag.
     open: Option<(u32, usize, bool)>,
 }
 
@@ -68,13 +68,13 @@ impl Decoder {
         Decoder { buffer: BytesMut::new(), inflate: Decompress::new(true), open: None }
     }
 
-    /// Adds bytes as they arrived.
+    /// Appends received bytes.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next frame, once there is one. Call it until there is none before feeding more: then no
-    /// more is kept than one control frame.
+    /// Returns the next frame, or `None` if more input is needed. Draining the decoder before each `feed`
+    /// bounds its buffer to one control frame.
     pub(crate) fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         loop {
             if let Some(frame) = self.data() {
@@ -109,7 +109,7 @@ impl Decoder {
         }
     }
 
-    /// What has arrived of the open data frame.
+    /// Returns the buffered part of the current data frame.
     fn data(&mut self) -> Option<Frame> {
         let (stream, missing, fin) = self.open?;
         if self.buffer.is_empty() {
@@ -121,7 +121,7 @@ impl Decoder {
         Some(Frame::Data { stream, data, end: fin && missing == 0 })
     }
 
-    /// A data frame without data is complete with its head.
+    /// Returns the current data frame if it has no payload.
     fn empty_data(&mut self) -> Option<Frame> {
         let (stream, 0, end) = self.open? else { return None };
         self.open = None;
@@ -134,7 +134,7 @@ impl Decoder {
         Ok(Some(match kind {
             SYN_STREAM => {
                 let stream = number()? & 0x7fff_ffff;
-                // The stream it belongs to, priority and slot mean nothing here.
+                // Skip the associated stream ID, priority and slot.
                 let skipped = 6;
                 if body.len() < skipped {
                     return Err(SpdyError::Length(length));
@@ -149,22 +149,22 @@ impl Decoder {
             RST_STREAM => Frame::Reset { stream: number()? & 0x7fff_ffff, status: number()? },
             PING => Frame::Ping { id: number()? },
             GO_AWAY => Frame::GoAway,
-            // Settings and windows: whoever speaks this protocol for port-forward ignores them.
+            // SETTINGS and WINDOW_UPDATE are ignored, as in other port-forward implementations.
             _ => return Ok(None),
         }))
     }
 
-    fn headers(&mut self, packed: &[u8]) -> Result<Vec<(String, String)>, SpdyError> {
-        let block = self.unpack(packed).map_err(SpdyError::Headers)?;
-        parse_block(&block).ok_or_else(|| SpdyError::Headers("a block that ends too early".to_owned()))
+    fn headers(&mut self, compressed: &[u8]) -> Result<Vec<(String, String)>, SpdyError> {
+        let block = self.decompress(compressed).map_err(SpdyError::Headers)?;
+        parse_block(&block).ok_or_else(|| SpdyError::Headers("truncated block".to_owned()))
     }
 
-    fn unpack(&mut self, packed: &[u8]) -> Result<Vec<u8>, String> {
+    fn decompress(&mut self, compressed: &[u8]) -> Result<Vec<u8>, String> {
         let mut block = Vec::with_capacity(1024);
         let start = self.inflate.total_in();
         loop {
             let taken = usize::try_from(self.inflate.total_in() - start).unwrap_or(usize::MAX);
-            let rest = packed.get(taken..).unwrap_or_default();
+            let rest = compressed.get(taken..).unwrap_or_default();
             match self.inflate.decompress_vec(rest, &mut block, FlushDecompress::Sync) {
                 Ok(_) if block.len() < block.capacity() => return Ok(block),
                 Ok(_) => {}
@@ -182,7 +182,7 @@ impl Decoder {
     }
 }
 
-/// Number of pairs, then each name and value with its length before it.
+/// Parses a header block: the pair count, followed by length-prefixed names and values.
 fn parse_block(mut block: &[u8]) -> Option<Vec<(String, String)>> {
     fn text(block: &mut &[u8]) -> Option<String> {
         let length = usize::try_from(block.try_get_u32().ok()?).ok()?;
@@ -194,7 +194,7 @@ fn parse_block(mut block: &[u8]) -> Option<Vec<(String, String)>> {
     (0..count).map(|_| Some((text(&mut block)?.to_lowercase(), text(&mut block)?))).collect()
 }
 
-/// Writes frames that have headers. The others need no state: see [`data`], [`reset`] and [`ping`].
+/// Encoder for frames with headers. Other frames are stateless; see [`data`], [`reset`] and [`ping`].
 pub(crate) struct Encoder {
     deflate: Compress,
 }
@@ -206,36 +206,38 @@ impl Encoder {
         Ok(Encoder { deflate })
     }
 
-    /// Accepts a stream, without headers of our own.
+    /// Encodes a SYN_REPLY without headers.
     pub(crate) fn accept(&mut self, stream: u32) -> Result<Bytes, SpdyError> {
         let mut body = stream.to_be_bytes().to_vec();
-        body.extend(self.pack(&[])?);
+        body.extend(self.compress(&[])?);
         Ok(control(SYN_REPLY, &body))
     }
 
-    /// Opens a stream; a client's have odd numbers.
+    /// Encodes a SYN_STREAM. Client-initiated streams have odd IDs.
     pub(crate) fn open(&mut self, stream: u32, headers: &[(&str, &str)]) -> Result<Bytes, SpdyError> {
         let mut body = stream.to_be_bytes().to_vec();
         body.extend([0; 6]);
-        body.extend(self.pack(headers)?);
+        body.extend(self.compress(headers)?);
         Ok(control(SYN_STREAM, &body))
     }
 
-    fn pack(&mut self, headers: &[(&str, &str)]) -> Result<Vec<u8>, SpdyError> {
+    fn compress(&mut self, headers: &[(&str, &str)]) -> Result<Vec<u8>, SpdyError> {
         let length = |text: &[u8]| u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes();
         let mut block = u32::try_from(headers.len()).unwrap_or(u32::MAX).to_be_bytes().to_vec();
         for text in headers.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]) {
             block.extend(length(text));
             block.extend(text);
         }
-        let mut packed = Vec::with_capacity(block.len() + 64);
+        let mut compressed = Vec::with_capacity(block.len() + 64);
         let start = self.deflate.total_in();
         loop {
             let taken = usize::try_from(self.deflate.total_in() - start).unwrap_or(usize::MAX);
             let rest = block.get(taken..).unwrap_or_default();
-            match self.deflate.compress_vec(rest, &mut packed, FlushCompress::Sync) {
-                Ok(Status::Ok | Status::BufError) if packed.len() == packed.capacity() => packed.reserve(64),
-                Ok(_) => return Ok(packed),
+            match self.deflate.compress_vec(rest, &mut compressed, FlushCompress::Sync) {
+                Ok(Status::Ok | Status::BufError) if compressed.len() == compressed.capacity() => {
+                    compressed.reserve(64)
+                }
+                Ok(_) => return Ok(compressed),
                 Err(error) => return Err(SpdyError::Headers(error.to_string())),
             }
         }
@@ -246,13 +248,13 @@ fn control(kind: u16, body: &[u8]) -> Bytes {
     let mut frame = Vec::with_capacity(FRAME_HEAD_BYTES + body.len());
     frame.extend((0x8000 | VERSION).to_be_bytes());
     frame.extend(kind.to_be_bytes());
-    // No flags; none of the frames written here comes near the longest length.
+    // No flags are set, and these frames are far below the 24-bit length limit.
     frame.extend(u32::try_from(body.len()).unwrap_or(0).to_be_bytes());
     frame.extend(body);
     frame.into()
 }
 
-/// A data frame. `end`: nothing follows in this direction.
+/// Encodes a data frame. `end` half-closes the stream.
 pub(crate) fn data(stream: u32, data: &[u8], end: bool) -> Bytes {
     let data = &data[..data.len().min(DATA_BYTES_MAX)];
     let mut frame = Vec::with_capacity(FRAME_HEAD_BYTES + data.len());
@@ -264,17 +266,17 @@ pub(crate) fn data(stream: u32, data: &[u8], end: bool) -> Bytes {
     frame.into()
 }
 
-/// Ends a stream in both directions.
+/// Encodes a RST_STREAM.
 pub(crate) fn reset(stream: u32, status: u32) -> Bytes {
     control(RST_STREAM, &[stream.to_be_bytes(), status.to_be_bytes()].concat())
 }
 
-/// Sends a ping, or sends one back.
+/// Encodes a PING.
 pub(crate) fn ping(id: u32) -> Bytes {
     control(PING, &id.to_be_bytes())
 }
 
-/// What both sides' compression starts from: words with their lengths before them, then text.
+/// Builds the protocol's zlib dictionary: length-prefixed words followed by plain text.
 fn dictionary() -> Vec<u8> {
     let mut dictionary = Vec::with_capacity(1423);
     for word in DICTIONARY_WORDS {
@@ -321,16 +323,16 @@ mod tests {
     }
 
     #[test]
-    fn the_dictionary_is_the_protocols() -> Result<(), Box<dyn std::error::Error>> {
+    fn dictionary_matches_the_specification() -> Result<(), Box<dyn std::error::Error>> {
         assert_eq!(dictionary().len(), 1423);
-        // The checksum that every implementation puts into its first block.
+        // The Adler-32 checksum that every implementation sends in its first header block.
         assert_eq!(Compress::new(Compression::fast(), true).set_dictionary(&dictionary())?, 0xe3c6_a7c2);
         Ok(())
     }
 
     #[test]
-    fn a_stream_opened_by_another_implementation_is_understood() {
-        // What the Go implementation sends for one header, `streamtype: stdout`.
+    fn syn_stream_from_the_go_implementation_is_decoded() {
+        // Output of the Go implementation for the single header `streamtype: stdout`.
         let bytes = b"\x80\x03\x00\x01\x00\x00\x00\x2b\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\
             \x78\xf9\xe3\xc6\xa7\xc2\x62\x60\x60\x60\x04\xa7\xb3\x92\xa2\xd4\xc4\x5c\x68\x51\xc2\x56\
             \x5c\x92\x92\x5f\x5a\x02\x00\x00\x00\xff\xff";
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_in_pieces_of_any_size() -> Result<(), SpdyError> {
+    fn frames_round_trip_in_any_chunk_size() -> Result<(), SpdyError> {
         let mut encoder = Encoder::new()?;
         let value = "v".repeat(3000);
         let bytes = [
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_frames_are_rejected() {
         assert_eq!(frames(&mut Decoder::new(), b"\x80\x02\0\x01\0\0\0\0"), Err(SpdyError::Version(2)));
         let long = frames(&mut Decoder::new(), b"\x80\x03\0\x01\0\xff\xff\xff");
         assert_eq!(long, Err(SpdyError::Length(0xff_ffff)));

@@ -1,18 +1,16 @@
-//! What the node's containers use: `/stats/summary`, `/metrics/resource` and `/metrics`, from the
-//! newest measurement.
-
-use std::fmt::Write;
+//! The Summary API, `/stats/summary`, served from the latest stats snapshot. The upstream counterpart is
+//! `pkg/kubelet/server/stats`.
 
 use jiff::Timestamp;
-use k8s_cri::v1 as cri;
 use serde_json::{Value, json};
 
-use super::Server;
-use crate::stats::{ContainerUsage, FileSystem, PodUsage, Snapshot, boot_time};
+use crate::server::state::Server;
+use crate::stats::machine::{FileSystem, boot_time};
+use crate::stats::{ContainerUsage, PodUsage, Snapshot};
 
-/// `/stats/summary` in upstream's form.
+/// Builds the response in upstream's `stats/v1alpha1` format.
 pub(crate) fn summary(server: &Server) -> Value {
-    let snapshot = server.node.stats.latest();
+    let snapshot = server.stats.latest();
     let pods: Vec<Value> = snapshot.pods.iter().map(|(uid, pod)| pod_summary(uid, pod, &snapshot)).collect();
     json!({ "node": node_summary(&server.node.config.node_name, &snapshot), "pods": pods })
 }
@@ -70,7 +68,7 @@ fn file_system(fs: &FileSystem, at: &Timestamp) -> Value {
     })
 }
 
-/// A part of a file system: what is used of it is its own.
+/// Builds the stats of one consumer of a filesystem: its own usage with the filesystem's capacity.
 fn share(fs: &FileSystem, used_bytes: u64, at: &Timestamp) -> Value {
     json!({
         "time": at,
@@ -136,102 +134,12 @@ fn container_summary(container: &ContainerUsage, snapshot: &Snapshot) -> Value {
     })
 }
 
-/// `/metrics/resource`, in the text form of Prometheus.
-pub(crate) fn resource_metrics(server: &Server) -> String {
-    render(&server.node.stats.latest())
-}
-
-struct Family {
-    text: String,
-    name: &'static str,
-}
-
-impl Family {
-    fn new(name: &'static str, kind: &str, help: &str) -> Family {
-        Family { text: format!("# HELP {name} [STABLE] {help}\n# TYPE {name} {kind}\n"), name }
-    }
-
-    fn add(&mut self, labels: &str, value: impl std::fmt::Display, at: &Timestamp) {
-        // Writing to a String cannot fail.
-        let _ = writeln!(self.text, "{}{labels} {value} {}", self.name, at.as_millisecond());
-    }
-}
-
-fn render(snapshot: &Snapshot) -> String {
-    let seconds = |nanoseconds: u64| nanoseconds as f64 / 1e9;
-    let mut families = [
-        Family::new(
-            "container_cpu_usage_seconds_total",
-            "counter",
-            "Cumulative cpu time consumed by the container in core-seconds",
-        ),
-        Family::new(
-            "container_memory_working_set_bytes",
-            "gauge",
-            "Current working set of the container in bytes",
-        ),
-        Family::new(
-            "container_start_time_seconds",
-            "gauge",
-            "Start time of the container since unix epoch in seconds",
-        ),
-        Family::new(
-            "node_cpu_usage_seconds_total",
-            "counter",
-            "Cumulative cpu time consumed by the node in core-seconds",
-        ),
-        Family::new("node_memory_working_set_bytes", "gauge", "Current working set of the node in bytes"),
-        Family::new(
-            "pod_cpu_usage_seconds_total",
-            "counter",
-            "Cumulative cpu time consumed by the pod in core-seconds",
-        ),
-        Family::new("pod_memory_working_set_bytes", "gauge", "Current working set of the pod in bytes"),
-    ];
-    let [cpu, memory, start, node_cpu, node_memory, pod_cpu, pod_memory] = &mut families;
-    for pod in snapshot.pods.values() {
-        let place = format!("namespace=\"{}\",pod=\"{}\"", pod.namespace, pod.name);
-        for container in &pod.containers {
-            let labels = format!("{{container=\"{}\",{place}}}", container.name);
-            cpu.add(&labels, seconds(container.cpu_nanoseconds), &container.at);
-            memory.add(&labels, container.working_set_bytes, &container.at);
-            start.add(&labels, container.created.as_second(), &container.at);
-        }
-        let Some(at) = pod.containers.iter().map(|container| container.at).max() else { continue };
-        let all: u64 = pod.containers.iter().map(|container| container.cpu_nanoseconds).sum();
-        pod_cpu.add(&format!("{{{place}}}"), seconds(all), &at);
-        pod_memory.add(&format!("{{{place}}}"), pod.working_set_bytes(), &at);
-    }
-    node_cpu.add("", seconds(snapshot.machine.cpu_nanoseconds), &snapshot.at);
-    node_memory.add("", snapshot.machine.working_set_bytes, &snapshot.at);
-    let scraped = i32::from(snapshot.at == Timestamp::default());
-    let text: String = families.into_iter().map(|family| family.text).collect();
-    format!(
-        "{text}# HELP resource_scrape_error [STABLE] 1 if there was an error while getting container metrics, 0 otherwise\n\
-         # TYPE resource_scrape_error gauge\nresource_scrape_error {scraped}\n"
-    )
-}
-
-/// `/metrics`: what the kubelet says of itself.
-pub(crate) async fn metrics(server: &Server) -> String {
-    let running = i32::from(cri::ContainerState::ContainerRunning);
-    let containers = server.node.cri.containers(&[]).await.unwrap_or_default();
-    let count = containers.iter().filter(|container| container.state == running).count();
-    format!(
-        "# TYPE kubelet_node_name gauge\nkubelet_node_name{{node=\"{}\"}} 1\n\
-         # TYPE kubelet_running_containers gauge\nkubelet_running_containers{{container_state=\"running\"}} {count}\n\
-         # TYPE kubelet_desired_pods gauge\nkubelet_desired_pods {}\n",
-        server.node.config.node_name,
-        server.pods.list().len(),
-    )
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn snapshot() -> Snapshot {
-        let at = Timestamp::from_second(1000).expect("a time");
+    pub(crate) fn snapshot() -> Snapshot {
+        let at = Timestamp::from_second(1000).expect("valid timestamp");
         let container = |name: &str, rate| ContainerUsage {
             name: name.to_owned(),
             at,
@@ -251,26 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_uses_what_its_containers_use() {
+    fn pod_usage_is_the_sum_of_its_containers() {
         let snapshot = snapshot();
         let pod = pod_summary("u", &snapshot.pods["u"], &snapshot);
         assert_eq!(pod["cpu"]["usageNanoCores"], 11);
         assert_eq!(pod["memory"]["workingSetBytes"], 8192);
         assert_eq!(pod["containers"][1]["cpu"]["usageCoreNanoSeconds"], 1_500_000_000);
         let node = node_summary("n", &snapshot);
-        assert!(node["cpu"].get("usageNanoCores").is_none(), "there is no rate yet: {node}");
-    }
-
-    #[test]
-    fn metrics_are_in_prometheus_form() {
-        let text = render(&snapshot());
-        for line in [
-            "container_cpu_usage_seconds_total{container=\"a\",namespace=\"ns\",pod=\"p\"} 1.5 1000000",
-            "pod_memory_working_set_bytes{namespace=\"ns\",pod=\"p\"} 8192 1000000",
-            "node_cpu_usage_seconds_total 0 1000000",
-            "resource_scrape_error 0",
-        ] {
-            assert!(text.lines().any(|have| have == line), "{line} in {text}");
-        }
+        assert!(node["cpu"].get("usageNanoCores").is_none(), "no rate before the second sample: {node}");
     }
 }

@@ -1,4 +1,5 @@
-//! The machine's own counters, as the kernel shows them.
+//! Node-level CPU, memory, network and filesystem counters from `/proc`, cgroups and `statvfs`. Upstream gets
+//! these from cAdvisor.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -7,23 +8,23 @@ use std::path::Path;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 
-/// The kernel counts processor time for everybody in hundredths of a second.
+/// Length of a `USER_HZ` tick, in which `/proc/stat` reports CPU time.
 const NANOSECONDS_PER_TICK: u64 = 10_000_000;
-/// What a walk of a folder looks at, at most: a volume with more files counts as what was seen.
+/// Maximum number of entries in a directory walk. Larger trees are undercounted.
 const WALKED_MAX: usize = 200_000;
 
-/// What runs on the machine uses, counted since it started.
+/// Resource usage of the whole machine. Counters are cumulative since boot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MachineUsage {
     pub(crate) cpu_nanoseconds: u64,
     pub(crate) memory_capacity_bytes: u64,
     pub(crate) memory_bytes: u64,
-    /// Memory that cannot be had back by dropping old pages of files.
+    /// Memory in use, excluding inactive page cache.
     pub(crate) working_set_bytes: u64,
     pub(crate) rss_bytes: u64,
     pub(crate) processes: u64,
     pub(crate) processes_max: u64,
-    /// Interfaces of the node's network, with bytes received and sent.
+    /// Network interfaces: name, bytes received and bytes sent.
     pub(crate) interfaces: Vec<(String, u64, u64)>,
 }
 
@@ -37,7 +38,7 @@ impl MachineUsage {
             usage.memory_bytes = bytes;
             usage.working_set_bytes = bytes.saturating_sub(inactive);
         }
-        // As `0.10 0.20 0.30 2/345 6789`: the fourth has the processes there are.
+        // The format is `0.10 0.20 0.30 2/345 6789`; the fourth field ends with the number of tasks.
         let load = read("/proc/loadavg");
         let running = load.split(' ').nth(3).and_then(|pair| pair.split_once('/'));
         usage.processes = running.and_then(|(_, all)| all.parse().ok()).unwrap_or(0);
@@ -51,14 +52,14 @@ impl MachineUsage {
     }
 }
 
-/// From the texts of `/proc/stat` and `/proc/meminfo`.
+/// Parses the contents of `/proc/stat` and `/proc/meminfo`.
 fn parse(stat: &str, meminfo: &str) -> MachineUsage {
     let ticks: Vec<u64> = stat
         .lines()
         .find_map(|line| line.strip_prefix("cpu "))
         .map(|line| line.split_whitespace().filter_map(|number| number.parse().ok()).collect())
         .unwrap_or_default();
-    // user, nice, system, (idle, iowait,) irq, softirq, steal.
+    // Sum user, nice, system, irq, softirq and steal; skip idle and iowait.
     let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| ticks.get(*index)).sum();
     let kilobytes = |name: &str| field(meminfo, name).unwrap_or(0) * 1024;
     let total = kilobytes("MemTotal:");
@@ -86,13 +87,13 @@ fn interfaces(text: &str) -> Vec<(String, u64, u64)> {
     parsed.filter(|(name, ..)| name != "lo").collect()
 }
 
-/// When the machine started.
+/// Returns the machine's boot time.
 pub(crate) fn boot_time() -> Option<Timestamp> {
     let stat = fs::read_to_string("/proc/stat").ok()?;
     Timestamp::from_second(i64::try_from(field(&stat, "btime")?).ok()?).ok()
 }
 
-/// How full a file system is.
+/// Capacity and free space of a filesystem.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileSystem {
     pub(crate) capacity_bytes: u64,
@@ -102,7 +103,7 @@ pub(crate) struct FileSystem {
 }
 
 impl FileSystem {
-    /// The one that `path` is on; zeros if it cannot be asked.
+    /// Reads the filesystem that contains `path`. Returns zeros on error.
     pub(crate) fn of(path: &Path) -> FileSystem {
         let Ok(found) = statvfs(path) else { return FileSystem::default() };
         FileSystem {
@@ -118,12 +119,12 @@ impl FileSystem {
     }
 }
 
-/// The disk that everything in a folder takes. What cannot be read takes nothing.
-pub(crate) fn disk_usage(folder: &Path) -> u64 {
+/// Returns the disk usage of a directory tree in bytes, skipping unreadable entries.
+pub(crate) fn disk_usage(dir: &Path) -> u64 {
     let mut bytes = 0;
     let mut seen = 0;
-    let mut folders = vec![folder.to_owned()];
-    while let Some(next) = folders.pop() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(next) = dirs.pop() {
         for entry in fs::read_dir(next).into_iter().flatten().flatten() {
             seen += 1;
             if seen > WALKED_MAX {
@@ -132,7 +133,7 @@ pub(crate) fn disk_usage(folder: &Path) -> u64 {
             let Ok(metadata) = entry.metadata() else { continue };
             bytes += metadata.blocks() * 512;
             if metadata.is_dir() {
-                folders.push(entry.path());
+                dirs.push(entry.path());
             }
         }
     }
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_texts_are_understood() {
+    fn proc_files_are_parsed() {
         let stat = "cpu  100 1 50 900 7 2 3 4 0 0\ncpu0 1 1 1 1\nbtime 1700000000\n";
         let meminfo = "MemTotal: 1000 kB\nMemFree: 100 kB\nMemAvailable: 400 kB\nAnonPages: 300 kB\n";
         let usage = parse(stat, meminfo);
@@ -156,11 +157,11 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_takes_what_its_files_take() -> std::io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        fs::create_dir(folder.path().join("d"))?;
-        fs::write(folder.path().join("d/f"), vec![1; 100_000])?;
-        let used = disk_usage(folder.path());
+    fn disk_usage_includes_nested_files() -> std::io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        fs::create_dir(dir.path().join("d"))?;
+        fs::write(dir.path().join("d/f"), vec![1; 100_000])?;
+        let used = disk_usage(dir.path());
         assert!((100_000..200_000).contains(&used), "{used}");
         Ok(())
     }

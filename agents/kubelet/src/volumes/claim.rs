@@ -1,4 +1,5 @@
-//! Which folder of the node stands behind a PersistentVolumeClaim. Pure; texts are upstream's.
+//! Resolves a PersistentVolumeClaim to a host path or block device. These are pure functions, with the
+//! messages of upstream's volume manager.
 
 use std::path::PathBuf;
 
@@ -7,22 +8,20 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::volume_claims::{LOCAL_PATH, PROVISIONED_BY, is_owned_by_pod};
 
-use super::FOLDER_MODE;
+use crate::volumes::host_path::DIR_MODE;
 
-pub(crate) use client::volume_claims::claim_name;
-
-/// What a claim stands for on this node.
+/// The storage that backs a claim on this node.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Backing {
-    /// A path whose type is checked, and which may be made, a folder with this mode.
+    /// A hostPath, and the mode to use if its directory is created.
     HostPath(HostPathVolumeSource, u32),
-    /// A folder, or a mounted disk, that is there.
+    /// An existing directory or mounted disk.
     Local(PathBuf),
-    /// A block device, which containers get as it is.
+    /// A raw block device.
     Device(PathBuf),
 }
 
-/// The name of the volume that a claim is bound to.
+/// Returns the name of the PersistentVolume that a claim is bound to, if the pod may use it.
 pub(crate) fn bound_to(claim: &PersistentVolumeClaim, pod: &Pod, volume: &Volume) -> Result<String, String> {
     let meta = &claim.metadata;
     if volume.ephemeral.is_some() && !is_owned_by_pod(claim, pod) {
@@ -33,7 +32,7 @@ pub(crate) fn bound_to(claim: &PersistentVolumeClaim, pod: &Pod, volume: &Volume
             pod.metadata.name.as_deref().unwrap_or_default(),
         ));
     }
-    // A pod must not begin with what is about to go.
+    // A pod must not start using a claim that is being deleted.
     if meta.deletion_timestamp.is_some() {
         return Err("PVC is being deleted".to_owned());
     }
@@ -44,7 +43,7 @@ pub(crate) fn bound_to(claim: &PersistentVolumeClaim, pod: &Pod, volume: &Volume
     name.filter(|name| !name.is_empty()).ok_or_else(|| "PVC has empty pvc.Spec.VolumeName".to_owned())
 }
 
-/// What a PersistentVolume is on this node, if it belongs to the claim.
+/// Returns the storage behind a PersistentVolume, after checking that it is bound to `claim`.
 pub(crate) fn backing(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<Backing, String> {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let spec = volume.spec.as_ref().ok_or_else(|| format!("found nil pv.Spec of {name}"))?;
@@ -62,19 +61,20 @@ pub(crate) fn backing(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
         return Ok(Backing::Device(PathBuf::from(path)));
     }
     if let Some(source) = &spec.host_path {
-        let maker = volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
-        // Who will write to a folder that was provisioned, its claim does not say.
-        let is_for_all = maker.is_some_and(|maker| maker == LOCAL_PATH);
-        Ok(Backing::HostPath(source.clone(), if is_for_all { 0o777 } else { FOLDER_MODE }))
+        let provisioner = volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
+        // A provisioned directory is world-writable because the claim does not specify a user.
+        let is_provisioned = provisioner.is_some_and(|provisioner| provisioner == LOCAL_PATH);
+        Ok(Backing::HostPath(source.clone(), if is_provisioned { 0o777 } else { DIR_MODE }))
     } else if let Some(source) = &spec.local {
         Ok(Backing::Local(PathBuf::from(&source.path)))
     } else {
-        Err(format!("no volume plugin matched for volume {name}: this node has hostPath and local"))
+        Err(format!("no volume plugin matched for volume {name}: only hostPath and local are supported"))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use client::volume_claims::claim_name;
     use serde_json::{Value, json};
 
     use super::*;
@@ -87,7 +87,7 @@ mod tests {
         for (key, value) in changes.as_object().cloned().unwrap_or_default() {
             claim[key] = value;
         }
-        serde_json::from_value(claim).expect("a claim")
+        serde_json::from_value(claim).expect("valid claim")
     }
 
     fn volume(spec: Value) -> PersistentVolume {
@@ -97,26 +97,28 @@ mod tests {
         for (key, value) in spec.as_object().cloned().unwrap_or_default() {
             volume["spec"][key] = value;
         }
-        serde_json::from_value(volume).expect("a volume")
+        serde_json::from_value(volume).expect("valid volume")
     }
 
     #[test]
-    fn only_a_bound_claim_of_the_pod_leads_to_a_volume() {
-        let pod: Pod =
-            serde_json::from_value(json!({ "metadata": { "name": "p", "uid": "u-pod" } })).expect("a pod");
+    fn claim_must_be_bound_and_usable_by_the_pod() {
+        let pod: Pod = serde_json::from_value(json!({ "metadata": { "name": "p", "uid": "u-pod" } }))
+            .expect("valid pod");
         let plain: Volume =
             serde_json::from_value(json!({ "name": "d", "persistentVolumeClaim": { "claimName": "c" } }))
-                .expect("a volume");
-        let own: Volume = serde_json::from_value(json!({ "name": "d", "ephemeral": {} })).expect("a volume");
+                .expect("valid volume");
+        let own: Volume =
+            serde_json::from_value(json!({ "name": "d", "ephemeral": {} })).expect("valid volume");
         assert_eq!(claim_name(&pod, &plain).as_deref(), Some("c"));
         assert_eq!(claim_name(&pod, &own).as_deref(), Some("p-d"));
         assert_eq!(bound_to(&claim(json!({})), &pod, &plain), Ok("v".to_owned()));
-        let refused =
-            |changes: Value, volume: &Volume| bound_to(&claim(changes), &pod, volume).expect_err("refused");
-        assert_eq!(refused(json!({ "status": { "phase": "Pending" } }), &plain), "PVC is not bound");
+        let rejected = |changes: Value, volume: &Volume| {
+            bound_to(&claim(changes), &pod, volume).expect_err("claim is rejected")
+        };
+        assert_eq!(rejected(json!({ "status": { "phase": "Pending" } }), &plain), "PVC is not bound");
         let going = json!({ "name": "c", "deletionTimestamp": "2026-01-01T00:00:00Z" });
-        assert_eq!(refused(json!({ "metadata": going }), &plain), "PVC is being deleted");
-        assert!(refused(json!({}), &own).contains("pod is not owner"));
+        assert_eq!(rejected(json!({ "metadata": going }), &plain), "PVC is being deleted");
+        assert!(rejected(json!({}), &own).contains("pod is not owner"));
         let owner =
             json!({ "apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u-pod", "controller": true });
         let owned = claim(json!({ "metadata": { "name": "p-d", "ownerReferences": [owner] } }));
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_of_another_claim_or_kind_is_refused() {
+    fn volume_of_another_claim_or_unsupported_type_is_rejected() {
         let local = volume(json!({ "local": { "path": "/data/v" } }));
         assert_eq!(backing(&local, &claim(json!({}))), Ok(Backing::Local("/data/v".into())));
         let host = volume(json!({ "hostPath": { "path": "/data/v", "type": "DirectoryOrCreate" } }));

@@ -1,9 +1,9 @@
-//! `subPath`: mounting a part of a volume.
+//! `subPath` volume mounts. The upstream counterpart is `pkg/volume/util/subpath`.
 //!
-//! Containers write there: what is a folder when it is looked at may be a link that leads out of the volume when
-//! the runtime mounts it. So a part is opened without following links, and what was opened is bound to a path that
-//! no container reaches. The runtime is given that path; once a container runs it has the part by itself, and the
-//! path is let go.
+//! A container could replace the subPath with a symlink that escapes the volume between validation and
+//! mounting. To avoid that race, the subPath is opened without following symlinks, and the descriptor is
+//! bind-mounted at a path that no container can reach. The runtime mounts that path, which is released once
+//! the container has started.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -16,7 +16,7 @@ use nix::fcntl::{OFlag, open, openat};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
-/// Refuses what can lead nowhere but out of a volume, as upstream.
+/// Rejects absolute paths and `..` components, as upstream.
 pub(crate) fn check_sub_path(sub_path: &str) -> Result<(), String> {
     let path = Path::new(sub_path);
     if path.is_absolute() {
@@ -28,73 +28,74 @@ pub(crate) fn check_sub_path(sub_path: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Parts of volumes that are bound for a container until this is dropped.
+/// The subPath bind mounts of a starting container, which are unmounted on drop.
 #[derive(Debug, Default)]
-pub(crate) struct BoundParts(Vec<PathBuf>);
+pub(crate) struct SubPathMounts(Vec<PathBuf>);
 
-impl BoundParts {
-    /// Binds a part of a volume to `place`. A part that is not there is made, with the access that the volume has.
-    pub(crate) fn bind(&mut self, volume: &Path, sub_path: &str, place: &Path) -> io::Result<()> {
-        let part = open_part(volume, Path::new(sub_path))?;
-        // A kubelet that was killed may have left one.
-        let_go(place)?;
-        if let Some(folder) = place.parent() {
-            fs::create_dir_all(folder)?;
+impl SubPathMounts {
+    /// Bind-mounts `sub_path` of `volume` at `target`. A missing subPath is created with the volume's
+    /// permissions.
+    pub(crate) fn bind(&mut self, volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
+        let part = open_sub_path(volume, Path::new(sub_path))?;
+        // A killed kubelet may have left a stale mount.
+        unmount(target)?;
+        if let Some(dir) = target.parent() {
+            fs::create_dir_all(dir)?;
         }
-        self.0.push(place.to_owned());
+        self.0.push(target.to_owned());
         if part.metadata()?.is_dir() {
-            fs::create_dir(place)?;
+            fs::create_dir(target)?;
         } else {
-            File::create(place)?;
+            File::create(target)?;
         }
         let opened = format!("/proc/self/fd/{}", part.as_raw_fd());
-        mount(Some(opened.as_str()), place, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+        mount(Some(opened.as_str()), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         Ok(())
     }
 }
 
-impl Drop for BoundParts {
+impl Drop for SubPathMounts {
     fn drop(&mut self) {
-        for place in &self.0 {
-            if let Err(error) = let_go(place) {
-                tracing::warn!(%error, ?place, "a part of a volume stays bound until its pod has gone");
+        for target in &self.0 {
+            if let Err(error) = unmount(target) {
+                tracing::warn!(%error, ?target, "failed to unmount subPath; leaving it until pod teardown");
             }
         }
     }
 }
 
-/// Lets go what a kubelet that was killed left bound in a folder, and removes the folder.
-pub(super) fn let_go_all(folder: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(folder) {
+/// Unmounts the stale subPath mounts in `dir` and removes the directory.
+pub(super) fn unmount_all(dir: &Path) -> io::Result<()> {
+    let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
     for entry in entries {
-        let_go(&entry?.path())?;
+        unmount(&entry?.path())?;
     }
-    fs::remove_dir(folder)
+    fs::remove_dir(dir)
 }
 
-/// Unmounts what is at a path and removes the path. Nothing below it is ever removed: it would be the volume's.
-fn let_go(place: &Path) -> io::Result<()> {
+/// Unmounts and removes a mount point. The removal is not recursive, so it can never delete volume data.
+fn unmount(target: &Path) -> io::Result<()> {
     loop {
-        match umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+        match umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             Ok(()) => {}
-            // Nothing is mounted there any more.
+            // The path is no longer a mount point.
             Err(Errno::EINVAL) => break,
             Err(Errno::ENOENT) => return Ok(()),
             Err(error) => return Err(error.into()),
         }
     }
-    if fs::symlink_metadata(place)?.is_dir() { fs::remove_dir(place) } else { fs::remove_file(place) }
+    if fs::symlink_metadata(target)?.is_dir() { fs::remove_dir(target) } else { fs::remove_file(target) }
 }
 
-/// Opens a part of a volume, whatever its containers do meanwhile. Folders that are not there are made.
-fn open_part(volume: &Path, part: &Path) -> io::Result<File> {
-    let outside = || io::Error::new(ErrorKind::InvalidInput, "it leads out of the volume");
+/// Opens a subPath safely despite concurrent changes to the volume, creating missing directories.
+fn open_sub_path(volume: &Path, part: &Path) -> io::Result<File> {
+    let outside = || io::Error::new(ErrorKind::InvalidInput, "subPath escapes the volume");
     let root = volume.canonicalize()?;
     let wanted = root.join(part);
-    // Links are followed here. The way that this finds has none: one that is there later is a trap.
+    // Resolve symlinks once. The result has none, so any symlink met while opening it is an attack.
     let present = wanted.ancestors().find_map(|path| Some((path, path.canonicalize().ok()?)));
     let (present, real) = present.ok_or_else(outside)?;
     let inside = real.strip_prefix(&root).map_err(|_| outside())?;
@@ -114,12 +115,12 @@ fn open_part(volume: &Path, part: &Path) -> io::Result<File> {
         };
         opened = openat(&opened, name, OFlag::O_DIRECTORY | no_link, Mode::empty())?;
         if is_new {
-            // The mask of this process has taken its part of what was asked for.
+            // mkdirat applied the umask, so set the mode explicitly.
             fchmod(&opened, access)?;
         }
     }
     let opened = File::from(opened);
-    // The last one is opened even if it is a link: the link itself, not what it leads to.
+    // With O_PATH and O_NOFOLLOW, a final symlink is opened itself rather than rejected.
     if opened.metadata()?.is_symlink() { Err(outside()) } else { Ok(opened) }
 }
 
@@ -130,13 +131,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_made_or_reached_outside_of_the_volume() -> io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let volume = folder.path().join("volume");
+    fn sub_path_cannot_escape_the_volume() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let volume = dir.path().join("volume");
         fs::create_dir(&volume)?;
         fs::set_permissions(&volume, fs::Permissions::from_mode(0o770))?;
         let check = |part: &str, expected: &str| -> io::Result<()> {
-            let opened = open_part(&volume, Path::new(part))?.metadata()?;
+            let opened = open_sub_path(&volume, Path::new(part))?.metadata()?;
             assert_eq!(opened.ino(), fs::metadata(volume.join(expected))?.ino(), "{part}");
             Ok(())
         };
@@ -153,44 +154,47 @@ mod tests {
         symlink("..", volume.join("out"))?;
         symlink("../new", volume.join("nowhere"))?;
         for part in ["out", "out/new", "nowhere", "a/file/new"] {
-            assert!(open_part(&volume, Path::new(part)).is_err(), "{part}");
+            assert!(open_sub_path(&volume, Path::new(part)).is_err(), "{part}");
         }
-        assert!(!folder.path().join("new").exists());
+        assert!(!dir.path().join("new").exists());
         assert!(check_sub_path("a/b").is_ok());
         assert!(check_sub_path("/a").is_err() && check_sub_path("a/../..").is_err());
         Ok(())
     }
 
     #[test]
-    fn a_container_gets_what_was_there_when_it_was_looked_at() -> io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let (volume, place) = (folder.path().join("volume"), folder.path().join("parts/c-0"));
+    fn bind_mount_is_unaffected_by_a_later_symlink_swap() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (volume, target) = (dir.path().join("volume"), dir.path().join("parts/c-0"));
         fs::create_dir_all(volume.join("part"))?;
         fs::write(volume.join("part/file"), "own")?;
-        let mut parts = BoundParts::default();
-        match parts.bind(&volume, "part", &place) {
-            // Only some users may mount.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
+        let mut parts = SubPathMounts::default();
+        match parts.bind(&volume, "part", &target) {
+            // Mounting requires CAP_SYS_ADMIN.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                crate::test_support::report_skipped("root");
+                return Ok(());
+            }
             bound => bound?,
         }
         fs::rename(volume.join("part"), volume.join("moved"))?;
         symlink("/", volume.join("part"))?;
-        assert_eq!(fs::read_to_string(place.join("file"))?, "own");
-        // As a kubelet leaves it that is killed; the next one begins anew.
+        assert_eq!(fs::read_to_string(target.join("file"))?, "own");
+        // Simulate a killed kubelet, whose successor must replace the stale mount.
         std::mem::forget(parts);
-        let mut parts = BoundParts::default();
-        parts.bind(&volume, "moved/file", &place)?;
-        assert_eq!(fs::read_to_string(&place)?, "own");
+        let mut parts = SubPathMounts::default();
+        parts.bind(&volume, "moved/file", &target)?;
+        assert_eq!(fs::read_to_string(&target)?, "own");
         drop(parts);
-        assert!(!place.exists());
+        assert!(!target.exists());
         std::mem::forget({
-            let mut parts = BoundParts::default();
-            parts.bind(&volume, "moved", &place)?;
+            let mut parts = SubPathMounts::default();
+            parts.bind(&volume, "moved", &target)?;
             parts
         });
-        let_go_all(&folder.path().join("parts"))?;
-        assert!(!folder.path().join("parts").exists());
-        assert_eq!(fs::read_to_string(volume.join("moved/file"))?, "own", "the volume keeps what it has");
+        unmount_all(&dir.path().join("parts"))?;
+        assert!(!dir.path().join("parts").exists());
+        assert_eq!(fs::read_to_string(volume.join("moved/file"))?, "own", "volume data is preserved");
         Ok(())
     }
 }

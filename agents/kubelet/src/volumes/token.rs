@@ -1,7 +1,7 @@
-//! Tokens of ServiceAccounts, bound to one pod and renewed in time.
+//! Token manager: requests, caches and refreshes pod-bound ServiceAccount tokens. The upstream counterpart is
+//! `pkg/kubelet/token`.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use client::k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
@@ -9,17 +9,18 @@ use client::k8s_openapi::api::core::v1::ServiceAccount;
 use client::kube::api::PostParams;
 use client::kube::{Api, Client};
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
 
-use crate::pods::backoff::after;
-use crate::pods::identity::PodIdentity;
+use crate::backoff::after;
+use crate::pod::identity::PodIdentity;
 
-/// However long a token lives, it is renewed after a day, as upstream.
+/// Maximum age at which a token is refreshed regardless of its lifetime, as upstream.
 const RENEW_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The tokens of the pods on this node, by pod, account, audience and lifetime.
-pub(crate) struct Tokens {
+/// Cached tokens, by pod, ServiceAccount, audience and lifetime.
+pub(crate) struct TokenManager {
     client: Client,
-    held: Mutex<HashMap<Key, Held>>,
+    cached: Mutex<HashMap<Key, CachedToken>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -31,18 +32,19 @@ struct Key {
 }
 
 #[derive(Clone)]
-struct Held {
+struct CachedToken {
     token: String,
     renew_at: Timestamp,
     expires: Timestamp,
 }
 
-impl Tokens {
-    pub(crate) fn new(client: Client) -> Tokens {
-        Tokens { client, held: Mutex::default() }
+impl TokenManager {
+    pub(crate) fn new(client: Client) -> TokenManager {
+        TokenManager { client, cached: Mutex::default() }
     }
 
-    /// A token with most of its life ahead. If none can be had now, the old one while it is valid.
+    /// Returns a token, refreshing it after 80% of its lifetime. If the refresh fails, returns the cached
+    /// token for as long as it is valid.
     pub(crate) async fn get(
         &self,
         pod: &PodIdentity,
@@ -57,31 +59,31 @@ impl Tokens {
             audience: audience.unwrap_or_default().to_owned(),
             seconds,
         };
-        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
-        if let Some(held) = &held
-            && held.renew_at > now
+        let cached = self.cached.lock().get(&key).cloned();
+        if let Some(cached) = &cached
+            && cached.renew_at > now
         {
-            return Ok(held.token.clone());
+            return Ok(cached.token.clone());
         }
         match self.request(pod, &key, now).await {
             Ok(fresh) => {
                 let token = fresh.token.clone();
-                self.held.lock().unwrap_or_else(PoisonError::into_inner).insert(key, fresh);
+                self.cached.lock().insert(key, fresh);
                 Ok(token)
             }
-            Err(error) => match held.filter(|held| held.expires > now) {
-                Some(held) => Ok(held.token),
+            Err(error) => match cached.filter(|cached| cached.expires > now) {
+                Some(cached) => Ok(cached.token),
                 None => Err(format!("failed to fetch token: {error}")),
             },
         }
     }
 
-    /// Forgets the tokens of a pod that has ended.
+    /// Drops the tokens of a terminated pod.
     pub(crate) fn forget(&self, uid: &str) {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, _| key.uid != uid);
+        self.cached.lock().retain(|key, _| key.uid != uid);
     }
 
-    async fn request(&self, pod: &PodIdentity, key: &Key, now: Timestamp) -> Result<Held, String> {
+    async fn request(&self, pod: &PodIdentity, key: &Key, now: Timestamp) -> Result<CachedToken, String> {
         let audiences = Some(&key.audience).filter(|audience| !audience.is_empty()).cloned();
         let spec = TokenRequestSpec {
             audiences: audiences.map(|audience| vec![audience]),
@@ -95,15 +97,15 @@ impl Tokens {
         };
         let request = TokenRequest { spec: Some(spec), ..TokenRequest::default() };
         let api: Api<ServiceAccount> = Api::namespaced(self.client.clone(), &pod.namespace);
-        let answer = api
+        let response = api
             .create_token_request(&key.account, &PostParams::default(), &request)
             .await
             .map_err(|error| error.to_string())?;
-        let status = answer.status.ok_or("the answer has no token")?;
-        let token = status.token.ok_or("the answer has no token")?;
-        let expires = status.expiration_timestamp.ok_or("the answer has no expiry")?.0;
+        let status = response.status.ok_or("TokenRequest response has no status")?;
+        let token = status.token.ok_or("TokenRequest response has no token")?;
+        let expires = status.expiration_timestamp.ok_or("TokenRequest response has no expiration time")?.0;
         let life = expires.duration_since(now).max(SignedDuration::ZERO);
         let life = Duration::try_from(life).unwrap_or_default();
-        Ok(Held { token, renew_at: after(now, (life * 4 / 5).min(RENEW_MAX)), expires })
+        Ok(CachedToken { token, renew_at: after(now, (life * 4 / 5).min(RENEW_MAX)), expires })
     }
 }

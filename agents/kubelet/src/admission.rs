@@ -1,0 +1,12 @@
+//! Pod admission: the checks with which a node can reject a pod that is bound to it. The upstream counterpart is
+//! `pkg/kubelet/lifecycle`. Rejection under node pressure is part of the eviction manager.
+
+pub(crate) mod fit;
+pub(crate) mod security;
+
+/// The reason and message with which a pod or a resize is rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rejection {
+    pub(crate) reason: String,
+    pub(crate) message: String,
+}

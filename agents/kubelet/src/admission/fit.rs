@@ -1,0 +1,383 @@
+//! Pod admission by resource fit: re-runs the scheduler's filters on the node, however the pod was bound. The
+//! upstream counterpart is the predicate admit handler in `pkg/kubelet/lifecycle`.
+//!
+//! Admitted pods are recorded under the same lock, so concurrent admissions cannot overcommit the node.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use client::ObjectKey;
+use client::k8s_openapi::api::core::v1::{Node, Pod, PodSpec, PodStatus};
+use client::kube::Api;
+use client::node_fit::{self, Shortage};
+use client::pod_resources::{self, Resources};
+use parking_lot::Mutex;
+
+use crate::admission::Rejection;
+use crate::context::NodeContext;
+use crate::pod::identity::is_static;
+use crate::pod::spec::is_terminal;
+use crate::resize::{ResourceState, from_status};
+
+/// Maximum wait for the Node informer to sync before admission falls back to the registered Node.
+const NODES_WAIT: Duration = Duration::from_secs(10);
+
+const NODE_AFFINITY: &str = "NodeAffinity";
+/// Condition reason of a resize that does not currently fit.
+pub(crate) const DEFERRED: &str = "Deferred";
+
+/// Admitted, non-terminal pods with their allocated resources, by UID. Bounded by the node's pod capacity.
+#[derive(Default)]
+pub(crate) struct AdmittedPods {
+    pods: Mutex<HashMap<String, Arc<Pod>>>,
+    /// Whether the pods started by a previous kubelet have been added.
+    is_complete: AtomicBool,
+}
+
+impl AdmittedPods {
+    /// Adds an already started pod without admission checks.
+    pub(crate) fn insert(&self, pod: &Arc<Pod>) {
+        self.pods.lock().entry(uid(pod)).or_insert_with(|| from_status(pod, ResourceState::Allocated));
+    }
+
+    /// Records that all pods started by a previous kubelet have been added.
+    pub(crate) fn complete(&self) {
+        self.is_complete.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn get(&self, uid: &str) -> Option<Arc<Pod>> {
+        self.pods.lock().get(uid).cloned()
+    }
+
+    pub(crate) fn list(&self) -> Vec<Arc<Pod>> {
+        self.pods.lock().values().cloned().collect()
+    }
+
+    /// Releases the resources of a terminated pod.
+    pub(crate) fn remove(&self, uid: &str) {
+        self.pods.lock().remove(uid);
+    }
+
+    pub(crate) fn contains(&self, uid: &str) -> bool {
+        self.pods.lock().contains_key(uid)
+    }
+
+    /// Returns the references of the images that admitted pods use as volumes.
+    pub(crate) fn image_references(&self) -> BTreeSet<String> {
+        let pods = self.pods.lock();
+        let specs = pods.values().filter_map(|pod| pod.spec.as_ref());
+        let volumes = specs.flat_map(|spec| spec.volumes.iter().flatten());
+        volumes.filter_map(|volume| volume.image.as_ref()?.reference.clone()).collect()
+    }
+
+    /// Admits a pod if it fits alongside the other admitted pods.
+    fn admit(&self, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
+        let mut pods = self.pods.lock();
+        let own = uid(pod);
+        let others: Vec<&Pod> =
+            pods.iter().filter(|(uid, _)| **uid != own).map(|(_, pod)| pod.as_ref()).collect();
+        let rejection = rejection(pod, &others, node);
+        if rejection.is_none() {
+            pods.insert(own, pod.clone());
+        }
+        rejection
+    }
+
+    /// Allocates an admitted pod's desired resources if they fit.
+    fn resize(&self, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
+        infeasible(pod, node)
+            .or_else(|| Some(Rejection { reason: DEFERRED.to_owned(), ..self.admit(pod, node)? }))
+    }
+}
+
+fn uid(pod: &Pod) -> String {
+    pod.metadata.uid.clone().unwrap_or_default()
+}
+
+/// Returns whether a pod is not terminal and its status shows that a container was created.
+pub(crate) fn has_started(pod: &Pod) -> bool {
+    let has_container = |status: &PodStatus| {
+        let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+        all.into_iter().any(|status| status.container_id.is_some())
+    };
+    pod.status.as_ref().is_some_and(has_container) && !is_terminal(pod)
+}
+
+/// Admits pods and resizes against the current Node object.
+pub(crate) struct FitAdmission {
+    node: Arc<NodeContext>,
+    /// The Node as the kubelet registers it, used until the API's copy is available.
+    registered: Node,
+    admitted: Arc<AdmittedPods>,
+}
+
+impl FitAdmission {
+    pub(crate) fn new(node: Arc<NodeContext>, registered: Node, admitted: Arc<AdmittedPods>) -> FitAdmission {
+        FitAdmission { node, registered, admitted }
+    }
+
+    /// Admits a pod, or returns why it does not fit.
+    pub(crate) async fn admit_pod(&self, pod: &Arc<Pod>) -> Option<Rejection> {
+        // Static pods must start without an API server.
+        if !is_static(pod) {
+            // On timeout, fall back to the registered Node.
+            let _ = tokio::time::timeout(NODES_WAIT, self.node.nodes.wait_for_version(1)).await;
+        }
+        let name = &self.node.config.node_name;
+        let cached = self.node.nodes.get(&ObjectKey::new("", name));
+        let rejection = self.admitted.admit(pod, &self.with_allocatable(cached.as_deref()));
+        if rejection.as_ref().is_some_and(depends_on_cached_node) {
+            // The cache may not yet have the label or extended resource that the pod was scheduled for.
+            let api: Api<Node> = Api::all(self.node.client.clone());
+            if let Ok(fresh) = api.get(name).await {
+                return self.admitted.admit(pod, &self.with_allocatable(Some(&fresh)));
+            }
+        }
+        rejection
+    }
+
+    /// Allocates a running pod's desired resources, or returns why they do not fit.
+    pub(crate) fn resize(&self, pod: &Arc<Pod>) -> Option<Rejection> {
+        let cached = self.node.nodes.get(&ObjectKey::new("", &self.node.config.node_name));
+        self.admitted.resize(pod, &self.with_allocatable(cached.as_deref()))
+    }
+
+    /// Returns the Node with the kubelet's own allocatable values, which are more current than the API's.
+    fn with_allocatable(&self, known: Option<&Node>) -> Node {
+        let Some(mut node) = known.cloned() else { return self.registered.clone() };
+        let own = self.registered.status.as_ref().and_then(|status| status.allocatable.clone());
+        let status = node.status.get_or_insert_default();
+        status.allocatable.get_or_insert_default().extend(own.unwrap_or_default());
+        node
+    }
+}
+
+/// Returns whether a rejection depends on Node fields that come from the API and may be stale in the cache.
+fn depends_on_cached_node(rejection: &Rejection) -> bool {
+    let resource = rejection.reason.strip_prefix("OutOf");
+    rejection.reason == NODE_AFFINITY || resource.is_some_and(is_extended)
+}
+
+/// Returns why a pod does not fit alongside `others`, or `None` if it does.
+fn rejection(pod: &Pod, others: &[&Pod], node: &Node) -> Option<Rejection> {
+    let spec = pod.spec.as_ref()?;
+    let rejected = |reason: &str, message: String| Some(Rejection { reason: reason.to_owned(), message });
+    let os_label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
+    if os_label.is_some_and(|os| os != "linux") {
+        let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
+        return rejected("PodOSSelectorNodeLabelDoesNotMatch", message.to_owned());
+    }
+    if spec.os.as_ref().is_some_and(|os| os.name != "linux") {
+        return rejected(
+            "PodOSNotSupported",
+            "Failed to admit pod as the OS field doesn't match node OS".to_owned(),
+        );
+    }
+    let groups = spec.security_context.as_ref().and_then(|s| s.supplemental_groups_policy.as_deref());
+    if groups == Some("Strict") {
+        let message = "SupplementalGroupsPolicy=Strict is not supported in this node";
+        return rejected("SupplementalGroupsPolicyNotSupported", message.to_owned());
+    }
+    if let Some(Shortage { resource, requested, used, capacity }) = first_shortage(pod, others, node) {
+        let message = format!(
+            "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
+        );
+        return rejected(&format!("OutOf{resource}"), message);
+    }
+    let (name, description) = failed_predicate(pod, spec, others, node)?;
+    rejected(name, format!("Predicate {name} failed: {description}"))
+}
+
+/// Returns the node's allocatable resources.
+fn capacity(node: &Node) -> Resources {
+    let allocatable = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
+    allocatable.map(pod_resources::amounts).unwrap_or_default()
+}
+
+/// Returns a rejection if a resize would not fit even on an empty node.
+fn infeasible(pod: &Pod, node: &Node) -> Option<Rejection> {
+    let (wanted, capacity) = (pod_resources::requests(pod), capacity(node));
+    ["memory", "cpu"].into_iter().find_map(|name| {
+        let of = |amounts: &Resources| amounts.get(name).copied().unwrap_or(0);
+        let (requested, capacity) = (of(&wanted), of(&capacity));
+        (requested > capacity).then(|| Rejection {
+            reason: "Infeasible".to_owned(),
+            message: format!(
+                "Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}"
+            ),
+        })
+    })
+}
+
+/// Returns the first insufficient resource, in upstream's order.
+fn first_shortage(pod: &Pod, others: &[&Pod], node: &Node) -> Option<Shortage> {
+    let capacity = capacity(node);
+    let mut wanted = pod_resources::requests(pod);
+    // Ignore extended resources that the node does not advertise, such as cluster-level ones.
+    wanted.retain(|name, _| !is_extended(name) || capacity.contains_key(name));
+    let mut used = Resources::new();
+    for other in others {
+        pod_resources::add(&mut used, &pod_resources::requests(other));
+    }
+    let rank = |name: &str| {
+        let order = ["pods", "cpu", "memory", "ephemeral-storage"];
+        order.iter().position(|known| *known == name).unwrap_or(order.len())
+    };
+    let short = node_fit::shortages(&wanted, &used, &capacity);
+    short.into_iter().min_by_key(|short| rank(&short.resource))
+}
+
+fn is_extended(name: &str) -> bool {
+    name.contains('/') && !name.contains("kubernetes.io/")
+}
+
+fn failed_predicate(
+    pod: &Pod,
+    spec: &PodSpec,
+    others: &[&Pod],
+    node: &Node,
+) -> Option<(&'static str, &'static str)> {
+    if !node_fit::is_selected(spec, node) {
+        return Some((NODE_AFFINITY, node_fit::NOT_SELECTED));
+    }
+    if spec
+        .node_name
+        .as_deref()
+        .is_some_and(|name| !name.is_empty() && Some(name) != node.metadata.name.as_deref())
+    {
+        return Some(("NodeName", node_fit::NODE_NAME_MISMATCH));
+    }
+    if !node_fit::has_free_ports(spec, others.iter().filter_map(|other| other.spec.as_ref())) {
+        return Some(("NodePorts", node_fit::NO_FREE_PORTS));
+    }
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    let untolerated = taints.any(|taint| {
+        let mut tolerations = spec.tolerations.iter().flatten();
+        taint.effect == "NoExecute" && !tolerations.any(|toleration| node_fit::tolerates(toleration, taint))
+    });
+    (untolerated && !is_static(pod))
+        .then_some(("TaintToleration", "node(s) had taints that the pod didn't tolerate"))
+}
+
+#[cfg(test)]
+mod tests {
+    use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn node() -> Node {
+        serde_json::from_value(json!({
+            "metadata": { "name": "n", "labels": { "disk": "ssd" } },
+            "spec": { "taints": [{ "key": "gone", "effect": "NoExecute" }] },
+            "status": { "allocatable": { "cpu": "2", "memory": "1Gi", "pods": "3" } },
+        }))
+        .expect("valid Node")
+    }
+
+    fn pod(name: &str, mut spec: Value) -> Arc<Pod> {
+        spec["tolerations"] = json!([{ "operator": "Exists" }]);
+        bare(name, spec)
+    }
+
+    fn bare(name: &str, mut spec: Value) -> Arc<Pod> {
+        if spec["containers"].is_null() {
+            spec["containers"] = json!([{ "name": "c" }]);
+        }
+        let pod = json!({ "metadata": { "name": name, "uid": name }, "spec": spec });
+        Arc::new(serde_json::from_value(pod).expect("valid pod"))
+    }
+
+    fn asks(name: &str, amount: &str) -> Value {
+        json!({ "containers": [{ "name": "c", "resources": { "requests": { name: amount } } }] })
+    }
+
+    fn check(admitted: &AdmittedPods, pod: &Arc<Pod>, expected: Option<(&str, &str)>) {
+        let rejection = admitted.admit(pod, &node());
+        let actual =
+            rejection.as_ref().map(|rejection| (rejection.reason.as_str(), rejection.message.as_str()));
+        assert_eq!(actual, expected);
+    }
+
+    #[test]
+    fn unfit_pod_is_rejected_with_upstream_messages() {
+        let none = AdmittedPods::default();
+        let cpu = "Node didn't have enough resource: cpu, requested: 3000, used: 0, capacity: 2000";
+        check(&none, &pod("a", asks("cpu", "3")), Some(("OutOfcpu", cpu)));
+        let memory =
+            "Node didn't have enough resource: memory, requested: 2147483648, used: 0, capacity: 1073741824";
+        check(&none, &pod("a", asks("memory", "2Gi")), Some(("OutOfmemory", memory)));
+        check(&none, &pod("a", asks("example.com/gpu", "1")), None);
+        let affinity = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
+        let elsewhere = pod("b", json!({ "nodeSelector": { "disk": "tape" } }));
+        check(&none, &elsewhere, Some((NODE_AFFINITY, affinity)));
+        check(&none, &pod("c", json!({ "nodeSelector": { "disk": "ssd" } })), None);
+        let taint = "Predicate TaintToleration failed: node(s) had taints that the pod didn't tolerate";
+        check(&none, &bare("d", json!({})), Some(("TaintToleration", taint)));
+        let os = "Failed to admit pod as the OS field doesn't match node OS";
+        check(&none, &pod("e", json!({ "os": { "name": "windows" } })), Some(("PodOSNotSupported", os)));
+    }
+
+    #[test]
+    fn only_rejections_based_on_cached_node_fields_are_rechecked() {
+        let is_rechecked = |spec: Value| {
+            let mut node = node();
+            let allocatable = node.status.as_mut().and_then(|status| status.allocatable.as_mut());
+            allocatable
+                .expect("valid resources")
+                .insert("example.com/gpu".to_owned(), Quantity("1".to_owned()));
+            let rejection = AdmittedPods::default().admit(&pod("a", spec), &node).expect("pod is rejected");
+            depends_on_cached_node(&rejection)
+        };
+        assert!(is_rechecked(asks("example.com/gpu", "2")));
+        assert!(is_rechecked(json!({ "nodeSelector": { "disk": "tape" } })));
+        assert!(!is_rechecked(asks("cpu", "3")));
+    }
+
+    #[test]
+    fn resize_is_allocated_only_if_it_fits() {
+        let admitted = AdmittedPods::default();
+        check(&admitted, &pod("a", asks("cpu", "1")), None);
+        check(&admitted, &pod("b", asks("cpu", "500m")), None);
+        let check = |cpu: &str, expected: Option<(&str, &str)>| {
+            let rejection = admitted.resize(&pod("a", asks("cpu", cpu)), &node());
+            let actual =
+                rejection.as_ref().map(|rejection| (rejection.reason.as_str(), rejection.message.as_str()));
+            assert_eq!(actual, expected, "{cpu}");
+        };
+        let later = "Node didn't have enough resource: cpu, requested: 1600, used: 500, capacity: 2000";
+        check("1600m", Some((DEFERRED, later)));
+        let never = "Node didn't have enough capacity: cpu, requested: 3000, capacity: 2000";
+        check("3", Some(("Infeasible", never)));
+        check("1500m", None);
+        assert_eq!(admitted.get("a"), Some(pod("a", asks("cpu", "1500m"))), "allocation is updated");
+    }
+
+    #[test]
+    fn resources_are_reserved_once_and_released() {
+        let admitted = AdmittedPods::default();
+        check(&admitted, &pod("a", asks("cpu", "1500m")), None);
+        let short = "Node didn't have enough resource: cpu, requested: 1000, used: 1500, capacity: 2000";
+        check(&admitted, &pod("b", asks("cpu", "1")), Some(("OutOfcpu", short)));
+        check(&admitted, &pod("a", asks("cpu", "1500m")), None);
+        admitted.remove("a");
+        check(&admitted, &pod("b", asks("cpu", "1")), None);
+        check(&admitted, &pod("c", json!({})), None);
+        check(&admitted, &pod("d", json!({})), None);
+        let locations = "Node didn't have enough resource: pods, requested: 1, used: 3, capacity: 3";
+        check(&admitted, &pod("e", json!({})), Some(("OutOfpods", locations)));
+        let port =
+            json!({ "containers": [{ "name": "c", "ports": [{ "containerPort": 1, "hostPort": 1 }] }] });
+        admitted.remove("c");
+        admitted.remove("d");
+        check(&admitted, &pod("f", port.clone()), None);
+        let ports = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
+        check(&admitted, &pod("g", port), Some(("NodePorts", ports)));
+    }
+}

@@ -1,0 +1,105 @@
+//! Per-key exponential backoff, the counterpart of `Backoff` in `k8s.io/client-go/util/flowcontrol`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+
+/// Per-key delays that double from `first` up to `max`. A key resets after twice `max` without a failure. The
+/// caller bounds the number of keys, which are the containers or images of one pod.
+#[derive(Clone, Debug)]
+pub(crate) struct Backoff {
+    first: Duration,
+    max: Duration,
+    entries: BTreeMap<String, Entry>,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    delay: Duration,
+    updated: Timestamp,
+}
+
+impl Backoff {
+    pub(crate) fn new(first: Duration, max: Duration) -> Backoff {
+        Backoff { first, max, entries: BTreeMap::new() }
+    }
+
+    /// Returns the delay of `key` and its expiry, or `None` if it has expired by `now`. The delay is measured
+    /// from `since`, the end of the last attempt.
+    pub(crate) fn waiting(
+        &self,
+        key: &str,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> Option<(Duration, Timestamp)> {
+        let entry = self.entries.get(key)?;
+        if self.is_stale(entry, now) {
+            return None;
+        }
+        let until = after(since, entry.delay);
+        (until > now).then_some((entry.delay, until))
+    }
+
+    /// Records an attempt at `now` and increases the delay.
+    pub(crate) fn next(&mut self, key: &str, now: Timestamp) {
+        let delay = match self.entries.get(key) {
+            Some(entry) if !self.is_stale(entry, now) => (entry.delay * 2).min(self.max),
+            _ => self.first,
+        };
+        self.entries.insert(key.to_owned(), Entry { delay, updated: now });
+    }
+
+    /// Clears the delay of `key`.
+    pub(crate) fn reset(&mut self, key: &str) {
+        self.entries.remove(key);
+    }
+
+    fn is_stale(&self, entry: &Entry, now: Timestamp) -> bool {
+        after(entry.updated, self.max * 2) <= now
+    }
+}
+
+/// Adds `duration` to `time`, saturating on overflow.
+pub(crate) fn after(time: Timestamp, duration: Duration) -> Timestamp {
+    let duration = SignedDuration::try_from(duration).unwrap_or(SignedDuration::MAX);
+    time.checked_add(duration).unwrap_or(Timestamp::MAX)
+}
+
+/// Formats a delay as Go does: `10s`, `1m20s`, `5m0s`.
+pub(crate) fn format_delay(delay: Duration) -> String {
+    let seconds = delay.as_secs();
+    match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
+        (0, 0, seconds) => format!("{seconds}s"),
+        (0, minutes, seconds) => format!("{minutes}m{seconds}s"),
+        (hours, minutes, seconds) => format!("{hours}h{minutes}m{seconds}s"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_double_up_to_the_maximum_and_expire() {
+        let mut backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
+        let start = Timestamp::UNIX_EPOCH;
+        assert_eq!(backoff.waiting("a", start, start), None);
+        let mut delays = Vec::new();
+        let mut now = start;
+        for _ in 0..7 {
+            backoff.next("a", now);
+            let (delay, until) = backoff.waiting("a", now, now).expect("key is in backoff");
+            delays.push(delay.as_secs());
+            now = until;
+            assert_eq!(backoff.waiting("a", start, now), None, "the delay is measured from the given time");
+        }
+        assert_eq!(delays, [10, 20, 40, 80, 160, 300, 300]);
+        now = after(now, Duration::from_secs(600));
+        backoff.next("a", now);
+        assert_eq!(
+            backoff.waiting("a", now, now).map(|(delay, _)| format_delay(delay)),
+            Some("10s".to_owned())
+        );
+    }
+}

@@ -1,0 +1,221 @@
+//! Cleans up resources that a killed containerd leaks and that its successor does not reclaim: shims,
+//! container records, network namespaces, task bundles, sockets and leases.
+//!
+//! The modification time of `pid_file` marks the start of the current containerd. `state` is containerd's
+//! state directory, which does not survive a reboot.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use containerd_client::services::v1::containers_client::ContainersClient;
+use containerd_client::services::v1::leases_client::LeasesClient;
+use containerd_client::services::v1::snapshots::RemoveSnapshotRequest;
+use containerd_client::services::v1::snapshots::snapshots_client::SnapshotsClient;
+use containerd_client::services::v1::{
+    Container, DeleteContainerRequest, DeleteRequest, ListContainersRequest, ListRequest,
+};
+use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::net::UnixStream;
+
+use crate::cri::{Cri, CriError, NAMESPACE, namespaced};
+
+/// Directory of shim sockets, shared by all containerd instances on the host.
+const SHIM_SOCKETS: &str = "/run/containerd/s";
+/// Minimum age of a socket before a refused connection proves that its listener is gone.
+const SOCKET_AGE_MIN: Duration = Duration::from_secs(1);
+const SOCKET_WAIT: Duration = Duration::from_secs(1);
+/// Size limit for a response that lists all containers of a node with their OCI specs.
+const LIST_BYTES_MAX: usize = 64 << 20;
+
+/// A containerd shim process.
+pub(super) struct Shim {
+    pub(super) pid: Pid,
+    /// Container ID.
+    id: String,
+}
+
+/// Lists the shims of the containerd that listens on `socket`.
+pub(super) fn shims(socket: &Path) -> Vec<Shim> {
+    let socket = socket.as_os_str().as_encoded_bytes();
+    let mut found = Vec::new();
+    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        let Ok(command_line) = fs::read(entry.path().join("cmdline")) else { continue };
+        let args: Vec<&[u8]> = command_line.split(|byte| *byte == 0).collect();
+        if !args[0].ends_with(b"containerd-shim-runc-v2") || !args.contains(&socket) {
+            continue;
+        }
+        let id = args.iter().skip_while(|arg| **arg != b"-id").nth(1);
+        let id = String::from_utf8_lossy(id.copied().unwrap_or_default()).into_owned();
+        found.push(Shim { pid: Pid::from_raw(pid), id });
+    }
+    found
+}
+
+/// Returns a process's start time in clock ticks since boot, or `None` if it has exited.
+fn start_time(pid: Pid) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The command name may contain any character, so parse from its closing parenthesis.
+    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+}
+
+/// Kills shims that the current containerd process has not recovered.
+///
+/// They belong to sandboxes that the CRI plugin does not know, because its predecessor was killed while
+/// creating or removing them. containerd cleans up after a dead shim, which also kills the shim's processes.
+pub(super) async fn kill_orphaned_shims(
+    cri: &Cri,
+    containerd: Pid,
+    socket: &Path,
+    state: &Path,
+) -> Result<(), CriError> {
+    // A bundle is always created before its shim starts.
+    let bundles = state.join("io.containerd.runtime.v2.task").join(NAMESPACE);
+    let (Ok(true), Some(present)) = (bundles.try_exists(), start_time(containerd)) else { return Ok(()) };
+    // List shims first, so that a sandbox created in between is not mistaken for an orphan.
+    let shims = shims(socket);
+    let known: BTreeSet<String> = cri.sandboxes(&[]).await?.into_iter().map(|sandbox| sandbox.id).collect();
+    for shim in shims {
+        let earlier = start_time(shim.pid).is_some_and(|start_time| start_time < present);
+        if !bundles.join(&shim.id).exists() || (earlier && !known.contains(&shim.id)) {
+            tracing::info!(pid = %shim.pid, id = shim.id, "killing orphaned shim");
+            let _ = kill(shim.pid, Signal::SIGKILL);
+        }
+    }
+    Ok(())
+}
+
+/// Removes the records and snapshots of containers that a previous containerd created and that the CRI plugin
+/// does not know.
+pub(super) async fn remove_orphaned_containers(cri: &Cri, pid_file: &Path) -> Result<(), CriError> {
+    let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
+    let listed = containers.list(namespaced(ListContainersRequest::default())).await?.into_inner().containers;
+    let mut known: BTreeSet<String> =
+        cri.sandboxes(&[]).await?.into_iter().map(|sandbox| sandbox.id).collect();
+    known.extend(cri.containers(&[]).await?.into_iter().map(|container| container.id));
+    for container in listed {
+        let Container { id, snapshotter, snapshot_key, created_at, .. } = container;
+        if known.contains(&id) || !is_before(created_at, pid_file) {
+            continue;
+        }
+        tracing::info!(id, "removing orphaned container");
+        ignore_not_found(containers.delete(namespaced(DeleteContainerRequest { id })).await)?;
+        let snapshot = RemoveSnapshotRequest { snapshotter, key: snapshot_key };
+        ignore_not_found(SnapshotsClient::new(cri.channel()).remove(namespaced(snapshot)).await)?;
+    }
+    Ok(())
+}
+
+fn ignore_not_found<T>(removed: Result<T, tonic::Status>) -> Result<(), tonic::Status> {
+    match removed {
+        Err(status) if status.code() != tonic::Code::NotFound => Err(status),
+        _ => Ok(()),
+    }
+}
+
+/// Removes network namespaces that a previous containerd created and that no sandbox references. containerd
+/// records a sandbox's namespace only after creating it, so a kill in between leaks it.
+pub(super) async fn remove_orphaned_netns(cri: &Cri, state: &Path, pid_file: &Path) -> Result<(), CriError> {
+    let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
+    let filters = vec!["labels.\"io.cri-containerd.kind\"==sandbox".to_owned()];
+    let listed =
+        containers.list(namespaced(ListContainersRequest { filters })).await?.into_inner().containers;
+    let specs = listed.into_iter().filter_map(|sandbox| sandbox.spec);
+    let specs: Vec<String> = specs.map(|spec| String::from_utf8_lossy(&spec.value).into_owned()).collect();
+    // List sandboxes first, so that the namespace of one deleted in between is not mistaken for an orphan.
+    let dir = state.join("io.containerd.grpc.v1.cri/netns");
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let (path, name) = (entry.path(), entry.file_name());
+        // Namespace names are random, so a substring match is unambiguous.
+        let is_known = specs.iter().any(|spec| spec.contains(&*name.to_string_lossy()));
+        if is_known || !is_older(&path, pid_file) || has_processes(&path) {
+            continue;
+        }
+        tracing::info!(?path, "removing orphaned network namespace");
+        // The unmount fails if containerd was killed after creating only the mount point.
+        let _ = umount2(&path, MntFlags::MNT_DETACH);
+        let _ = fs::remove_file(&path);
+    }
+    Ok(())
+}
+
+/// Returns whether any process is in the network namespace.
+fn has_processes(namespace: &Path) -> bool {
+    let inode = |path: &Path| fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
+    let wanted = inode(namespace);
+    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    wanted.is_some() && processes.any(|process| inode(&process.path().join("ns/net")) == wanted)
+}
+
+/// Removes old task bundles that containerd cannot remove by itself:
+///
+/// - bundles for which runc was never invoked, because shim cleanup fails without the `runtime` file;
+/// - partially removed bundles, which containerd has renamed with a leading dot and ignores.
+pub(super) fn remove_dead_bundles(state: &Path, pid_file: &Path) {
+    let bundles = state.join("io.containerd.runtime.v2.task").join(NAMESPACE);
+    for entry in fs::read_dir(bundles).into_iter().flatten().flatten() {
+        let bundle = entry.path();
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        if !is_older(&bundle, pid_file) || (!is_hidden && bundle.join("runtime").exists()) {
+            continue;
+        }
+        // A bundle with a mounted root filesystem is still in use.
+        let root = bundle.join("rootfs");
+        if root.exists() && fs::remove_dir(root).is_err() {
+            continue;
+        }
+        tracing::info!(?bundle, "removing orphaned task bundle");
+        if let Ok(work) = fs::read_link(bundle.join("work")) {
+            let _ = fs::remove_dir_all(work);
+        }
+        let _ = fs::remove_dir_all(bundle);
+    }
+}
+
+/// Returns whether `path` was last modified before the current containerd started.
+fn is_older(path: &Path, pid_file: &Path) -> bool {
+    let changed = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
+    matches!((changed(path), changed(pid_file)), (Some(changed), Some(started)) if changed < started)
+}
+
+/// Returns whether `created` precedes the start of the current containerd. Both times come from the system
+/// clock, so the result holds even if this process's clock is skewed.
+fn is_before(created: Option<prost_types::Timestamp>, pid_file: &Path) -> bool {
+    let started = fs::metadata(pid_file).and_then(|meta| meta.modified()).ok();
+    let created = created.and_then(|at| SystemTime::try_from(at).ok());
+    matches!((created, started), (Some(created), Some(started)) if created < started)
+}
+
+/// Removes the sockets of dead shims. containerd leaks one if it is killed while starting or stopping a shim.
+pub(super) async fn remove_dead_sockets() {
+    for entry in fs::read_dir(SHIM_SOCKETS).into_iter().flatten().flatten() {
+        // A new socket also refuses connections between bind and listen.
+        let age = entry.metadata().and_then(|meta| meta.modified()).ok().and_then(|at| at.elapsed().ok());
+        if age.is_none_or(|age| age < SOCKET_AGE_MIN) {
+            continue;
+        }
+        let result = tokio::time::timeout(SOCKET_WAIT, UnixStream::connect(entry.path())).await;
+        if matches!(result, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Deletes the leases of a previous containerd, which would otherwise pin the partial results of interrupted
+/// calls for a day.
+pub(super) async fn delete_stale_leases(cri: &Cri, pid_file: &Path) -> Result<(), CriError> {
+    let mut leases = LeasesClient::new(cri.channel());
+    let listed = leases.list(namespaced(ListRequest::default())).await?.into_inner().leases;
+    for lease in listed {
+        if is_before(lease.created_at, pid_file) {
+            tracing::info!(lease = lease.id, "deleting stale containerd lease");
+            leases.delete(namespaced(DeleteRequest { id: lease.id, sync: true })).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,35 @@
+//! The configuration, clients and caches that all kubelet components share.
+
+use client::k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
+use client::kube::Client;
+use client::{EventQueue, Informer};
+
+use crate::config::KubeletConfig;
+use crate::cri::Cri;
+use crate::pod::downward_api::NodeInfo;
+use crate::pod::object_cache::ObjectCache;
+
+/// Shared dependencies of the kubelet's components. It holds no component state, so that any module can use it.
+pub(crate) struct NodeContext {
+    pub(crate) config: KubeletConfig,
+    pub(crate) cri: Cri,
+    /// API client with a concurrency limit.
+    pub(crate) client: Client,
+    pub(crate) events: EventQueue,
+    pub(crate) objects: ObjectCache,
+    pub(crate) services: Informer<Service>,
+    pub(crate) nodes: Informer<Node>,
+    pub(crate) info: NodeInfo,
+}
+
+/// Returns the object reference for events about the node.
+pub(crate) fn node_ref(name: &str) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("v1".to_owned()),
+        kind: Some("Node".to_owned()),
+        name: Some(name.to_owned()),
+        // Upstream also uses the name, because the UID is unknown at startup.
+        uid: Some(name.to_owned()),
+        ..ObjectReference::default()
+    }
+}

@@ -1,0 +1,29 @@
+//! The kubelet's public error type.
+
+/// An error that prevents the kubelet from starting or tearing down.
+#[derive(Debug, thiserror::Error)]
+pub enum KubeletError {
+    /// containerd is missing, too old or failed to start.
+    #[error("containerd is unavailable: {0}")]
+    Containerd(String),
+    /// The HTTPS server failed to start.
+    #[error("failed to start the kubelet server: {0}")]
+    Server(String),
+    /// A configuration value is invalid.
+    #[error("invalid kubelet configuration: {0}")]
+    Configuration(String),
+    /// A filesystem operation failed.
+    #[error("failed to {operation}")]
+    Io {
+        /// The attempted operation, including the path.
+        operation: String,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+}
+
+/// Returns a function that wraps an I/O error with the attempted operation.
+pub(crate) fn io_error(operation: impl Into<String>) -> impl FnOnce(std::io::Error) -> KubeletError {
+    let operation = operation.into();
+    move |source| KubeletError::Io { operation, source }
+}

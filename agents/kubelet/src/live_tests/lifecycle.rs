@@ -1,0 +1,137 @@
+//! The lifecycle of one pod: start, logs, exec, attach, adoption after a kubelet restart, and deletion.
+
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::cgroups;
+use crate::config::KubeletConfig;
+use crate::live_tests::fake_api::Api;
+use crate::live_tests::{Certificates, IMAGE, Outcome, POD, eventually, ready_kubelet, with_a_node};
+use crate::pod::identity::cgroup_parent;
+use crate::qos::CgroupLimits;
+
+#[test]
+fn pod_runs_survives_a_kubelet_restart_and_terminates_without_leaks() -> Outcome {
+    with_a_node("life", scenario)
+}
+
+fn pod() -> Value {
+    let script = "echo hello $GREETING; cat /etc/c/k; trap 'echo bye; exit 7' TERM; \
+                  while :; do echo tick; /bin/busybox sleep 0.1; done";
+    json!({
+        "metadata": { "name": "a", "namespace": "default", "uid": "u-1", "labels": { "app": "web" } },
+        "spec": {
+            "nodeName": "worker-1",
+            "terminationGracePeriodSeconds": 5,
+            "volumes": [
+                { "name": "c", "configMap": { "name": "m" } },
+                { "name": "t", "projected": { "sources": [
+                    { "serviceAccountToken": { "path": "token" } },
+                    { "downwardAPI": { "items": [{ "path": "labels", "fieldRef": { "fieldPath": "metadata.labels" } }] } },
+                ] } },
+            ],
+            "containers": [{
+                "name": "c",
+                "image": IMAGE,
+                "imagePullPolicy": "Never",
+                "command": ["/bin/busybox", "sh", "-c", script.replace("cat ", "/bin/busybox cat ")],
+                "env": [{ "name": "GREETING", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } }],
+                "volumeMounts": [{ "name": "c", "mountPath": "/etc/c" }, { "name": "t", "mountPath": "/t" }],
+                "readinessProbe": {
+                    "exec": { "command": ["/bin/busybox", "true"] }, "periodSeconds": 1, "timeoutSeconds": 60,
+                },
+            }],
+        },
+    })
+}
+
+async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &CancellationToken) -> Outcome {
+    let api = Api::default();
+    api.put(
+        "/api/v1/namespaces/default/configmaps/m",
+        json!({ "metadata": { "name": "m" }, "data": { "k": "one\n" } }),
+    );
+    let status = || api.get(POD).map(|pod| pod["status"].clone()).unwrap_or_default();
+    let container = || status()["containerStatuses"][0].clone();
+
+    // Simulate a cgroup leaked by a shim that outlived its pod.
+    let abandoned = cgroup_parent(config, "BestEffort", "gone");
+    cgroups::write(&format!("{abandoned}/container"), &CgroupLimits::default())?;
+    // Simulate a directory leaked by a kubelet that was killed before creating the sandbox.
+    let dir = config.pod_dir("u-gone");
+    std::fs::create_dir_all(dir.join("volumes"))?;
+    let (kubelet, cri) = ready_kubelet(config, &api, end.child_token()).await?;
+    eventually("the orphaned cgroup is removed", async || cgroups::dirs(&abandoned).is_empty()).await?;
+    eventually("the orphaned directory is removed", async || !dir.exists()).await?;
+
+    api.put(POD, pod());
+    eventually("the pod is ready", async || container()["ready"] == true).await?;
+    assert_eq!(status()["phase"], "Running");
+    let ip = status()["podIP"].as_str().unwrap_or_default().to_owned();
+    assert!(ip.starts_with("10.98.8."), "{ip}");
+    let id = container()["containerID"].clone();
+
+    let greeting = format!("hello {ip}\none\n");
+    let expected = async || {
+        let logs = certificates.get("/containerLogs/default/a/c").await;
+        logs.is_ok_and(|logs| logs.contains(&greeting))
+    };
+    eventually("the log is served", expected).await?;
+    let busybox = "command=/bin/busybox&command=";
+    let (output, ended) = certificates.exec(&format!("input=1&output=1&{busybox}cat"), b"piped").await?;
+    assert_eq!((output.as_str(), &ended["status"]), ("piped", &json!("Success")), "{ended}");
+    let (output, ended) = certificates
+        .exec(&format!("output=1&{busybox}sh&command=-c&command=/bin/busybox+cat+/t/*;exit+3"), b"")
+        .await?;
+    assert_eq!(output, "app=\"web\"secret-token");
+    assert_eq!(ended["details"]["causes"][0], json!({ "reason": "ExitCode", "message": "3" }));
+    let echo = format!("exec/default/a/c?output=1&{busybox}echo&command=hi");
+    assert_eq!(certificates.read_websocket(&echo, "channel.k8s.io").await?, "\u{1}\u{1}hi\n");
+    let log = certificates.read_websocket("containerLogs/default/a/c?limitBytes=5", "binary.k8s.io").await?;
+    assert_eq!(log, "hello");
+    let (_, ended) = certificates.exec("output=1&command=nothing", b"").await?;
+    assert_eq!(ended["reason"], "InternalError");
+
+    // The resize message can arrive after the command starts or, on a busy host, after it exits.
+    let is_sized = async || {
+        let size = "input=1&output=1&tty=1&command=/bin/busybox&command=sh&command=-c\
+                    &command=/bin/busybox+sleep+0.3;/bin/busybox+stty+size";
+        let expected: &[&[u8]] = &[b"\x04{\"Width\":100,\"Height\":40}"];
+        let result = certificates.session("exec", size, expected, 100).await;
+        result.is_ok_and(|(output, _)| output.trim() == "40 100")
+    };
+    eventually("the terminal has the requested size", is_sized).await?;
+    let (output, _) = certificates.session("attach", "output=1", &[], 10).await?;
+    assert!(output.contains("tick"), "{output}");
+
+    // Kill the kubelet. Its successor must adopt containerd and the running container.
+    kubelet.abort();
+    assert!(kubelet.await.is_err_and(|error| error.is_cancelled()));
+    let stop = end.child_token();
+    let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), stop.clone()));
+    eventually("the kubelet responds again", async || certificates.get("/healthz").await.is_ok()).await?;
+    api.put(
+        "/api/v1/namespaces/default/configmaps/m",
+        json!({ "metadata": { "name": "m" }, "data": { "k": "two\n" } }),
+    );
+    let changed = async || {
+        let cat = format!("output=1&{busybox}cat&command=/etc/c/k");
+        certificates.exec(&cat, b"").await.is_ok_and(|(output, _)| output == "two\n")
+    };
+    eventually("the volume reflects the ConfigMap update", changed).await?;
+    assert_eq!((container()["containerID"].clone(), container()["ready"].clone()), (id, json!(true)));
+
+    let mut ending = api.get(POD).unwrap_or_default();
+    ending["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    ending["metadata"]["deletionGracePeriodSeconds"] = json!(5);
+    api.put(POD, ending);
+    eventually("the pod is deleted", async || api.get(POD).is_none()).await?;
+    assert!(cri.sandboxes(&[]).await?.is_empty());
+    assert!(!config.pod_dir("u-1").exists());
+    for reason in ["Pulled", "Created", "Started", "Killing"] {
+        eventually(reason, async || api.reasons().iter().any(|seen| seen == reason)).await?;
+    }
+    stop.cancel();
+    kubelet.await??;
+    Ok(())
+}

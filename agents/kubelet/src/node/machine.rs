@@ -1,0 +1,181 @@
+//! Machine information, node capacity and node allocatable. Upstream gets the machine information from
+//! cAdvisor and computes allocatable in `pkg/kubelet/cm`.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use nix::sys::statvfs::statvfs;
+
+use crate::config::KubeletConfig;
+use crate::eviction::thresholds::{Signal, Threshold};
+use crate::pod::downward_api::NodeInfo;
+use crate::pod::resources::{milli_value, value};
+
+/// Resources reserved for the system and unavailable to pods.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Reserved {
+    pub(crate) cpu_milli: i128,
+    pub(crate) memory_bytes: i128,
+    pub(crate) storage_bytes: i128,
+}
+
+impl Reserved {
+    /// Parses a comma-separated list such as `cpu=100m,memory=200Mi,ephemeral-storage=1Gi`.
+    pub(crate) fn parse(text: &str) -> Result<Reserved, String> {
+        let mut reserved = Reserved::default();
+        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+            let invalid = || format!("invalid resource reservation {part:?}");
+            let (name, amount) = part.split_once('=').ok_or_else(invalid)?;
+            let (field, amount) = match name {
+                "cpu" => (&mut reserved.cpu_milli, milli_value(amount)),
+                "memory" => (&mut reserved.memory_bytes, value(amount)),
+                "ephemeral-storage" => (&mut reserved.storage_bytes, value(amount)),
+                _ => return Err(invalid()),
+            };
+            *field = amount.filter(|amount| *amount >= 0).ok_or_else(invalid)?;
+        }
+        Ok(reserved)
+    }
+
+    fn and(self, other: Reserved) -> Reserved {
+        Reserved {
+            cpu_milli: self.cpu_milli + other.cpu_milli,
+            memory_bytes: self.memory_bytes + other.memory_bytes,
+            storage_bytes: self.storage_bytes + other.storage_bytes,
+        }
+    }
+}
+
+/// Returns the sum of `kube_reserved` and `system_reserved`, excluding hard eviction thresholds.
+pub(crate) fn reserved(config: &KubeletConfig) -> Result<Reserved, String> {
+    Ok(Reserved::parse(&config.kube_reserved)?.and(Reserved::parse(&config.system_reserved)?))
+}
+
+/// Static machine information, read once at startup and reported in the node status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MachineInfo {
+    pub(crate) cpus: usize,
+    pub(crate) memory_bytes: i128,
+    pub(crate) storage_bytes: i128,
+    pub(crate) machine_id: String,
+    pub(crate) system_uuid: String,
+    pub(crate) boot_id: String,
+    pub(crate) kernel: String,
+    pub(crate) os_image: String,
+    /// Architecture by its Go name, such as `amd64`.
+    pub(crate) architecture: &'static str,
+    /// Runtime name and version, such as `containerd://1.6.20`.
+    pub(crate) runtime: String,
+}
+
+impl MachineInfo {
+    /// Reads the machine information. Storage capacity is that of the filesystem containing `root_dir`.
+    pub(crate) fn read(root_dir: &Path, runtime: String) -> MachineInfo {
+        let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+        let memory = read("/proc/meminfo");
+        let kilobytes = memory
+            .lines()
+            .find_map(|line| line.strip_prefix("MemTotal:"))
+            .and_then(|line| line.split_whitespace().next())
+            .and_then(|number| number.parse::<i128>().ok());
+        let storage = statvfs(root_dir)
+            .map(|fs| i128::from(fs.blocks()) * i128::from(fs.fragment_size()))
+            .unwrap_or_default();
+        let machine_id = read("/etc/machine-id");
+        let system_uuid = read("/sys/class/dmi/id/product_uuid");
+        let os = read("/etc/os-release");
+        let os_image = os
+            .lines()
+            .find_map(|line| line.strip_prefix("PRETTY_NAME="))
+            .map(|name| name.trim_matches('"').to_owned());
+        MachineInfo {
+            cpus: std::thread::available_parallelism().map_or(1, usize::from),
+            memory_bytes: kilobytes.unwrap_or(0) * 1024,
+            storage_bytes: storage,
+            system_uuid: if system_uuid.is_empty() { machine_id.clone() } else { system_uuid },
+            machine_id,
+            boot_id: read("/proc/sys/kernel/random/boot_id"),
+            kernel: read("/proc/sys/kernel/osrelease"),
+            os_image: os_image.unwrap_or_else(|| "Linux".to_owned()),
+            architecture: match std::env::consts::ARCH {
+                "x86_64" => "amd64",
+                "aarch64" => "arm64",
+                other => other,
+            },
+            runtime,
+        }
+    }
+
+    /// Returns capacity minus reservations, which is the limit enforced on all pods together.
+    pub(crate) fn unreserved(&self, reserved: Reserved) -> NodeResources {
+        let cpus = i128::try_from(self.cpus).unwrap_or(1);
+        NodeResources {
+            cpu_milli: (cpus * 1000 - reserved.cpu_milli).max(0),
+            memory_bytes: (self.memory_bytes - reserved.memory_bytes).max(0),
+            storage_bytes: (self.storage_bytes - reserved.storage_bytes).max(0),
+        }
+    }
+
+    /// Returns node allocatable: capacity minus reservations and hard eviction thresholds.
+    pub(crate) fn allocatable(&self, reserved: Reserved, thresholds: &[Threshold]) -> NodeResources {
+        let eviction_margin = |signal: Signal, capacity: i128| {
+            let hard = thresholds.iter().find(|threshold| threshold.signal == signal && threshold.is_hard());
+            hard.map_or(0, |hard| i128::from(hard.quantity(u64::try_from(capacity).unwrap_or(0))))
+        };
+        self.unreserved(reserved.and(Reserved {
+            cpu_milli: 0,
+            memory_bytes: eviction_margin(Signal::MemoryAvailable, self.memory_bytes),
+            storage_bytes: eviction_margin(Signal::NodeFsAvailable, self.storage_bytes),
+        }))
+    }
+}
+
+/// Amounts of CPU, memory and ephemeral storage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NodeResources {
+    pub(crate) cpu_milli: i128,
+    pub(crate) memory_bytes: i128,
+    pub(crate) storage_bytes: i128,
+}
+
+/// Collects the node properties used by the downward API, admission and container configuration.
+pub(crate) fn node_info(machine: &MachineInfo, allocatable: NodeResources, ip: Ipv4Addr) -> NodeInfo {
+    NodeInfo {
+        ip: ip.to_string(),
+        cpu_milli: allocatable.cpu_milli,
+        memory_bytes: allocatable.memory_bytes,
+        machine_memory_bytes: machine.memory_bytes,
+        storage_bytes: allocatable.storage_bytes,
+        has_apparmor: fs::read_to_string("/sys/module/apparmor/parameters/enabled")
+            .is_ok_and(|enabled| enabled.starts_with('Y')),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::eviction::thresholds;
+
+    #[test]
+    fn allocatable_excludes_reservations_and_hard_thresholds() {
+        let machine = MachineInfo {
+            cpus: 2,
+            memory_bytes: 1000 << 20,
+            storage_bytes: 1000,
+            ..MachineInfo::read(Path::new("/"), String::new())
+        };
+        let reserved =
+            Reserved::parse("cpu=250m,memory=100Mi, ephemeral-storage=50").expect("valid reservation");
+        let hard = thresholds::parse(crate::config::DEFAULT_EVICTION_HARD).expect("valid thresholds");
+        let all = NodeResources { cpu_milli: 1750, memory_bytes: 900 << 20, storage_bytes: 950 };
+        assert_eq!(machine.unreserved(reserved), all);
+        let free = NodeResources { memory_bytes: 800 << 20, storage_bytes: 850, ..all };
+        assert_eq!(machine.allocatable(reserved, &hard), free);
+        let facts = node_info(&machine, free, Ipv4Addr::LOCALHOST);
+        assert_eq!((facts.memory_bytes, facts.machine_memory_bytes), (800 << 20, 1000 << 20));
+        for invalid in ["cpu", "cpu=x", "cpu=-1", "gpu=1"] {
+            assert!(Reserved::parse(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Node registration and the periodic node status update, as in upstream's
+//! `pkg/kubelet/kubelet_node_status.go`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::ObjectKey;
+use client::k8s_openapi::api::core::v1::{Node, NodeStatus};
+use client::kube::api::{Patch, PatchParams, PostParams};
+use client::kube::{self, Api};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::context::{NodeContext, node_ref};
+use crate::eviction::EvictionManager;
+use crate::node::machine::{MachineInfo, NodeResources};
+use crate::node::runtime_health::RuntimeHealth;
+use crate::node::status;
+
+/// Interval at which an unchanged status is written.
+const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+/// Poll interval while the node is not ready. It is short so that readiness is reported promptly.
+const UNREADY_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay before retrying a failed write.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Registers the Node and keeps its status up to date.
+pub(crate) async fn run(
+    node: Arc<NodeContext>,
+    eviction: Arc<EvictionManager>,
+    machine: MachineInfo,
+    allocatable: NodeResources,
+) {
+    let api: Api<Node> = Api::all(node.client.clone());
+    let mut registered: Option<Node> = None;
+    let mut written: Option<(NodeStatus, Instant)> = None;
+    let mut checked_at = Instant::now();
+    let (mut runtime, mut images) = (RuntimeHealth::default(), Vec::new());
+    loop {
+        let known = match registered.take() {
+            Some(known) => known,
+            None => match register(&api, &node, &machine, allocatable).await {
+                Ok(known) => {
+                    node.events.normal(node_ref(&node.config.node_name), "Starting", "Starting kubelet.");
+                    known
+                }
+                Err(error) => {
+                    tracing::warn!(%error, node = node.config.node_name, "failed to register node; retrying");
+                    tokio::time::sleep(RETRY).await;
+                    continue;
+                }
+            },
+        };
+        let now = Timestamp::now();
+        images = node.cri.images().await.unwrap_or(images);
+        let seen = status::NodeObservation {
+            readiness: runtime.record(node.cri.ready().await, Instant::now()),
+            images: images.clone(),
+            pressures: eviction.pressures(),
+        };
+        let old =
+            written.as_ref().map(|(status, _)| status.clone()).or(known.status.clone()).unwrap_or_default();
+        let mut status = status::status(&node.config, &machine, allocatable, &seen, &old, now);
+        let published = node.nodes.get(&ObjectKey::new("", &node.config.node_name));
+        let published = published.and_then(|node| node.status.clone()).unwrap_or_default();
+        status::add_extended_resources(&mut status, &published);
+        let ready = status::is_ready(&status);
+        let mut due = written.as_ref().is_none_or(|(last, at)| {
+            at.elapsed() >= STATUS_REPORT_INTERVAL || !status::is_same(last, &status)
+        });
+        registered = Some(known);
+        if !due && checked_at.elapsed() >= node.config.node_status_interval {
+            // The Node may have been deleted, or marked unreachable by the node lifecycle controller.
+            checked_at = Instant::now();
+            due = match api.get(&node.config.node_name).await {
+                Ok(published) => !status::has_same_conditions(&published.status.unwrap_or_default(), &status),
+                Err(kube::Error::Api(response)) => response.code == 404,
+                Err(_) => false,
+            };
+        }
+        if due {
+            let patch = status::patch(&status, &published);
+            match api
+                .patch_status(&node.config.node_name, &PatchParams::default(), &Patch::Strategic(&patch))
+                .await
+            {
+                Ok(_) => {
+                    if ready && !status::is_ready(&old) {
+                        let message = format!("Node {} status is now: NodeReady", node.config.node_name);
+                        node.events.normal(node_ref(&node.config.node_name), "NodeReady", message);
+                    }
+                    written = Some((status, Instant::now()));
+                }
+                Err(kube::Error::Api(response)) if response.code == 404 => {
+                    tracing::warn!(node = node.config.node_name, "node was deleted; registering again");
+                    registered = None;
+                    written = None;
+                    continue;
+                }
+                Err(error) => {
+                    tracing::warn!(%error, node = node.config.node_name, "failed to update node status");
+                    tokio::time::sleep(RETRY).await;
+                    continue;
+                }
+            }
+        }
+        let pause = if ready { node.config.node_status_interval } else { UNREADY_INTERVAL };
+        // The timeout is the normal case; new pressure triggers an early update.
+        let _ = tokio::time::timeout(pause, eviction.pressure_changed.notified()).await;
+    }
+}
+
+/// Creates the Node, or updates the labels and annotations of an existing one.
+async fn register(
+    api: &Api<Node>,
+    node: &NodeContext,
+    machine: &MachineInfo,
+    allocatable: NodeResources,
+) -> Result<Node, kube::Error> {
+    let object = status::object(&node.config, machine, allocatable, Timestamp::now());
+    match api.create(&PostParams::default(), &object).await {
+        Err(kube::Error::Api(response)) if response.code == 409 => {
+            let meta = &object.metadata;
+            let own: Value = json!({"metadata": {"labels": meta.labels, "annotations": meta.annotations}});
+            api.patch(&node.config.node_name, &PatchParams::default(), &Patch::Merge(&own)).await
+        }
+        created => created,
+    }
+}

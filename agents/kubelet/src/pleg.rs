@@ -1,0 +1,71 @@
+//! Pod Lifecycle Event Generator (PLEG): detects changes of sandboxes and containers by relisting the runtime.
+//! The upstream counterpart is `pkg/kubelet/pleg`.
+//!
+//! The sync loop relists periodically and after each containerd event, and wakes the workers of changed pods.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::k8s_openapi::api::core::v1::Pod;
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use containerd_client::services::v1::SubscribeRequest;
+use containerd_client::services::v1::events_client::EventsClient;
+use tokio::sync::Notify;
+
+use crate::cri::{Cri, CriError};
+use crate::pod::identity::{POD_NAME, POD_NAMESPACE, POD_UID};
+
+/// Interval between relists.
+pub(crate) const RELIST: Duration = Duration::from_secs(1);
+
+/// Delay between a runtime event and the relist, which coalesces bursts of events.
+pub(crate) const HINT_DELAY: Duration = Duration::from_millis(20);
+
+/// The result of one relist.
+#[derive(Default)]
+pub(crate) struct Relist {
+    /// Minimal Pod objects reconstructed from sandbox labels, by UID.
+    pub(crate) owners: HashMap<String, Pod>,
+    /// The ID and CRI state of each sandbox and container, by pod UID.
+    pub(crate) states: HashMap<String, BTreeSet<(String, i32)>>,
+}
+
+/// Lists all sandboxes and containers, grouped by pod.
+pub(crate) async fn relist(cri: &Cri) -> Result<Relist, CriError> {
+    let mut listed = Relist::default();
+    for sandbox in cri.sandboxes(&[]).await? {
+        let label = |key: &str| sandbox.labels.get(key).cloned();
+        let Some(uid) = label(POD_UID) else { continue };
+        let metadata = ObjectMeta {
+            name: label(POD_NAME),
+            namespace: label(POD_NAMESPACE),
+            uid: Some(uid.clone()),
+            ..ObjectMeta::default()
+        };
+        listed.owners.insert(uid.clone(), Pod { metadata, ..Pod::default() });
+        listed.states.entry(uid).or_default().insert((sandbox.id, sandbox.state));
+    }
+    for container in cri.containers(&[]).await? {
+        let Some(uid) = container.labels.get(POD_UID) else { continue };
+        listed.states.entry(uid.clone()).or_default().insert((container.id, container.state));
+    }
+    Ok(listed)
+}
+
+/// Subscribes to containerd's task events and notifies `hints` of each one. Resubscribes after errors.
+pub(crate) async fn listen(cri: Cri, hints: Arc<Notify>) {
+    loop {
+        let mut events = EventsClient::new(cri.channel());
+        // Start events are omitted: a worker observes its own starts, and every event costs a full relist.
+        let filters = ["/tasks/exit", "/tasks/oom"];
+        let filters = filters.map(|topic| format!("namespace==k8s.io,topic=={topic}")).to_vec();
+        if let Ok(stream) = events.subscribe(SubscribeRequest { filters }).await {
+            let mut stream = stream.into_inner();
+            while let Ok(Some(_)) = stream.message().await {
+                hints.notify_one();
+            }
+        }
+        tokio::time::sleep(RELIST).await;
+    }
+}

@@ -1,0 +1,374 @@
+//! Builds a container's environment variables from its spec, ConfigMaps, Secrets and Services. The upstream
+//! counterparts are `makeEnvironmentVariables` and `pkg/kubelet/envvars`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client::k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secret, Service};
+
+use crate::pod::downward_api::{self, NodeInfo};
+use crate::pod::env_file;
+use crate::pod::object_cache::{config_map_entries, secret_entries};
+
+/// Prefetched inputs of an environment. A `None` entry is an object that does not exist.
+#[derive(Default)]
+pub(crate) struct EnvSources<'a> {
+    pub(crate) config_maps: BTreeMap<String, Option<std::sync::Arc<ConfigMap>>>,
+    pub(crate) secrets: BTreeMap<String, Option<std::sync::Arc<Secret>>>,
+    /// Contents of env files, by volume name and path.
+    pub(crate) files: BTreeMap<(String, String), String>,
+    pub(crate) services: &'a [std::sync::Arc<Service>],
+    pub(crate) pod_ips: &'a [String],
+    pub(crate) node: NodeInfo,
+}
+
+/// Returns the names of the ConfigMaps and the Secrets that a container's environment references.
+pub(crate) fn references(container: &Container) -> (Vec<String>, Vec<String>) {
+    let mut config_maps = Vec::new();
+    let mut secrets = Vec::new();
+    for from in container.env_from.iter().flatten() {
+        config_maps.extend(from.config_map_ref.iter().map(|reference| reference.name.clone()));
+        secrets.extend(from.secret_ref.iter().map(|reference| reference.name.clone()));
+    }
+    for source in container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()) {
+        config_maps.extend(source.config_map_key_ref.iter().map(|reference| reference.name.clone()));
+        secrets.extend(source.secret_key_ref.iter().map(|reference| reference.name.clone()));
+    }
+    (config_maps, secrets)
+}
+
+/// Builds the ordered environment. An error becomes the container's waiting message and matches upstream's.
+pub(crate) fn environment(
+    pod: &Pod,
+    container: &Container,
+    given: &EnvSources,
+) -> Result<Vec<(String, String)>, String> {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let mut result: BTreeMap<String, String> = BTreeMap::new();
+    for from in container.env_from.iter().flatten() {
+        let prefix = from.prefix.as_deref().unwrap_or_default();
+        let entries = if let Some(reference) = &from.config_map_ref {
+            match given.config_maps.get(&reference.name).and_then(Option::as_ref) {
+                Some(map) => config_map_entries(map),
+                None if reference.optional == Some(true) => continue,
+                None => return Err(format!("configmap {:?} not found", reference.name)),
+            }
+        } else if let Some(reference) = &from.secret_ref {
+            match given.secrets.get(&reference.name).and_then(Option::as_ref) {
+                Some(secret) => secret_entries(secret),
+                None if reference.optional == Some(true) => continue,
+                None => return Err(format!("secret {:?} not found", reference.name)),
+            }
+        } else {
+            continue;
+        };
+        for (key, value) in entries {
+            let name = format!("{prefix}{key}");
+            if is_variable_name(&name) {
+                result.insert(name, String::from_utf8_lossy(&value).into_owned());
+            }
+        }
+    }
+
+    let services = service_variables(pod, given.services);
+    // Each variable may reference earlier variables and Service variables.
+    let mut order: Vec<String> = Vec::new();
+    for variable in container.env.iter().flatten() {
+        let resolved = match &variable.value_from {
+            Some(_) => resolve(pod, container, namespace, variable, given)?,
+            None => {
+                let known = |name: &str| result.get(name).or_else(|| services.get(name)).cloned();
+                Some(expand(variable.value.as_deref().unwrap_or_default(), known))
+            }
+        };
+        if let Some(value) = resolved {
+            order.retain(|name| *name != variable.name);
+            order.push(variable.name.clone());
+            result.insert(variable.name.clone(), value);
+        }
+    }
+    for (name, value) in services {
+        result.entry(name).or_insert(value);
+    }
+    let mut list: Vec<(String, String)> = Vec::new();
+    for name in order {
+        if let Some(value) = result.remove(&name) {
+            list.push((name, value));
+        }
+    }
+    list.extend(result);
+    Ok(list)
+}
+
+fn resolve(
+    pod: &Pod,
+    container: &Container,
+    namespace: &str,
+    variable: &EnvVar,
+    given: &EnvSources,
+) -> Result<Option<String>, String> {
+    let Some(source) = &variable.value_from else { return Ok(None) };
+    if let Some(reference) = &source.field_ref {
+        return downward_api::field(pod, given.pod_ips, &given.node, &reference.field_path).map(Some);
+    }
+    if let Some(selector) = &source.resource_field_ref {
+        let named = selector.container_name.as_deref().filter(|name| !name.is_empty());
+        let all = pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+        let of = match named {
+            Some(name) => all
+                .into_iter()
+                .find(|container| container.name == name)
+                .ok_or_else(|| format!("container {name} not found"))?,
+            None => container,
+        };
+        return downward_api::resource(of, &given.node, selector).map(Some);
+    }
+    if let Some(reference) = &source.config_map_key_ref {
+        let optional = reference.optional == Some(true);
+        return match given.config_maps.get(&reference.name).and_then(Option::as_ref) {
+            Some(map) => {
+                let value = map.data.as_ref().and_then(|data| data.get(&reference.key)).cloned();
+                found(value, optional, || {
+                    format!("couldn't find key {} in ConfigMap {namespace}/{}", reference.key, reference.name)
+                })
+            }
+            None => found(None, optional, || format!("configmap {:?} not found", reference.name)),
+        };
+    }
+    if let Some(reference) = &source.secret_key_ref {
+        let optional = reference.optional == Some(true);
+        return match given.secrets.get(&reference.name).and_then(Option::as_ref) {
+            Some(secret) => {
+                let value = secret.data.as_ref().and_then(|data| data.get(&reference.key));
+                let value = value.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned());
+                found(value, optional, || {
+                    format!("couldn't find key {} in Secret {namespace}/{}", reference.key, reference.name)
+                })
+            }
+            None => found(None, optional, || format!("secret {:?} not found", reference.name)),
+        };
+    }
+    if let Some(reference) = &source.file_key_ref {
+        let file = (reference.volume_name.clone(), reference.path.clone());
+        let text = given.files.get(&file).map(String::as_str).unwrap_or_default();
+        let value = env_file::value(text, &reference.key)?;
+        return found(value, reference.optional == Some(true), || {
+            format!("environment variable key {:?} not found in file {:?}", reference.key, reference.path)
+        });
+    }
+    Ok(None)
+}
+
+fn found(
+    value: Option<String>,
+    optional: bool,
+    missing: impl FnOnce() -> String,
+) -> Result<Option<String>, String> {
+    match value {
+        Some(value) => Ok(Some(value)),
+        None if optional => Ok(None),
+        None => Err(missing()),
+    }
+}
+
+/// Expands `$(NAME)` references. Unknown names are left unchanged, and `$$` escapes a dollar sign.
+pub(crate) fn expand(text: &str, mut known: impl FnMut(&str) -> Option<String>) -> String {
+    let mut result = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(at) = rest.find('$') {
+        result.push_str(&rest[..at]);
+        rest = &rest[at + 1..];
+        if let Some(after) = rest.strip_prefix('$') {
+            result.push('$');
+            rest = after;
+        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
+            match known(name) {
+                Some(value) => result.push_str(&value),
+                None => result.push_str(&format!("$({name})")),
+            }
+            rest = after;
+        } else {
+            result.push('$');
+        }
+    }
+    result.push_str(rest);
+    result
+}
+
+/// Expands a mount's `subPathExpr`. A missing or empty variable is an error, because the path could otherwise
+/// resolve to the whole volume, which may be shared.
+pub(crate) fn expand_path(text: &str, environment: &[(String, String)]) -> Result<String, String> {
+    let mut missing = BTreeSet::new();
+    let path = expand(text, |name| {
+        let value = environment.iter().find(|(key, value)| key == name && !value.is_empty());
+        if value.is_none() {
+            missing.insert(name.to_owned());
+        }
+        value.map(|(_, value)| value.clone())
+    });
+    if missing.is_empty() {
+        return Ok(path);
+    }
+    let missing: Vec<String> = missing.into_iter().collect();
+    Err(format!("missing value for {}", missing.join(", ")))
+}
+
+/// Returns whether a name is valid. As upstream, any printable ASCII character except `=` is allowed.
+fn is_variable_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| (b' '..=b'~').contains(&byte) && byte != b'=')
+}
+
+/// Returns the Service variables: always those of the API server, and those of the pod's namespace unless
+/// `enableServiceLinks` is false.
+fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> BTreeMap<String, String> {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
+    let mut variables = BTreeMap::new();
+    for service in services {
+        let name = service.metadata.name.as_deref().unwrap_or_default();
+        let of_namespace = service.metadata.namespace.as_deref().unwrap_or_default();
+        let is_master = of_namespace == "default" && name == "kubernetes";
+        if !(is_master || (links && of_namespace == namespace)) {
+            continue;
+        }
+        // A Service named `kubernetes` in the pod's own namespace takes precedence, as upstream.
+        let overwrite =
+            !is_master || namespace == "default" || !variables.contains_key("KUBERNETES_SERVICE_HOST");
+        for (name, value) in variables_of(service, name) {
+            if overwrite {
+                variables.insert(name, value);
+            }
+        }
+    }
+    variables
+}
+
+fn variables_of(service: &Service, name: &str) -> Vec<(String, String)> {
+    let Some(spec) = &service.spec else { return Vec::new() };
+    let Some(ip) = spec.cluster_ip.as_deref().filter(|ip| !ip.is_empty() && *ip != "None") else {
+        return Vec::new();
+    };
+    let prefix = variable_name(name);
+    let mut variables = vec![(format!("{prefix}_SERVICE_HOST"), ip.to_owned())];
+    for (index, port) in spec.ports.iter().flatten().enumerate() {
+        let protocol = port.protocol.as_deref().unwrap_or("TCP");
+        let number = port.port;
+        let lower = protocol.to_lowercase();
+        if index == 0 {
+            variables.push((format!("{prefix}_SERVICE_PORT"), number.to_string()));
+            variables.push((format!("{prefix}_PORT"), format!("{lower}://{ip}:{number}")));
+        }
+        if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
+            variables
+                .push((format!("{prefix}_SERVICE_PORT_{}", variable_name(port_name)), number.to_string()));
+        }
+        let link = format!("{prefix}_PORT_{number}_{}", protocol.to_uppercase());
+        variables.push((link.clone(), format!("{lower}://{ip}:{number}")));
+        variables.push((format!("{link}_PROTO"), lower));
+        variables.push((format!("{link}_PORT"), number.to_string()));
+        variables.push((format!("{link}_ADDR"), ip.to_owned()));
+    }
+    variables
+}
+
+fn variable_name(name: &str) -> String {
+    name.to_uppercase().replace('-', "_")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn check(pod: Value, services: Value, expected: &[(&str, &str)]) {
+        let pod: Pod = serde_json::from_value(pod).expect("valid pod");
+        let services: Vec<Service> = serde_json::from_value(services).expect("valid Services");
+        let services: Vec<_> = services.into_iter().map(std::sync::Arc::new).collect();
+        let map = json!({ "metadata": { "name": "m" }, "data": { "k": "v", "other": "w" } });
+        let map: ConfigMap = serde_json::from_value(map).expect("valid ConfigMap");
+        let given = EnvSources {
+            config_maps: BTreeMap::from([("m".to_owned(), Some(std::sync::Arc::new(map)))]),
+            services: &services,
+            pod_ips: &["10.1.2.3".to_owned()],
+            node: NodeInfo { memory_bytes: 1 << 30, cpu_milli: 2000, ..NodeInfo::default() },
+            ..EnvSources::default()
+        };
+        let container = &pod.spec.as_ref().expect("valid pod spec").containers[0];
+        let environment: BTreeMap<String, String> =
+            environment(&pod, container, &given).expect("environment resolves").into_iter().collect();
+        for (name, value) in expected {
+            assert_eq!(environment.get(*name).map(String::as_str), Some(*value), "{name}");
+        }
+    }
+
+    #[test]
+    fn variables_resolve_from_all_sources_and_expand_in_order() {
+        let env = json!([
+            { "name": "A", "value": "1" },
+            { "name": "B", "value": "$(A)-$$(A)-$(NONE)-$(DB_SERVICE_HOST)-$" },
+            { "name": "C", "valueFrom": { "configMapKeyRef": { "name": "m", "key": "k" } } },
+            { "name": "D", "valueFrom": { "fieldRef": { "fieldPath": "metadata.labels['app']" } } },
+            { "name": "E", "valueFrom": { "resourceFieldRef": { "resource": "limits.cpu" } } },
+            { "name": "F", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } },
+            { "name": "G", "valueFrom": { "resourceFieldRef": { "resource": "limits.memory", "divisor": "1Mi" } } },
+        ]);
+        let container = json!({
+            "name": "c", "env": env,
+            "envFrom": [{ "prefix": "P_", "configMapRef": { "name": "m" } }],
+            "resources": { "limits": { "cpu": "1500m" } },
+        });
+        let pod = json!({
+            "metadata": { "name": "p", "namespace": "ns", "labels": { "app": "web" } },
+            "spec": { "containers": [container] },
+        });
+        let services = json!([
+            { "metadata": { "name": "db", "namespace": "ns" },
+              "spec": { "clusterIP": "10.96.0.7", "ports": [{ "port": 5432, "name": "sql" }] } },
+            { "metadata": { "name": "kubernetes", "namespace": "default" },
+              "spec": { "clusterIP": "10.96.0.1", "ports": [{ "port": 443 }] } },
+            { "metadata": { "name": "far", "namespace": "other" }, "spec": { "clusterIP": "10.96.0.8" } },
+        ]);
+        let expected = [
+            ("B", "1-$(A)-$(NONE)-10.96.0.7-$"),
+            ("C", "v"),
+            ("D", "web"),
+            ("E", "2"),
+            ("F", "10.1.2.3"),
+            ("G", "1024"),
+            ("P_other", "w"),
+            ("KUBERNETES_SERVICE_HOST", "10.96.0.1"),
+            ("KUBERNETES_SERVICE_PORT", "443"),
+            ("DB_PORT_5432_TCP", "tcp://10.96.0.7:5432"),
+            ("DB_SERVICE_PORT_SQL", "5432"),
+        ];
+        check(pod, services, &expected);
+    }
+
+    #[test]
+    fn sub_path_expression_requires_all_variables() {
+        let environment =
+            [("A", "a"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let expand = |text: &str| expand_path(text, &environment);
+        assert_eq!(expand("logs/$(A)/$$(B)"), Ok("logs/a/$(B)".to_owned()));
+        assert_eq!(expand("$(EMPTY)"), Err("missing value for EMPTY".to_owned()));
+        assert_eq!(expand("$(C)/$(A)/$(B)"), Err("missing value for B, C".to_owned()));
+    }
+
+    #[test]
+    fn error_names_the_missing_secret() {
+        let container = json!({
+            "name": "c",
+            "env": [{ "name": "A", "valueFrom": { "secretKeyRef": { "name": "s", "key": "k" } } }],
+        });
+        let pod =
+            json!({ "metadata": { "name": "p", "namespace": "ns" }, "spec": { "containers": [container] } });
+        let pod: Pod = serde_json::from_value(pod).expect("valid pod");
+        let container = &pod.spec.as_ref().expect("valid pod spec").containers[0];
+        assert_eq!(
+            environment(&pod, container, &EnvSources::default()),
+            Err("secret \"s\" not found".to_owned())
+        );
+    }
+}

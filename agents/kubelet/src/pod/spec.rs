@@ -1,0 +1,33 @@
+//! Accessors for a pod's containers and phase.
+
+use std::borrow::Cow;
+
+use client::k8s_openapi::api::core::v1::{Container as Spec, Pod, PodSpec};
+
+use crate::pod::ephemeral;
+
+/// Iterates over a pod's init containers, then its regular containers.
+pub(crate) fn all_containers(spec: &PodSpec) -> impl Iterator<Item = &Spec> {
+    spec.init_containers.iter().flatten().chain(&spec.containers)
+}
+
+/// Finds an init, regular or ephemeral container by name.
+pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Spec>> {
+    let spec: &PodSpec = pod.spec.as_ref()?;
+    let default = all_containers(spec).find(|container| container.name == name).map(Cow::Borrowed);
+    default.or_else(|| {
+        let found = ephemeral::of(spec).iter().find(|container| container.name == name)?;
+        Some(Cow::Owned(ephemeral::as_container(found)))
+    })
+}
+
+/// Returns whether an init container is a sidecar (KEP-753).
+pub(crate) fn is_sidecar(spec: &Spec) -> bool {
+    spec.restart_policy.as_deref() == Some("Always")
+}
+
+/// Returns whether the pod's phase is `Succeeded` or `Failed`.
+pub(crate) fn is_terminal(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}

@@ -1,0 +1,894 @@
+//! The pod worker: one task per pod that observes the runtime, plans, reports the status and executes the
+//! plan, until the pod has been removed. The upstream counterparts are `pkg/kubelet/pod_workers.go` and
+//! `SyncPod`.
+//!
+//! The worker only sequences work and keeps the pod's [`SyncState`]. Decisions are made in [`plan`], and
+//! [`RuntimeManager`] carries them out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::k8s_openapi::api::core::v1::{Container as Spec, Pod, PodSpec, PodStatus, Probe};
+use client::kube::api::{DeleteParams, Preconditions};
+use client::kube::{self, Api};
+use futures::future::join_all;
+use jiff::Timestamp;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::Instant;
+
+use crate::admission::fit::{AdmittedPods, DEFERRED, FitAdmission, has_started};
+use crate::admission::{Rejection, security};
+use crate::backoff::{Backoff, after};
+use crate::context::NodeContext;
+use crate::eviction::EvictionManager;
+use crate::eviction::policy::Victim;
+use crate::plan::sync_state::{Failure, PullFailure, SyncState};
+use crate::plan::{self, Op, Plan, Termination};
+use crate::pod::identity::{PodIdentity, container_ref, is_static};
+use crate::pod::spec::{find_container, is_sidecar, is_terminal};
+use crate::pod::start_failure::{StartFailure, Waiting};
+use crate::prober::handler::Action;
+use crate::prober::manager::{ProbeKind, ProbeManager, ProbeResult, Target};
+use crate::resize::{self, PENDING, Resize, ResourceState, from_status, same_resources, with_resources_of};
+use crate::runtime::log_rotation;
+use crate::runtime::manager::RuntimeManager;
+use crate::runtime::observed::{Container, Observed, observe};
+use crate::status::generate::{StatusInputs, status, waiting_reasons};
+use crate::status::manager::{StatusManager, SyncResult};
+use crate::status::termination_message::termination_message;
+
+/// Interval between refreshes of volume contents.
+const VOLUMES_REFRESH: Duration = Duration::from_secs(6);
+/// Retry delay for a blocked start. It is short because the missing object may appear at any time.
+const BLOCKED_RETRY: Duration = Duration::from_secs(5);
+/// Time for which a start error is reported before the restart backoff replaces it.
+const FAILED_RETRY: Duration = Duration::from_secs(1);
+/// Retry delay for a deferred or failed resize.
+const RESIZE_RETRY: Duration = Duration::from_secs(10);
+/// Grace period for hard evictions, as upstream.
+const EVICTION_GRACE: Duration = Duration::from_secs(1);
+/// Time for which a new pod's first status update is deferred while it waits for a sandbox. In a burst most
+/// pods are queued, and the API server is busy creating the others.
+const SANDBOX_STATUS_DELAY: Duration = Duration::from_secs(30);
+/// Time for which the status update for a new sandbox is deferred, to merge it with that of the first
+/// containers. It matches upstream's relist period.
+const CONTAINERS_STATUS_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time between syncs.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The desired state of a pod, as sent to its worker.
+#[derive(Clone, Debug)]
+pub(crate) struct DesiredPod {
+    pub(crate) pod: Arc<Pod>,
+    /// The mirror pod, if this is a static pod.
+    pub(crate) mirror: Option<Arc<Pod>>,
+    /// Whether the pod no longer exists in the API or in the manifests, so that its containers are orphans.
+    pub(crate) gone: bool,
+}
+
+/// The components that all pod workers share.
+pub(crate) struct WorkerContext {
+    pub(crate) node: Arc<NodeContext>,
+    pub(crate) runtime: RuntimeManager,
+    pub(crate) admission: FitAdmission,
+    pub(crate) admitted: Arc<AdmittedPods>,
+    pub(crate) eviction: Arc<EvictionManager>,
+}
+
+/// The state of one pod's worker task.
+pub(crate) struct Worker {
+    node: Arc<NodeContext>,
+    shared: Arc<WorkerContext>,
+    desired: watch::Receiver<DesiredPod>,
+    /// Notified when the pod's runtime state changes or the pod is evicted.
+    changed: Arc<Notify>,
+    sync_state: SyncState,
+    probes: ProbeManager,
+    probe_results: mpsc::Receiver<ProbeResult>,
+    terminating_since: Option<Timestamp>,
+    status_manager: StatusManager,
+    /// Reported waiting reasons, by container name.
+    waiting: BTreeMap<String, Waiting>,
+    /// Backoff for failed steps that have no backoff of their own.
+    error_backoff: Backoff,
+    volumes_at: Instant,
+    adopted: bool,
+    /// Whether the volumes of a terminal pod have been released.
+    released: bool,
+}
+
+/// The outcome of executing plan steps.
+enum StepResult {
+    /// Sync again immediately.
+    Progress,
+    /// Sync again after a backoff.
+    Failed,
+    /// The pod has been removed completely.
+    Finished,
+}
+
+// The sync loop of one pod.
+impl Worker {
+    pub(crate) fn new(
+        shared: Arc<WorkerContext>,
+        desired: watch::Receiver<DesiredPod>,
+        changed: Arc<Notify>,
+    ) -> Worker {
+        let node = shared.node.clone();
+        let (probes, probe_results) = ProbeManager::new(node.cri.clone());
+        Worker {
+            node,
+            shared,
+            desired,
+            changed,
+            sync_state: SyncState::default(),
+            probes,
+            probe_results,
+            terminating_since: None,
+            status_manager: StatusManager::default(),
+            waiting: BTreeMap::new(),
+            error_backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(20)),
+            volumes_at: Instant::now(),
+            adopted: false,
+            released: false,
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let mut last_waiting = Plan::default().waiting;
+        loop {
+            let now = Timestamp::now();
+            let mut desired = self.desired.borrow_and_update().clone();
+            let observed = match observe(&self.node.cri, uid(&desired.pod)).await {
+                Ok(observed) => observed,
+                Err(error) => {
+                    tracing::warn!(%error, pod = %name(&desired.pod), "failed to get pod state through CRI");
+                    self.wait(Some(after(now, Duration::from_secs(1)))).await;
+                    continue;
+                }
+            };
+            self.adopt(&desired, &observed).await;
+            self.allocate(&mut desired);
+            self.check_deadline(&desired.pod, now);
+            self.check_eviction(&desired.pod);
+            self.update_container_state(&observed);
+            self.sync_probes(&desired.pod, &observed, now);
+            let termination = self.termination(&desired, now);
+            let plan = plan::plan(&desired.pod, termination.as_ref(), &observed, &self.sync_state, now);
+            self.record_backoff_events(&desired.pod, &last_waiting, &plan);
+            last_waiting.clone_from(&plan.waiting);
+            self.waiting = waiting_reasons(&self.waiting, &plan);
+            let status_delay = if termination.is_none() { status_delay(&observed, &plan.ops) } else { None };
+            let mut reported = match status_delay {
+                Some(_) => SyncResult::Synced,
+                None => self.report(&desired, &observed, now).await,
+            };
+            if termination.is_none() && !plan.is_over && self.volumes_at.elapsed() >= VOLUMES_REFRESH {
+                let ips = self.shared.runtime.pod_ips(&desired.pod, &observed);
+                self.shared.runtime.refresh_volumes(&desired.pod, &ips, now).await;
+                self.volumes_at = Instant::now();
+            }
+            let mut resync_at = plan.resync_at;
+            // Report the final status before removing the pod: controllers such as the Job controller depend
+            // on it.
+            let is_last = matches!(plan.ops.last(), Some(Op::Finish));
+            if is_last && reported == SyncResult::Retry {
+                self.wait(Some(after(now, Duration::from_secs(1)))).await;
+                continue;
+            }
+            if !plan.ops.is_empty() {
+                let executed = match status_delay {
+                    Some(delay) => {
+                        self.execute_with_deferred_status(&desired, &observed, &plan.ops, now, delay).await
+                    }
+                    None => self.execute(&desired, &observed, &plan.ops, termination.is_some()).await,
+                };
+                match executed {
+                    StepResult::Finished => return,
+                    StepResult::Progress => continue,
+                    StepResult::Failed => {
+                        if status_delay.is_some() {
+                            reported = self.report(&desired, &observed, now).await;
+                        }
+                        let now = Timestamp::now();
+                        self.error_backoff.next("", now);
+                        let (_, until) = self.error_backoff.waiting("", now, now).unwrap_or_default();
+                        resync_at = Some(until);
+                    }
+                }
+            } else {
+                self.error_backoff.reset("");
+            }
+            if self.sync_state.resize_rejection.as_ref().is_some_and(|rejection| rejection.reason == DEFERRED)
+            {
+                resync_at = earlier(resync_at, after(now, RESIZE_RETRY));
+            }
+            if reported != SyncResult::Synced {
+                resync_at = earlier(resync_at, after(now, Duration::from_secs(1)));
+            }
+            if plan.is_over && !self.released {
+                // Otherwise an evicted pod's data would keep occupying the disk.
+                self.released = self.shared.runtime.release_volumes(&desired.pod).is_ok();
+            }
+            let has_volumes = desired.pod.spec.as_ref().is_some_and(|spec| spec.volumes.is_some());
+            if has_volumes && termination.is_none() && !plan.is_over {
+                resync_at = earlier(resync_at, after(now, VOLUMES_REFRESH));
+            }
+            self.wait(resync_at).await;
+        }
+    }
+
+    /// Waits for a pod update, a runtime change, a probe result or the deadline.
+    async fn wait(&mut self, until: Option<Timestamp>) {
+        let limit = until.map_or(RESYNC_INTERVAL, |until| {
+            let left = until.duration_since(Timestamp::now());
+            Duration::try_from(left).unwrap_or_default().min(RESYNC_INTERVAL)
+        });
+        tokio::select! {
+            // The sync loop owns the sender; if it is gone, this task is about to be aborted.
+            _ = self.desired.changed() => {}
+            () = self.changed.notified() => {}
+            Some(result) = self.probe_results.recv() => self.on_probe_result(result),
+            () = tokio::time::sleep(limit) => {}
+        }
+        while let Ok(result) = self.probe_results.try_recv() {
+            self.on_probe_result(result);
+        }
+    }
+
+    /// On the first sync, admits a new pod or restores the state of a running one from its status, so that a
+    /// kubelet restart does not make pods unready.
+    async fn adopt(&mut self, desired: &DesiredPod, observed: &Observed) {
+        let pod = &desired.pod;
+        if std::mem::replace(&mut self.adopted, true) {
+            return;
+        }
+        if !desired.gone && !is_terminal(pod) {
+            if !observed.is_empty() || has_started(pod) {
+                self.shared.admitted.insert(pod);
+            } else if pod.metadata.deletion_timestamp.is_none() {
+                self.admit(pod).await;
+            }
+        }
+        self.adopt_resize(pod);
+        let Some(reported) = &pod.status else { return };
+        for status in reported.container_statuses.iter().chain(&reported.init_container_statuses).flatten() {
+            let Some(id) = status.container_id.as_deref().and_then(|id| id.strip_prefix("containerd://"))
+            else {
+                continue;
+            };
+            if observed.by_id(id).is_some_and(Container::is_running) {
+                if status.started == Some(true) {
+                    self.sync_state.started.insert(id.to_owned());
+                }
+                if status.ready {
+                    self.sync_state.ready.insert(id.to_owned());
+                }
+            }
+        }
+    }
+
+    /// Runs admission for a new pod, and either reserves its resources or fails it.
+    async fn admit(&mut self, pod: &Arc<Pod>) {
+        let evicted = |message| Rejection { reason: "Evicted".to_owned(), message };
+        let mut rejected = self.shared.eviction.admission_rejection(pod).map(evicted);
+        if rejected.is_none() {
+            rejected = security::rejection(pod, self.node.info.has_apparmor);
+        }
+        if rejected.is_none() {
+            rejected = self.shared.admission.admit_pod(pod).await;
+        }
+        if let Some(Rejection { reason, message }) = rejected {
+            self.fail(&reason, format!("Pod was rejected: {message}"), None, false);
+            self.node.events.warning(PodIdentity::of(pod).reference(None), reason, message);
+        }
+    }
+
+    fn check_deadline(&mut self, pod: &Pod, now: Timestamp) {
+        if self.sync_state.failed.is_none()
+            && !is_terminal(pod)
+            && plan::deadline(pod).is_some_and(|deadline| deadline <= now)
+        {
+            let message = "Pod was active on the node longer than the specified deadline";
+            self.node.events.normal(PodIdentity::of(pod).reference(None), "DeadlineExceeded", message);
+            self.fail("DeadlineExceeded", message.to_owned(), None, false);
+        }
+    }
+
+    /// Fails the pod if the eviction manager has selected it.
+    fn check_eviction(&mut self, pod: &Pod) {
+        if self.sync_state.failed.is_some() || is_terminal(pod) {
+            return;
+        }
+        if let Some(Victim { message, is_soft, .. }) = self.shared.eviction.victim(uid(pod)) {
+            self.node.events.warning(PodIdentity::of(pod).reference(None), "Evicted", message.clone());
+            let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+            let own = Duration::from_secs(own.and_then(|own| u64::try_from(own).ok()).unwrap_or(30));
+            let allowed = self.node.config.eviction_pod_grace_max.min(own);
+            let grace = if is_soft { allowed.max(EVICTION_GRACE) } else { EVICTION_GRACE };
+            self.fail("Evicted", message, Some(grace), true);
+        }
+    }
+
+    fn fail(&mut self, reason: &str, message: String, grace: Option<Duration>, is_disruption: bool) {
+        self.sync_state.failed = Some(Failure { reason: reason.to_owned(), message, grace, is_disruption });
+    }
+
+    /// Drops the state of removed containers and reads the termination message of each newly exited one.
+    fn update_container_state(&mut self, observed: &Observed) {
+        let here = |id: &String| observed.by_id(id).is_some();
+        self.sync_state.termination_messages.retain(|id, _| here(id));
+        self.sync_state.started.retain(here);
+        self.sync_state.ready.retain(here);
+        self.sync_state.to_kill.retain(|id, _| here(id));
+        self.sync_state.failed_hooks.retain(|id, _| here(id));
+        for container in &observed.containers {
+            let Some(exit) = container.exit() else { continue };
+            self.sync_state.ready.remove(&container.id);
+            if !self.sync_state.termination_messages.contains_key(&container.id) {
+                let message =
+                    termination_message(container, exit.code).unwrap_or_else(|| exit.message.clone());
+                self.sync_state.termination_messages.insert(container.id.clone(), message);
+            }
+        }
+    }
+
+    /// Records events for containers that have just entered backoff.
+    fn record_backoff_events(&self, pod: &Pod, before: &BTreeMap<String, Waiting>, plan: &Plan) {
+        let identity = PodIdentity::of(pod);
+        for (name, waiting) in &plan.waiting {
+            if before.get(name).is_some_and(|before| before.reason == waiting.reason) {
+                continue;
+            }
+            let about = container_ref(pod, name);
+            match waiting.reason.as_str() {
+                "CrashLoopBackOff" => {
+                    let message =
+                        format!("Back-off restarting failed container {name} in pod {}", identity.log_name());
+                    self.node.events.warning(about, "BackOff", message);
+                }
+                "ImagePullBackOff" => {
+                    let image = find_container(pod, name)
+                        .and_then(|spec| spec.into_owned().image)
+                        .unwrap_or_default();
+                    self.node.events.normal(
+                        about.clone(),
+                        "BackOff",
+                        format!("Back-off pulling image {image:?}"),
+                    );
+                    self.node.events.warning(about, "Failed", "Error: ImagePullBackOff");
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Executes a pod's first steps and reports the preceding status only if they take longer than `delay`.
+    /// This saves two API writes per started pod.
+    async fn execute_with_deferred_status(
+        &mut self,
+        desired: &DesiredPod,
+        observed: &Observed,
+        ops: &[Op],
+        now: Timestamp,
+        delay: Duration,
+    ) -> StepResult {
+        let current_status = self.current_status(desired, observed, now);
+        let shared = self.shared.clone();
+        let overdue = async {
+            tokio::time::sleep(delay).await;
+            shared.runtime.limiter.pace_pending_status().await;
+        };
+        // The steps do not report, so the status manager can be moved out while they borrow `self`.
+        let mut status_manager = std::mem::take(&mut self.status_manager);
+        let executed = {
+            let mut steps = Box::pin(self.execute(desired, observed, ops, false));
+            tokio::select! {
+                executed = &mut steps => executed,
+                () = overdue => {
+                    let reporting = async {
+                        if let Some((published, status)) = current_status {
+                            status_manager.report(&shared.node.client, published, status).await;
+                        }
+                    };
+                    tokio::join!(steps, reporting).0
+                }
+            }
+        };
+        self.status_manager = status_manager;
+        executed
+    }
+
+    async fn report(&mut self, desired: &DesiredPod, observed: &Observed, now: Timestamp) -> SyncResult {
+        match self.current_status(desired, observed, now) {
+            Some((published, status)) => {
+                self.status_manager.report(&self.node.client, published, status).await
+            }
+            None => SyncResult::Synced,
+        }
+    }
+
+    /// Returns the current status and the API object to write it to, or `None` if there is nothing to report.
+    fn current_status<'w>(
+        &self,
+        desired: &'w DesiredPod,
+        observed: &Observed,
+        now: Timestamp,
+    ) -> Option<(&'w Pod, PodStatus)> {
+        if desired.gone {
+            return None;
+        }
+        // A static pod runs even if it has no mirror pod yet.
+        let published =
+            if is_static(&desired.pod) { desired.mirror.as_deref()? } else { desired.pod.as_ref() };
+        let reported = self.status_manager.last_reported(published);
+        let termination = self.terminating_since.is_some();
+        let is_over = matches!(reported.phase.as_deref(), Some("Succeeded" | "Failed"));
+        // The final status has already been reported, and the runtime has nothing to add.
+        if termination && is_over && observed.is_empty() {
+            return None;
+        }
+        let status = status(&StatusInputs {
+            pod: &desired.pod,
+            reported: &reported,
+            observed,
+            sync_state: &self.sync_state,
+            waiting: &self.waiting,
+            node_ip: self.node.config.node_ip,
+            terminating: termination,
+            now,
+        });
+        // Release the resources first, since the scheduler may reuse them as soon as it sees this status.
+        if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            self.shared.admitted.remove(uid(&desired.pod));
+        }
+        Some((published, status))
+    }
+
+    async fn execute(
+        &mut self,
+        desired: &DesiredPod,
+        observed: &Observed,
+        ops: &[Op],
+        termination: bool,
+    ) -> StepResult {
+        let mut rest = ops;
+        while let Some(first) = rest.first() {
+            if matches!(first, Op::StopContainer { .. }) {
+                let count = rest.iter().take_while(|op| matches!(op, Op::StopContainer { .. })).count();
+                let (stops, others) = rest.split_at(count);
+                if !self.stop(desired, observed, stops).await {
+                    return StepResult::Failed;
+                }
+                rest = others;
+                continue;
+            }
+            rest = &rest[1..];
+            // Cancel a slow step if the pod is deleted. The next sync observes its partial effects.
+            let mut watch = self.desired.clone();
+            let result = tokio::select! {
+                // Check for deletion before starting another step.
+                biased;
+                () = deletion_requested(&mut watch), if !termination => return StepResult::Progress,
+                result = self.step(desired, observed, first) => result,
+            };
+            match result {
+                StepResult::Progress => {}
+                other => return other,
+            }
+        }
+        StepResult::Progress
+    }
+
+    async fn step(&mut self, desired: &DesiredPod, observed: &Observed, op: &Op) -> StepResult {
+        let now = Timestamp::now();
+        let pod = &desired.pod;
+        match op {
+            Op::CreateSandbox { attempt } => {
+                match self.shared.runtime.create_sandbox(pod, *attempt, now).await {
+                    Ok(()) => StepResult::Progress,
+                    Err(()) => StepResult::Failed,
+                }
+            }
+            Op::StartContainer { name, attempt, sandbox, .. } => {
+                self.start(desired, observed, name, *attempt, sandbox).await;
+                StepResult::Progress
+            }
+            Op::StopContainer { .. } => StepResult::Progress,
+            Op::Resize { containers } => {
+                self.resize(pod, containers).await;
+                StepResult::Progress
+            }
+            Op::RemoveContainer { id } => {
+                if let Some(container) = observed.by_id(id) {
+                    log_rotation::remove_files(container);
+                }
+                self.step_result(self.node.cri.remove_container(id).await)
+            }
+            Op::StopSandbox { id } => {
+                let stopped = self.shared.runtime.limiter.occupy_during(self.node.cri.stop_sandbox(id)).await;
+                self.sync_state.stopped_sandboxes.extend(stopped.is_ok().then(|| id.clone()));
+                self.step_result(stopped)
+            }
+            Op::RemoveSandbox { id } => {
+                self.sync_state.stopped_sandboxes.remove(id);
+                self.step_result(self.node.cri.remove_sandbox(id).await)
+            }
+            Op::Finish => self.finish(desired).await,
+        }
+    }
+
+    fn step_result(&self, result: Result<(), crate::cri::CriError>) -> StepResult {
+        match result {
+            Ok(()) => StepResult::Progress,
+            Err(error) => {
+                tracing::warn!(%error, "pod sync step failed");
+                StepResult::Failed
+            }
+        }
+    }
+
+    async fn start(
+        &mut self,
+        desired: &DesiredPod,
+        observed: &Observed,
+        name: &str,
+        attempt: u32,
+        sandbox: &str,
+    ) {
+        let pod = &desired.pod;
+        let image = find_container(pod, name).and_then(|spec| spec.into_owned().image).unwrap_or_default();
+        let before = observed.newest(name).zip(find_container(pod, name));
+        if before.is_some_and(|(before, spec)| plan::is_outdated(before, &spec)) {
+            self.sync_state.restart_backoff.reset(name);
+        }
+        let result = self.shared.runtime.start_container(pod, observed, name, attempt, sandbox).await;
+        let now = Timestamp::now();
+        if let (Some(resize), Some(spec)) = (&mut self.sync_state.resize, find_container(pod, name)) {
+            resize.actuate(&spec);
+        }
+        self.sync_state.blocked.remove(name);
+        if !matches!(result, Err(StartFailure::Pull(_))) {
+            self.sync_state.pull_failures.remove(&image);
+            self.sync_state.pull_backoff.reset(&image);
+        }
+        match result {
+            Ok(()) => {}
+            Err(StartFailure::Pull(message)) => {
+                self.sync_state.pull_backoff.next(&image, now);
+                self.sync_state.pull_failures.insert(image, PullFailure { at: now, message });
+                return;
+            }
+            Err(StartFailure::Blocked(waiting)) => {
+                self.sync_state.blocked.insert(name.to_owned(), (waiting, after(now, BLOCKED_RETRY)));
+                return;
+            }
+            Err(StartFailure::HookFailed { id, error }) => {
+                self.sync_state.to_kill.insert(id.clone(), ("FailedPostStartHook".to_owned(), None));
+                self.sync_state.failed_hooks.insert(id, error);
+            }
+            Err(StartFailure::Ran(waiting)) => {
+                self.sync_state.blocked.insert(name.to_owned(), (waiting, after(now, FAILED_RETRY)));
+            }
+        }
+        if attempt > 0 {
+            self.sync_state.restart_backoff.next(name, now);
+        }
+    }
+}
+
+// Probes.
+impl Worker {
+    /// Starts the probes that running containers need and stops all others.
+    fn sync_probes(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
+        let running = |id: &str| observed.by_id(id).is_some_and(Container::is_running);
+        let termination = self.terminating_since.is_some();
+        // During termination, readiness probes continue but startup and liveness probes stop.
+        self.probes.retain(|id, kind| running(id) && (!termination || kind == ProbeKind::Readiness));
+        let empty = PodSpec::default();
+        let spec = pod.spec.as_ref().unwrap_or(&empty);
+        let ips = self.shared.runtime.pod_ips(pod, observed);
+        let ip = ips.first().map(String::as_str).unwrap_or_default();
+        let inits = spec.init_containers.iter().flatten().filter(|spec| is_sidecar(spec));
+        for spec in inits.chain(&spec.containers) {
+            if let Some(container) = observed.newest(&spec.name).filter(|container| container.is_running()) {
+                self.probe(spec, container, ip, now);
+            }
+        }
+    }
+
+    fn probe(&mut self, spec: &Spec, container: &Container, ip: &str, now: Timestamp) {
+        let id = &container.id;
+        let termination = self.terminating_since.is_some();
+        let mut ensure = |kind, probe: &Probe, verdict| {
+            if termination && kind != ProbeKind::Readiness {
+                return;
+            }
+            let target = Target {
+                container_id: id.clone(),
+                kind,
+                probe: probe.clone(),
+                action: Action::from_probe(probe, spec, ip),
+                started_at: container.started_at,
+                verdict,
+            };
+            self.probes.ensure(target, now);
+        };
+        if !self.sync_state.started.contains(id) {
+            match &spec.startup_probe {
+                Some(probe) => return ensure(ProbeKind::Startup, probe, None),
+                None => {
+                    self.sync_state.started.insert(id.clone());
+                }
+            }
+        }
+        match &spec.readiness_probe {
+            Some(probe) => ensure(ProbeKind::Readiness, probe, Some(self.sync_state.ready.contains(id))),
+            None => {
+                self.sync_state.ready.insert(id.clone());
+            }
+        }
+        if let Some(probe) = &spec.liveness_probe {
+            ensure(ProbeKind::Liveness, probe, Some(true));
+        }
+    }
+
+    fn on_probe_result(&mut self, result: ProbeResult) {
+        let ProbeResult { container_id: id, kind, verdict, failure } = result;
+        let pod = self.desired.borrow().pod.clone();
+        let container = self.probed_name(&pod, &id);
+        if let Some(failure) = failure {
+            let about = container_ref(&pod, &container);
+            self.node.events.warning(about, "Unhealthy", format!("{} probe {failure}", kind.name()));
+        }
+        match (kind, verdict) {
+            (ProbeKind::Startup, Some(true)) => {
+                self.sync_state.started.insert(id);
+            }
+            (ProbeKind::Readiness, Some(true)) => {
+                self.sync_state.ready.insert(id);
+            }
+            (ProbeKind::Readiness, Some(false)) => {
+                self.sync_state.ready.remove(&id);
+            }
+            (ProbeKind::Startup | ProbeKind::Liveness, Some(false)) => {
+                let what = kind.name().to_lowercase();
+                let why = format!("Container {container} failed {what} probe, will be restarted");
+                self.sync_state.to_kill.insert(id, (why, Some(kind)));
+            }
+            (ProbeKind::Liveness, Some(true)) | (_, None) => {}
+        }
+    }
+
+    /// Looks up a container's name by ID in the last reported status.
+    fn probed_name(&self, pod: &Pod, id: &str) -> String {
+        let reported = self.status_manager.last_reported(pod);
+        let statuses =
+            [&reported.container_statuses, &reported.init_container_statuses].into_iter().flatten().flatten();
+        let desired = format!("containerd://{id}");
+        statuses
+            .filter(|status| status.container_id.as_deref() == Some(&desired))
+            .map(|status| status.name.clone())
+            .next()
+            .unwrap_or_default()
+    }
+}
+
+// In-place resize.
+impl Worker {
+    /// Resumes a resize that a previous kubelet allocated but did not actuate.
+    fn adopt_resize(&mut self, pod: &Arc<Pod>) {
+        let actuated = from_status(pod, ResourceState::Actuated);
+        let allocated = self.shared.admitted.get(uid(pod));
+        if allocated.is_some_and(|allocated| !same_resources(&allocated, &actuated)) {
+            self.sync_state.resize =
+                Some(Resize { generation: pod.metadata.generation, actuated, failed: None });
+        }
+    }
+
+    /// Allocates the pod's desired resources if they fit. Otherwise rewrites `desired` to the allocated
+    /// resources.
+    fn allocate(&mut self, desired: &mut DesiredPod) {
+        self.sync_state.resize_rejection = None;
+        let pod = desired.pod.clone();
+        let Some(allocated) = self.shared.admitted.get(uid(&pod)) else { return };
+        if same_resources(&pod, &allocated) {
+            return;
+        }
+        let generation = pod.metadata.generation;
+        if !desired.gone && pod.metadata.deletion_timestamp.is_none() {
+            let about = PodIdentity::of(&pod).reference(None);
+            let Some(rejection) = self.shared.admission.resize(&pod) else {
+                self.node.events.normal(
+                    about,
+                    "ResizeStarted",
+                    resize::message("started", &pod, generation, None),
+                );
+                let actuated = self.sync_state.resize.take().map_or(allocated, |resize| resize.actuated);
+                self.sync_state.resize = Some(Resize { generation, actuated, failed: None });
+                return;
+            };
+            if !self.is_reported(&pod, &rejection) {
+                let message = resize::message(&rejection.reason, &pod, generation, Some(&rejection.message));
+                self.node.events.warning(about, format!("Resize{}", rejection.reason), message);
+            }
+            self.sync_state.resize_rejection = Some(rejection);
+        }
+        desired.pod = Arc::new(with_resources_of(&pod, &allocated));
+    }
+
+    /// Returns whether the status already reports this rejection for the pod's current generation.
+    fn is_reported(&self, pod: &Pod, rejection: &Rejection) -> bool {
+        self.status_manager.last_reported(pod).conditions.iter().flatten().any(|condition| {
+            condition.type_ == PENDING
+                && condition.reason.as_ref() == Some(&rejection.reason)
+                && condition.observed_generation == pod.metadata.generation
+        })
+    }
+
+    /// Actuates the allocated resources. A failure is reported in the pod's status and retried.
+    async fn resize(&mut self, pod: &Pod, containers: &[(String, String)]) {
+        let Some(resize) = &mut self.sync_state.resize else { return };
+        let about = PodIdentity::of(pod).reference(None);
+        let generation = resize.generation;
+        match self.shared.runtime.resize_pod(pod, resize, containers).await {
+            Ok(()) => {
+                let message = resize::message("completed", pod, generation, None);
+                self.node.events.normal(about, "ResizeCompleted", message);
+                self.sync_state.resize = None;
+            }
+            Err(error) => {
+                // Keep the first error: the message may contain current usage, which differs on every
+                // attempt.
+                let first = resize.failed.take().map(|(first, _)| first);
+                if first.is_none() {
+                    let message = resize::message("error", pod, generation, Some(&error));
+                    self.node.events.warning(about, "ResizeError", message);
+                }
+                resize.failed = Some((first.unwrap_or(error), after(Timestamp::now(), RESIZE_RETRY)));
+            }
+        }
+    }
+}
+
+// Termination.
+impl Worker {
+    fn termination(&mut self, desired: &DesiredPod, now: Timestamp) -> Option<Termination> {
+        let meta = &desired.pod.metadata;
+        if !desired.gone && meta.deletion_timestamp.is_none() {
+            return None;
+        }
+        let since = *self.terminating_since.get_or_insert(now);
+        let seconds = meta
+            .deletion_grace_period_seconds
+            .or(desired.pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds))
+            .unwrap_or(30);
+        Some(Termination { since, grace: Duration::from_secs(u64::try_from(seconds).unwrap_or(0)) })
+    }
+
+    /// Stops containers concurrently, respecting sidecar order. Returns early if the pod's grace period
+    /// changes, so that the stops are planned again. Returns false if any stop failed.
+    async fn stop(&mut self, desired: &DesiredPod, observed: &Observed, stops: &[Op]) -> bool {
+        let shared = self.shared.clone();
+        let ips = shared.runtime.pod_ips(&desired.pod, observed);
+        let ended = watch::Sender::new(BTreeSet::new());
+        let (shared, ips, ended) = (&shared, &ips, &ended);
+        let all = stops.iter().filter_map(|op| match op {
+            Op::StopContainer { id, grace, why, after } => {
+                let container = observed.by_id(id)?;
+                Some(async move {
+                    let predecessors = async {
+                        let all = |ended: &BTreeSet<&String>| after.iter().all(|id| ended.contains(id));
+                        // The sender outlives all waiters.
+                        let _ = ended.subscribe().wait_for(all).await;
+                    };
+                    let stopped = shared
+                        .runtime
+                        .stop_container(&desired.pod, container, *grace, ips, why, predecessors)
+                        .await;
+                    if stopped {
+                        ended.send_modify(|ended| {
+                            ended.insert(id);
+                        });
+                    }
+                    stopped
+                })
+            }
+            _ => None,
+        });
+        let mut watch = self.desired.clone();
+        let old = desired.pod.metadata.deletion_grace_period_seconds;
+        let changed = async {
+            // If the sender is gone, no more updates will arrive.
+            let shorter =
+                |new: &DesiredPod| new.gone || new.pod.metadata.deletion_grace_period_seconds != old;
+            if watch.wait_for(shorter).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        };
+        // A container that is being replaced must not be reported as terminated, whatever its restart policy.
+        let is_killed =
+            |op: &Op| matches!(op, Op::StopContainer { id, .. } if self.sync_state.to_kill.contains_key(id));
+        let may_report = self.terminating_since.is_some() || stops.iter().all(is_killed);
+        tokio::select! {
+            stopped = join_all(all) => stopped.into_iter().all(|stopped| stopped),
+            () = changed, if !desired.gone => true,
+            () = self.report_during_stop(desired), if may_report => true,
+        }
+    }
+
+    /// Reports probe results until cancelled. A terminating container may keep serving for a while, or hang.
+    async fn report_during_stop(&mut self, desired: &DesiredPod) {
+        while let Some(result) = self.probe_results.recv().await {
+            self.on_probe_result(result);
+            if let Ok(observed) = observe(&self.node.cri, uid(&desired.pod)).await {
+                self.update_container_state(&observed);
+                self.report(desired, &observed, Timestamp::now()).await;
+            }
+        }
+        // No more probe results will arrive.
+        std::future::pending().await
+    }
+
+    /// Removes the pod's remaining resources from the node and, if it is being deleted, its API object.
+    async fn finish(&mut self, desired: &DesiredPod) -> StepResult {
+        self.probes.retain(|_, _| false);
+        let identity = PodIdentity::of(&desired.pod);
+        if let Err(error) = self.shared.runtime.clean_up(&desired.pod) {
+            tracing::warn!(%error, pod = %identity.log_name(), "failed to remove pod directories");
+            return StepResult::Failed;
+        }
+        self.shared.admitted.remove(&identity.uid);
+        if desired.gone {
+            return StepResult::Finished;
+        }
+        let api: Api<Pod> = Api::namespaced(self.node.client.clone(), &identity.namespace);
+        let params = DeleteParams {
+            grace_period_seconds: Some(0),
+            preconditions: Some(Preconditions { uid: Some(identity.uid.clone()), resource_version: None }),
+            ..DeleteParams::default()
+        };
+        match api.delete(&identity.name, &params).await {
+            Ok(_) => StepResult::Finished,
+            Err(kube::Error::Api(response)) if response.code == 404 || response.code == 409 => {
+                StepResult::Finished
+            }
+            Err(error) => {
+                tracing::warn!(%error, pod = %identity.log_name(), "failed to delete terminated pod");
+                StepResult::Failed
+            }
+        }
+    }
+}
+
+/// Returns how long the status update may be deferred, or `None` if these are not a new pod's first steps.
+fn status_delay(observed: &Observed, ops: &[Op]) -> Option<Duration> {
+    let is_start = |op: &Op| matches!(op, Op::StartContainer { .. });
+    match ops {
+        [Op::CreateSandbox { attempt: 0 }] => Some(SANDBOX_STATUS_DELAY),
+        [_, ..] if observed.containers.is_empty() && ops.iter().all(is_start) => {
+            Some(CONTAINERS_STATUS_DELAY)
+        }
+        _ => None,
+    }
+}
+
+async fn deletion_requested(desired: &mut watch::Receiver<DesiredPod>) {
+    let ends = |desired: &DesiredPod| desired.gone || desired.pod.metadata.deletion_timestamp.is_some();
+    if desired.wait_for(ends).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+fn earlier(a: Option<Timestamp>, b: Timestamp) -> Option<Timestamp> {
+    Some(a.map_or(b, |a| a.min(b)))
+}
+
+fn uid(pod: &Pod) -> &str {
+    pod.metadata.uid.as_deref().unwrap_or_default()
+}
+
+fn name(pod: &Pod) -> String {
+    PodIdentity::of(pod).log_name()
+}

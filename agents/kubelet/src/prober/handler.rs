@@ -1,0 +1,440 @@
+//! Handlers for probes and lifecycle hooks: exec, HTTP GET, TCP, gRPC health check and sleep. The upstream
+//! counterparts are `pkg/probe` and `pkg/kubelet/lifecycle`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client::k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Probe};
+use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::rt::TokioIo;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{DigitallySignedStruct, SignatureScheme};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use crate::cri::Cri;
+use crate::pod::env::expand;
+
+/// Limit on the response body that is read and on the command output that is reported.
+const BODY_BYTES_MAX: usize = 10 * 1024;
+/// Maximum number of HTTP redirects, as upstream.
+const REDIRECTS_MAX: usize = 10;
+
+/// A handler with its host, port and variables resolved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    Exec { command: Vec<String> },
+    Http { host: String, port: u16, path: String, tls: bool, headers: Vec<(String, String)> },
+    Tcp { host: String, port: u16 },
+    Grpc { host: String, port: u16, service: String },
+    Sleep(Duration),
+}
+
+impl Action {
+    /// Resolves the handler of a container's probe. `ip` is the pod IP.
+    pub(crate) fn from_probe(probe: &Probe, container: &Container, ip: &str) -> Result<Action, String> {
+        if let Some(exec) = &probe.exec {
+            // As upstream, only literal values from the pod spec are expanded.
+            let known = |name: &str| {
+                let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
+                Some(variable.value.clone().unwrap_or_default())
+            };
+            Ok(Action::Exec {
+                command: exec.command.iter().flatten().map(|arg| expand(arg, known)).collect(),
+            })
+        } else if let Some(get) = &probe.http_get {
+            http(get, container, ip, "kube-probe/1.36")
+        } else if let Some(tcp) = &probe.tcp_socket {
+            let host = tcp.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| ip.to_owned());
+            Ok(Action::Tcp { host, port: port(&tcp.port, container)? })
+        } else if let Some(grpc) = &probe.grpc {
+            let port = u16::try_from(grpc.port).map_err(|_| format!("invalid port {}", grpc.port))?;
+            Ok(Action::Grpc { host: ip.to_owned(), port, service: grpc.service.clone().unwrap_or_default() })
+        } else {
+            Err("missing probe handler".to_owned())
+        }
+    }
+
+    /// Resolves the handler of a container's lifecycle hook. `ip` is the pod IP.
+    pub(crate) fn from_hook(
+        hook: &LifecycleHandler,
+        container: &Container,
+        ip: &str,
+    ) -> Result<Action, String> {
+        if let Some(exec) = &hook.exec {
+            Ok(Action::Exec { command: exec.command.clone().unwrap_or_default() })
+        } else if let Some(get) = &hook.http_get {
+            http(get, container, ip, "kube-lifecycle/1.36")
+        } else if let Some(sleep) = &hook.sleep {
+            Ok(Action::Sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))))
+        } else {
+            Err("invalid handler".to_owned())
+        }
+    }
+
+    /// Runs the handler as a lifecycle hook, for which any HTTP status is a success. Errors match upstream's.
+    pub(crate) async fn run(&self, cri: &Cri, container_id: &str, limit: Duration) -> Result<(), String> {
+        self.attempt(cri, container_id, limit, true).await?
+    }
+
+    /// Runs the handler as a probe. The outer error means that the probe could not run, so the result is
+    /// unknown.
+    pub(crate) async fn probe(
+        &self,
+        cri: &Cri,
+        container_id: &str,
+        limit: Duration,
+    ) -> Result<Result<(), String>, String> {
+        self.attempt(cri, container_id, limit, false).await
+    }
+
+    async fn attempt(
+        &self,
+        cri: &Cri,
+        container_id: &str,
+        limit: Duration,
+        is_hook: bool,
+    ) -> Result<Result<(), String>, String> {
+        if let Action::Exec { command } = self {
+            return match cri.exec(container_id, command.clone(), limit).await {
+                Ok(output) if output.exit_code == 0 => Ok(Ok(())),
+                Ok(output) => {
+                    let text: String = output.output.trim_end().chars().take(BODY_BYTES_MAX).collect();
+                    Ok(Err(if is_hook {
+                        format!("command '{}' exited with {}: {text}", command.join(" "), output.exit_code)
+                    } else {
+                        text
+                    }))
+                }
+                Err(error) if error.code == tonic::Code::DeadlineExceeded => {
+                    Ok(Err(format!("command timed out: {command:?} timed out after {}s", limit.as_secs())))
+                }
+                Err(error) => Err(error.to_string()),
+            };
+        }
+        Ok(match tokio::time::timeout(limit, self.over_network(is_hook)).await {
+            Ok(result) => result,
+            // A sleep that is cut short by the timeout is not a failure.
+            Err(_) if matches!(self, Action::Sleep(_)) => Ok(()),
+            Err(_) => Err(match self {
+                Action::Http { .. } => format!(
+                    "Get {:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
+                    self.url()
+                ),
+                Action::Grpc { host, port, .. } => {
+                    format!(
+                        "timeout: failed to connect service \"{host}:{port}\" within {}s",
+                        limit.as_secs()
+                    )
+                }
+                _ => format!("dial tcp {}: i/o timeout", self.address()),
+            }),
+        })
+    }
+
+    async fn over_network(&self, any_status: bool) -> Result<(), String> {
+        match self {
+            Action::Exec { .. } => Ok(()),
+            Action::Sleep(time) => {
+                tokio::time::sleep(*time).await;
+                Ok(())
+            }
+            Action::Tcp { .. } => self.dial().await.map(|_| ()),
+            Action::Http { .. } => self.get_following_redirects(any_status).await,
+            Action::Grpc { service, .. } => {
+                health(&self.address(), service).await.map_err(|error| format!("error: {error}"))
+            }
+        }
+    }
+
+    /// Sends the HTTP request and follows redirects to the same host.
+    async fn get_following_redirects(&self, any_status: bool) -> Result<(), String> {
+        let mut at = self.clone();
+        for _ in 0..REDIRECTS_MAX {
+            let Action::Http { host, path, tls, headers, .. } = &at else { break };
+            let failed = |error: String| format!("Get {:?}: {error}", at.url());
+            let stream = at.dial().await.map_err(failed)?;
+            let response = if *tls {
+                get(connect_tls(stream, host).await.map_err(failed)?, &at.address(), path, headers).await
+            } else {
+                get(stream, &at.address(), path, headers).await
+            };
+            let (status, location) = response.map_err(failed)?;
+            match location.and_then(|location| at.redirected(&location)) {
+                Some(next) if (300..400).contains(&status) => at = next,
+                _ if any_status || (200..400).contains(&status) => return Ok(()),
+                _ => return Err(format!("HTTP probe failed with statuscode: {status}")),
+            }
+        }
+        Err(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", self.url()))
+    }
+
+    /// Returns the request for a redirect target, or `None` if it is invalid or on another host.
+    fn redirected(&self, location: &str) -> Option<Action> {
+        let Action::Http { host, path, headers, .. } = self else { return None };
+        let url = self.url();
+        let is_path = location.starts_with('/') && !location.starts_with("//");
+        let origin = if is_path { url.strip_suffix(path.as_str())? } else { "" };
+        let to: http::Uri = format!("{origin}{location}").parse().ok()?;
+        let tls = to.scheme_str()? == "https";
+        let port = to.port_u16().unwrap_or(if tls { 443 } else { 80 });
+        let path = to.path_and_query()?.to_string();
+        let headers = headers.clone();
+        (to.host()? == host).then(|| Action::Http { host: host.clone(), port, path, tls, headers })
+    }
+
+    async fn dial(&self) -> Result<TcpStream, String> {
+        let address = self.address();
+        TcpStream::connect(&address).await.map_err(|error| {
+            let reason = match error.kind() {
+                std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
+                std::io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
+                _ => error.to_string(),
+            };
+            format!("dial tcp {address}: connect: {reason}")
+        })
+    }
+
+    fn address(&self) -> String {
+        match self {
+            Action::Http { host, port, .. }
+            | Action::Tcp { host, port }
+            | Action::Grpc { host, port, .. } => {
+                format!("{host}:{port}")
+            }
+            Action::Exec { .. } | Action::Sleep(_) => String::new(),
+        }
+    }
+
+    fn url(&self) -> String {
+        match self {
+            Action::Http { path, tls, .. } => {
+                format!("{}://{}{path}", if *tls { "https" } else { "http" }, self.address())
+            }
+            _ => String::new(),
+        }
+    }
+}
+
+fn http(get: &HTTPGetAction, container: &Container, ip: &str, agent: &str) -> Result<Action, String> {
+    let path = get.path.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| "/".to_owned());
+    let mut headers: Vec<(String, String)> =
+        get.http_headers.iter().flatten().map(|header| (header.name.clone(), header.value.clone())).collect();
+    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent")) {
+        headers.push(("User-Agent".to_owned(), agent.to_owned()));
+    }
+    Ok(Action::Http {
+        host: get.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| ip.to_owned()),
+        port: port(&get.port, container)?,
+        path: if path.starts_with('/') { path } else { format!("/{path}") },
+        tls: get.scheme.as_deref() == Some("HTTPS"),
+        headers,
+    })
+}
+
+/// Resolves a port number or a named container port.
+fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
+    let number = match port {
+        IntOrString::Int(number) => *number,
+        IntOrString::String(name) => {
+            match container.ports.iter().flatten().find(|p| p.name.as_ref() == Some(name)) {
+                Some(port) => port.container_port,
+                None => name
+                    .parse()
+                    .map_err(|_| format!("couldn't find port: {name} in container {}", container.name))?,
+            }
+        }
+    };
+    u16::try_from(number)
+        .ok()
+        .filter(|port| *port > 0)
+        .ok_or_else(|| format!("invalid port number: {number}"))
+}
+
+/// Sends a GET request and returns the status code and the `Location` header.
+async fn get<S>(
+    stream: S,
+    host: &str,
+    path: &str,
+    headers: &[(String, String)],
+) -> Result<(u16, Option<String>), String>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake::<_, Empty<Bytes>>(TokioIo::new(stream))
+            .await
+            .map_err(|error| error.to_string())?;
+    let exchange = async move {
+        let mut request = http::Request::get(path).header("Accept", "*/*").header("Connection", "close");
+        if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
+            request = request.header("Host", host);
+        }
+        for (name, value) in headers {
+            request = request.header(name, value);
+        }
+        let request = request.body(Empty::new()).map_err(|error| error.to_string())?;
+        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
+        let status = response.status().as_u16();
+        let location = response.headers().get(http::header::LOCATION);
+        let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
+        // Drain the body so that the server does not see a reset. Exceeding the limit is not an error.
+        let _ = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
+        Ok((status, location))
+    };
+    tokio::pin!(exchange);
+    tokio::select! {
+        result = &mut exchange => result,
+        // The connection may close right after delivering the complete response.
+        _ = connection => exchange.await,
+    }
+}
+
+async fn connect_tls(
+    stream: TcpStream,
+    host: &str,
+) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
+        .with_no_client_auth();
+    let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+    connector.connect(name, stream).await.map_err(|error| error.to_string())
+}
+
+/// A verifier that accepts any certificate. As upstream, probes check availability, not identity.
+#[derive(Debug)]
+struct AnyCertificate(Arc<rustls::crypto::CryptoProvider>);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Calls `grpc.health.v1.Health/Check`. The request is a string and the response an enum, each in field 1,
+/// which matches prost's encoding of a bare `String` and `u32`.
+async fn health(address: &str, service: &str) -> Result<(), String> {
+    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| error.to_string())?;
+    let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+    let mut client = tonic::client::Grpc::new(channel);
+    client.ready().await.map_err(|error| error.to_string())?;
+    let codec = tonic_prost::ProstCodec::<String, u32>::default();
+    let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
+    let response = client
+        .unary(tonic::Request::new(service.to_owned()), path, codec)
+        .await
+        .map_err(|status| format!("health rpc probe failed: {}", status.message()))?;
+    match response.into_inner() {
+        1 => Ok(()),
+        2 => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
+        other => Err(format!("service unhealthy (responded with status {other})")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn exec_probe_expands_variables() -> serde_json::Result<()> {
+        let container = serde_json::from_str(r#"{"name": "c", "env": [{"name": "PORT", "value": "80"}]}"#)?;
+        let probe = serde_json::from_str(r#"{"exec": {"command": ["$(PORT)", "$(date)"]}}"#)?;
+        let command = vec!["80".to_owned(), "$(date)".to_owned()];
+        assert_eq!(Action::from_probe(&probe, &container, ""), Ok(Action::Exec { command }));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn hook_accepts_any_http_status() -> std::io::Result<()> {
+        let server = TcpListener::bind("127.0.0.1:0").await?;
+        let port = server.local_addr()?.port();
+        let (host, path) = ("127.0.0.1".to_owned(), "/".to_owned());
+        let get = Action::Http { host, port, path, tls: false, headers: Vec::new() };
+        let cri = Cri::unreachable();
+        let respond_not_found = async || {
+            let (mut stream, _) = server.accept().await?;
+            let mut request = [0; 1024];
+            let count = stream.read(&mut request).await?;
+            assert!(request[..count].starts_with(b"GET / HTTP/1.1"));
+            stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await
+        };
+        let (served, probed) = tokio::join!(respond_not_found(), get.probe(&cri, "c", LIMIT));
+        served?;
+        assert_eq!(probed, Ok(Err("HTTP probe failed with statuscode: 404".to_owned())));
+        let (served, hooked) = tokio::join!(respond_not_found(), get.run(&cri, "c", LIMIT));
+        served?;
+        assert_eq!(hooked, Ok(()));
+        let long = Action::Sleep(Duration::from_secs(3600));
+        assert_eq!(long.run(&cri, "c", Duration::from_millis(1)).await, Ok(()));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn unreachable_runtime_is_a_probe_error_not_a_failure() {
+        let exec = Action::Exec { command: vec!["true".to_owned()] };
+        assert!(exec.probe(&Cri::unreachable(), "c", LIMIT).await.is_err());
+    }
+
+    #[test]
+    fn redirects_are_followed_on_the_same_host() {
+        let get = |port, path: &str, tls| Action::Http {
+            host: "10.0.0.1".to_owned(),
+            port,
+            path: path.to_owned(),
+            tls,
+            headers: Vec::new(),
+        };
+        let check = |location: &str, expected: Option<Action>| {
+            assert_eq!(get(8080, "/a?b=c", false).redirected(location), expected, "{location}");
+        };
+        check("/login?to=a", Some(get(8080, "/login?to=a", false)));
+        check("http://10.0.0.1", Some(get(80, "/", false)));
+        check("https://10.0.0.1:8443/a", Some(get(8443, "/a", true)));
+        check("http://10.0.0.2:8080/a", None);
+        check("//10.0.0.2/a", None);
+        check("", None);
+    }
+}

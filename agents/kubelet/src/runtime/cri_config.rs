@@ -1,0 +1,416 @@
+//! Translates a pod spec to CRI sandbox and container configurations, including security contexts. These are
+//! pure functions; the upstream counterparts are in `pkg/kubelet/kuberuntime`.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use client::k8s_openapi::api::core::v1::{
+    Capabilities, Container as Spec, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext,
+};
+use client::pod_resources::qos_class;
+use k8s_cri::v1 as cri;
+
+use crate::config::KubeletConfig;
+use crate::pod::env::expand;
+use crate::pod::identity::{self, PodIdentity};
+use crate::pod::spec::all_containers;
+use crate::qos;
+use crate::runtime::dns::{Resolver, dns, kernel_hostname};
+
+/// Builds the configuration of a pod's sandbox.
+pub(crate) fn sandbox(
+    config: &KubeletConfig,
+    pod: &Pod,
+    attempt: u32,
+    node_resolver: &Resolver,
+) -> cri::PodSandboxConfig {
+    let empty = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&empty);
+    let identity = PodIdentity::of(pod);
+    let mut labels: HashMap<String, String> =
+        pod.metadata.labels.clone().unwrap_or_default().into_iter().collect();
+    labels.extend(own_labels(&identity));
+    let security = spec.security_context.as_ref();
+    let privileged = all_containers(spec)
+        .any(|container| container.security_context.as_ref().and_then(|c| c.privileged) == Some(true));
+    let context = cri::LinuxSandboxSecurityContext {
+        namespace_options: Some(namespaces(spec)),
+        run_as_user: security.and_then(|s| s.run_as_user).map(|value| cri::Int64Value { value }),
+        // The runtime rejects a group without a user.
+        run_as_group: security
+            .filter(|s| s.run_as_user.is_some())
+            .and_then(|s| s.run_as_group)
+            .map(|value| cri::Int64Value { value }),
+        supplemental_groups: supplemental_groups(security),
+        privileged,
+        seccomp: Some(cri::SecurityProfile {
+            profile_type: cri::security_profile::ProfileType::RuntimeDefault.into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let qos = qos_class(spec);
+    cri::PodSandboxConfig {
+        metadata: Some(cri::PodSandboxMetadata {
+            name: identity.name.clone(),
+            uid: identity.uid.clone(),
+            namespace: identity.namespace.clone(),
+            attempt,
+        }),
+        hostname: kernel_hostname(config, pod, spec),
+        log_directory: text(&identity.log_dir(config)),
+        dns_config: Some(dns(config, spec, &identity.namespace, node_resolver)),
+        labels,
+        annotations: pod.metadata.annotations.clone().unwrap_or_default().into_iter().collect(),
+        linux: Some(cri::LinuxPodSandboxConfig {
+            cgroup_parent: identity::cgroup_parent(config, qos, &identity.uid),
+            security_context: Some(context),
+            sysctls: security
+                .and_then(|security| security.sysctls.as_ref())
+                .into_iter()
+                .flatten()
+                .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
+                .collect(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// Inputs of a container configuration other than its spec.
+pub(crate) struct ContainerInputs<'a> {
+    pub(crate) attempt: u32,
+    /// The resolved local image.
+    pub(crate) image: &'a cri::Image,
+    /// ID of the container whose PID namespace an ephemeral container joins.
+    pub(crate) target: Option<String>,
+    pub(crate) environment: Vec<(String, String)>,
+    pub(crate) mounts: Vec<cri::Mount>,
+    pub(crate) devices: Vec<cri::Device>,
+    pub(crate) node_memory_bytes: i128,
+    pub(crate) config: &'a KubeletConfig,
+}
+
+pub(crate) fn container(pod: &Pod, spec: &Spec, inputs: ContainerInputs) -> cri::ContainerConfig {
+    let empty = PodSpec::default();
+    let pod_spec = pod.spec.as_ref().unwrap_or(&empty);
+    let identity = PodIdentity::of(pod);
+    let known: HashMap<String, String> = inputs.environment.iter().cloned().collect();
+    let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
+        list.iter().flatten().map(|text| expand(text, |name| known.get(name).cloned())).collect()
+    };
+    let mut labels: HashMap<String, String> = own_labels(&identity).into_iter().collect();
+    labels.insert(identity::CONTAINER_NAME.to_owned(), spec.name.clone());
+    let grace = pod_spec.termination_grace_period_seconds.unwrap_or(30);
+    let context = security(inputs.config, pod_spec, spec, inputs.target);
+    let annotations = HashMap::from([
+        (identity::CONTAINER_HASH.to_owned(), identity::container_hash(spec)),
+        (identity::RESTART_COUNT.to_owned(), inputs.attempt.to_string()),
+        (identity::MESSAGE_PATH.to_owned(), message_path(spec).to_owned()),
+        (
+            identity::MESSAGE_POLICY.to_owned(),
+            spec.termination_message_policy.clone().unwrap_or_else(|| "File".to_owned()),
+        ),
+        (identity::GRACE_PERIOD.to_owned(), grace.to_string()),
+    ]);
+    cri::ContainerConfig {
+        metadata: Some(cri::ContainerMetadata { name: spec.name.clone(), attempt: inputs.attempt }),
+        image: Some(crate::cri::image_spec(&inputs.image.id)),
+        command: expanded(&spec.command),
+        args: expanded(&spec.args),
+        working_dir: spec.working_dir.clone().unwrap_or_default(),
+        envs: inputs.environment.into_iter().map(|(key, value)| cri::KeyValue { key, value }).collect(),
+        mounts: inputs.mounts,
+        devices: inputs.devices,
+        labels,
+        annotations,
+        log_path: identity::log_path(&spec.name, inputs.attempt),
+        stdin: spec.stdin == Some(true),
+        stdin_once: spec.stdin_once == Some(true),
+        tty: spec.tty == Some(true),
+        linux: Some(cri::LinuxContainerConfig {
+            resources: Some(qos::container_resources(pod_spec, spec, inputs.node_memory_bytes)),
+            security_context: Some(with_user(context, inputs.image)),
+        }),
+        ..Default::default()
+    }
+}
+
+/// Returns the path of the termination message file inside the container.
+pub(crate) fn message_path(spec: &Spec) -> &str {
+    spec.termination_message_path.as_deref().unwrap_or("/dev/termination-log")
+}
+
+fn own_labels(identity: &PodIdentity) -> [(String, String); 3] {
+    [
+        (identity::POD_NAME.to_owned(), identity.name.clone()),
+        (identity::POD_NAMESPACE.to_owned(), identity.namespace.clone()),
+        (identity::POD_UID.to_owned(), identity.uid.clone()),
+    ]
+}
+
+fn namespaces(spec: &PodSpec) -> cri::NamespaceOption {
+    let host = |host: Option<bool>| host == Some(true);
+    let mode = |mode: cri::NamespaceMode| i32::from(mode);
+    cri::NamespaceOption {
+        network: mode(if host(spec.host_network) {
+            cri::NamespaceMode::Node
+        } else {
+            cri::NamespaceMode::Pod
+        }),
+        ipc: mode(if host(spec.host_ipc) { cri::NamespaceMode::Node } else { cri::NamespaceMode::Pod }),
+        pid: mode(if host(spec.host_pid) {
+            cri::NamespaceMode::Node
+        } else if spec.share_process_namespace == Some(true) {
+            cri::NamespaceMode::Pod
+        } else {
+            cri::NamespaceMode::Container
+        }),
+        ..Default::default()
+    }
+}
+
+fn supplemental_groups(security: Option<&PodSecurityContext>) -> Vec<i64> {
+    let own =
+        security.and_then(|security| security.supplemental_groups.as_ref()).into_iter().flatten().copied();
+    own.chain(security.and_then(|security| security.fs_group)).collect()
+}
+
+fn security(
+    config: &KubeletConfig,
+    pod: &PodSpec,
+    spec: &Spec,
+    target: Option<String>,
+) -> cri::LinuxContainerSecurityContext {
+    let mut namespaces = namespaces(pod);
+    if let Some(target) = target {
+        namespaces.pid = cri::NamespaceMode::Target.into();
+        namespaces.target_id = target;
+    }
+    let pod_level = pod.security_context.as_ref();
+    let empty = SecurityContext::default();
+    let own = spec.security_context.as_ref().unwrap_or(&empty);
+    let privileged = own.privileged == Some(true);
+    let unmasked = privileged || own.proc_mount.as_deref() == Some("Unmasked");
+    let value = |value: Option<i64>| value.map(|value| cri::Int64Value { value });
+    let profile = own.seccomp_profile.as_ref().or(pod_level.and_then(|pod| pod.seccomp_profile.as_ref()));
+    cri::LinuxContainerSecurityContext {
+        capabilities: own.capabilities.as_ref().map(capabilities),
+        privileged,
+        namespace_options: Some(namespaces),
+        run_as_user: value(own.run_as_user.or(pod_level.and_then(|pod| pod.run_as_user))),
+        run_as_group: value(own.run_as_group.or(pod_level.and_then(|pod| pod.run_as_group))),
+        readonly_rootfs: own.read_only_root_filesystem == Some(true),
+        supplemental_groups: supplemental_groups(pod_level),
+        no_new_privs: own.allow_privilege_escalation == Some(false),
+        masked_paths: if unmasked { Vec::new() } else { owned(&MASKED) },
+        readonly_paths: if unmasked { Vec::new() } else { owned(&READ_ONLY) },
+        seccomp: Some(if privileged { seccomp(config, None) } else { seccomp(config, profile) }),
+        apparmor: if privileged { None } else { apparmor(own, pod_level) },
+        ..Default::default()
+    }
+}
+
+/// Defaults the user to the image's if only a group is set, since the runtime rejects a group without a user.
+fn with_user(
+    mut context: cri::LinuxContainerSecurityContext,
+    image: &cri::Image,
+) -> cri::LinuxContainerSecurityContext {
+    if context.run_as_group.is_some() && context.run_as_user.is_none() {
+        context.run_as_username.clone_from(&image.username);
+        if image.username.is_empty() {
+            let value = image.uid.as_ref().map_or(0, |uid| uid.value);
+            context.run_as_user = Some(cri::Int64Value { value });
+        }
+    }
+    context
+}
+
+/// Masked and read-only paths under `/proc` and `/sys`, as upstream.
+const MASKED: [&str; 12] = [
+    "/proc/asound",
+    "/proc/acpi",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/sys/firmware",
+    "/sys/devices/virtual/powercap",
+];
+const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+
+fn owned(list: &[&str]) -> Vec<String> {
+    list.iter().map(|text| (*text).to_owned()).collect()
+}
+
+fn capabilities(capabilities: &Capabilities) -> cri::Capability {
+    cri::Capability {
+        add_capabilities: capabilities.add.clone().unwrap_or_default(),
+        drop_capabilities: capabilities.drop.clone().unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+fn seccomp(config: &KubeletConfig, profile: Option<&SeccompProfile>) -> cri::SecurityProfile {
+    use cri::security_profile::ProfileType;
+    let (kind, path) = match profile.map(|profile| profile.type_.as_str()) {
+        Some("RuntimeDefault") => (ProfileType::RuntimeDefault, String::new()),
+        Some("Localhost") => {
+            let name = profile.and_then(|profile| profile.localhost_profile.as_deref()).unwrap_or_default();
+            (ProfileType::Localhost, text(&config.root_dir.join("seccomp").join(name)))
+        }
+        _ => (ProfileType::Unconfined, String::new()),
+    };
+    cri::SecurityProfile { profile_type: kind.into(), localhost_ref: path }
+}
+
+/// Returns the container's AppArmor profile, falling back to the pod's. `None` selects the runtime default.
+fn apparmor(own: &SecurityContext, pod: Option<&PodSecurityContext>) -> Option<cri::SecurityProfile> {
+    use cri::security_profile::ProfileType;
+    let profile = own.app_armor_profile.as_ref().or(pod.and_then(|pod| pod.app_armor_profile.as_ref()))?;
+    let kind = match profile.type_.as_str() {
+        "RuntimeDefault" => ProfileType::RuntimeDefault,
+        "Localhost" => ProfileType::Localhost,
+        _ => ProfileType::Unconfined,
+    };
+    let name = profile.localhost_profile.clone().unwrap_or_default();
+    Some(cri::SecurityProfile { profile_type: kind.into(), localhost_ref: name })
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::net::Ipv4Addr;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::config::{Containerd, ServerConfig};
+
+    pub(crate) fn kubelet() -> KubeletConfig {
+        let server = ServerConfig {
+            port: 10250,
+            certificate_pem: tokio::sync::watch::channel(String::new()).1,
+            client_ca_pem: String::new(),
+        };
+        KubeletConfig::new(
+            "n",
+            Ipv4Addr::LOCALHOST,
+            "/root-folder",
+            Containerd::Endpoint("/s".into()),
+            server,
+        )
+    }
+
+    pub(crate) fn pod(spec: Value) -> Pod {
+        let pod = json!({ "metadata": { "name": "p", "namespace": "ns", "uid": "u" }, "spec": spec });
+        serde_json::from_value(pod).expect("valid pod")
+    }
+
+    /// Builds the security context of a pod's first container.
+    fn context(spec: Value, target: Option<&str>) -> cri::LinuxContainerSecurityContext {
+        let pod = pod(spec);
+        let spec = pod.spec.as_ref().expect("valid pod spec");
+        security(&kubelet(), spec, &spec.containers[0], target.map(str::to_owned))
+    }
+
+    #[test]
+    fn container_security_context_overrides_the_pods() {
+        use cri::security_profile::ProfileType;
+        let context = context(
+            json!({
+                "securityContext": {
+                    "runAsUser": 1, "runAsGroup": 2, "fsGroup": 3, "supplementalGroups": [4],
+                    "seccompProfile": { "type": "RuntimeDefault" }, "appArmorProfile": { "type": "Unconfined" },
+                },
+                "containers": [{ "name": "c", "securityContext": {
+                    "runAsUser": 10, "readOnlyRootFilesystem": true, "allowPrivilegeEscalation": false,
+                    "capabilities": { "add": ["NET_ADMIN"], "drop": ["ALL"] },
+                    "seccompProfile": { "type": "Localhost", "localhostProfile": "own.json" },
+                } }],
+            }),
+            None,
+        );
+        let number = |value: &Option<cri::Int64Value>| value.as_ref().map(|value| value.value);
+        assert_eq!((number(&context.run_as_user), number(&context.run_as_group)), (Some(10), Some(2)));
+        assert_eq!(context.supplemental_groups, [4, 3]);
+        assert!(context.readonly_rootfs && context.no_new_privs);
+        let capabilities = context.capabilities.unwrap_or_default();
+        assert_eq!(
+            (capabilities.add_capabilities, capabilities.drop_capabilities),
+            (vec!["NET_ADMIN".to_owned()], vec!["ALL".to_owned()],)
+        );
+        let seccomp = context.seccomp.unwrap_or_default();
+        assert_eq!(seccomp.profile_type, i32::from(ProfileType::Localhost));
+        assert_eq!(seccomp.localhost_ref, "/root-folder/seccomp/own.json");
+        assert_eq!(context.apparmor.map(|own| own.profile_type), Some(ProfileType::Unconfined.into()));
+        assert!(context.masked_paths.iter().any(|path| path == "/proc/kcore"));
+    }
+
+    #[test]
+    fn run_as_group_alone_uses_the_image_user() {
+        let check = |security: Value, uid: Option<i64>, name: &str, expected: (Option<i64>, &str)| {
+            let uid = uid.map(|value| cri::Int64Value { value });
+            let image = cri::Image { uid, username: name.to_owned(), ..Default::default() };
+            let spec = json!({ "containers": [{ "name": "c", "securityContext": security }] });
+            let found = with_user(context(spec, None), &image);
+            let user = found.run_as_user.as_ref().map(|user| user.value);
+            assert_eq!((user, found.run_as_username.as_str()), expected, "{security}");
+        };
+        check(json!({ "runAsGroup": 5 }), Some(7), "", (Some(7), ""));
+        check(json!({ "runAsGroup": 5 }), None, "web", (None, "web"));
+        check(json!({ "runAsGroup": 5 }), None, "", (Some(0), ""));
+        check(json!({ "runAsGroup": 5, "runAsUser": 6 }), Some(7), "", (Some(6), ""));
+        // Without a group, the runtime takes both user and group from the image.
+        check(json!({}), Some(7), "", (None, ""));
+    }
+
+    #[test]
+    fn privileged_and_unmasked_containers_see_all_of_proc() {
+        for security in [json!({ "privileged": true }), json!({ "procMount": "Unmasked" })] {
+            let spec = json!({ "containers": [{ "name": "c", "securityContext": security }] });
+            let context = context(spec, None);
+            assert!(context.masked_paths.is_empty() && context.readonly_paths.is_empty());
+        }
+    }
+
+    #[test]
+    fn namespace_modes_follow_the_pod_spec() {
+        use cri::NamespaceMode::{Container, Node, Pod as OfPod, Target};
+        let check = |spec: Value,
+                     target: Option<&str>,
+                     network: cri::NamespaceMode,
+                     pid: cri::NamespaceMode,
+                     ipc: cri::NamespaceMode| {
+            let mut all = json!({ "containers": [{ "name": "c" }] });
+            all.as_object_mut()
+                .expect("value is a JSON object")
+                .extend(spec.as_object().cloned().unwrap_or_default());
+            let namespaces = context(all, target).namespace_options.unwrap_or_default();
+            let found = (namespaces.network, namespaces.pid, namespaces.ipc);
+            assert_eq!(found, (network.into(), pid.into(), ipc.into()), "{spec}");
+        };
+        check(json!({}), None, OfPod, Container, OfPod);
+        check(json!({ "shareProcessNamespace": true }), None, OfPod, OfPod, OfPod);
+        check(json!({ "hostNetwork": true, "hostPID": true, "hostIPC": true }), None, Node, Node, Node);
+        check(json!({}), Some("c0"), OfPod, Target, OfPod);
+    }
+
+    #[test]
+    fn sandbox_omits_the_group_without_a_user() {
+        let groups = |context: Value| {
+            let pod = pod(json!({ "containers": [], "securityContext": context }));
+            let linux = sandbox(&kubelet(), &pod, 0, &Resolver::default()).linux.unwrap_or_default();
+            linux.security_context.unwrap_or_default().run_as_group.map(|group| group.value)
+        };
+        assert_eq!(groups(json!({ "runAsGroup": 2 })), None);
+        assert_eq!(groups(json!({ "runAsUser": 1, "runAsGroup": 2 })), Some(2));
+    }
+}

@@ -1,0 +1,548 @@
+//! Runtime manager: creates sandboxes and starts, stops and resizes containers through CRI. The upstream
+//! counterpart is `kubeGenericRuntimeManager` in `pkg/kubelet/kuberuntime`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::future::Future;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::k8s_openapi::api::core::v1::{Container as Spec, ObjectReference, Pod, Volume};
+use client::k8s_openapi::api::node::v1::RuntimeClass;
+use client::kube::Api;
+use jiff::Timestamp;
+use k8s_cri::v1 as cri;
+use tokio::time::Instant;
+
+use crate::context::NodeContext;
+use crate::images::pull::ImagePuller;
+use crate::pod::env::{self, EnvSources};
+use crate::pod::identity::{self, PodIdentity, container_ref};
+use crate::pod::object_cache::FetchError;
+use crate::pod::spec::find_container;
+use crate::pod::start_failure::{StartFailure, waiting};
+use crate::pod::{env_file, ephemeral};
+use crate::prober::handler::Action;
+use crate::qos::{CgroupLimits, container_resources, pod_limits};
+use crate::resize::{Resize, check_memory_decrease};
+use crate::runtime::cri_config::{self, ContainerInputs};
+use crate::runtime::dns::{Resolver, hosts_file};
+use crate::runtime::observed::{Container, Observed};
+use crate::runtime::start_limiter::StartLimiter;
+use crate::volumes::image::mount_image;
+use crate::volumes::manager::{VolumeContext, VolumeLocation, VolumeManager};
+use crate::volumes::sub_path::{SubPathMounts, check_sub_path};
+use crate::{cgroups, stats};
+
+/// Minimum time between the stop signal and SIGKILL, as upstream.
+const GRACE_MIN: Duration = Duration::from_secs(2);
+/// Timeout of a postStart hook, so that a hung hook cannot block its container indefinitely.
+const POST_START_TIMEOUT: Duration = Duration::from_secs(600);
+
+const SERVICES_WAIT: Duration = Duration::from_secs(10);
+
+/// Executes the steps of pod plans. One instance is shared by all pod workers.
+pub(crate) struct RuntimeManager {
+    node: Arc<NodeContext>,
+    volumes: VolumeManager,
+    puller: ImagePuller,
+    resolver: Resolver,
+    pub(crate) limiter: StartLimiter,
+}
+
+impl RuntimeManager {
+    pub(crate) fn new(node: Arc<NodeContext>) -> RuntimeManager {
+        let resolver = |path: &str| Resolver::parse(&fs::read_to_string(path).unwrap_or_default());
+        RuntimeManager {
+            volumes: VolumeManager::new(&node.config.root_dir, node.client.clone()),
+            puller: ImagePuller::new(node.clone()),
+            resolver: resolver("/etc/resolv.conf").or_upstream(resolver("/run/systemd/resolve/resolv.conf")),
+            // Starting containers is mostly CPU-bound.
+            limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
+            node,
+        }
+    }
+
+    /// Sets up a pod's volumes and creates its sandbox. Failures are reported only as events.
+    pub(crate) async fn create_sandbox(&self, pod: &Pod, attempt: u32, now: Timestamp) -> Result<(), ()> {
+        let identity = PodIdentity::of(pod);
+        if attempt > 0 {
+            let message = "Pod sandbox changed, it will be killed and re-created.";
+            self.node.events.normal(identity.reference(None), "SandboxChanged", message);
+        }
+        let failed = |error: String| {
+            let message = format!("Failed to create pod sandbox: {error}");
+            self.node.events.warning(identity.reference(None), "FailedCreatePodSandBox", message);
+        };
+        let spec = pod.spec.as_ref();
+        if spec.and_then(|spec| spec.host_users) == Some(false) {
+            // Running without the requested user namespace would make the pod's root the host's root.
+            failed("RuntimeClass handler \"\" does not support user namespaces".to_owned());
+            return Err(());
+        }
+        // Set up volumes only when the pod is next in line, which spreads their API requests over a burst.
+        let next = self.limiter.next_sandbox().await;
+        let content = self.content(pod, &[], true, now);
+        if let Err(error) = self.volumes.set_up(&content).await {
+            self.node.events.warning(identity.reference(None), "FailedMount", error.to_string());
+            return Err(());
+        }
+        // Always create the pod directory: teardown uses it to find this node's logs in a shared log
+        // directory.
+        let own = fs::create_dir_all(self.node.config.pod_dir(&identity.uid));
+        if let Err(error) = own.and_then(|()| fs::create_dir_all(identity.log_dir(&self.node.config))) {
+            failed(error.to_string());
+            return Err(());
+        }
+        if let Err(error) = cgroups::create_pod(&self.node.config, pod) {
+            failed(format!(
+                "failed to ensure that the pod: {} cgroups exist and are correctly applied: {error}",
+                identity.uid
+            ));
+            return Err(());
+        }
+        let sandbox = cri_config::sandbox(&self.node.config, pod, attempt, &self.resolver);
+        let handler = self.runtime_handler(pod).await.map_err(&failed)?;
+        let _slot = self.limiter.acquire().await;
+        drop(next);
+        self.node
+            .cri
+            .run_sandbox(sandbox, handler)
+            .await
+            .map(|_| ())
+            .map_err(|error| failed(error.to_string()))
+    }
+
+    /// Returns the handler of the pod's RuntimeClass, or an empty string for the default handler.
+    async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
+        let name = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()).unwrap_or_default();
+        if name.is_empty() {
+            return Ok(String::new());
+        }
+        let classes: Api<RuntimeClass> = Api::all(self.node.client.clone());
+        match classes.get(name).await {
+            Ok(class) => Ok(class.handler),
+            Err(error) => Err(format!("failed to get RuntimeClass {name:?}: {error}")),
+        }
+    }
+
+    /// Refreshes the contents of a pod's mounted volumes.
+    pub(crate) async fn refresh_volumes(&self, pod: &Pod, ips: &[String], now: Timestamp) {
+        self.volumes.refresh(&self.content(pod, ips, false, now)).await;
+    }
+
+    fn content<'a>(
+        &'a self,
+        pod: &'a Pod,
+        ips: &'a [String],
+        fresh: bool,
+        now: Timestamp,
+    ) -> VolumeContext<'a> {
+        VolumeContext { pod, ips, node: &self.node.info, sources: &self.node.objects, fresh, now }
+    }
+
+    /// Pulls the image, creates and starts the container, and runs its postStart hook.
+    pub(crate) async fn start_container(
+        &self,
+        pod: &Pod,
+        observed: &Observed,
+        name: &str,
+        attempt: u32,
+        sandbox: &str,
+    ) -> Result<(), StartFailure> {
+        let Some(spec) = find_container(pod, name) else {
+            return Err(StartFailure::Blocked(waiting("CreateContainerError", "container not found in pod")));
+        };
+        let spec = spec.as_ref();
+        let about = container_ref(pod, name);
+        let sandbox_attempt =
+            observed.sandboxes.iter().find(|known| known.id == sandbox).map_or(0, |known| known.attempt);
+        let sandbox_config = cri_config::sandbox(&self.node.config, pod, sandbox_attempt, &self.resolver);
+        let image = self.puller.ensure_image(pod, spec, &about, &sandbox_config).await?;
+        self.mount_images(pod, spec, &about, &sandbox_config).await?;
+
+        let error_event =
+            |text: &str| self.node.events.warning(about.clone(), "Failed", format!("Error: {text}"));
+        let ips: Vec<String> = self.pod_ips(pod, observed);
+        let target = target(pod, observed, name);
+        let configured = self.container_config(pod, spec, &ips, attempt, &image, target).await;
+        let (container_config, sub_paths) = configured.map_err(|error| {
+            error_event(&error);
+            StartFailure::Blocked(waiting("CreateContainerConfigError", error))
+        })?;
+        let slot = self.limiter.acquire().await;
+        let created = self.node.cri.create_container(sandbox, container_config, sandbox_config).await;
+        let id = created.map_err(|error| {
+            error_event(&error.to_string());
+            StartFailure::Blocked(waiting("CreateContainerError", error.message))
+        })?;
+        self.node.events.normal(about.clone(), "Created", "Container created");
+        if let Err(error) = self.node.cri.start_container(&id).await {
+            error_event(&error.to_string());
+            return Err(StartFailure::Ran(waiting("RunContainerError", error.message)));
+        }
+        // The container has its own mounts now, so the subPath bind mounts can be released.
+        drop((slot, sub_paths));
+        self.node.events.normal(about.clone(), "Started", "Container started");
+
+        let hook = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref());
+        if let Some(hook) = hook {
+            let ip = ips.first().map(String::as_str).unwrap_or_default();
+            let result = match Action::from_hook(hook, spec, ip) {
+                Ok(action) => action.run(&self.node.cri, &id, POST_START_TIMEOUT).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = result {
+                let pod = PodIdentity::of(pod).log_name();
+                tracing::warn!(%error, %pod, container = name, "postStart hook failed");
+                // Hook output may be sensitive, and events are more widely readable than pods and logs.
+                self.node.events.warning(about, "FailedPostStartHook", "PostStartHook failed");
+                return Err(StartFailure::HookFailed { id, error });
+            }
+        }
+        Ok(())
+    }
+
+    /// Pulls and mounts the image volumes that a container uses.
+    async fn mount_images(
+        &self,
+        pod: &Pod,
+        spec: &Spec,
+        about: &ObjectReference,
+        sandbox_config: &cri::PodSandboxConfig,
+    ) -> Result<(), StartFailure> {
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let is_wanted =
+            |volume: &&Volume| spec.volume_mounts.iter().flatten().any(|wanted| wanted.name == volume.name);
+        for volume in volumes.filter(is_wanted) {
+            let Some(source) = &volume.image else { continue };
+            let as_container = Spec {
+                image: source.reference.clone(),
+                image_pull_policy: source.pull_policy.clone(),
+                ..Spec::default()
+            };
+            let image = self.puller.ensure_image(pod, &as_container, about, sandbox_config).await?;
+            let dir = self.volumes.dir(pod, volume);
+            mount_image(&self.node, &image.id, &dir).await.map_err(|why| {
+                let text = format!("failed to mount image volume {:?}: {why}", volume.name);
+                self.node.events.warning(about.clone(), "Failed", format!("Error: {text}"));
+                StartFailure::Blocked(waiting("CreateContainerConfigError", text))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Applies the allocated resources to the cgroups of a pod and of `containers`, given as name and ID.
+    pub(crate) async fn resize_pod(
+        &self,
+        pod: &Pod,
+        resize: &mut Resize,
+        containers: &[(String, String)],
+    ) -> Result<(), String> {
+        let (Some(spec), Some(before)) = (&pod.spec, &resize.actuated.spec) else { return Ok(()) };
+        let unread = |_| format!("unable to read memory usage for pod {:?}", PodIdentity::of(pod).log_name());
+        let used = stats::memory_bytes(&self.node.cri, &PodIdentity::of(pod).uid).await.map_err(unread)?;
+        if let Some(problem) = check_memory_decrease(before, spec, containers, &used) {
+            return Err(problem);
+        }
+        let (old, new) = (pod_limits(before), pod_limits(spec));
+        let apply = |limits: &CgroupLimits| {
+            cgroups::update_pod(&self.node.config, pod, spec, limits).map_err(|error| error.to_string())
+        };
+        // A container's limit may not exceed the pod's, so grow the pod first and shrink it last.
+        apply(&old.max(new))?;
+        for (name, id) in containers {
+            let Some(container) = find_container(pod, name) else { continue };
+            let resources = container_resources(spec, &container, self.node.info.machine_memory_bytes);
+            self.node.cri.update_container(id, resources).await.map_err(|error| error.to_string())?;
+            resize.actuate(&container);
+        }
+        apply(&new)
+    }
+
+    /// Returns the pod IPs, or the node IP for a host network pod.
+    pub(crate) fn pod_ips(&self, pod: &Pod, observed: &Observed) -> Vec<String> {
+        if pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true) {
+            return vec![self.node.config.node_ip.to_string()];
+        }
+        observed.ready_sandbox().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
+    }
+
+    /// Stops a container within `grace`: runs its preStop hook, waits for `predecessors` to complete, then
+    /// sends the stop signal. Returns whether the container was stopped.
+    pub(crate) async fn stop_container(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        grace: Duration,
+        ips: &[String],
+        why: &str,
+        predecessors: impl Future<Output = ()>,
+    ) -> bool {
+        let spec = find_container(pod, &container.name);
+        let spec = spec.as_deref();
+        let about = container_ref(pod, &container.name);
+        self.node.events.normal(about.clone(), "Killing", why.to_owned());
+        let started = Instant::now();
+        let hook = spec.and_then(|spec| Some((spec, spec.lifecycle.as_ref()?.pre_stop.as_ref()?)));
+        if let Some((spec, hook)) = hook.filter(|_| !grace.is_zero()) {
+            let ip = ips.first().map(String::as_str).unwrap_or_default();
+            let result = match Action::from_hook(hook, spec, ip) {
+                Ok(action) => action.run(&self.node.cri, &container.id, grace).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = result {
+                let pod = PodIdentity::of(pod).log_name();
+                tracing::warn!(%error, %pod, container = %container.name, "preStop hook failed");
+                self.node.events.warning(about.clone(), "FailedPreStopHook", "PreStopHook failed");
+            }
+        }
+        // Termination order no longer applies once the grace period has expired.
+        let _ = tokio::time::timeout(grace.saturating_sub(started.elapsed()), predecessors).await;
+        let left =
+            if grace.is_zero() { grace } else { grace.saturating_sub(started.elapsed()).max(GRACE_MIN) };
+        let stopped = self.node.cri.stop_container(&container.id, left).await;
+        if let Err(error) = &stopped {
+            self.node.events.warning(about, "FailedKillPod", format!("error killing pod: {error}"));
+        }
+        stopped.is_ok()
+    }
+
+    /// Removes the volumes of a terminal pod, keeping its logs.
+    pub(crate) fn release_volumes(&self, pod: &Pod) -> std::io::Result<()> {
+        self.volumes.release(&PodIdentity::of(pod).uid)
+    }
+
+    /// Removes a pod's directories and cgroups.
+    pub(crate) fn clean_up(&self, pod: &Pod) -> std::io::Result<()> {
+        let identity = PodIdentity::of(pod);
+        self.volumes.tear_down(&identity.uid)?;
+        let logs = identity.log_dir(&self.node.config);
+        if logs.exists() {
+            fs::remove_dir_all(&logs)?;
+        }
+        cgroups::remove_pod(&self.node.config, &identity.uid);
+        Ok(())
+    }
+
+    async fn container_config(
+        &self,
+        pod: &Pod,
+        spec: &Spec,
+        ips: &[String],
+        attempt: u32,
+        image: &cri::Image,
+        target: Option<String>,
+    ) -> Result<(cri::ContainerConfig, SubPathMounts), String> {
+        check_not_root(pod, spec, image)?;
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let (config_maps, secrets) = env::references(spec);
+        // Without the Service variables, the container could not locate the API server.
+        if !identity::is_static(pod)
+            && tokio::time::timeout(SERVICES_WAIT, self.node.services.wait_for_version(1)).await.is_err()
+        {
+            return Err("services have not yet been read at least once, cannot construct envvars".to_owned());
+        }
+        let services = self.node.services.list();
+        let mut given = EnvSources {
+            services: &services,
+            pod_ips: ips,
+            node: self.node.info.clone(),
+            ..EnvSources::default()
+        };
+        for name in config_maps {
+            let found = exists(self.node.objects.config_map(namespace, &name, true).await)?;
+            given.config_maps.insert(name, found);
+        }
+        for name in secrets {
+            let found = exists(self.node.objects.secret(namespace, &name, true).await)?;
+            given.secrets.insert(name, found);
+        }
+        let locations = self.volumes.locations(pod).await.map_err(|error| error.to_string())?;
+        for wanted in env_file::references(spec) {
+            let location = locations.get(&wanted.volume_name).ok_or_else(|| {
+                format!("cannot find the volume {:?} referenced by FileKeyRef", wanted.volume_name)
+            })?;
+            let file = (wanted.volume_name.clone(), wanted.path.clone());
+            given.files.insert(file, env_file::read(&location.path, &wanted.path)?);
+        }
+        let environment = env::environment(pod, spec, &given)?;
+        let (mounts, sub_paths) = self.mounts(pod, spec, ips, attempt, &environment, &locations)?;
+        let devices = devices(spec, &locations)?;
+        let inputs = ContainerInputs {
+            attempt,
+            image,
+            target,
+            environment,
+            mounts,
+            devices,
+            node_memory_bytes: self.node.info.machine_memory_bytes,
+            config: &self.node.config,
+        };
+        Ok((cri_config::container(pod, spec, inputs), sub_paths))
+    }
+
+    /// Builds a container's mounts. The returned subPath bind mounts must be kept until the container has
+    /// started.
+    fn mounts(
+        &self,
+        pod: &Pod,
+        spec: &Spec,
+        ips: &[String],
+        attempt: u32,
+        environment: &[(String, String)],
+        locations: &BTreeMap<String, VolumeLocation>,
+    ) -> Result<(Vec<cri::Mount>, SubPathMounts), String> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let (mut mounts, mut sub_paths) = (Vec::new(), SubPathMounts::default());
+        for (index, wanted) in spec.volume_mounts.iter().flatten().enumerate() {
+            let location = locations.get(&wanted.name).ok_or_else(|| {
+                format!("cannot find volume {:?} to mount into container {:?}", wanted.name, spec.name)
+            })?;
+            if location.is_device {
+                return Err(format!(
+                    "volume {} has volumeMode Block, but is specified in volumeMounts",
+                    wanted.name
+                ));
+            }
+            if wanted.recursive_read_only.as_deref() == Some("Enabled") {
+                return Err(format!(
+                    "failed to resolve recursive read-only mode: volume {:?} requested recursive read-only \
+                     mode, but it is not supported by the runtime",
+                    wanted.name
+                ));
+            }
+            let sub_path = match (&wanted.sub_path_expr, &wanted.sub_path) {
+                (Some(expression), _) if !expression.is_empty() => {
+                    Some(env::expand_path(expression, environment)?)
+                }
+                (_, Some(path)) if !path.is_empty() => Some(path.clone()),
+                _ => None,
+            };
+            let host_path = match sub_path {
+                Some(path) => {
+                    check_sub_path(&path)?;
+                    let bound = self.volumes.sub_path_target(uid, &spec.name, index);
+                    sub_paths.bind(&location.path, &path, &bound).map_err(|error| {
+                        let (volume, container) = (&wanted.name, &spec.name);
+                        // Only log the details: they would let a pod probe the host filesystem with symlinks.
+                        tracing::warn!(%error, uid, container, volume, path, "failed to mount subPath");
+                        format!(
+                            "failed to prepare subPath for volumeMount {volume:?} of container {container:?}"
+                        )
+                    })?;
+                    bound
+                }
+                None => location.path.clone(),
+            };
+            let propagation = match wanted.mount_propagation.as_deref() {
+                Some("HostToContainer") => cri::MountPropagation::PropagationHostToContainer,
+                Some("Bidirectional") => cri::MountPropagation::PropagationBidirectional,
+                _ => cri::MountPropagation::PropagationPrivate,
+            };
+            mounts.push(cri::Mount {
+                container_path: wanted.mount_path.clone(),
+                host_path: text(&host_path),
+                readonly: wanted.read_only == Some(true) || location.read_only,
+                propagation: propagation.into(),
+                ..Default::default()
+            });
+        }
+        let dir = self.node.config.pod_dir(uid);
+        let failed = |error: std::io::Error| format!("failed to prepare files of the container: {error}");
+        let own = dir.join("containers").join(&spec.name);
+        fs::create_dir_all(&own).map_err(failed)?;
+        let taken = |path: &str| mounts.iter().any(|mount| mount.container_path == path);
+        let mut extra = Vec::new();
+        if !taken("/etc/hosts") {
+            let path = dir.join("etc-hosts");
+            // The node's entries are only used for host network pods.
+            let node_hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
+            let hosts = hosts_file(&self.node.config, pod, ips, &node_hosts);
+            // Avoid rewriting the file: other containers have it mounted and would briefly see it empty.
+            if !fs::read_to_string(&path).is_ok_and(|there| there == hosts) {
+                fs::write(&path, hosts).map_err(failed)?;
+            }
+            extra.push(bind("/etc/hosts", &path));
+        }
+        let message_path = cri_config::message_path(spec);
+        if !message_path.is_empty() && !taken(message_path) {
+            let path = own.join(format!("message-{attempt}"));
+            fs::write(&path, b"").map_err(failed)?;
+            // The file must be writable by whichever user the container runs as.
+            fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))
+                .map_err(failed)?;
+            extra.push(bind(message_path, &path));
+        }
+        mounts.extend(extra);
+        Ok((mounts, sub_paths))
+    }
+}
+
+/// Builds a container's raw block devices.
+fn devices(spec: &Spec, locations: &BTreeMap<String, VolumeLocation>) -> Result<Vec<cri::Device>, String> {
+    let wanted = spec.volume_devices.iter().flatten().map(|wanted| {
+        let location = locations.get(&wanted.name).ok_or_else(|| {
+            format!("cannot find volume {:?} to pass into container {:?}", wanted.name, spec.name)
+        })?;
+        if !location.is_device {
+            return Err(format!(
+                "volume {} has volumeMode Filesystem, but is specified in volumeDevices",
+                wanted.name
+            ));
+        }
+        Ok(cri::Device {
+            container_path: wanted.device_path.clone(),
+            // Symlinks such as those in /dev/disk do not resolve inside the container.
+            host_path: text(&location.path.canonicalize().map_err(|error| error.to_string())?),
+            permissions: if location.read_only { "mr" } else { "mrw" }.to_owned(),
+        })
+    });
+    wanted.collect()
+}
+
+fn bind(container_path: &str, host_path: &Path) -> cri::Mount {
+    cri::Mount { container_path: container_path.to_owned(), host_path: text(host_path), ..Default::default() }
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// Returns the ID of an ephemeral container's target container, if that is running.
+fn target(pod: &Pod, observed: &Observed, name: &str) -> Option<String> {
+    let found = ephemeral::of(pod.spec.as_ref()?).iter().find(|container| container.name == name)?;
+    let wanted = found.target_container_name.as_deref().filter(|wanted| !wanted.is_empty())?;
+    observed.newest(wanted).filter(|container| container.is_running()).map(|container| container.id.clone())
+}
+
+/// Maps a missing object to `None`, leaving API failures as errors.
+fn exists<K>(found: Result<Arc<K>, FetchError>) -> Result<Option<Arc<K>>, String> {
+    match found {
+        Ok(object) => Ok(Some(object)),
+        Err(FetchError::Missing { .. }) => Ok(None),
+        Err(error @ FetchError::Api { .. }) => Err(error.to_string()),
+    }
+}
+
+fn check_not_root(pod: &Pod, spec: &Spec, image: &cri::Image) -> Result<(), String> {
+    let pod_level = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    let own = spec.security_context.as_ref();
+    let non_root = own.and_then(|own| own.run_as_non_root).or(pod_level.and_then(|pod| pod.run_as_non_root));
+    if non_root != Some(true) {
+        return Ok(());
+    }
+    let user = own.and_then(|own| own.run_as_user).or(pod_level.and_then(|pod| pod.run_as_user));
+    let why = match (user, image.uid.as_ref().map(|uid| uid.value)) {
+        (Some(0), _) => "container's runAsUser breaks non-root policy".to_owned(),
+        (Some(_), _) => return Ok(()),
+        (None, Some(uid)) if uid != 0 => return Ok(()),
+        (None, None) if !image.username.is_empty() => format!(
+            "container has runAsNonRoot and image has non-numeric user ({}), cannot verify user is non-root",
+            image.username
+        ),
+        (None, _) => "container has runAsNonRoot and image will run as root".to_owned(),
+    };
+    Err(format!("{why} (pod: {:?}, container: {})", PodIdentity::of(pod).log_name(), spec.name))
+}

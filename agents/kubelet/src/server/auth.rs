@@ -1,0 +1,32 @@
+//! Authentication and authorization of kubelet API requests, based on the verified client certificate. This
+//! replaces upstream's delegated (webhook) authorization with a fixed rule.
+
+use rustls_pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Caller {
+    pub(crate) name: String,
+    pub(crate) groups: Vec<String>,
+}
+
+impl Caller {
+    /// Returns whether the caller is the API server or a cluster administrator.
+    pub(crate) fn is_authorized(&self) -> bool {
+        self.name == "system:kube-apiserver" || self.groups.iter().any(|group| group == "system:masters")
+    }
+}
+
+pub(crate) fn caller(chain: Option<&[CertificateDer<'_>]>) -> Caller {
+    let Some(first) = chain.and_then(|chain| chain.first()) else { return Caller::default() };
+    let Ok((_, certificate)) = X509Certificate::from_der(first) else { return Caller::default() };
+    let subject = certificate.subject();
+    Caller {
+        name: subject.iter_common_name().find_map(|name| name.as_str().ok()).unwrap_or_default().to_owned(),
+        groups: subject
+            .iter_organization()
+            .filter_map(|group| group.as_str().ok())
+            .map(str::to_owned)
+            .collect(),
+    }
+}

@@ -1,0 +1,254 @@
+//! Runs a command in a container through containerd's tasks service, like `ctr task exec`. The streams are
+//! kubelet-owned FIFOs, so stdin can be closed while the command keeps running.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
+
+use containerd_client::services::v1::containers_client::ContainersClient;
+use containerd_client::services::v1::tasks_client::TasksClient;
+use containerd_client::services::v1::{
+    CloseIoRequest, DeleteProcessRequest, ExecProcessRequest, GetContainerRequest, KillRequest,
+    ResizePtyRequest, StartRequest, WaitRequest,
+};
+use jiff::Timestamp;
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
+use prost_types::Any;
+use serde_json::{Value, json};
+use tokio::net::unix::pipe;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::cri::{Cri, namespaced};
+
+const PROCESS_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Process";
+const SIGKILL: u32 = 9;
+const DEV_NULL: &str = "/dev/null";
+
+/// A command line and the streams to connect.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Command {
+    pub(crate) arguments: Vec<String>,
+    pub(crate) tty: bool,
+    pub(crate) stdin: bool,
+    pub(crate) stdout: bool,
+    pub(crate) stderr: bool,
+}
+
+/// A running command with its streams.
+pub(crate) struct Process {
+    handle: ProcessHandle,
+    pub(crate) stdin: Option<pipe::Sender>,
+    pub(crate) stdout: Option<pipe::Receiver>,
+    pub(crate) stderr: Option<pipe::Receiver>,
+}
+
+/// Handle for waiting on, resizing and killing a running command.
+#[derive(Clone)]
+pub(crate) struct ProcessHandle {
+    tasks: TasksClient<Channel>,
+    container_id: String,
+    exec_id: String,
+    dir: PathBuf,
+}
+
+impl Process {
+    /// Starts `command` in a container, with its FIFOs under `dir`.
+    pub(crate) async fn start(
+        cri: &Cri,
+        dir: &Path,
+        container_id: &str,
+        command: &Command,
+    ) -> Result<Process, String> {
+        let spec = process_spec(cri, container_id, command).await?;
+        let exec_id = fresh_id();
+        let dir = dir.join(&exec_id);
+        let streams =
+            Streams::make(&dir, command).map_err(|error| format!("failed to create FIFOs: {error}"))?;
+        let mut handle = ProcessHandle {
+            tasks: TasksClient::new(cri.channel()),
+            container_id: container_id.to_owned(),
+            exec_id,
+            dir: dir.clone(),
+        };
+        match handle.start(command, &streams.paths, spec).await {
+            Ok(()) => {}
+            Err(error) => {
+                handle.delete().await;
+                return Err(error);
+            }
+        }
+        // Both ends are open now; an earlier read would have returned EOF.
+        Ok(Process { handle, stdin: streams.stdin, stdout: streams.stdout, stderr: streams.stderr })
+    }
+
+    pub(crate) fn handle(&self) -> ProcessHandle {
+        self.handle.clone()
+    }
+}
+
+impl ProcessHandle {
+    async fn start(&mut self, command: &Command, paths: &Paths, spec: Any) -> Result<(), String> {
+        let failed = |status: Status| format!("failed to exec in container: {}", status.message());
+        let exec = ExecProcessRequest {
+            container_id: self.container_id.clone(),
+            stdin: paths.stdin.clone(),
+            stdout: paths.stdout.clone(),
+            stderr: paths.stderr.clone(),
+            terminal: command.tty,
+            spec: Some(spec),
+            exec_id: self.exec_id.clone(),
+        };
+        self.tasks.exec(namespaced(exec)).await.map_err(failed)?;
+        let start = StartRequest { container_id: self.container_id.clone(), exec_id: self.exec_id.clone() };
+        self.tasks.start(namespaced(start)).await.map_err(|status| {
+            format!(
+                "failed to exec in container: failed to start exec {:?}: {}",
+                self.exec_id,
+                status.message()
+            )
+        })?;
+        Ok(())
+    }
+
+    /// Waits for the command to exit and returns its exit code.
+    pub(crate) async fn wait(&self) -> Result<u32, String> {
+        let wait = WaitRequest { container_id: self.container_id.clone(), exec_id: self.exec_id.clone() };
+        let response = self.tasks.clone().wait(namespaced(wait)).await;
+        response
+            .map(|response| response.into_inner().exit_status)
+            .map_err(|status| status.message().to_owned())
+    }
+
+    /// Closes the shim's write end of stdin. The command sees EOF once the kubelet's end is closed too.
+    pub(crate) async fn close_stdin(&self) {
+        let close = CloseIoRequest {
+            container_id: self.container_id.clone(),
+            exec_id: self.exec_id.clone(),
+            stdin: true,
+        };
+        if let Err(status) = self.tasks.clone().close_io(namespaced(close)).await {
+            tracing::debug!(error = status.message(), "failed to close exec stdin");
+        }
+    }
+
+    pub(crate) async fn resize(&self, width: u32, height: u32) {
+        let resize = ResizePtyRequest {
+            container_id: self.container_id.clone(),
+            exec_id: self.exec_id.clone(),
+            width,
+            height,
+        };
+        if let Err(status) = self.tasks.clone().resize_pty(namespaced(resize)).await {
+            tracing::debug!(error = status.message(), "failed to resize exec terminal");
+        }
+    }
+
+    /// Kills the command if it is still running.
+    pub(crate) async fn kill(&self) {
+        let kill = KillRequest {
+            container_id: self.container_id.clone(),
+            exec_id: self.exec_id.clone(),
+            signal: SIGKILL,
+            all: false,
+        };
+        // The process may have exited already.
+        let _ = self.tasks.clone().kill(namespaced(kill)).await;
+    }
+
+    /// Deletes the process from containerd and removes its FIFOs.
+    pub(crate) async fn delete(&self) {
+        let delete =
+            DeleteProcessRequest { container_id: self.container_id.clone(), exec_id: self.exec_id.clone() };
+        if let Err(status) = self.tasks.clone().delete_process(namespaced(delete)).await {
+            tracing::debug!(error = status.message(), "failed to delete exec process");
+        }
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+/// Builds the OCI process spec from the container's own, keeping its user, environment and limits.
+async fn process_spec(cri: &Cri, container_id: &str, command: &Command) -> Result<Any, String> {
+    let get = GetContainerRequest { id: container_id.to_owned() };
+    let response = ContainersClient::new(cri.channel())
+        .get(namespaced(get))
+        .await
+        .map_err(|status| format!("failed to get container {container_id}: {}", status.message()))?;
+    let spec = response.into_inner().container.and_then(|container| container.spec);
+    let spec = spec.ok_or_else(|| format!("container {container_id} has no OCI spec"))?;
+    let mut spec: Value = serde_json::from_slice(&spec.value).map_err(|error| error.to_string())?;
+    let mut process = spec["process"].take();
+    let fields = process.as_object_mut().ok_or_else(|| format!("container {container_id} has no process"))?;
+    fields.remove("commandLine");
+    fields.remove("consoleSize");
+    fields.insert("args".to_owned(), json!(command.arguments));
+    fields.insert("terminal".to_owned(), json!(command.tty));
+    if command.tty
+        && let Some(environment) = fields.get_mut("env").and_then(Value::as_array_mut)
+        && !environment.iter().any(|entry| entry.as_str().is_some_and(|text| text.starts_with("TERM=")))
+    {
+        environment.push(json!("TERM=xterm"));
+    }
+    Ok(Any { type_url: PROCESS_TYPE.to_owned(), value: process.to_string().into_bytes() })
+}
+
+#[derive(Default)]
+struct Paths {
+    stdin: String,
+    stdout: String,
+    stderr: String,
+}
+
+/// The kubelet's ends of the FIFOs, and their paths for the shim.
+struct Streams {
+    paths: Paths,
+    stdin: Option<pipe::Sender>,
+    stdout: Option<pipe::Receiver>,
+    stderr: Option<pipe::Receiver>,
+}
+
+impl Streams {
+    fn make(dir: &Path, command: &Command) -> io::Result<Streams> {
+        fs::create_dir_all(dir)?;
+        let mut streams = Streams { paths: Paths::default(), stdin: None, stdout: None, stderr: None };
+        if command.stdin {
+            let path = fifo(dir, "stdin")?;
+            // Open read-write because there is no reader until the shim starts the command.
+            streams.stdin = Some(pipe::OpenOptions::new().read_write(true).open_sender(&path)?);
+            streams.paths.stdin = text(&path);
+        }
+        // The shim needs a path even for unrequested outputs. A TTY merges stderr into stdout.
+        if command.stdout || command.tty {
+            let path = fifo(dir, "stdout")?;
+            streams.stdout = Some(pipe::OpenOptions::new().open_receiver(&path)?);
+            streams.paths.stdout = text(&path);
+        } else {
+            streams.paths.stdout = DEV_NULL.to_owned();
+        }
+        if command.stderr && !command.tty {
+            let path = fifo(dir, "stderr")?;
+            streams.stderr = Some(pipe::OpenOptions::new().open_receiver(&path)?);
+            streams.paths.stderr = text(&path);
+        } else if !command.tty {
+            streams.paths.stderr = DEV_NULL.to_owned();
+        }
+        Ok(streams)
+    }
+}
+
+fn fifo(dir: &Path, name: &str) -> io::Result<PathBuf> {
+    let path = dir.join(name);
+    mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)?;
+    Ok(path)
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// Returns an exec ID that is unique across kubelet restarts.
+fn fresh_id() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    format!("xebec-{:x}-{:x}", Timestamp::now().as_nanosecond(), NEXT.fetch_add(1, Ordering::Relaxed))
+}

@@ -1,0 +1,45 @@
+//! Response bodies and error responses of the kubelet API.
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full};
+
+pub(crate) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
+
+/// An error response: an HTTP status and a plain-text message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HttpError {
+    pub(crate) code: StatusCode,
+    pub(crate) message: String,
+}
+
+impl HttpError {
+    pub(crate) fn bad_request(message: impl Into<String>) -> HttpError {
+        HttpError { code: StatusCode::BAD_REQUEST, message: message.into() }
+    }
+
+    pub(crate) fn not_found(message: impl Into<String>) -> HttpError {
+        HttpError { code: StatusCode::NOT_FOUND, message: message.into() }
+    }
+
+    pub(crate) fn internal(message: impl Into<String>) -> HttpError {
+        HttpError { code: StatusCode::INTERNAL_SERVER_ERROR, message: message.into() }
+    }
+}
+
+pub(crate) fn text(code: StatusCode, text: String) -> Response<Body> {
+    let body = Full::new(Bytes::from(text)).map_err(|never| match never {}).boxed_unsync();
+    let mut response = Response::new(body);
+    *response.status_mut() = code;
+    let kind = http::HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
+    response
+}
+
+pub(crate) fn json_body(value: &serde_json::Value) -> Response<Body> {
+    let mut response = text(StatusCode::OK, value.to_string());
+    let kind = http::HeaderValue::from_static("application/json");
+    response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
+    response
+}

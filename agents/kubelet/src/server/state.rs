@@ -1,0 +1,41 @@
+//! The state that request handlers share, and lookups in the runtime that several of them need.
+
+use std::sync::Arc;
+
+use client::Informer;
+use client::k8s_openapi::api::core::v1::Pod;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::context::NodeContext;
+use crate::pod::identity::runtime_uid;
+use crate::runtime::observed::{Observed, observe};
+use crate::server::response::HttpError;
+use crate::stats::Stats;
+
+/// State shared by the request handlers.
+pub(crate) struct Server {
+    pub(crate) node: Arc<NodeContext>,
+    pub(crate) stats: Arc<Stats>,
+    pub(crate) pods: Informer<Pod>,
+    pub(crate) stop: CancellationToken,
+    pub(crate) tasks: TaskTracker,
+}
+
+/// Reads a pod's state from the runtime.
+pub(crate) async fn observed(server: &Server, pod: &Pod) -> Result<Observed, HttpError> {
+    observe(&server.node.cri, runtime_uid(pod)).await.map_err(|error| HttpError::internal(error.to_string()))
+}
+
+/// Returns the ID of a running container.
+pub(crate) async fn running(server: &Server, pod: &Pod, container: &str) -> Result<String, HttpError> {
+    let observed = observed(server, pod).await?;
+    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    match observed.newest(container) {
+        Some(found) if found.is_running() => Ok(found.id.clone()),
+        Some(_) => {
+            Err(HttpError::internal(format!("container {container:?} in pod {name:?} is not running")))
+        }
+        None => Err(HttpError::not_found(format!("container not found ({container:?})"))),
+    }
+}

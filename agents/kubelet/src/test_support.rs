@@ -1,0 +1,12 @@
+//! Helpers for tests that need privileges or host programs.
+
+use std::io::Write;
+
+/// Reports that the current test, or a part of it, was skipped because `requirement` is not met.
+///
+/// libtest cannot skip a test at run time and captures `eprintln!`, so this writes to stderr directly.
+pub(crate) fn report_skipped(requirement: &str) {
+    let thread = std::thread::current();
+    let line = format!("test {} ... skipped (requires {requirement})\n", thread.name().unwrap_or("unnamed"));
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}

@@ -1,0 +1,116 @@
+//! Applies a pod's `fsGroup` to a volume, like the ownership change in upstream's `pkg/volume`.
+//!
+//! Other pods may modify the volume concurrently and swap a directory for a symlink. To avoid that race, each
+//! entry is opened without following symlinks and changed through its file descriptor.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::OFlag;
+
+/// Permission bits to add. The setgid bit makes new files inherit the directory's group.
+const FILE_BITS: u32 = 0o660;
+const DIR_BITS: u32 = 0o770 | 0o2000;
+
+/// Recursively changes the group of `dir`. With `only_on_mismatch` (`OnRootMismatch`), does nothing if `dir`
+/// already has the right group and permissions.
+pub(crate) fn apply(dir: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
+    let top = open(&dir.canonicalize()?)?;
+    let found = top.metadata()?;
+    if only_on_mismatch && found.gid() == group && found.mode() & DIR_BITS == DIR_BITS {
+        return Ok(());
+    }
+    let entries = fs::read_dir(fd_path(&top))?;
+    let mut stack = vec![(top, entries)];
+    while let Some((dir, entries)) = stack.last_mut() {
+        let Some(entry) = entries.next() else {
+            // Change the directory last, so that an interrupted walk is repeated.
+            apply_one(dir, group, DIR_BITS)?;
+            stack.pop();
+            continue;
+        };
+        let path = entry?.path();
+        let opened = match open(&path) {
+            // The entry was removed concurrently.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            opened => opened?,
+        };
+        let kind = opened.metadata()?.file_type();
+        if kind.is_dir() {
+            let entries = fs::read_dir(fd_path(&opened))?;
+            stack.push((opened, entries));
+        } else if kind.is_symlink() {
+            lchown(&path, None, Some(group))?;
+        } else {
+            apply_one(&opened, group, FILE_BITS)?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens an `O_PATH` handle without following a final symlink.
+fn open(path: &Path) -> io::Result<File> {
+    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
+    OpenOptions::new().read(true).custom_flags(flags.bits()).open(path)
+}
+
+/// Returns a path that refers to an open file, even if the file has been moved.
+fn fd_path(opened: &File) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()))
+}
+
+fn apply_one(opened: &File, group: u32, bits: u32) -> io::Result<()> {
+    let (path, access) = (fd_path(opened), opened.metadata()?.mode());
+    // chown clears the setuid and setgid bits, which the following chmod restores.
+    chown(&path, None, Some(group))?;
+    fs::set_permissions(&path, Permissions::from_mode(access | bits))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn symlink_targets_keep_their_group() -> io::Result<()> {
+        if !nix::unistd::geteuid().is_root() {
+            crate::test_support::report_skipped("root");
+            return Ok(());
+        }
+        let (elsewhere, dir) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        fs::write(elsewhere.path().join("f"), "x")?;
+        std::os::unix::fs::symlink(elsewhere.path(), dir.path().join("link"))?;
+        apply(dir.path(), 4321, false)?;
+        assert_eq!(fs::symlink_metadata(dir.path().join("link"))?.gid(), 4321);
+        for kept in [elsewhere.path().to_owned(), elsewhere.path().join("f")] {
+            assert_ne!(fs::metadata(&kept)?.gid(), 4321, "{kept:?}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn group_is_applied_recursively() -> io::Result<()> {
+        if !nix::unistd::geteuid().is_root() {
+            crate::test_support::report_skipped("root");
+            return Ok(());
+        }
+        let dir = tempfile::tempdir()?;
+        let inner = dir.path().join("a/b");
+        fs::create_dir_all(&inner)?;
+        fs::write(inner.join("f"), "x")?;
+        apply(dir.path(), 4321, true)?;
+        for (path, bits) in [(dir.path().to_owned(), DIR_BITS), (inner.join("f"), FILE_BITS)] {
+            let metadata = fs::metadata(&path)?;
+            assert_eq!((metadata.gid(), metadata.mode() & bits), (4321, bits), "{path:?}");
+        }
+        fs::write(dir.path().join("later"), "x")?;
+        chown(dir.path().join("later"), None, Some(0))?;
+        apply(dir.path(), 4321, true)?;
+        assert_eq!(fs::metadata(dir.path().join("later"))?.gid(), 0, "a matching root skips the walk");
+        apply(dir.path(), 4321, false)?;
+        assert_eq!(fs::metadata(dir.path().join("later"))?.gid(), 4321);
+        Ok(())
+    }
+}

@@ -1,0 +1,41 @@
+//! hostPath volumes. The upstream counterpart is `pkg/volume/hostpath`.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::PathBuf;
+
+use client::k8s_openapi::api::core::v1::HostPathVolumeSource;
+
+/// Mode of a directory created for a `DirectoryOrCreate` hostPath.
+pub(crate) const DIR_MODE: u32 = 0o755;
+
+/// Validates a hostPath against its type, creating it first for the `OrCreate` types.
+pub(crate) fn host_path(source: &HostPathVolumeSource, dir_mode: u32) -> Result<PathBuf, String> {
+    let path = PathBuf::from(&source.path);
+    let invalid = |what: &str| Err(format!("hostPath type check failed: {} is not {what}", source.path));
+    let kind = source.type_.as_deref().unwrap_or_default();
+    let failed = |error: io::Error| format!("hostPath {}: {error}", source.path);
+    match kind {
+        "DirectoryOrCreate" if !path.exists() => {
+            fs::create_dir_all(&path).map_err(failed)?;
+            fs::set_permissions(&path, Permissions::from_mode(dir_mode)).map_err(failed)?;
+        }
+        "FileOrCreate" if !path.exists() => {
+            fs::write(&path, b"").map_err(failed)?;
+            fs::set_permissions(&path, Permissions::from_mode(0o644)).map_err(failed)?;
+        }
+        _ => {}
+    }
+    let file_type = fs::metadata(&path).map(|metadata| metadata.file_type());
+    let is = |check: fn(&fs::FileType) -> bool| file_type.as_ref().is_ok_and(check);
+    match kind {
+        "Directory" | "DirectoryOrCreate" if !is(fs::FileType::is_dir) => invalid("a directory"),
+        "File" | "FileOrCreate" if !is(fs::FileType::is_file) => invalid("a file"),
+        "Socket" if !is(FileTypeExt::is_socket) => invalid("a socket file"),
+        "CharDevice" if !is(FileTypeExt::is_char_device) => invalid("a character device"),
+        "BlockDevice" if !is(FileTypeExt::is_block_device) => invalid("a block device"),
+        // As upstream, an empty type skips the check, and the runtime creates a missing path.
+        _ => Ok(path),
+    }
+}

@@ -1,0 +1,494 @@
+//! Volume manager: sets up, refreshes and tears down the volumes of all pods on the node. The upstream
+//! counterpart is `pkg/kubelet/volumemanager`.
+//!
+//! ConfigMap, Secret, downward API and projected volumes are written atomically and refreshed while the pod
+//! runs. Secrets are stored only on tmpfs.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use client::k8s_openapi::api::core::v1::{
+    DownwardAPIVolumeFile, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Volume,
+    VolumeProjection,
+};
+use client::kube::{self, Api, Client};
+use client::volume_claims::claim_name;
+use jiff::Timestamp;
+use parking_lot::Mutex;
+
+use crate::mounts::unmount_below;
+use crate::pod::downward_api::{self, NodeInfo};
+use crate::pod::identity::PodIdentity;
+use crate::pod::object_cache::{FetchError, ObjectCache, config_map_entries, secret_entries};
+use crate::pod::spec::all_containers;
+use crate::volumes::atomic_writer::{self, FileContent, Files};
+use crate::volumes::claim::{self, Backing};
+use crate::volumes::host_path::{DIR_MODE, host_path};
+use crate::volumes::token::TokenManager;
+use crate::volumes::{empty_dir, fs_group, sub_path};
+
+/// A volume setup failure. The messages match upstream's `FailedMount` events.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum VolumeError {
+    /// The volume's source is known, but setting it up failed.
+    #[error("MountVolume.SetUp failed for volume {volume:?} : {reason}")]
+    SetUp { volume: String, reason: String },
+    /// The volume's claim could not be resolved.
+    #[error(
+        "Unable to attach or mount volumes: unmounted volumes=[{volume}], unattached volumes=[], \
+         failed to process volumes=[{volume}]: {reason}"
+    )]
+    Unresolved { volume: String, reason: String },
+}
+
+/// The location of a volume on the host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VolumeLocation {
+    pub(crate) path: PathBuf,
+    /// Whether the volume is read-only regardless of the container's mount options.
+    pub(crate) read_only: bool,
+    /// Whether the path is a raw block device.
+    pub(crate) is_device: bool,
+}
+
+/// Sets up, refreshes and tears down volumes.
+pub(crate) struct VolumeManager {
+    pods_dir: PathBuf,
+    tokens: TokenManager,
+    client: Client,
+    /// Resolved claim paths, by pod UID and volume name, so that container restarts need no API requests.
+    /// Bounded by the number of volumes on the node.
+    claimed: Mutex<HashMap<(String, String), PathBuf>>,
+    /// The keys in `claimed` that are block devices.
+    devices: Mutex<HashSet<(String, String)>>,
+}
+
+/// Creates the parent directory of all pod directories, inaccessible to other users of the host.
+pub(crate) fn create_pods_dir(root_dir: &Path) -> io::Result<()> {
+    let dir = root_dir.join("pods");
+    fs::create_dir_all(&dir)?;
+    fs::set_permissions(&dir, Permissions::from_mode(0o750))
+}
+
+/// The inputs from which volume contents are generated.
+pub(crate) struct VolumeContext<'a> {
+    pub(crate) pod: &'a Pod,
+    pub(crate) ips: &'a [String],
+    pub(crate) node: &'a NodeInfo,
+    pub(crate) sources: &'a ObjectCache,
+    /// Whether to bypass the object cache, so that a starting pod sees the latest data.
+    pub(crate) fresh: bool,
+    pub(crate) now: Timestamp,
+}
+
+impl VolumeManager {
+    pub(crate) fn new(root_dir: &Path, client: Client) -> VolumeManager {
+        VolumeManager {
+            pods_dir: root_dir.join("pods"),
+            tokens: TokenManager::new(client.clone()),
+            client,
+            claimed: Mutex::default(),
+            devices: Mutex::default(),
+        }
+    }
+
+    /// Sets up all volumes of a pod, or updates their contents. Idempotent.
+    pub(crate) async fn set_up(&self, content: &VolumeContext<'_>) -> Result<(), VolumeError> {
+        for volume in volumes(content.pod) {
+            // Image volumes are mounted later, when a container that uses them starts.
+            if volume.image.is_some() {
+                continue;
+            }
+            if claim_name(content.pod, volume).is_some() {
+                self.set_up_claimed(content.pod, volume).await?;
+                continue;
+            }
+            let made = self.set_up_one(content, volume).await;
+            made.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })?;
+        }
+        Ok(())
+    }
+
+    /// Updates the contents of existing volumes. A volume whose source was deleted keeps its old contents.
+    pub(crate) async fn refresh(&self, content: &VolumeContext<'_>) {
+        for volume in volumes(content.pod).filter(|volume| has_content(volume)) {
+            if self.dir(content.pod, volume).exists()
+                && let Err(reason) = self.set_up_one(content, volume).await
+            {
+                tracing::debug!(
+                    volume = volume.name,
+                    reason,
+                    "failed to refresh volume; keeping old contents"
+                );
+            }
+        }
+    }
+
+    /// Returns the host locations of a pod's volumes, by name.
+    pub(crate) async fn locations(&self, pod: &Pod) -> Result<BTreeMap<String, VolumeLocation>, VolumeError> {
+        let mut locations = BTreeMap::new();
+        for volume in volumes(pod) {
+            let path = if claim_name(pod, volume).is_some() {
+                let known = self.claimed.lock().get(&key(pod, volume)).cloned();
+                match known {
+                    Some(path) => path,
+                    // A previous kubelet set up this volume, so resolve it again.
+                    None => self.set_up_claimed(pod, volume).await?,
+                }
+            } else if let Some(source) = &volume.host_path {
+                PathBuf::from(&source.path)
+            } else {
+                self.dir(pod, volume)
+            };
+            let claim = volume.persistent_volume_claim.as_ref();
+            // API-backed volumes are always read-only, or a container could redirect refreshes with symlinks.
+            let read_only = claim.and_then(|claim| claim.read_only) == Some(true)
+                || volume.image.is_some()
+                || has_content(volume);
+            let is_device = self.devices.lock().contains(&key(pod, volume));
+            locations.insert(volume.name.clone(), VolumeLocation { path, read_only, is_device });
+        }
+        Ok(locations)
+    }
+
+    /// Resolves a claim and prepares its volume for the pod.
+    async fn set_up_claimed(&self, pod: &Pod, volume: &Volume) -> Result<PathBuf, VolumeError> {
+        let unresolved = |reason| VolumeError::Unresolved { volume: volume.name.clone(), reason };
+        let (name, backing) = self.resolve(pod, volume).await.map_err(unresolved)?;
+        let failed = |reason| VolumeError::SetUp { volume: name.clone(), reason };
+        let path = match backing {
+            // As upstream, fsGroup is not applied to a hostPath, which pods with different groups may share.
+            Backing::HostPath(source, dir_mode) => host_path(&source, dir_mode).map_err(failed)?,
+            Backing::Local(path) => {
+                if !path.exists() {
+                    return Err(failed(format!("path {:?} does not exist", path.to_string_lossy())));
+                }
+                let read_only = volume.persistent_volume_claim.as_ref().and_then(|claim| claim.read_only);
+                if let Some(group) = group(pod).filter(|_| path.is_dir() && read_only != Some(true)) {
+                    let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+                    let policy = security.and_then(|own| own.fs_group_change_policy.as_deref());
+                    fs_group::apply(&path, group, policy == Some("OnRootMismatch"))
+                        .map_err(|error| failed(format!("applyFSGroup failed for vol {name}: {error}")))?;
+                }
+                path
+            }
+            Backing::Device(path) => {
+                let is_block = fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device());
+                if !is_block {
+                    return Err(failed(format!("path {:?} is not a block device", path.to_string_lossy())));
+                }
+                self.devices.lock().insert(key(pod, volume));
+                path
+            }
+        };
+        self.claimed.lock().insert(key(pod, volume), path.clone());
+        Ok(path)
+    }
+
+    /// Returns the name and the backing storage of the PersistentVolume bound to a claim.
+    async fn resolve(&self, pod: &Pod, volume: &Volume) -> Result<(String, Backing), String> {
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let claim_name = claim_name(pod, volume).unwrap_or_default();
+        let processing = |why: String| format!("error processing PVC {namespace}/{claim_name}: {why}");
+        let error_message = |error: kube::Error| match error {
+            kube::Error::Api(response) => response.message,
+            other => other.to_string(),
+        };
+        let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
+        let claim = claims.get(&claim_name).await.map_err(|error| {
+            processing(format!("failed to fetch PVC from API server: {}", error_message(error)))
+        })?;
+        let name = claim::bound_to(&claim, pod, volume).map_err(processing)?;
+        let persistent: Api<PersistentVolume> = Api::all(self.client.clone());
+        let found = persistent.get(&name).await.map_err(|error| {
+            format!("failed to fetch PV {name} from API server: {}", error_message(error))
+        })?;
+        Ok((name, claim::backing(&found, &claim)?))
+    }
+
+    /// Unmounts and removes a pod's directory.
+    pub(crate) fn tear_down(&self, uid: &str) -> io::Result<()> {
+        self.release(uid)?;
+        unmount_and_remove(&self.pods_dir.join(uid))
+    }
+
+    /// Removes a pod's volumes but keeps its other files, such as termination messages.
+    pub(crate) fn release(&self, uid: &str) -> io::Result<()> {
+        self.tokens.forget(uid);
+        self.claimed.lock().retain(|(of, _), _| of != uid);
+        self.devices.lock().retain(|(of, _)| of != uid);
+        sub_path::unmount_all(&self.sub_paths_dir(uid))?;
+        unmount_and_remove(&self.pods_dir.join(uid).join("volumes"))
+    }
+
+    /// Returns the bind mount target for the subPath of a container's volume mount at index `mount`.
+    pub(crate) fn sub_path_target(&self, uid: &str, container: &str, mount: usize) -> PathBuf {
+        self.sub_paths_dir(uid).join(format!("{container}-{mount}"))
+    }
+
+    fn sub_paths_dir(&self, uid: &str) -> PathBuf {
+        self.pods_dir.join(uid).join("volume-subpaths")
+    }
+
+    /// Returns the directory of a kubelet-managed volume.
+    pub(crate) fn dir(&self, pod: &Pod, volume: &Volume) -> PathBuf {
+        let kind = if volume.empty_dir.is_some() {
+            "empty-dir"
+        } else if volume.config_map.is_some() {
+            "configmap"
+        } else if volume.secret.is_some() {
+            "secret"
+        } else if volume.downward_api.is_some() {
+            "downward-api"
+        } else if volume.image.is_some() {
+            "image"
+        } else {
+            "projected"
+        };
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        self.pods_dir.join(uid).join("volumes").join(format!("kubernetes.io~{kind}")).join(&volume.name)
+    }
+
+    async fn set_up_one(&self, content: &VolumeContext<'_>, volume: &Volume) -> Result<PathBuf, String> {
+        if let Some(source) = &volume.host_path {
+            return host_path(source, DIR_MODE);
+        }
+        let dir = self.dir(content.pod, volume);
+        let group = group(content.pod);
+        let io = |error: io::Error| error.to_string();
+        if let Some(source) = &volume.empty_dir {
+            if source.medium.as_deref().is_some_and(|medium| medium.starts_with("HugePages")) {
+                return Err("huge page volumes are not supported on this node".to_owned());
+            }
+            empty_dir::make(
+                &dir,
+                source,
+                group,
+                empty_dir::memory_limit(content.pod, content.node.memory_bytes),
+            )
+            .map_err(io)?;
+            return Ok(dir);
+        }
+        let (files, in_memory) = self.files(content, volume).await?;
+        fs::create_dir_all(&dir).map_err(io)?;
+        if in_memory {
+            empty_dir::mount_memory(&dir, None).map_err(io)?;
+        }
+        fs::set_permissions(&dir, Permissions::from_mode(0o755)).map_err(io)?;
+        atomic_writer::write(&dir, &files, group, content.now).map_err(io)?;
+        Ok(dir)
+    }
+
+    /// Returns the files of an API-backed volume, and whether they must be stored on tmpfs.
+    async fn files(&self, content: &VolumeContext<'_>, volume: &Volume) -> Result<(Files, bool), String> {
+        let mut files = Files::new();
+        if let Some(source) = &volume.config_map {
+            let mode = mode(source.default_mode);
+            let optional = source.optional == Some(true);
+            let entries = config_map(content, &source.name, optional).await?;
+            select(&mut files, entries, source.items.as_deref(), mode, optional, "config")?;
+            Ok((files, false))
+        } else if let Some(source) = &volume.secret {
+            let mode = mode(source.default_mode);
+            let optional = source.optional == Some(true);
+            let name = source.secret_name.as_deref().unwrap_or_default();
+            let entries = secret(content, name, optional).await?;
+            select(&mut files, entries, source.items.as_deref(), mode, optional, "secret")?;
+            Ok((files, true))
+        } else if let Some(source) = &volume.downward_api {
+            downward(&mut files, content, source.items.as_deref(), mode(source.default_mode))?;
+            Ok((files, false))
+        } else if let Some(source) = &volume.projected {
+            for projection in source.sources.iter().flatten() {
+                self.project(&mut files, content, projection, mode(source.default_mode)).await?;
+            }
+            Ok((files, true))
+        } else {
+            Err("volume type is not supported on this node".to_owned())
+        }
+    }
+
+    async fn project(
+        &self,
+        files: &mut Files,
+        content: &VolumeContext<'_>,
+        projection: &VolumeProjection,
+        mode: u32,
+    ) -> Result<(), String> {
+        if let Some(source) = &projection.config_map {
+            let optional = source.optional == Some(true);
+            let entries = config_map(content, &source.name, optional).await?;
+            select(files, entries, source.items.as_deref(), mode, optional, "config")?;
+        }
+        if let Some(source) = &projection.secret {
+            let optional = source.optional == Some(true);
+            let entries = secret(content, &source.name, optional).await?;
+            select(files, entries, source.items.as_deref(), mode, optional, "secret")?;
+        }
+        if let Some(source) = &projection.downward_api {
+            downward(files, content, source.items.as_deref(), mode)?;
+        }
+        if let Some(source) = &projection.service_account_token {
+            let pod = PodIdentity::of(content.pod);
+            let spec = content.pod.spec.as_ref();
+            let account = spec.and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
+            let seconds = source.expiration_seconds.unwrap_or(3600);
+            let token =
+                self.tokens.get(&pod, account, source.audience.as_deref(), seconds, content.now).await?;
+            let user = sole_user(content.pod);
+            // Restrict the token to its owner if the pod's user or group is known.
+            let mode = if user.is_some() || group(content.pod).is_some() { 0o600 } else { mode };
+            files.insert(source.path.clone(), FileContent { bytes: token.into_bytes(), mode, user });
+        }
+        Ok(())
+    }
+}
+
+/// Unmounts everything below a directory, then removes it.
+fn unmount_and_remove(dir: &Path) -> io::Result<()> {
+    unmount_below(dir)?;
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn key(pod: &Pod, volume: &Volume) -> (String, String) {
+    (pod.metadata.uid.clone().unwrap_or_default(), volume.name.clone())
+}
+
+fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
+}
+
+fn has_content(volume: &Volume) -> bool {
+    volume.config_map.is_some()
+        || volume.secret.is_some()
+        || volume.projected.is_some()
+        || volume.downward_api.is_some()
+}
+
+fn mode(mode: Option<i32>) -> u32 {
+    mode.and_then(|mode| u32::try_from(mode).ok()).unwrap_or(0o644)
+}
+
+fn group(pod: &Pod) -> Option<u32> {
+    let security = pod.spec.as_ref()?.security_context.as_ref()?;
+    u32::try_from(security.fs_group?).ok()
+}
+
+/// Returns the UID that all of a pod's containers run as, if they agree on one.
+fn sole_user(pod: &Pod) -> Option<u32> {
+    let spec: &PodSpec = pod.spec.as_ref()?;
+    let of_pod = spec.security_context.as_ref().and_then(|security| security.run_as_user);
+    let mut users = all_containers(spec).map(|container| {
+        container.security_context.as_ref().and_then(|security| security.run_as_user).or(of_pod)
+    });
+    let first = users.next()??;
+    users.all(|user| user == Some(first)).then(|| u32::try_from(first).ok()).flatten()
+}
+
+async fn config_map(
+    content: &VolumeContext<'_>,
+    name: &str,
+    optional: bool,
+) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let namespace = content.pod.metadata.namespace.as_deref().unwrap_or_default();
+    match content.sources.config_map(namespace, name, content.fresh).await {
+        Ok(map) => Ok(config_map_entries(&map)),
+        Err(FetchError::Missing { .. }) if optional => Ok(BTreeMap::new()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+async fn secret(
+    content: &VolumeContext<'_>,
+    name: &str,
+    optional: bool,
+) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let namespace = content.pod.metadata.namespace.as_deref().unwrap_or_default();
+    match content.sources.secret(namespace, name, content.fresh).await {
+        Ok(secret) => Ok(secret_entries(&secret)),
+        Err(FetchError::Missing { .. }) if optional => Ok(BTreeMap::new()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Adds the entries that `items` selects to `files`, or all entries if there are no items.
+fn select(
+    files: &mut Files,
+    entries: BTreeMap<String, Vec<u8>>,
+    items: Option<&[KeyToPath]>,
+    default_mode: u32,
+    optional: bool,
+    kind: &str,
+) -> Result<(), String> {
+    let Some(items) = items.filter(|items| !items.is_empty()) else {
+        let all = entries.into_iter();
+        files.extend(all.map(|(key, bytes)| (key, FileContent { bytes, mode: default_mode, user: None })));
+        return Ok(());
+    };
+    for item in items {
+        match entries.get(&item.key).cloned() {
+            Some(bytes) => {
+                let mode = item.mode.map_or(default_mode, |own| mode(Some(own)));
+                files.insert(item.path.clone(), FileContent { bytes, mode, user: None });
+            }
+            None if optional => {}
+            None => return Err(format!("references non-existent {kind} key: {}", item.key)),
+        }
+    }
+    Ok(())
+}
+
+fn downward(
+    files: &mut Files,
+    content: &VolumeContext<'_>,
+    items: Option<&[DownwardAPIVolumeFile]>,
+    default_mode: u32,
+) -> Result<(), String> {
+    let empty = PodSpec::default();
+    let spec = content.pod.spec.as_ref().unwrap_or(&empty);
+    for item in items.into_iter().flatten() {
+        let text = if let Some(reference) = &item.field_ref {
+            downward_api::field(content.pod, content.ips, content.node, &reference.field_path)?
+        } else if let Some(selector) = &item.resource_field_ref {
+            let name = selector.container_name.as_deref().unwrap_or_default();
+            let container = all_containers(spec)
+                .find(|container| container.name == name)
+                .ok_or_else(|| format!("container {name} not found"))?;
+            downward_api::resource(container, content.node, selector)?
+        } else {
+            continue;
+        };
+        let mode = item.mode.map_or(default_mode, |own| mode(Some(own)));
+        files.insert(item.path.clone(), FileContent { bytes: text.into_bytes(), mode, user: None });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pods_directory_is_not_world_readable() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        create_pods_dir(root.path())?;
+        assert_eq!(fs::metadata(root.path().join("pods"))?.permissions().mode() & 0o777, 0o750);
+        Ok(())
+    }
+
+    #[test]
+    fn key_can_be_projected_to_several_paths() {
+        let item = |path: &str| KeyToPath { key: "k".to_owned(), path: path.to_owned(), mode: None };
+        let items = ["a", "b/c"].map(item);
+        let entries = BTreeMap::from([("k".to_owned(), b"v".to_vec())]);
+        let mut files = Files::new();
+        assert_eq!(select(&mut files, entries, Some(&items[..]), 0o644, false, "config"), Ok(()));
+        assert_eq!(files.len(), 2);
+    }
+}
