@@ -255,16 +255,16 @@ fn worker_misconfiguration() -> Result<()> {
 
     let nothing = host.dir.path().join("nothing.sock").display().to_string();
     let none = host.start_rejected(&["--containerd", &nothing])?;
-    expect_output(&none, &[&nothing, "start the containerd of this socket", "1.6"])?;
+    expect_output(&none, &[&nothing, "start the containerd that serves this socket", "1.6"])?;
 
     let bare = without_cri(host.dir.path())?;
     let socket = bare.1.display().to_string();
     let rejected = host.start_rejected(&["--containerd", &socket])?;
-    expect_output(&rejected, &["does not serve CRI v1", "1.6", "cri plugin must not be disabled"])?;
+    expect_output(&rejected, &["CRI v1 is not served", "1.6", "cri plugin enabled"])?;
     drop(bare);
 
     let missing = without_program(&host)?.rejected()?;
-    expect_output(&missing, &["there is no program \"containerd\"", "install the containerd package"])?;
+    expect_output(&missing, &["executable \"containerd\" not found", "install containerd"])?;
 
     let nodes = kubectl.ok(&["get", "nodes", "-o", "name"])?;
     ensure!(nodes.is_empty(), "a worker that failed to start registered {nodes}");
