@@ -1,10 +1,12 @@
-//! bbolt databases: read as a whole, and written once, in order.
+//! A minimal reader and writer for bbolt, etcd's database format. The reader works on a file in memory, and
+//! the writer makes a single sequential pass.
 //!
-//! A file is pages of one size. A page is `id u64, flags u16, count u16, overflow u32`, then elements,
-//! then what these point to; one with an overflow goes on over the next pages. Pages 0 and 1 are metas,
-//! of which the one with the higher transaction id and a right checksum counts; it names the page of the
-//! root bucket, whose values are buckets: `root page u64, sequence u64`, and, if the root page is 0, the
-//! page itself behind that. All numbers are little-endian. As in bbolt 1.3's `page.go` and `db.go`.
+//! A file consists of fixed-size pages. A page is `id u64, flags u16, count u16, overflow u32`, followed by
+//! the elements and then the data that they point to. A page with a nonzero overflow continues into the
+//! following pages. Pages 0 and 1 are meta pages, and the one with a valid checksum and the higher
+//! transaction id is current. It points to the root bucket, whose values are buckets: `root page u64,
+//! sequence u64`, followed by an inline page if the root page is 0. All integers are little-endian. See
+//! `page.go` and `db.go` in bbolt 1.3.
 
 use std::io::{self, Seek, SeekFrom, Write};
 
@@ -17,14 +19,14 @@ const META: u16 = 0x04;
 const FREELIST: u16 = 0x10;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// What of a meta its checksum covers.
+/// Number of bytes of a meta page that its checksum covers.
 const META_BYTES: usize = 56;
-/// The flag of a leaf's element that is a bucket.
+/// Flag of a leaf element that is a bucket.
 const IS_BUCKET: u32 = 1;
-/// No tree is deeper.
+/// Maximum tree depth. It bounds the recursion on corrupt files.
 const DEPTH_MAX: usize = 32;
 
-/// FNV-1a, which metas carry.
+/// Computes the FNV-1a checksum of a meta page.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -43,21 +45,21 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// A database in memory.
+/// A reader for a database in memory.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
     page_bytes: usize,
     root: u64,
 }
 
-/// A key with its value, or with what a bucket is.
+/// A key and its value, which may be a bucket header.
 pub(crate) type Pair<'a> = (&'a [u8], &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Finds the newest meta. `None`: this is no bbolt database.
+    /// Locates the current meta page. Returns `None` if the bytes are not a bbolt database.
     pub(crate) fn open(bytes: &'a [u8]) -> Option<Reader<'a>> {
-        // The second meta is one page on, and the page size stands in the first; if that is torn, the
-        // sizes that bbolt uses are tried.
+        // The offset of the second meta page is the page size, which is stored in the first. That one may be
+        // torn, so try every page size that bbolt uses.
         let metas = [0, 1024, 2048, 4096, 8192, 16384, 32768, 65536].map(|at| meta(bytes, at));
         let (_, page_bytes, root) = metas.into_iter().flatten().max_by_key(|(txid, ..)| *txid)?;
         Some(Reader { bytes, page_bytes, root })
@@ -73,7 +75,8 @@ impl<'a> Reader<'a> {
         self.bytes.get(start..start.checked_add(len)?)
     }
 
-    /// All keys of a bucket in order; an empty list if there is no such bucket, `None` if it is damaged.
+    /// Returns the entries of a bucket in key order: empty if the bucket does not exist, `None` if it is
+    /// corrupt.
     pub(crate) fn bucket(&self, name: &[u8]) -> Option<Vec<Pair<'a>>> {
         let mut found = Vec::new();
         self.walk(self.page(self.root)?, 0, &mut found)?;
@@ -113,7 +116,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The transaction id, page size and root page of a meta page that begins at `at`.
+/// Parses the meta page at offset `at` into its transaction id, page size and root page.
 fn meta(bytes: &[u8], at: usize) -> Option<(u64, usize, u64)> {
     let body = bytes.get(at + PAGE_HEAD..)?;
     if u32_at(body, 0)? as u32 != MAGIC || u32_at(body, 4)? as u32 != VERSION {
@@ -126,15 +129,15 @@ fn meta(bytes: &[u8], at: usize) -> Option<(u64, usize, u64)> {
     (page_bytes >= 512).then_some((u64_at(body, 48)?, page_bytes, u64_at(body, 16)?))
 }
 
-/// Writes a database: bucket after bucket, keys in ascending order.
+/// A writer that builds a database one bucket at a time, with keys in ascending order.
 pub(crate) struct Writer<W> {
     out: W,
-    /// The next page that is free. 0 and 1 are metas, 2 the list of free pages.
+    /// The next free page. Pages 0 and 1 are the meta pages, and page 2 is the freelist.
     next: u64,
     buckets: Vec<(Vec<u8>, u64)>,
     leaf: Vec<Element>,
     leaf_bytes: usize,
-    /// The first key and the page of each leaf of the bucket.
+    /// The first key and the page id of each leaf of the current bucket.
     leaves: Vec<(Vec<u8>, u64)>,
 }
 
@@ -150,19 +153,19 @@ impl<W: Write + Seek> Writer<W> {
         Ok(Writer { out, next: 3, buckets: Vec::new(), leaf: Vec::new(), leaf_bytes: 0, leaves: Vec::new() })
     }
 
-    /// Adds a key to the bucket that is being written.
+    /// Adds a key to the current bucket.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.add(Element { flags: 0, key: key.to_vec(), value: value.to_vec() })
     }
 
-    /// Ends the bucket that is being written. Buckets come in the order of their names.
+    /// Finishes the current bucket under `name`. Buckets are written in name order.
     pub(crate) fn end_bucket(&mut self, name: &str) -> io::Result<()> {
         let root = self.end_tree()?;
         self.buckets.push((name.as_bytes().to_vec(), root));
         Ok(())
     }
 
-    /// Writes the root and the metas, and gives the file back.
+    /// Writes the root bucket and the meta pages, and returns the output.
     pub(crate) fn finish(mut self) -> io::Result<W> {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort();
@@ -179,7 +182,7 @@ impl<W: Write + Seek> Writer<W> {
             body.extend_from_slice(&VERSION.to_le_bytes());
             body.extend_from_slice(&(PAGE_BYTES as u32).to_le_bytes());
             body.extend_from_slice(&0u32.to_le_bytes());
-            // Root page, its sequence, the list of free pages, the end, the transaction.
+            // Root page, bucket sequence, freelist page, high-water mark and transaction id.
             for number in [root, 0, 2, self.next, id] {
                 body.extend_from_slice(&number.to_le_bytes());
             }
@@ -226,14 +229,14 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Writes what is left of a tree, and its branches; the page of its root.
+    /// Writes the last leaf and the branch pages of a tree, and returns its root page.
     fn end_tree(&mut self) -> io::Result<u64> {
         if !self.leaf.is_empty() || self.leaves.is_empty() {
             self.end_leaf()?;
         }
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
-            let mut above = Vec::new();
+            let mut parents = Vec::new();
             let mut rest = level.as_slice();
             while !rest.is_empty() {
                 let mut bytes = PAGE_HEAD;
@@ -243,10 +246,10 @@ impl<W: Write + Seek> Writer<W> {
                 };
                 let count = rest.iter().take_while(fits).count().max(2).min(rest.len());
                 let (children, later) = rest.split_at(count);
-                above.push((children[0].0.clone(), self.write_branch(children)?));
+                parents.push((children[0].0.clone(), self.write_branch(children)?));
                 rest = later;
             }
-            level = above;
+            level = parents;
         }
         Ok(level[0].1)
     }
@@ -296,17 +299,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_database_reads_as_it_was_written() {
-        let mut writer = Writer::new(Cursor::new(Vec::new())).expect("a buffer");
+    fn database_round_trips() {
+        let mut writer = Writer::new(Cursor::new(Vec::new())).expect("in-memory write");
         let value = |i: u32| vec![i as u8; (i as usize * 37) % 9000];
         for i in 0..3000u32 {
-            writer.put(&i.to_be_bytes(), &value(i)).expect("a buffer");
+            writer.put(&i.to_be_bytes(), &value(i)).expect("in-memory write");
         }
-        writer.end_bucket("many").expect("a buffer");
-        writer.end_bucket("none").expect("a buffer");
-        let bytes = writer.finish().expect("a buffer").into_inner();
+        writer.end_bucket("many").expect("in-memory write");
+        writer.end_bucket("none").expect("in-memory write");
+        let bytes = writer.finish().expect("in-memory write").into_inner();
         let reader = Reader::open(&bytes).expect("a database");
-        let many = reader.bucket(b"many").expect("whole");
+        let many = reader.bucket(b"many").expect("valid snapshot");
         assert_eq!(many.len(), 3000);
         for (i, (key, found)) in (0u32..).zip(many) {
             assert_eq!((key, found), (&i.to_be_bytes()[..], &value(i)[..]));
@@ -316,13 +319,13 @@ mod tests {
     }
 
     #[test]
-    fn damage_neither_panics_nor_loops() {
-        let mut writer = Writer::new(Cursor::new(Vec::new())).expect("a buffer");
+    fn corrupt_input_neither_panics_nor_loops() {
+        let mut writer = Writer::new(Cursor::new(Vec::new())).expect("in-memory write");
         for i in 0..400u32 {
-            writer.put(&i.to_be_bytes(), b"value").expect("a buffer");
+            writer.put(&i.to_be_bytes(), b"value").expect("in-memory write");
         }
-        writer.end_bucket("key").expect("a buffer");
-        let bytes = writer.finish().expect("a buffer").into_inner();
+        writer.end_bucket("key").expect("in-memory write");
+        let bytes = writer.finish().expect("in-memory write").into_inner();
         for at in (0..bytes.len()).step_by(3) {
             for mask in [1, 0x80] {
                 let mut damaged = bytes.clone();

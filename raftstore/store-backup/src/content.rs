@@ -1,4 +1,5 @@
-//! What a backup holds that a restore goes on with.
+//! The contents of a backup, and restoring a state machine from them. The counterpart is `etcdutl snapshot
+//! restore`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -7,41 +8,42 @@ use std::sync::Arc;
 use store_api::{KeyRange, KeyValue, LogIndex, Range, ReadError, Revision, Setting, Term, election_timeout};
 use store_mvcc::{Mvcc, SnapshotError, SnapshotReader, StoreLease, View};
 
-/// By how much a restore raises the revision: more than any store can have given out since the backup.
-/// What `etcdutl snapshot restore --bump-revision` recommends.
+/// The default amount by which a restore raises the revision. It exceeds any number of revisions that the
+/// store can have issued since the backup, and is the value recommended for `etcdutl snapshot restore
+/// --bump-revision`.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
-/// The life of a lease of which only the id is still known.
+/// TTL in seconds of a recreated lease whose original TTL is no longer known.
 const ENDED_LEASE_SECONDS: u64 = 60;
 
-/// Why a backup cannot be used.
+/// A failure to read, write or restore a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The file cannot be read or written.
-    #[error("the file cannot be read or written")]
+    /// An I/O error occurred.
+    #[error("failed to read or write the backup file")]
     Io(#[from] io::Error),
-    /// It is not what it should be.
-    #[error("the backup is damaged: {0}")]
+    /// The backup is corrupt.
+    #[error("backup is corrupt: {0}")]
     Damaged(String),
-    /// One of our own, and damaged.
+    /// A snapshot in the native format is invalid.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }
 
-/// The live keys of one moment, and what belongs to them.
+/// The live keys at one revision, with the leases and settings.
 #[derive(Clone, Debug, Default)]
 pub struct Content {
-    /// The newest revision.
+    /// The latest revision of the source store.
     pub revision: Revision,
-    /// In key order.
+    /// The live keys, in key order.
     pub kvs: Vec<KeyValue>,
     /// The store leases.
     pub leases: Vec<StoreLease>,
-    /// The settings: users and roles among them. A snapshot of etcd's has no others.
+    /// The settings, including users and roles, which are the only setting in an etcd snapshot.
     pub settings: Vec<(String, Setting)>,
 }
 
 impl Content {
-    /// Reads a snapshot of our own.
+    /// Reads a snapshot in the native format.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Content, BackupError> {
         let mut reader = SnapshotReader::new();
         reader.push(bytes)?;
@@ -49,7 +51,7 @@ impl Content {
         Ok(Content::from_state(&mvcc))
     }
 
-    /// What a state holds now.
+    /// Returns the current contents of a state machine.
     pub fn from_state(mvcc: &Mvcc) -> Content {
         let view = mvcc.view();
         let everything = Range::now(KeyRange::all());
@@ -57,9 +59,11 @@ impl Content {
         Content::with(&view, &kvs)
     }
 
-    /// The keys that a state held at one of its revisions that are not compacted. All else is as it is now: the
-    /// revision too, for what the store has given out since must not come again. Leases of these keys that have
-    /// ended since are there again, and soon run out: without them the keys would stay for ever.
+    /// Returns the keys as of an uncompacted `revision`, for a point-in-time restore.
+    ///
+    /// Everything else is taken from the current state, including the revision, because revisions issued
+    /// since then must not be reused. Leases of these keys that have since ended are recreated with a short
+    /// TTL. Otherwise the keys would never expire.
     pub async fn at_revision(view: &View, revision: Revision) -> Result<Content, ReadError> {
         let everything = Range { revision: Some(revision), ..Range::now(KeyRange::all()) };
         let mut content = Content::with(view, &view.read(&everything).await?.kvs);
@@ -80,13 +84,13 @@ impl Content {
             revision: view.revision(),
             kvs: kvs.iter().map(|kv| KeyValue::clone(kv)).collect(),
             leases: view.leases(),
-            // Members that begin anew run the times that they were configured with. What is wanted stays wanted.
+            // Restored members start with their configured election timeout. The desired timeout is kept.
             settings: view.settings().filter(|(name, _)| name != election_timeout::CURRENT_SETTING).collect(),
         }
     }
 
-    /// A state that begins with this, `bump` revisions later, all before it compacted. Keys keep the
-    /// revisions that made them.
+    /// Builds a state machine from these contents, with the revision raised by `bump` and everything before
+    /// it compacted. Keys keep their create and mod revisions.
     pub fn restore(&self, bump: u64, applied: (LogIndex, Term)) -> Result<Mvcc, BackupError> {
         let revision = Revision(self.revision.0.saturating_add(bump.max(1)));
         let leases = self.leases.iter().copied();

@@ -1,9 +1,10 @@
-//! etcd's snapshot files.
+//! Import and export of etcd snapshot files.
 //!
-//! The bucket `key` maps a revision, `main u64, '_', sub u64`, big-endian, with a `t` behind it for a
-//! delete, to the key-value that it wrote; `lease` an id to a lease; `meta` has the compacted revision;
-//! `auth` says whether authentication is on, and how often it was changed; `authUsers` and `authRoles` map
-//! names to users and roles. As in etcd 3.5's `server/storage/mvcc` and `server/storage/schema`.
+//! The `key` bucket maps a revision (`main u64, '_', sub u64`, big-endian, with a trailing `t` for a
+//! tombstone) to the key-value pair written at it. `lease` maps ids to leases, and `meta` holds the compacted
+//! revision. `auth` holds the enabled flag and the auth revision, and `authUsers` and `authRoles` map names
+//! to users and roles. See etcd's `server/storage/mvcc` and `server/storage/schema`. The layout is that of
+//! etcd 3.5.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -18,44 +19,45 @@ use crate::content::{BackupError, Content};
 use crate::proto;
 
 const DIGEST_BYTES: usize = 32;
-/// A bbolt file's length is a multiple of this; what is behind it is the digest.
+/// A bbolt file's length is a multiple of this, so any remainder is the appended digest.
 const SECTOR_BYTES: usize = 512;
-/// The options of an `authpb.User`, empty. Behind others they change nothing.
+/// An empty `options` field of an `authpb.User`. Appending it to a user that already has options has no
+/// effect.
 const NO_OPTIONS: [u8; 2] = [0x22, 0];
-/// The version whose format this is.
+/// The etcd cluster version of exported snapshots.
 const CLUSTER_VERSION: &str = "3.5.0";
 
-/// Whether a file may be a snapshot of etcd, by its first page.
+/// Returns whether a file that starts with `head` looks like an etcd snapshot.
 pub fn is_snapshot(head: &[u8]) -> bool {
     head.get(16..20).is_some_and(|magic| magic == 0xED0C_DAEDu32.to_le_bytes())
 }
 
-/// Reads a snapshot file. Without `digest_required`, one without a digest is taken too: a copy of a
-/// stopped etcd's `db` file.
+/// Reads an etcd snapshot. Unless `digest_required` is set, also accepts a file without a digest, such as a
+/// copy of a stopped etcd's `db` file.
 pub fn import(file: &[u8], digest_required: bool) -> Result<Content, BackupError> {
     let damaged = |what: &str| BackupError::Damaged(what.to_owned());
     let database = match file.len() % SECTOR_BYTES {
         DIGEST_BYTES => {
             let (database, digest) = file.split_at(file.len() - DIGEST_BYTES);
             if Sha256::digest(database).as_slice() != digest {
-                return Err(damaged("the SHA-256 at its end is not that of what comes before"));
+                return Err(damaged("SHA-256 checksum mismatch"));
             }
             database
         }
-        _ if digest_required => return Err(damaged("there is no SHA-256 at its end")),
+        _ if digest_required => return Err(damaged("SHA-256 checksum is missing")),
         _ => file,
     };
-    let reader = Reader::open(database).ok_or_else(|| damaged("it is no bbolt database"))?;
+    let reader = Reader::open(database).ok_or_else(|| damaged("not a bbolt database"))?;
     let bucket = |name: &str| {
-        let what = || BackupError::Damaged(format!("the bucket {name:?} cannot be read"));
+        let what = || BackupError::Damaged(format!("failed to read bucket {name:?}"));
         reader.bucket(name.as_bytes()).ok_or_else(what)
     };
     let mut content = Content { revision: Revision::EMPTY, ..Content::default() };
     let mut live: BTreeMap<Bytes, KeyValue> = BTreeMap::new();
     for (key, value) in bucket("key")? {
-        let (revision, deleted) = take_revision(key).ok_or_else(|| damaged("a revision is malformed"))?;
+        let (revision, deleted) = take_revision(key).ok_or_else(|| damaged("malformed revision"))?;
         content.revision = content.revision.max(revision);
-        let kv = proto::decode_key_value(value).ok_or_else(|| damaged("a key-value is malformed"))?;
+        let kv = proto::decode_key_value(value).ok_or_else(|| damaged("malformed key-value pair"))?;
         if deleted {
             live.remove(&kv.key);
         } else if !kv.key.is_empty() {
@@ -70,7 +72,7 @@ pub fn import(file: &[u8], digest_required: bool) -> Result<Content, BackupError
         }
     }
     for (_, value) in bucket("lease")? {
-        let (id, ttl_seconds) = proto::decode_lease(value).ok_or_else(|| damaged("a lease is malformed"))?;
+        let (id, ttl_seconds) = proto::decode_lease(value).ok_or_else(|| damaged("malformed lease"))?;
         content.leases.push(StoreLease { id: StoreLeaseId(id), ttl_seconds: ttl_seconds.max(1) });
     }
     content.leases.sort_by_key(|lease| lease.id);
@@ -86,9 +88,9 @@ pub fn import(file: &[u8], digest_required: bool) -> Result<Content, BackupError
     if auth != proto::Auth::default() {
         let value = Bytes::from(proto::encode_auth(&auth));
         if proto::decode_auth(&value).as_ref() != Some(&auth) {
-            return Err(damaged("a user or a role is malformed"));
+            return Err(damaged("malformed user or role"));
         }
-        // etcd counts from 1, and a setting that is there was set.
+        // etcd's auth revision starts at 1, and a setting that exists has a version of at least 1.
         let version = auth_revision.saturating_sub(1).max(1);
         content.settings.push((AUTH_SETTING.to_owned(), Setting { version, value }));
     }
@@ -96,7 +98,7 @@ pub fn import(file: &[u8], digest_required: bool) -> Result<Content, BackupError
     Ok(content)
 }
 
-/// Writes a view as a snapshot file, digest and all, and returns how many bytes it has.
+/// Writes a view as an etcd snapshot, including the digest, and returns its size in bytes.
 pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, BackupError> {
     let failed = |error: HistoryError| BackupError::Io(io::Error::other(error));
     let mut writer = Writer::new(out)?;
@@ -105,7 +107,7 @@ pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, 
     writer.put(b"clusterVersion", CLUSTER_VERSION.as_bytes())?;
     writer.end_bucket("cluster")?;
 
-    // What was put before the compacted revision and was not changed in it, in order of revisions.
+    // First the values written before the compacted revision and not modified by it, in revision order.
     let compacted = view.compacted();
     let mut base: Vec<_> = view.base().await.map_err(failed)?;
     base.sort_by(|a, b| (a.mod_revision, &a.key).cmp(&(b.mod_revision, &b.key)));
@@ -128,7 +130,7 @@ pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, 
                         let key = revision_key(record.revision, sub, false);
                         writer.put(&key, &proto::encode_key_value(&event.kv))?;
                     }
-                    // A compaction leaves no tombstone of the compacted revision itself.
+                    // etcd's compaction removes the tombstones at the compacted revision itself.
                     EventKind::Delete if record.revision == compacted => {}
                     EventKind::Delete => {
                         let key = revision_key(record.revision, sub, true);
@@ -158,9 +160,9 @@ pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, 
     Ok(append_digest(writer.finish()?)?)
 }
 
-/// Writes users and roles, and whether they count.
+/// Writes the `auth`, `authRoles` and `authUsers` buckets.
 fn write_auth<W: Write + Seek>(setting: &Setting, writer: &mut Writer<W>) -> Result<(), BackupError> {
-    let unreadable = || BackupError::Damaged("the store's users and roles cannot be read".to_owned());
+    let unreadable = || BackupError::Damaged("failed to decode the store's users and roles".to_owned());
     let auth = proto::decode_auth(&setting.value).ok_or_else(unreadable)?;
     writer.put(b"authEnabled", &[u8::from(auth.enabled)])?;
     writer.put(b"authRevision", &(setting.version + 1).to_be_bytes())?;
@@ -170,25 +172,26 @@ fn write_auth<W: Write + Seek>(setting: &Setting, writer: &mut Writer<W>) -> Res
     }
     writer.end_bucket("authRoles")?;
     for (name, user) in auth.users {
-        // With options, be they empty: etcd takes them for given when a password is changed.
+        // Always include options, even empty ones: etcd assumes that they are present when it changes a
+        // password.
         writer.put(name, &[user, &NO_OPTIONS].concat())?;
     }
     writer.end_bucket("authUsers")?;
     Ok(())
 }
 
-/// Puts the SHA-256 of all of a file behind it; the length then.
+/// Appends the file's SHA-256 and returns the new length.
 fn append_digest<W: Read + Write + Seek>(mut file: W) -> io::Result<u64> {
     file.seek(SeekFrom::Start(0))?;
     let mut digest = Sha256::new();
-    let mut piece = vec![0; 1 << 20];
+    let mut buffer = vec![0; 1 << 20];
     let mut total = 0;
     loop {
-        let read = file.read(&mut piece)?;
+        let read = file.read(&mut buffer)?;
         if read == 0 {
             break;
         }
-        digest.update(&piece[..read]);
+        digest.update(&buffer[..read]);
         total += read as u64;
     }
     file.write_all(&digest.finalize())?;
@@ -206,7 +209,7 @@ fn revision_key(main: Revision, sub: u64, deleted: bool) -> Vec<u8> {
     key
 }
 
-/// The main revision of a key of the bucket, and whether it is of a tombstone.
+/// Parses a key of the `key` bucket into its main revision and whether it is a tombstone.
 fn take_revision(key: &[u8]) -> Option<(Revision, bool)> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let deleted = match rest {
@@ -224,11 +227,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_under_the_name_of_another_is_refused() {
-        let mut writer = Writer::new(Cursor::new(Vec::new())).expect("a buffer");
-        writer.put(b"root", b"\x0a\x03ann").expect("a buffer");
-        writer.end_bucket("authUsers").expect("a buffer");
-        let file = writer.finish().expect("a buffer").into_inner();
+    fn user_stored_under_another_name_is_rejected() {
+        let mut writer = Writer::new(Cursor::new(Vec::new())).expect("in-memory write");
+        writer.put(b"root", b"\x0a\x03ann").expect("in-memory write");
+        writer.end_bucket("authUsers").expect("in-memory write");
+        let file = writer.finish().expect("in-memory write").into_inner();
         assert!(matches!(import(&file, false), Err(BackupError::Damaged(_))));
     }
 }

@@ -1,16 +1,18 @@
-//! Backups: etcd's snapshot files, read and written without etcd, and new beginnings out of either.
+//! Backup and restore, including import and export of etcd snapshot files. The counterpart is
+//! `etcdutl/snapshot`.
 //!
-//! A snapshot file of etcd is a bbolt database with its SHA-256 behind it. [`etcd::export`] writes one
-//! of a view, with all uncompacted revisions; [`etcd::import`] reads one. [`Content`] is what a restore
-//! begins with: the live keys of one moment.
+//! An etcd snapshot is a bbolt database followed by its SHA-256. [`etcd::export`] writes one from a view,
+//! with all uncompacted revisions, and [`etcd::import`] reads one. [`Content`] is the input of a restore: the
+//! live keys at one revision.
 //!
 //! # Invariants
-//! - A restored store never shows a revision again that was given out before, and tells every watch and
-//!   every read of the past that it is compacted: nobody sees time go back.
-//! - Files are checked as they are read, and nothing in them can make the reader loop or panic.
+//! - A restored store never reuses a revision, and reports all earlier revisions as compacted to reads and
+//!   watches, so no client sees the revision go backward.
+//! - Files are validated as they are read, and no input can make the reader loop or panic.
 //!
-//! # Deliberately absent
-//! No network, no data folders: `store-raft` plants a [`Content`] into one.
+//! # Non-goals
+//! This crate does not touch the network or data directories. `store-raft` writes a restored state to a data
+//! directory.
 //!
 //! Reading order: [`content`], [`etcd`], `bolt`, `proto`.
 

@@ -1,5 +1,5 @@
-//! The protobuf messages that etcd's backend holds, field by field as in `mvccpb/kv.proto`, `leasepb/lease.proto`
-//! and `authpb/auth.proto`, and the one in which the store keeps those of the last.
+//! Minimal protobuf codecs for the messages in etcd's backend (`mvccpb/kv.proto`, `leasepb/lease.proto`,
+//! `authpb/auth.proto`) and for the store's auth setting.
 
 use bytes::Bytes;
 use store_api::{KeyValue, Revision, StoreLeaseId};
@@ -42,13 +42,13 @@ fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// A field of a message.
+/// The value of a protobuf field.
 enum Field<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// Takes a field with its number; `None` where the message is malformed.
+/// Decodes the next field and its number. Returns `None` if the message is malformed.
 fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Field<'a>)> {
     let tag = take_varint(bytes)?;
     let field = match tag & 7 {
@@ -64,7 +64,7 @@ fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Field<'a>)> {
     Some((tag >> 3, field))
 }
 
-/// `mvccpb.KeyValue`.
+/// Encodes an `mvccpb.KeyValue`.
 pub(crate) fn encode_key_value(kv: &KeyValue) -> Vec<u8> {
     let mut out = Vec::with_capacity(kv.key.len() + kv.value.len() + 32);
     put_bytes(&mut out, 1, &kv.key);
@@ -76,7 +76,7 @@ pub(crate) fn encode_key_value(kv: &KeyValue) -> Vec<u8> {
     out
 }
 
-/// The value of a tombstone: a `mvccpb.KeyValue` with nothing but the key.
+/// Encodes a tombstone: an `mvccpb.KeyValue` with only the key set.
 pub(crate) fn encode_tombstone(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 4);
     put_bytes(&mut out, 1, key);
@@ -106,7 +106,7 @@ pub(crate) fn decode_key_value(mut bytes: &[u8]) -> Option<KeyValue> {
     Some(kv)
 }
 
-/// `leasepb.Lease`.
+/// Encodes a `leasepb.Lease`.
 pub(crate) fn encode_lease(id: u64, ttl_seconds: u64) -> Vec<u8> {
     let mut out = Vec::new();
     put_number(&mut out, 1, id);
@@ -114,7 +114,7 @@ pub(crate) fn encode_lease(id: u64, ttl_seconds: u64) -> Vec<u8> {
     out
 }
 
-/// The id and the seconds to live.
+/// Decodes a `leasepb.Lease` into its id and TTL in seconds.
 pub(crate) fn decode_lease(mut bytes: &[u8]) -> Option<(u64, u64)> {
     let (mut id, mut ttl_seconds) = (0, 0);
     while !bytes.is_empty() {
@@ -127,8 +127,8 @@ pub(crate) fn decode_lease(mut bytes: &[u8]) -> Option<(u64, u64)> {
     Some((id, ttl_seconds))
 }
 
-/// What [`store_api::AUTH_SETTING`] holds, but for the key that signs tokens, which etcd has no place for. Users and
-/// roles are `authpb.User` and `authpb.Role`, each with its name.
+/// The contents of [`store_api::AUTH_SETTING`] without the token signing key, which etcd's format has no
+/// field for. Users and roles are encoded `authpb.User` and `authpb.Role` messages, paired with their names.
 #[derive(Default, PartialEq)]
 pub(crate) struct Auth<'a> {
     pub(crate) enabled: bool,
@@ -160,7 +160,7 @@ pub(crate) fn decode_auth(mut bytes: &[u8]) -> Option<Auth<'_>> {
     Some(auth)
 }
 
-/// The name of a user or a role.
+/// Extracts the name of an encoded user or role.
 fn decode_name(mut bytes: &[u8]) -> Option<&[u8]> {
     let mut name = None;
     while !bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! Out as a file of etcd, and back in.
+//! Round-trip tests for etcd snapshot export and import, and tests of restore.
 
 use std::io::Cursor;
 
@@ -49,16 +49,16 @@ fn check_equal(left: &Content, right: &Content) {
 }
 
 #[test]
-fn what_goes_out_comes_in_again() {
+fn export_then_import_round_trips() {
     let mvcc = store();
     let file = file(&mvcc);
     assert!(is_snapshot(&file));
-    check_equal(&import(&file, true).expect("whole"), &Content::from_state(&mvcc));
+    check_equal(&import(&file, true).expect("valid snapshot"), &Content::from_state(&mvcc));
 }
 
 #[test]
-fn users_and_roles_go_out_and_come_in_again() {
-    // Authentication is on, for the user ann and the role app; the last is the key that signs tokens.
+fn users_and_roles_round_trip() {
+    // Authentication enabled, the user `ann`, the role `app`, and the token signing key.
     let value = Bytes::from_static(b"\x08\x01\x12\x05\x0a\x03ann\x1a\x05\x0a\x03app\x22\x03key");
     let mut mvcc = Mvcc::new();
     for expected in 0..3 {
@@ -67,38 +67,38 @@ fn users_and_roles_go_out_and_come_in_again() {
     }
     let file = file(&mvcc);
     let value = Bytes::from_static(b"\x08\x01\x12\x07\x0a\x03ann\x22\x00\x1a\x05\x0a\x03app");
-    let settings = import(&file, true).expect("whole").settings;
+    let settings = import(&file, true).expect("valid snapshot").settings;
     assert_eq!(settings, [(AUTH_SETTING.to_owned(), Setting { version: 3, value })]);
 }
 
 #[test]
-fn a_restored_store_goes_on_where_nobody_was() {
+fn restore_bumps_the_revision_and_compacts_history() {
     let before = store();
     let content = Content::from_state(&before);
-    let mvcc = content.restore(1000, (LogIndex(1), Term(1))).expect("a state");
+    let mvcc = content.restore(1000, (LogIndex(1), Term(1))).expect("restore");
     let revision = Revision(before.revision().0 + 1000);
     assert_eq!((mvcc.revision(), mvcc.view().compacted()), (revision, revision));
     assert_eq!(Content::from_state(&mvcc).kvs, content.kvs);
     assert_eq!(mvcc.view().lease_keys(StoreLeaseId(7)), before.view().lease_keys(StoreLeaseId(7)));
 
-    // It can be kept as a snapshot of our own, and as one of etcd.
-    let again = kept(&mvcc);
+    // The restored state round-trips through both the native format and etcd's.
+    let again = native_round_trip(&mvcc);
     assert_eq!(again.view().state_hash(), mvcc.view().state_hash());
-    check_equal(&import(&file(&mvcc), true).expect("whole"), &Content::from_state(&mvcc));
+    check_equal(&import(&file(&mvcc), true).expect("valid snapshot"), &Content::from_state(&mvcc));
 }
 
-/// What a snapshot of our own gives back.
-fn kept(mvcc: &Mvcc) -> Mvcc {
+/// Round-trips a state machine through a native snapshot.
+fn native_round_trip(mvcc: &Mvcc) -> Mvcc {
     let mut writer = mvcc.view().snapshot(Bytes::new(), 1000);
     let mut reader = SnapshotReader::new();
     while let Some(frame) = block_on(writer.next()).expect("in memory") {
-        reader.push(&frame).expect("whole");
+        reader.push(&frame).expect("valid snapshot");
     }
-    reader.finish().expect("whole").0
+    reader.finish().expect("valid snapshot").0
 }
 
 #[test]
-fn a_backup_reaches_back_to_what_was_compacted() {
+fn any_uncompacted_revision_can_be_restored() {
     let mut mvcc = Mvcc::new();
     let mut seen = Vec::new();
     for index in 1..=60_u64 {
@@ -112,7 +112,7 @@ fn a_backup_reaches_back_to_what_was_compacted() {
     }
     let compact = Command::Compact { revision: Revision(20) };
     mvcc.apply(LogIndex(61), Term(1), &compact, None).outcome.expect("applied");
-    let view = kept(&mvcc).view();
+    let view = native_round_trip(&mvcc).view();
     for (revision, kvs) in seen {
         let past = block_on(Content::at_revision(&view, revision));
         match past {
@@ -123,15 +123,15 @@ fn a_backup_reaches_back_to_what_was_compacted() {
 }
 
 #[test]
-fn a_damaged_file_is_refused() {
-    let whole = file(&store());
-    for at in (0..whole.len()).step_by(5001) {
-        let mut damaged = whole.clone();
+fn corrupt_file_is_rejected() {
+    let intact = file(&store());
+    for at in (0..intact.len()).step_by(5001) {
+        let mut damaged = intact.clone();
         damaged[at] ^= 2;
-        let refused = import(&damaged, true);
-        assert!(matches!(refused, Err(BackupError::Damaged(_))), "a flipped bit at {at} passed");
+        let result = import(&damaged, true);
+        assert!(matches!(result, Err(BackupError::Damaged(_))), "a flipped bit at {at} was not detected");
     }
-    let cut = &whole[..whole.len() - 32];
-    assert!(import(cut, true).is_err(), "without its digest");
-    assert!(import(cut, false).is_ok(), "a copied database");
+    let cut = &intact[..intact.len() - 32];
+    assert!(import(cut, true).is_err(), "the digest is required");
+    assert!(import(cut, false).is_ok(), "a plain database file is accepted");
 }

@@ -1,36 +1,35 @@
-//! Alarms: those that somebody raised, kept as a setting, and those for a full store and for full disks,
-//! which are raised while there is no room and go by themselves.
+//! Cluster alarms. The counterpart is etcd's `etcdserver/api/v3alarm`.
+//!
+//! Alarms activated by a client are stored in a setting. NOSPACE alarms for an exceeded quota or a full disk
+//! are computed on demand and clear automatically.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use store_api::{Command, Operations, WriteError};
+use store_api::Operations;
 use tonic::Status;
 
-use crate::auth::Caller;
 use crate::errors::{self, status};
-use crate::facade::Facade;
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
+use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 
-const SETTING: &str = "etcd/alarms";
-const ATTEMPTS_MAX: usize = 16;
+/// Name of the setting that holds the activated alarms.
+pub(crate) const SETTING: &str = "etcd/alarms";
 
 /// The alarms of the cluster.
 pub(crate) struct Alarms {
     operations: Arc<dyn Operations>,
 }
 
-/// Which member raised which alarm. As a setting: pairs of numbers, little-endian.
-type Raised = BTreeSet<(u64, i32)>;
+/// Activated alarms as (member id, alarm type). The setting stores them as pairs of little-endian integers.
+pub(crate) type Raised = BTreeSet<(u64, i32)>;
 
 impl Alarms {
     pub(crate) fn new(operations: Arc<dyn Operations>) -> Alarms {
         Alarms { operations }
     }
 
-    fn raised(&self) -> (u64, Raised) {
+    /// Returns the version of the setting and the alarms in it.
+    pub(crate) fn raised(&self) -> (u64, Raised) {
         let setting = self.operations.setting(SETTING);
         let (pairs, _) = setting.value.as_chunks::<12>();
         let raised = pairs.iter().map(|pair| {
@@ -41,7 +40,7 @@ impl Alarms {
         (setting.version, raised.collect())
     }
 
-    /// Every alarm that is on, as this member knows.
+    /// Returns all active alarms known to this member.
     pub(crate) fn all(&self, member_id: u64) -> Vec<AlarmMember> {
         let (_, mut raised) = self.raised();
         let nospace = i32::from(AlarmType::Nospace);
@@ -52,8 +51,7 @@ impl Alarms {
         raised.into_iter().map(|(member_id, alarm)| AlarmMember { member_id, alarm }).collect()
     }
 
-    /// Refuses what needs space while somebody's alarm says that there is none. The quota itself is
-    /// minded by the store.
+    /// Fails if a client has activated a NOSPACE alarm. The store itself enforces the quota.
     pub(crate) fn check_space(&self) -> Result<(), Status> {
         if self.operations.setting(SETTING).version == 0 {
             return Ok(());
@@ -63,63 +61,5 @@ impl Alarms {
             return Err(status(errors::NO_SPACE));
         }
         Ok(())
-    }
-}
-
-impl Facade {
-    pub(crate) async fn alarm(&self, caller: Caller, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-        let action = AlarmAction::try_from(request.action)
-            .map_err(|_| Status::invalid_argument("etcdserver: the action is not known"))?;
-        let permit = match action {
-            AlarmAction::Get => self.auth.permit_anybody(&caller)?,
-            AlarmAction::Activate | AlarmAction::Deactivate => self.auth.permit_admin(&caller)?,
-        };
-        if action == AlarmAction::Get {
-            let all = self.alarms.all(self.member_id).into_iter();
-            let wanted = |alarm: &AlarmMember| {
-                (request.member_id == 0 || alarm.member_id == request.member_id)
-                    && (request.alarm == 0 || alarm.alarm == request.alarm)
-            };
-            return Ok(AlarmResponse { header: Some(self.header()), alarms: all.filter(wanted).collect() });
-        }
-        for _ in 0..ATTEMPTS_MAX {
-            let (version, before) = self.alarms.raised();
-            let mut after = before.clone();
-            let key = (request.member_id, request.alarm);
-            let changed = match action {
-                AlarmAction::Activate if request.alarm != 0 => {
-                    after.insert(key);
-                    vec![key]
-                }
-                // No member or no alarm named stands for all of them.
-                AlarmAction::Deactivate => {
-                    let gone = |raised: &(u64, i32)| {
-                        (request.member_id == 0 || raised.0 == request.member_id)
-                            && (request.alarm == 0 || raised.1 == request.alarm)
-                    };
-                    after.retain(|raised| !gone(raised));
-                    before.iter().copied().filter(gone).collect()
-                }
-                AlarmAction::Get | AlarmAction::Activate => Vec::new(),
-            };
-            let alarms =
-                changed.iter().map(|(member_id, alarm)| AlarmMember { member_id: *member_id, alarm: *alarm });
-            let response = AlarmResponse { header: Some(self.header()), alarms: alarms.collect() };
-            if after == before {
-                return Ok(response);
-            }
-            let value: Vec<u8> = after
-                .iter()
-                .flat_map(|(member, alarm)| [&member.to_le_bytes()[..], &alarm.to_le_bytes()].concat())
-                .collect();
-            let command =
-                Command::Set { name: SETTING.to_owned(), expected: version, value: Bytes::from(value) };
-            match self.propose(command, &permit.user).await {
-                Ok(_) => return Ok(response),
-                Err(WriteError::SettingChanged { .. }) => {}
-                Err(error) => return Err(errors::of_write(error)),
-            }
-        }
-        Err(status(errors::TIMEOUT))
     }
 }

@@ -1,15 +1,17 @@
-//! Who asks, and may they. What is decided from is one setting of the store; a write carries the
-//! version that it was allowed under, and apply refuses it if that is no longer the newest.
+//! Authentication and role-based authorization. The counterpart is etcd's `server/auth` package.
+//!
+//! Users and roles live in one setting. A write carries the version of that setting under which it was
+//! authorized, and is rejected at apply time if the setting has changed since.
 
-mod service;
 pub(crate) mod state;
 pub(crate) mod token;
 
 use std::fmt::{self, Debug, Formatter};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
+use parking_lot::RwLock;
 use store_api::{AUTH_SETTING, Command, Operations};
 use tonic::Status;
 
@@ -17,35 +19,35 @@ use self::state::AuthState;
 use self::token::Tokens;
 use crate::errors::{self, EtcdError, status};
 
-/// Who sends it wants no answer while there is no leader.
+/// The request header set by etcd's `WithRequireLeader`: fail the request while there is no leader.
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// Who sends a request: what its headers and its certificate say.
+/// The credentials and headers of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) headers: HeaderMap,
-    /// The common name of the client certificate, where one was asked for.
+    /// The common name of the client certificate, if client certificates are verified.
     pub(crate) certificate_user: Option<Arc<str>>,
 }
 
 impl Caller {
-    /// Whether it is to be refused while there is no leader.
-    pub(crate) fn wants_leader(&self) -> bool {
+    /// Returns whether the request must fail while there is no leader.
+    pub(crate) fn requires_leader(&self) -> bool {
         self.headers.contains_key(&HAS_LEADER)
     }
 
-    /// The token, under either name that etcd's clients and its gateway use.
+    /// Returns the auth token. etcd's gRPC clients and its gateway use different header names.
     fn token(&self) -> Option<&str> {
         let value = self.headers.get("token").or_else(|| self.headers.get("authorization"))?;
         value.to_str().ok()
     }
 }
 
-/// Decides.
+/// The authenticator and authorizer.
 pub(crate) struct Auth {
     operations: Arc<dyn Operations>,
-    tokens: Arc<Tokens>,
-    /// The newest state seen.
+    pub(crate) tokens: Arc<Tokens>,
+    /// The most recently decoded state.
     cached: RwLock<Arc<AuthState>>,
 }
 
@@ -55,15 +57,15 @@ impl Debug for Auth {
     }
 }
 
-/// A user that may do something, and the state by which it may.
+/// A successful authorization: the user, and the state that the decision was based on.
 #[derive(Clone, Debug)]
 pub(crate) struct Permit {
     pub(crate) user: String,
-    state: Arc<AuthState>,
+    pub(crate) state: Arc<AuthState>,
 }
 
 impl Permit {
-    /// The command, to be refused if the permit no longer counts when it is applied.
+    /// Wraps `command` so that it is rejected if users or roles change before it is applied.
     pub(crate) fn guard(&self, command: Command) -> Command {
         let (name, version) = (AUTH_SETTING.to_owned(), self.state.version);
         Command::Guarded { name, version, command: Box::new(command) }
@@ -76,22 +78,23 @@ impl Auth {
         Auth { operations, tokens, cached: RwLock::default() }
     }
 
-    /// The state as this member has applied it.
+    /// Returns the users and roles as applied on this member.
     pub(crate) fn state(&self) -> Result<Arc<AuthState>, Status> {
         let setting = self.operations.setting(AUTH_SETTING);
-        let cached = self.cached.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let cached = self.cached.read().clone();
         if cached.version == setting.version {
             return Ok(cached);
         }
         let state = AuthState::decode(setting.version, &setting.value).map_err(|error| {
-            Status::data_loss(format!("etcdserver: users and roles cannot be read: {error}"))
+            Status::data_loss(format!("etcdserver: failed to decode users and roles: {error}"))
         })?;
         let state = Arc::new(state);
-        *self.cached.write().unwrap_or_else(PoisonError::into_inner) = state.clone();
+        *self.cached.write() = state.clone();
         Ok(state)
     }
 
-    /// Who asks; empty if nobody says so, or while authentication is off.
+    /// Returns the caller's user name, which is empty if the caller is anonymous or authentication is
+    /// disabled.
     fn user(&self, state: &AuthState, caller: &Caller) -> Result<String, EtcdError> {
         if !state.enabled {
             return Ok(String::new());
@@ -102,7 +105,7 @@ impl Auth {
         Ok(caller.certificate_user.as_deref().unwrap_or_default().to_owned())
     }
 
-    /// Lets `check` decide on the caller.
+    /// Authenticates the caller and authorizes it with `check`.
     pub(crate) fn permit(
         &self,
         caller: &Caller,
@@ -116,12 +119,12 @@ impl Auth {
         Ok(Permit { user, state })
     }
 
-    /// Whether the caller says who it is, which with etcd is enough for what tells of no key.
-    pub(crate) fn permit_anybody(&self, caller: &Caller) -> Result<Permit, Status> {
-        self.permit(caller, AuthState::check_named)
+    /// Admits any authenticated caller. As in etcd, that is enough for requests that reveal no keys.
+    pub(crate) fn permit_authenticated(&self, caller: &Caller) -> Result<Permit, Status> {
+        self.permit(caller, AuthState::check_authenticated)
     }
 
-    /// Whether the caller may do everything.
+    /// Admits only callers with the root role.
     pub(crate) fn permit_admin(&self, caller: &Caller) -> Result<Permit, Status> {
         self.permit(caller, AuthState::check_admin)
     }

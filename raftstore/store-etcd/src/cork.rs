@@ -1,32 +1,35 @@
-//! What a connection has to say at one time leaves in one piece.
+//! Write coalescing for client connections, like `TCP_CORK` in user space.
 //!
-//! HTTP/2 flushes behind every frame of more than 256 bytes: a call of the system and a packet for each answer, and for
-//! each 16 KiB of a long one. Here its flushes count only when it has nothing more to do, as with `TCP_CORK`.
+//! The HTTP/2 library flushes after every frame larger than 256 bytes, which costs a system call and a packet
+//! per response, and per 16 KiB of a large one. This wrapper ignores those flushes and flushes once whenever
+//! the connection task goes idle.
 
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-/// So much leaves without waiting for the rest; while the client does not take it, no more is written.
-const HELD_BYTES_MAX: usize = 128 << 10;
+/// Size of the write buffer. A full buffer is flushed immediately, and applies backpressure if the client is
+/// slow.
+const BUFFER_BYTES: usize = 128 << 10;
 
-/// A stream whose flushes are left to [`corked`].
+/// A buffered stream that only [`corked`] flushes.
 pub(crate) struct Corked<S>(Arc<Mutex<BufWriter<S>>>);
 
-/// Has a stream served, and sends what was written to it whenever that has to wait, and at the end.
+/// Runs `serve` on the stream, flushing the buffered writes each time it yields and when it completes.
 pub(crate) async fn corked<S: AsyncWrite + Unpin, F: Future>(
     stream: S,
     serve: impl FnOnce(Corked<S>) -> F,
 ) -> io::Result<F::Output> {
-    let stream = Corked(Arc::new(Mutex::new(BufWriter::with_capacity(HELD_BYTES_MAX, stream))));
+    let stream = Corked(Arc::new(Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, stream))));
     let mut serving = pin!(serve(Corked(Arc::clone(&stream.0))));
     poll_fn(|context| {
         let served = serving.as_mut().poll(context);
-        // Who ends in order has shut the stream down, which waits until all is sent.
+        // On a clean exit, `serve` has already shut the stream down, which waits for the buffer to drain.
         match stream.with(|stream| stream.poll_flush(context)) {
             Poll::Ready(Err(error)) if served.is_pending() => Poll::Ready(Err(error)),
             _ => served.map(Ok),
@@ -37,8 +40,7 @@ pub(crate) async fn corked<S: AsyncWrite + Unpin, F: Future>(
 
 impl<S: Unpin> Corked<S> {
     fn with<T>(&self, work: impl FnOnce(Pin<&mut BufWriter<S>>) -> T) -> T {
-        // Both ends are on one task, which a panic ends.
-        work(Pin::new(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner)))
+        work(Pin::new(&mut self.0.lock()))
     }
 }
 
@@ -73,22 +75,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_arrives_at_a_slow_client_before_it_is_waited_for() -> io::Result<()> {
-        let said: Vec<u8> = (0..=250).cycle().take(3 * HELD_BYTES_MAX + 1).collect();
+    async fn buffer_is_flushed_before_waiting_for_the_client() -> io::Result<()> {
+        let sent: Vec<u8> = (0..=250).cycle().take(3 * BUFFER_BYTES + 1).collect();
         let (near, mut far) = tokio::io::duplex(1000);
         let server = corked(near, async |mut stream| {
-            for piece in said.chunks(300) {
+            for piece in sent.chunks(300) {
                 stream.write_all(piece).await?;
             }
             stream.read_u8().await
         });
-        let mut heard = vec![0; said.len()];
+        let mut received = vec![0; sent.len()];
         let client = async {
-            far.read_exact(&mut heard).await?;
+            far.read_exact(&mut received).await?;
             far.write_u8(7).await
         };
-        let (answer, ()) = tokio::try_join!(server, client)?;
-        assert_eq!((answer?, heard), (7, said));
+        let (response, ()) = tokio::try_join!(server, client)?;
+        assert_eq!((response?, received), (7, sent));
         Ok(())
     }
 }

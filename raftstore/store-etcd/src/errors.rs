@@ -1,9 +1,10 @@
-//! etcd's error codes and texts, which clients compare by text.
+//! etcd's gRPC error codes and messages, as in its `api/v3rpc/rpctypes` package. Clients compare the text, so
+//! it must not change.
 
 use store_api::{ReadError, TxnError, WriteError};
 use tonic::{Code, Status};
 
-/// An error as clients of etcd know it: a code and a text.
+/// An etcd error: a gRPC code and a message.
 pub(crate) type EtcdError = (Code, &'static str);
 
 macro_rules! errors {
@@ -69,13 +70,13 @@ errors! {
     NO_INFLIGHT_DOWNGRADE = FailedPrecondition, "etcdserver: no inflight downgrade job";
 }
 
-/// The error as gRPC carries it.
+/// Converts an etcd error to a gRPC status.
 pub(crate) fn status((code, text): EtcdError) -> Status {
     Status::new(code, text)
 }
 
-/// What a client is told of a write that did not happen, or may not have.
-pub(crate) fn of_write(error: WriteError) -> Status {
+/// Converts a failed write to the status that etcd would return.
+pub(crate) fn write_error_status(error: WriteError) -> Status {
     match error {
         WriteError::NoLeader { .. } => status(NO_LEADER),
         WriteError::Unknown(_) => status(TIMEOUT),
@@ -86,28 +87,29 @@ pub(crate) fn of_write(error: WriteError) -> Status {
         WriteError::KeyNotFound => status(KEY_NOT_FOUND),
         WriteError::NoSpace(_) => status(NO_SPACE),
         WriteError::Stopped(_) => status(STOPPED),
-        WriteError::Invalid(why) => Status::invalid_argument(format!("etcdserver: {why}")),
-        // Neither is sent by this crate without an answer of its own to it.
+        WriteError::Invalid(reason) => Status::invalid_argument(format!("etcdserver: {reason}")),
+        // Not expected here: this crate sends no fenced writes, and its callers handle `SettingChanged` by
+        // retrying.
         error @ (WriteError::Fenced { .. } | WriteError::SettingChanged { .. }) => {
             Status::unavailable(format!("etcdserver: {error}"))
         }
     }
 }
 
-/// What a client is told of a read that was refused.
-pub(crate) fn of_read(error: ReadError) -> Status {
+/// Converts a failed read to the status that etcd would return.
+pub(crate) fn read_error_status(error: ReadError) -> Status {
     match error {
         ReadError::Compacted { .. } => status(COMPACTED),
         ReadError::FutureRevision { .. } => status(FUTURE_REVISION),
         ReadError::NoQuorum(_) => status(TIMEOUT),
-        ReadError::Unavailable(why) => Status::unavailable(format!("etcdserver: {why}")),
+        ReadError::Unavailable(reason) => Status::unavailable(format!("etcdserver: {reason}")),
         ReadError::Stopped(_) => status(STOPPED),
     }
 }
 
-/// What a client is told of a malformed transaction.
-pub(crate) fn of_fault(fault: &TxnError) -> Status {
-    match fault {
+/// Converts a transaction validation error to the status that etcd would return.
+pub(crate) fn txn_error_status(error: &TxnError) -> Status {
+    match error {
         TxnError::EmptyKey => status(EMPTY_KEY),
         TxnError::DuplicateKey(_) => status(DUPLICATE_KEY),
     }

@@ -1,48 +1,40 @@
-//! etcd's v3 API over a [`store_api::StoreHandle`]: what etcd's clients and tools talk to.
+//! An etcd v3 API server on top of a [`store_api::StoreHandle`], for etcd clients and tools.
 //!
-//! [`EtcdServer::start`] is the way in. On one port it answers gRPC, the JSON gateway, and the plain
-//! HTTP of health checks and metrics. Every method is a function of the `facade`, and `methods` is the
-//! table of all of them.
+//! [`EtcdServer::start`] is the entry point. Each port serves gRPC, the JSON gateway, and plain HTTP for
+//! health checks and metrics.
 //!
 //! # Invariants
-//! - Codes and texts of errors are etcd's, since its clients compare them; limits are its limits.
-//! - A read that is not asked to be serializable sees everything acknowledged before it began.
-//! - What a write was allowed by is still so when it is applied: the write carries the version of users
-//!   and roles that it was judged by, and is judged again if that has changed.
-//! - A slow watcher costs its own connection only: no queue grows for it.
+//! - Error codes, error messages and limits match etcd's, because its clients depend on them.
+//! - A read is linearizable unless the client asks for a serializable one.
+//! - A write's authorization still holds when it is applied: the write carries the version of the users and
+//!   roles that it was checked against, and is checked again if they have changed.
+//! - A slow watcher affects only its own connection. No queue grows on its behalf.
 //!
-//! # Deliberately absent
-//! No Raft, no disk: what only a replica can do comes in as [`store_api::Operations`], snapshots for
-//! clients as a [`SnapshotSource`]. No retries of writes.
+//! # Non-goals
+//! This crate knows nothing about Raft or disks. Administrative calls go through [`store_api::Operations`],
+//! and snapshots come from a [`SnapshotSource`]. Writes with an unknown outcome are never retried.
 //!
-//! Reading order: [`server`] with `cork`, `methods`, `grpc` (framing), `facade`; then the services: `kv` with
-//! `range`, `range_stream` and `txn`; `past`; `profile`; `watch`, `lease`, `cluster`, `maintenance`, `alarms`, `auth`,
-//! `contest` (elections and locks), `http`; `errors`; [`proto`].
+//! Reading order: [`server`] (with `cork`), `router` (the method table), `grpc` and `gateway` (the two
+//! encodings), `context`, then the services in `v3rpc`. `auth`, `alarms`, `errors`, `metrics` and [`proto`]
+//! support them.
 
 mod alarms;
 mod auth;
-mod cluster;
-mod contest;
+mod context;
 mod cork;
 mod errors;
-mod facade;
+mod gateway;
 mod grpc;
 mod http;
-mod kv;
-mod lease;
-mod maintenance;
-mod methods;
-mod past;
-mod profile;
+mod metrics;
 pub mod proto;
-mod range;
-mod range_stream;
+mod router;
 pub mod server;
 mod snapshot;
-mod txn;
-mod watch;
+mod v3rpc;
+mod version;
 
-pub use facade::{Limits, Parts};
-pub use maintenance::ETCD_VERSION;
+pub use context::{Limits, Parts};
 pub use server::{EtcdServer, Listen, ListenError};
 pub use snapshot::{SnapshotBlob, SnapshotFormat, SnapshotSource};
+pub use version::ETCD_VERSION;

@@ -1,4 +1,4 @@
-//! The generated messages and services; see the files in `proto/`.
+//! The protobuf messages and gRPC services generated from the files in `proto/`.
 
 macro_rules! package {
     ($name:ident, $package:literal) => {
@@ -17,7 +17,7 @@ package!(v3electionpb, "v3electionpb");
 package!(v3lockpb, "v3lockpb");
 package!(xebecpb, "xebecpb");
 
-/// gRPC's health service.
+/// The standard gRPC health checking protocol.
 #[allow(clippy::all, clippy::unwrap_used, missing_docs, unreachable_pub)]
 pub mod health {
     tonic::include_proto!("grpc.health.v1");

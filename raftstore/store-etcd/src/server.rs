@@ -1,4 +1,5 @@
-//! The listeners: HTTP/2 for gRPC, HTTP/1 for curl, with TLS or without, on one port.
+//! The client listeners. Each port serves HTTP/2 (gRPC) and HTTP/1, with optional TLS. The counterpart is
+//! etcd's `embed/serve.go`.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,53 +24,53 @@ use tonic::Status;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::auth::Caller;
+use crate::context::{Parts, ServerContext};
 use crate::cork::corked;
-use crate::facade::{Facade, Parts};
-use crate::grpc::{self, Answer};
+use crate::grpc::{self, ResponseBody};
 use crate::http as plain_http;
-use crate::methods::{self, Call};
+use crate::metrics::Metrics;
+use crate::router::{self, Call};
 
-/// How long a TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Open connections of clients, at most; one more is closed at once.
+/// Maximum number of client connections per listener. Further connections are closed immediately.
 const CONNECTIONS_MAX: usize = 16_384;
-/// Calls that one connection may have open.
+/// Maximum number of concurrent streams per connection.
 const STREAMS_MAX: u32 = 65_536;
-/// How much a client may have on its way to the server, in one call and in all of a connection.
+/// HTTP/2 flow-control windows for incoming data, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// How much of one answer waits for the client's window: little, so that it is still in the processor's cache.
+/// Per-stream send buffer. It is small so that data is still in the CPU cache when it is sent.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// How often an idle connection is tried, and how long the answer may take.
+/// Interval and timeout of HTTP/2 keep-alive pings.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-/// How often the leader looks after members that are to vote.
-const PROMOTE_EVERY: Duration = Duration::from_secs(1);
-/// How long a member waits that has not learned how far the others are, before it asks again.
+/// Interval at which the leader checks for learners to promote.
+const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay between attempts to catch up with the leader after startup.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(100);
 
-/// Where to listen, and as whom.
+/// The configuration of one listener.
 #[derive(Clone)]
 pub struct Listen {
-    /// The address.
+    /// The address to bind.
     pub address: SocketAddr,
-    /// With TLS, if this is given. A verifier of client certificates in it makes their common names
-    /// users.
+    /// The TLS configuration, or `None` for plaintext. If it verifies client certificates, their common name
+    /// is the user name.
     pub tls: Option<Arc<ServerConfig>>,
-    /// Only health, version and metrics are told there.
+    /// Whether to serve only the health, version and metrics endpoints.
     pub metrics_only: bool,
 }
 
-/// Why the server did not start.
+/// A failure to bind a client address.
 #[derive(Debug, thiserror::Error)]
-#[error("the clients' address {address} cannot be opened: {source}")]
+#[error("failed to listen on client address {address}: {source}")]
 pub struct ListenError {
-    /// The address.
+    /// The address that could not be bound.
     pub address: SocketAddr,
-    /// What the system said.
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 
-/// A running façade. Dropping it leaves it running: call [`EtcdServer::shutdown`].
+/// A running etcd API server. Stop it with [`EtcdServer::shutdown`].
 pub struct EtcdServer {
     addresses: Vec<SocketAddr>,
     stop: CancellationToken,
@@ -77,9 +78,10 @@ pub struct EtcdServer {
 }
 
 impl EtcdServer {
-    /// Opens the addresses and serves.
+    /// Binds the listeners and starts serving.
     pub async fn start(parts: Parts, listen: Vec<Listen>) -> Result<EtcdServer, ListenError> {
-        let facade = Arc::new(Facade::new(parts));
+        let ctx =
+            Arc::new(ServerContext::new(parts, Metrics::new(router::UNARY_METHODS, router::STREAM_METHODS)));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let mut addresses = Vec::new();
@@ -87,59 +89,60 @@ impl EtcdServer {
             let failed = |source| ListenError { address, source };
             let listener = TcpListener::bind(address).await.map_err(failed)?;
             addresses.push(listener.local_addr().map_err(failed)?);
-            let door = Door { facade: facade.clone(), acceptor: tls.map(TlsAcceptor::from), metrics_only };
-            tasks.spawn(accept(door, listener, stop.clone()));
+            let endpoint = Endpoint { ctx: ctx.clone(), acceptor: tls.map(TlsAcceptor::from), metrics_only };
+            tasks.spawn(accept(endpoint, listener, stop.clone()));
         }
-        // Without anybody asking: a member that loses its quorum before its first call still serves what needs none.
-        let behind = facade.clone();
+        // Catch up eagerly, so that a member that loses its quorum before the first request can still serve
+        // serializable reads.
+        let starting = ctx.clone();
         let catching_up = async move {
-            while behind.linearize().await.is_err() {
+            while starting.linearize().await.is_err() {
                 tokio::time::sleep(CATCH_UP_RETRY).await;
             }
         };
         tasks.spawn(stop.clone().run_until_cancelled_owned(catching_up).map(drop));
         let stopped = stop.clone();
         tasks.spawn(async move {
-            while stopped.run_until_cancelled(tokio::time::sleep(PROMOTE_EVERY)).await.is_some() {
-                facade.promote_waiting().await;
+            while stopped.run_until_cancelled(tokio::time::sleep(PROMOTE_INTERVAL)).await.is_some() {
+                ctx.promote_pending().await;
             }
         });
         Ok(EtcdServer { addresses, stop, tasks })
     }
 
-    /// The addresses it listens at, in the order in which they were given.
+    /// Returns the bound addresses, in the order of the listeners.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Closes the addresses and every connection.
+    /// Closes the listeners and all connections.
     pub async fn shutdown(mut self) {
         self.stop.cancel();
         while self.tasks.join_next().await.is_some() {}
     }
 }
 
-/// What is behind an address.
+/// The state of one listener.
 #[derive(Clone)]
-struct Door {
-    facade: Arc<Facade>,
+struct Endpoint {
+    ctx: Arc<ServerContext>,
     acceptor: Option<TlsAcceptor>,
     metrics_only: bool,
 }
 
-async fn accept(door: Door, listener: TcpListener, stop: CancellationToken) {
+async fn accept(endpoint: Endpoint, listener: TcpListener, stop: CancellationToken) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let Some(accepted) = stop.run_until_cancelled(listener.accept()).await else { break };
         match accepted {
             Ok((stream, from)) if connections.len() < CONNECTIONS_MAX => {
-                connections.spawn(connection(door.clone(), stream, from));
+                connections.spawn(connection(endpoint.clone(), stream, from));
             }
-            Ok((_, from)) => tracing::warn!(%from, "too many connections of clients: one was closed"),
+            Ok((_, from)) => tracing::warn!(%from, "connection limit reached; closing client connection"),
             Err(error) => {
-                tracing::warn!(%error, "a client's connection was not accepted");
-                // Out of file descriptors, most likely: do not spin on it.
+                tracing::warn!(%error, "failed to accept client connection");
+                // The likely cause is file descriptor exhaustion, so back off instead of spinning.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -147,39 +150,39 @@ async fn accept(door: Door, listener: TcpListener, stop: CancellationToken) {
     connections.shutdown().await;
 }
 
-/// One connection, from its handshake to its end.
-async fn connection(door: Door, stream: TcpStream, from: SocketAddr) {
+/// Performs the TLS handshake, if any, and serves the connection until it closes.
+async fn connection(endpoint: Endpoint, stream: TcpStream, from: SocketAddr) {
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%from, %error, "a connection was gone at once");
+        tracing::debug!(%from, %error, "failed to set TCP_NODELAY");
         return;
     }
-    let Some(acceptor) = &door.acceptor else { return serve(&door, stream, None, from).await };
+    let Some(acceptor) = &endpoint.acceptor else { return serve(&endpoint, stream, None, from).await };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => {
             let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
             let user = certificates.first().and_then(|certificate| common_name(certificate));
-            serve(&door, stream, user, from).await;
+            serve(&endpoint, stream, user, from).await;
         }
-        Ok(Err(error)) => tracing::debug!(%from, %error, "a client failed its TLS handshake"),
-        Err(_) => tracing::debug!(%from, "a client did not end its TLS handshake in time"),
+        Ok(Err(error)) => tracing::debug!(%from, %error, "TLS handshake failed"),
+        Err(_) => tracing::debug!(%from, "TLS handshake timed out"),
     }
 }
 
-/// The user that a certificate names.
+/// Returns the subject common name of a DER certificate.
 fn common_name(certificate: &[u8]) -> Option<Arc<str>> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?;
     name.as_str().ok().map(Arc::from)
 }
 
-async fn serve<S>(door: &Door, stream: S, certificate_user: Option<Arc<str>>, from: SocketAddr)
+async fn serve<S>(endpoint: &Endpoint, stream: S, certificate_user: Option<Arc<str>>, from: SocketAddr)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let Door { facade, metrics_only, .. } = door;
-    facade.counters.connections.fetch_add(1, Ordering::Relaxed);
-    let (shared, metrics_only) = (facade.clone(), *metrics_only);
-    let service = service_fn(move |request| answer(&shared, metrics_only, certificate_user.clone(), request));
+    let Endpoint { ctx, metrics_only, .. } = endpoint;
+    ctx.metrics.connections.inc();
+    let (shared, metrics_only) = (ctx.clone(), *metrics_only);
+    let service = service_fn(move |request| route(&shared, metrics_only, certificate_user.clone(), request));
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new());
     builder
@@ -189,55 +192,56 @@ where
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_MAX)
         .max_send_buf_size(SEND_BUFFER_BYTES)
-        // Nobody reads it in a gRPC answer.
+        // gRPC clients ignore the `Date` header.
         .auto_date_header(false)
         .keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE);
     let served = corked(stream, |stream| builder.serve_connection(TokioIo::new(stream), service)).await;
     if let Err(error) = served.unwrap_or_else(|error| Err(error.into())) {
-        tracing::debug!(%from, %error, "the connection of a client ended");
+        tracing::debug!(%from, %error, "client connection failed");
     }
-    facade.counters.connections.fetch_sub(1, Ordering::Relaxed);
+    ctx.metrics.connections.dec();
 }
 
-/// Answers a request. What it returns is small: each call is a task, into which it is copied.
-fn answer(
-    facade: &Arc<Facade>,
+/// Routes a request. The returned future is kept small because it is moved into a new task for every call.
+fn route(
+    ctx: &Arc<ServerContext>,
     metrics_only: bool,
     certificate_user: Option<Arc<str>>,
     request: Request<Incoming>,
-) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
-    facade.counters.calls.fetch_add(1, Ordering::Relaxed);
+) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + Send + use<> {
+    ctx.metrics.calls.inc();
     let (parts, body) = request.into_parts();
     let caller = Caller { headers: parts.headers, certificate_user };
     let path = parts.uri.path();
-    let early = (!facade.has_caught_up.load(Ordering::Acquire)).then(|| caller.clone());
+    let pending_caller = (!ctx.has_caught_up.load(Ordering::Acquire)).then(|| caller.clone());
     let mut call = Some(Call { caller, body });
-    let answering = match &parts.method {
+    let response = match &parts.method {
         method if method != Method::POST || metrics_only => None,
-        _ if path.starts_with("/v3/") => methods::json(facade, path, &mut call)
-            .or_else(|| methods::json_streaming(facade, path, &mut call)),
-        _ => methods::unary(facade, path, &mut call).or_else(|| methods::streaming(facade, path, &mut call)),
+        _ if path.starts_with("/v3/") => {
+            router::json(ctx, path, &mut call).or_else(|| router::json_streaming(ctx, path, &mut call))
+        }
+        _ => router::unary(ctx, path, &mut call).or_else(|| router::streaming(ctx, path, &mut call)),
     };
-    let answering = match (answering, early) {
-        (Some(answering), None) => answering,
-        (Some(answering), Some(caller)) => methods::once_caught_up(facade.clone(), caller, path, answering),
-        (None, _) => answer_otherwise(facade.clone(), parts.method, parts.uri, call).boxed(),
+    let response = match (response, pending_caller) {
+        (Some(response), None) => response,
+        (Some(response), Some(caller)) => router::after_catch_up(ctx.clone(), caller, path, response),
+        (None, _) => handle_fallback(ctx.clone(), parts.method, parts.uri, call).boxed(),
     };
-    answering.map(Ok)
+    response.map(Ok)
 }
 
-/// Answers what is no method of the API: plain HTTP, and gRPC that nobody knows.
-async fn answer_otherwise(
-    facade: Arc<Facade>,
+/// Handles requests that match no API method: plain HTTP endpoints and unknown gRPC methods.
+async fn handle_fallback(
+    ctx: Arc<ServerContext>,
     method: Method,
     uri: Uri,
     call: Option<Call<Incoming>>,
-) -> Response<Answer> {
+) -> Response<ResponseBody> {
     if call.is_some_and(|call| is_grpc(&call.caller)) {
-        return grpc::refusal(&Status::unimplemented(format!("unknown method {}", uri.path())));
+        return grpc::error_response(&Status::unimplemented(format!("unknown method {}", uri.path())));
     }
-    plain_http::answer(facade, &method, uri.path(), uri.query().unwrap_or_default()).await
+    plain_http::handle(ctx, &method, uri.path(), uri.query().unwrap_or_default()).await
 }
 
 fn is_grpc(caller: &Caller) -> bool {

@@ -1,4 +1,4 @@
-//! Where `Maintenance.Snapshot` gets its bytes.
+//! The source of the data that `Maintenance.Snapshot` streams.
 
 use std::io;
 
@@ -6,28 +6,28 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
-/// The form of a snapshot.
+/// The file format of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotFormat {
-    /// As etcd has it on disk.
+    /// etcd's bbolt database format.
     Etcd,
-    /// As members of the store have it, with which one can go back to any moment of its history.
+    /// The store's own format, which supports point-in-time restore.
     Native,
 }
 
-/// A snapshot on its way to a client.
+/// A snapshot that is being streamed to a client.
 pub struct SnapshotBlob {
-    /// How many bytes it has.
+    /// The total size in bytes.
     pub bytes: u64,
-    /// The revision it was taken at.
+    /// The revision at which it was taken.
     pub revision: u64,
-    /// The bytes, in pieces of any size.
+    /// The contents, in chunks of any size.
     pub pieces: BoxStream<'static, io::Result<Bytes>>,
 }
 
-/// Makes snapshots for clients.
+/// A producer of snapshots for clients.
 #[async_trait]
 pub trait SnapshotSource: Send + Sync + 'static {
-    /// Takes one now. The error says, for the client, why there is none.
-    async fn take(&self, form: SnapshotFormat) -> Result<SnapshotBlob, String>;
+    /// Takes a snapshot. The error message is returned to the client.
+    async fn take(&self, format: SnapshotFormat) -> Result<SnapshotBlob, String>;
 }

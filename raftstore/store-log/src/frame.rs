@@ -1,44 +1,44 @@
-//! The bytes on disk: the header that opens a segment, and the frames behind it.
+//! The on-disk format of the WAL: segment headers and frames. The counterparts are `encoder.go` and
+//! `decoder.go` in etcd's `wal` package.
 //!
-//! A segment is a header of [`HEADER_BYTES`] and then frames, each aligned to 8 bytes:
+//! A segment is a header of [`HEADER_BYTES`] followed by frames, each aligned to 8 bytes:
 //!
 //! ```text
 //! length u32 | crc32c u32 | sequence u64 | watermark u64 | epoch u32 | kind u8 | 0 0 0 | body
 //! ```
 //!
-//! All numbers are little-endian. The checksum covers the segment's generation, the frame's header but
-//! for the checksum itself, and the body; so a frame that an earlier generation left in a recycled
-//! segment never passes. Behind the last frame of every write stand zeroes, so that what follows them
-//! is known to be old.
+//! All integers are little-endian. The checksum covers the segment's generation, the frame header without the
+//! checksum field, and the body, so a stale frame in a recycled segment never validates. Every write ends
+//! with zero bytes, which mark everything after them as stale.
 
 use bytes::{Buf, BufMut, BytesMut};
 use store_api::{LogIndex, MemberId, Term};
 
 use crate::types::{LogPosition, Vote};
 
-/// The format that this version writes, and the newest that it reads.
+/// The format version that this release writes, and the latest that it can read.
 pub(crate) const FORMAT: u32 = 1;
-/// What the header of a segment occupies. The first frame is in a sector of its own.
+/// Size of the segment header, padded so that it shares no sector with the first frame.
 pub(crate) const HEADER_BYTES: u64 = 4096;
-/// What the header of a frame occupies.
+/// Size of a frame header.
 pub(crate) const FRAME_BYTES: usize = 32;
-/// The fewest zeroes written behind the last frame of a write.
+/// Minimum number of zero bytes written after the last frame of a write.
 pub(crate) const TERMINATOR_BYTES: usize = 64;
 
 const MAGIC: &[u8; 8] = b"XEBECLOG";
 
-/// The first bytes of a segment.
+/// A segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// How many segments this log began before, and this one: never used twice in a log.
+    /// The segment's number, starting at 1. It is never reused within a WAL.
     pub(crate) generation: u64,
-    /// The sequence number of its first frame. Every frame before that is durable.
+    /// The sequence number of the segment's first frame. All earlier frames are durable.
     pub(crate) first_sequence: u64,
-    /// The length of the segment, this header included.
+    /// The segment's size in bytes, including this header.
     pub(crate) length: u64,
 }
 
-/// What is wrong with a header.
+/// The reason a segment header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadHeader {
     Damaged,
@@ -46,7 +46,7 @@ pub(crate) enum BadHeader {
 }
 
 impl Header {
-    /// The header, and behind it the zeroes that say that no frame follows yet.
+    /// Encodes the header, followed by the zero terminator of an empty segment.
     pub(crate) fn encode(&self) -> BytesMut {
         let mut out = BytesMut::zeroed(0);
         out.put_slice(MAGIC);
@@ -82,19 +82,19 @@ impl Header {
     }
 }
 
-/// What surrounds the body of a frame.
+/// The bookkeeping fields of a frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHead {
-    /// One more than the frame before, across segments.
+    /// The frame's number, consecutive across segments.
     pub(crate) sequence: u64,
-    /// Every frame up to this sequence number was durable when this one was written.
+    /// The highest sequence number that was durable when this frame was written.
     pub(crate) watermark: u64,
-    /// How often the log had been opened. It never falls, so what an earlier opening cut off is not
-    /// taken up again.
+    /// The number of times the WAL had been opened. It never decreases from one frame to the next, so frames
+    /// that an earlier recovery discarded are not replayed.
     pub(crate) epoch: u32,
 }
 
-/// Everything that a later segment must know of those before it, which may be recycled.
+/// The state that each segment carries over from earlier ones, so that those can be recycled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) purged: Option<LogPosition>,
@@ -115,7 +115,7 @@ pub(crate) enum Body<'a> {
     TruncateAfter(Option<LogIndex>),
     Purged(LogPosition),
     Watermark,
-    /// First in every segment and in every opening.
+    /// Written at the start of every segment and every epoch.
     Meta(Meta),
 }
 
@@ -127,22 +127,22 @@ const PURGED: u8 = 5;
 const WATERMARK: u8 = 6;
 const META: u8 = 7;
 
-/// Where the payload of an entry begins in its frame.
+/// Offset of an entry's payload within its frame.
 pub(crate) const ENTRY_PAYLOAD_AT: usize = FRAME_BYTES + POSITION_BYTES;
 const POSITION_BYTES: usize = 24;
 
-/// What a frame with a body of `body_bytes` occupies.
+/// Returns the padded size of a frame whose body has `body_bytes`.
 pub(crate) fn frame_bytes(body_bytes: usize) -> usize {
     (FRAME_BYTES + body_bytes).next_multiple_of(8)
 }
 
-/// What the frame of an entry occupies.
+/// Returns the padded size of an entry's frame.
 pub(crate) fn entry_frame_bytes(payload_bytes: usize) -> usize {
     frame_bytes(POSITION_BYTES + payload_bytes)
 }
 
 impl Body<'_> {
-    /// What its frame occupies.
+    /// Returns the padded size of the frame for this body.
     pub(crate) fn frame_bytes(&self) -> usize {
         let mut counted = BytesMut::new();
         match self {
@@ -200,15 +200,15 @@ pub(crate) fn put_frame(out: &mut BytesMut, generation: u64, head: FrameHead, bo
     out.resize(start + frame_bytes(length as usize), 0);
 }
 
-/// What the head of a frame claims, before its checksum was looked at.
+/// A frame header whose checksum has not been verified yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct UnverifiedHead {
     pub(crate) body_bytes: usize,
     pub(crate) head: FrameHead,
 }
 
-/// Reads the head of a frame. `None` where there cannot be one.
-pub(crate) fn claim(bytes: &[u8]) -> Option<Claim> {
+/// Parses a frame header without verifying it. Returns `None` if the bytes cannot be a frame header.
+pub(crate) fn parse_head(bytes: &[u8]) -> Option<UnverifiedHead> {
     let mut head = bytes.get(..FRAME_BYTES)?;
     let body_bytes = head.get_u32_le() as usize;
     head.advance(4);
@@ -216,13 +216,13 @@ pub(crate) fn claim(bytes: &[u8]) -> Option<Claim> {
     let watermark = head.get_u64_le();
     let epoch = head.get_u32_le();
     (sequence > 0 && watermark < sequence)
-        .then_some(Claim { body_bytes, head: FrameHead { sequence, watermark, epoch } })
+        .then_some(UnverifiedHead { body_bytes, head: FrameHead { sequence, watermark, epoch } })
 }
 
-/// The body of the frame at the start of `bytes`, if its checksum is right.
+/// Decodes the body of the frame at the start of `bytes`. Returns `None` if the frame is invalid.
 pub(crate) fn body(bytes: &[u8], generation: u64) -> Option<Body<'_>> {
-    let claim = claim(bytes)?;
-    let frame = bytes.get(..FRAME_BYTES.checked_add(claim.body_bytes)?)?;
+    let unverified = parse_head(bytes)?;
+    let frame = bytes.get(..FRAME_BYTES.checked_add(unverified.body_bytes)?)?;
     let crc = (&frame[4..8]).get_u32_le();
     if crc != checksum(generation, frame) {
         return None;
@@ -316,19 +316,19 @@ mod tests {
         let mut out = BytesMut::new();
         put_frame(&mut out, 5, head, &body);
         assert_eq!(out.len(), body.frame_bytes());
-        assert_eq!(claim(&out).expect("a frame").head, head);
+        assert_eq!(parse_head(&out).expect("a frame").head, head);
         assert_eq!(super::body(&out, 5), Some(body));
-        assert_eq!(super::body(&out, 6), None, "another generation");
+        assert_eq!(super::body(&out, 6), None, "the generation differs");
         for at in 0..out.len() {
             let mut damaged = out.clone();
             damaged[at] ^= 0x10;
-            let padding = at >= FRAME_BYTES + claim(&out).expect("a frame").body_bytes;
+            let padding = at >= FRAME_BYTES + parse_head(&out).expect("a frame").body_bytes;
             assert_eq!(super::body(&damaged, 5).is_some(), padding, "byte {at}");
         }
     }
 
     #[test]
-    fn a_frame_reads_as_written_and_no_damage_passes() {
+    fn frames_round_trip_and_corruption_is_detected() {
         let position = LogPosition { term: Term(4), leader: MemberId(2), index: LogIndex(77) };
         let vote = Vote { term: Term(4), voted_for: Some(MemberId(2)), committed: true };
         check_round_trip(Body::Entry { position, payload: b"payload" });
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_tells_damage_from_a_later_format() {
+    fn header_distinguishes_corruption_from_a_newer_format() {
         let header = Header { generation: 3, first_sequence: 100, length: 1 << 20 };
         let bytes = header.encode();
         assert_eq!(Header::decode(&bytes), Ok(header));
@@ -364,15 +364,12 @@ mod tests {
         assert_eq!(Header::decode(&later), Err(BadHeader::Format(2)));
     }
 
-    /// Bytes as the first release wrote them: a later version must read them for ever.
+    /// A frame written by the first release, which all later releases must be able to read.
     #[test]
     fn the_first_format_stays_readable() {
         let frame = "1b0000004d50272205000000000000000400000000000000010000000100000001000000000000\
                      00020000000000000003000000000000006162630000000000";
-        let bytes: Vec<u8> = (0..frame.len())
-            .step_by(2)
-            .map(|at| u8::from_str_radix(&frame[at..at + 2], 16).expect("hex"))
-            .collect();
+        let bytes = hex::decode(frame).expect("valid hex");
         let position = LogPosition { term: Term(1), leader: MemberId(2), index: LogIndex(3) };
         let entry = Body::Entry { position, payload: b"abc" };
         assert_eq!(body(&bytes, 1), Some(entry));

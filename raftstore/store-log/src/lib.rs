@@ -1,40 +1,40 @@
-//! The durable Raft log: entries, vote, commit position, truncations and purges of one member, in
-//! checksummed segments, written by one task that syncs once for everything that waits.
+//! The write-ahead log (WAL) that stores a member's Raft log. The counterpart is etcd's `server/storage/wal`.
+//!
+//! It records entries, the vote, the commit position, truncations and purges in checksummed, preallocated
+//! segment files. A single writer task does group commit: one write and one fsync for all queued requests.
 //!
 //! # Invariants
-//! - A call is completed only when what it wrote is durable, with one exception that says so
-//!   ([`Log::save_committed`]).
-//! - Opening gives back every completed call, or refuses. What it cuts off was never completed, unless
-//!   the disk damaged the very last writes (within [`LogConfig::watermark_delay`]); because that cannot
-//!   be told apart, [`Recovered::must_catch_up`] then keeps the member from voting.
-//! - What was cut off never comes back: each opening begins a new epoch, and frames of an older one are
-//!   not read behind it. What a recycled segment held never comes back either: its generation is part
-//!   of every checksum.
-//! - Damage of a segment that is written no more is found by [`Log::scrub`], and gone once what it holds is
-//!   purged.
-//! - After a failed write nothing is written any more: what the disk holds then is unknown.
-//! - Frames of every format since 1 stay readable.
+//! - A call completes only once its data is durable. The one exception is [`Log::save_committed`].
+//! - Recovery either restores every completed call or fails. A truncated torn tail holds only calls that
+//!   never completed, unless the disk corrupted the very last writes (within [`LogConfig::watermark_delay`]).
+//!   The two cases are indistinguishable, so [`Recovered::must_catch_up`] then keeps the member from voting.
+//! - Discarded frames never reappear. Each open starts a new epoch, after which frames of older epochs are
+//!   ignored, and every checksum includes the segment's generation, which invalidates the old contents of a
+//!   recycled segment.
+//! - [`Log::scrub`] detects corruption in sealed segments. It is repaired by purging the segment's entries.
+//! - After a failed write the WAL accepts no further writes, because the state of the disk is unknown.
+//! - Every format version since 1 stays readable.
 //!
-//! # Deliberately absent
-//! No knowledge of openraft or of what an entry says. No rewriting of segments: what is purged goes
-//! when its whole segment does. No repair: a damaged member is replaced.
+//! # Non-goals
+//! The WAL knows nothing about openraft or the contents of entries. It never rewrites a segment: purged
+//! entries are freed when their whole segment is. It has no repair tool: a corrupt member is replaced.
 //!
-//! Reading order: [`types`], [`log`], then inward: `shared`, `entries`, `writer`, `segment`, `frame`,
-//! `recover`, `scrub`.
+//! Reading order: [`types`], [`wal`], then the internals: `shared`, `entry_index`, `writer`, `segment`,
+//! `frame`, `recovery`, `scrub`.
 
-mod entries;
+mod entry_index;
 mod frame;
-pub mod log;
-mod recover;
+mod fsync_latency;
+mod recovery;
 mod scrub;
 mod segment;
 mod shared;
-mod syncs;
 pub mod types;
+pub mod wal;
 mod writer;
 
-pub use log::Log;
 pub use types::{
     DamagedSegment, LogConfig, LogEntry, LogPosition, LogState, OpenError, ReadError, Recovered,
     SEGMENT_OVERHEAD_BYTES, TornTail, Vote, WriteError,
 };
+pub use wal::Log;

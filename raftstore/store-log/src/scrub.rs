@@ -1,5 +1,5 @@
-//! Looking for damage in segments that are written no more, before a start finds it: what they say is
-//! still known then, so that a snapshot can take their place.
+//! Background verification of sealed WAL segments. Corruption that is found while the member runs can be
+//! repaired by taking a snapshot, whereas at startup it would be fatal.
 
 use std::time::Duration;
 
@@ -12,11 +12,14 @@ use crate::segment::{Segment, Window};
 use crate::shared::Shared;
 use crate::types::{DamagedSegment, ReadError};
 
-/// How much is read between two pauses.
-const PIECE_BYTES: u64 = 1 << 20;
+/// Number of bytes read between pauses.
+const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Reads the segments in order, all but the one that is written to, up to the first damage.
-pub(crate) async fn first_damage<E: Env>(shared: &Shared<E>, pause: Duration) -> Option<DamagedSegment> {
+/// Verifies all segments except the active one, in order, and returns the first corrupt one.
+pub(crate) async fn first_corrupt_segment<E: Env>(
+    shared: &Shared<E>,
+    pause: Duration,
+) -> Option<DamagedSegment> {
     let (mut generation, mut last) = (0, LogIndex(0));
     loop {
         let (segment, next_sequence) = {
@@ -27,16 +30,16 @@ pub(crate) async fn first_damage<E: Env>(shared: &Shared<E>, pause: Duration) ->
         };
         generation = segment.generation;
         last = last.max(segment.last_index());
-        let Err(error) = read_through::<E>(&segment, next_sequence, pause).await else { continue };
-        // One that was purged meanwhile may hold anything.
+        let Err(error) = verify_segment::<E>(&segment, next_sequence, pause).await else { continue };
+        // Ignore the error if the segment was recycled in the meantime.
         if shared.view().segments.contains_key(&generation) {
             return Some(DamagedSegment { last, error });
         }
     }
 }
 
-/// Reads a segment as it is on the disk: every frame before `next_sequence` must be there, whole.
-async fn read_through<E: Env>(
+/// Reads a segment from disk and checks that all its frames up to `next_sequence` are present and valid.
+async fn verify_segment<E: Env>(
     segment: &Segment<<E::Disk as Disk>::File>,
     next_sequence: u64,
     pause: Duration,
@@ -55,7 +58,7 @@ async fn read_through<E: Env>(
             Some((head, _, end)) if head.sequence == sequence => end,
             _ => return Err(corrupt(offset)),
         };
-        if offset - paused_at >= PIECE_BYTES {
+        if offset - paused_at >= CHUNK_BYTES {
             E::Runtime::sleep(pause).await;
             paused_at = offset;
         }

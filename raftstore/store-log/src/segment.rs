@@ -1,7 +1,9 @@
-//! Segments as files: their names, preparing one ahead, putting one in use, recycling it.
+//! Segment files: naming, preallocation, activation and recycling. The counterpart of the preallocation is
+//! `file_pipeline.go` in etcd's `wal` package.
 //!
-//! A segment in use is `GENERATION.seg`. A spare is `NAME.spare`; it was filled (with zeroes, or with the
-//! frames of its former use) and synced before it got that name. `NAME.new` is one being filled.
+//! A segment in use is named `GENERATION.seg`. A preallocated segment, or *spare*, is named `NUMBER.spare`
+//! and was completely written (with zeros, or by its previous use) and synced before it got that name.
+//! `NUMBER.new` is a spare that is still being filled.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,38 +19,38 @@ use store_api::LogIndex;
 use store_env::{Disk, DiskFile, Env, OpenMode};
 use tokio::sync::watch;
 
-use crate::frame::{Body, Claim, FRAME_BYTES, FrameHead, HEADER_BYTES, Header, body, claim, frame_bytes};
+use crate::frame::{
+    Body, FRAME_BYTES, FrameHead, HEADER_BYTES, Header, UnverifiedHead, body, frame_bytes, parse_head,
+};
 
-/// How much of a new segment is filled in one turn to the disk.
+/// Size of each write when a new segment is zero-filled.
 const FILL_BYTES: u64 = 256 * 1024;
 
-/// How much of one that is made ahead goes to the disk at a time: the log's own syncs must not wait behind all
-/// of it.
-const AHEAD_BYTES: u64 = 4 * FILL_BYTES;
-/// The disk is left to others for so many times as long as that took.
-const AHEAD_PAUSE: u32 = 3;
-/// While there is time, so much goes to the disk between pauses that are so long: a sync of the log that meets such a
-/// piece loses a millisecond, and five behind a large one.
-const LEISURELY_BYTES: u64 = 64 * 1024;
-const LEISURELY_PAUSE: Duration = Duration::from_millis(50);
+/// Bytes per sync at [`Pace::Throttled`], so that WAL fsyncs never queue behind a whole segment.
+const THROTTLED_SYNC_BYTES: u64 = 4 * FILL_BYTES;
+/// The pause after each such sync, as a multiple of the time that it took.
+const THROTTLED_PAUSE_FACTOR: u32 = 3;
+/// Bytes per sync, and the pause between syncs, at [`Pace::Background`]. A WAL fsync that queues behind a
+/// chunk of this size is delayed by about 1 ms, compared with 5 ms behind a large one.
+const BACKGROUND_SYNC_BYTES: u64 = 64 * 1024;
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(50);
 
-/// A segment that is ready to be put in use.
+/// A spare: a preallocated segment file that is ready for use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Spare {
+pub(crate) struct PreallocatedSegment {
     pub(crate) path: PathBuf,
     pub(crate) length: u64,
 }
 
-/// How a new segment is made.
+/// The speed at which a segment is preallocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Making {
-    /// In small pieces, long before its use.
-    Leisurely,
-    /// Piece by piece, ahead of its use.
-    Ahead,
-    /// As fast as the disk takes it, since the log waits for it; and only so many bytes, if there are not more
-    /// already.
-    Awaited { bytes: u64 },
+pub(crate) enum Pace {
+    /// In small chunks, because the segment is not needed soon.
+    Background,
+    /// In larger chunks with pauses, because the segment will be needed soon.
+    Throttled,
+    /// At full speed, because the writer is blocked on it. Filling stops once the file has at least `bytes`.
+    Urgent { bytes: u64 },
 }
 
 /// A segment in use.
@@ -59,7 +61,7 @@ pub(crate) struct Segment<F> {
     pub(crate) first_sequence: u64,
     pub(crate) length: u64,
     pub(crate) file: F,
-    /// The highest index that was ever written to it, truncated entries included.
+    /// The highest index ever written to the segment, including truncated entries.
     last_index: AtomicU64,
 }
 
@@ -69,38 +71,37 @@ impl<F> Segment<F> {
         Segment { path, generation, first_sequence, length, file, last_index: AtomicU64::new(0) }
     }
 
-    /// What its header says.
     pub(crate) fn header(&self) -> Header {
         Header { generation: self.generation, first_sequence: self.first_sequence, length: self.length }
     }
 
-    pub(crate) fn note_entry(&self, index: LogIndex) {
+    pub(crate) fn record_entry(&self, index: LogIndex) {
         self.last_index.fetch_max(index.0, Ordering::Relaxed);
     }
 
-    /// With everything up to here purged, nothing in it is needed.
+    /// Returns the highest index ever written. The segment can be recycled once that index is purged.
     pub(crate) fn last_index(&self) -> LogIndex {
         LogIndex(self.last_index.load(Ordering::Relaxed))
     }
 }
 
-/// A disk call that failed, and on what.
+/// An I/O error with the path that caused it.
 #[derive(Debug)]
 pub(crate) struct DiskFailure {
     pub(crate) file: PathBuf,
     pub(crate) source: io::Error,
 }
 
-/// Adds the path to the error of a disk call.
-pub(crate) fn on<T>(file: &Path, result: io::Result<T>) -> Result<T, DiskFailure> {
+/// Attaches a path to an I/O error.
+pub(crate) fn with_path<T>(file: &Path, result: io::Result<T>) -> Result<T, DiskFailure> {
     result.map_err(|source| DiskFailure { file: file.to_owned(), source })
 }
 
-/// What the name of a file says about it.
+/// The type of a file in the WAL directory, judged by its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileKind {
     Segment { generation: u64 },
-    Spare { number: u64 },
+    PreallocatedSegment { number: u64 },
     Unfinished,
     Foreign,
 }
@@ -109,7 +110,7 @@ pub(crate) fn file_kind(name: &Path) -> FileKind {
     let number = || u64::from_str_radix(name.file_stem()?.to_str()?, 16).ok();
     match (name.extension().and_then(|extension| extension.to_str()), number()) {
         (Some("seg"), Some(generation)) => FileKind::Segment { generation },
-        (Some("spare"), Some(number)) => FileKind::Spare { number },
+        (Some("spare"), Some(number)) => FileKind::PreallocatedSegment { number },
         (Some("new"), Some(_)) => FileKind::Unfinished,
         _ => FileKind::Foreign,
     }
@@ -123,66 +124,68 @@ pub(crate) fn spare_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}.spare"))
 }
 
-/// Makes a spare of `length` bytes, or of fewer if the log comes to wait for it. Real zeroes, not a hole: a
-/// write into a hole makes every sync wait for the file system's journal too.
-pub(crate) async fn prepare<E: Env>(
+/// Preallocates a spare of `length` bytes, or fewer if the writer blocks on it. It writes real zeros, because
+/// a write into a sparse file makes every fsync wait for the file system journal as well.
+pub(crate) async fn preallocate<E: Env>(
     env: E,
     dir: PathBuf,
     number: u64,
     length: u64,
-    making: watch::Receiver<Making>,
-) -> Result<Spare, DiskFailure> {
+    pace: watch::Receiver<Pace>,
+) -> Result<PreallocatedSegment, DiskFailure> {
     let unfinished = dir.join(format!("{number:016x}.new"));
-    let prepared = fill(&env, &unfinished, length, making).await;
+    let prepared = fill(&env, &unfinished, length, pace).await;
     if prepared.is_err() {
-        // It must not take the room that is missing. The next start removes what this leaves.
+        // Free the partial file, since the disk may be full. If that fails, the next startup removes it.
         env.disk().remove(&unfinished).await.ok();
     }
     let length = prepared?;
     let path = spare_path(&dir, number);
-    on(&unfinished, env.disk().rename(&unfinished, &path).await)?;
-    Ok(Spare { path, length })
+    with_path(&unfinished, env.disk().rename(&unfinished, &path).await)?;
+    Ok(PreallocatedSegment { path, length })
 }
 
-/// Fills a new file, and returns how long it became.
+/// Zero-fills a new file and returns its final length.
 async fn fill<E: Env>(
     env: &E,
     unfinished: &Path,
     length: u64,
-    mut making: watch::Receiver<Making>,
+    mut pace: watch::Receiver<Pace>,
 ) -> Result<u64, DiskFailure> {
-    let file = on(unfinished, env.disk().open(unfinished, OpenMode::Write).await)?;
-    let mut begun = <E::Runtime as AsyncRuntime>::Instant::now();
+    let file = with_path(unfinished, env.disk().open(unfinished, OpenMode::Write).await)?;
+    let mut started = <E::Runtime as AsyncRuntime>::Instant::now();
     let mut filled = 0;
     while filled < length {
-        let now = *making.borrow();
-        if matches!(now, Making::Awaited { bytes } if filled >= bytes) {
+        let now = *pace.borrow();
+        if matches!(now, Pace::Urgent { bytes } if filled >= bytes) {
             break;
         }
-        let piece = if now == Making::Leisurely { LEISURELY_BYTES } else { FILL_BYTES - filled % FILL_BYTES };
-        let count = (length - filled).min(piece);
-        on(unfinished, file.write_zeroes(filled, count as usize).await)?;
+        let chunk =
+            if now == Pace::Background { BACKGROUND_SYNC_BYTES } else { FILL_BYTES - filled % FILL_BYTES };
+        let count = (length - filled).min(chunk);
+        with_path(unfinished, file.write_zeroes(filled, count as usize).await)?;
         filled += count;
         let pauses = match now {
-            Making::Leisurely => true,
-            Making::Ahead => filled.is_multiple_of(AHEAD_BYTES),
-            Making::Awaited { .. } => false,
+            Pace::Background => true,
+            Pace::Throttled => filled.is_multiple_of(THROTTLED_SYNC_BYTES),
+            Pace::Urgent { .. } => false,
         };
         if pauses && filled < length {
-            on(unfinished, file.sync_data().await)?;
-            let took = <E::Runtime as AsyncRuntime>::Instant::now() - begun;
-            let pause = if now == Making::Leisurely { LEISURELY_PAUSE } else { took * AHEAD_PAUSE };
-            let awaited = pin!(making.wait_for(|making| *making != now));
-            // Whoever would wait may also be gone: then the rest is filled in peace.
-            select(pin!(E::Runtime::sleep(pause)), awaited).await;
-            begun = <E::Runtime as AsyncRuntime>::Instant::now();
+            with_path(unfinished, file.sync_data().await)?;
+            let elapsed = <E::Runtime as AsyncRuntime>::Instant::now() - started;
+            let pause =
+                if now == Pace::Background { BACKGROUND_PAUSE } else { elapsed * THROTTLED_PAUSE_FACTOR };
+            let pace_changed = pin!(pace.wait_for(|pace| *pace != now));
+            // Cut the pause short if the pace changes or the writer is gone.
+            select(pin!(E::Runtime::sleep(pause)), pace_changed).await;
+            started = <E::Runtime as AsyncRuntime>::Instant::now();
         }
     }
-    on(unfinished, file.sync_data().await)?;
+    with_path(unfinished, file.sync_data().await)?;
     Ok(filled)
 }
 
-/// Makes a spare the segment of `header`. When this returns, it survives a crash.
+/// Durably turns a spare into the active segment described by `header`.
 pub(crate) async fn begin<E: Env>(
     env: &E,
     dir: &Path,
@@ -190,16 +193,16 @@ pub(crate) async fn begin<E: Env>(
     header: Header,
 ) -> Result<Arc<Segment<<E::Disk as Disk>::File>>, DiskFailure> {
     let disk = env.disk();
-    let file = on(spare, disk.open(spare, OpenMode::Write).await)?;
-    on(spare, file.write_at_and_sync(0, header.encode().freeze()).await)?;
+    let file = with_path(spare, disk.open(spare, OpenMode::Write).await)?;
+    with_path(spare, file.write_at_and_sync(0, header.encode().freeze()).await)?;
     let path = segment_path(dir, header.generation);
-    on(spare, disk.rename(spare, &path).await)?;
-    on(dir, disk.sync_dir(dir).await)?;
+    with_path(spare, disk.rename(spare, &path).await)?;
+    with_path(dir, disk.sync_dir(dir).await)?;
     Ok(Arc::new(Segment::new(path, header, file)))
 }
 
-/// Takes a segment out of use: it becomes the spare `number`, or goes if there is none to become. One
-/// after the other, oldest first, so that no crash leaves a hole in the row of generations.
+/// Retires a segment: renames it to the spare `number`, or removes it if `number` is `None`. Segments must be
+/// retired one at a time, oldest first, so that a crash cannot leave a gap in the generations.
 pub(crate) async fn retire<E: Env>(
     env: &E,
     dir: &Path,
@@ -209,14 +212,14 @@ pub(crate) async fn retire<E: Env>(
     let disk = env.disk();
     let spare = number.map(|number| spare_path(dir, number));
     match &spare {
-        Some(spare) => on(path, disk.rename(path, spare).await)?,
-        None => on(path, disk.remove(path).await)?,
+        Some(spare) => with_path(path, disk.rename(path, spare).await)?,
+        None => with_path(path, disk.remove(path).await)?,
     }
-    on(dir, disk.sync_dir(dir).await)?;
+    with_path(dir, disk.sync_dir(dir).await)?;
     Ok(spare)
 }
 
-/// Reads a file front to back, a window at a time, so that a segment is never in memory whole.
+/// A sequential reader that buffers one window at a time instead of a whole segment.
 pub(crate) struct Window<'a, F> {
     file: &'a F,
     end: u64,
@@ -231,7 +234,7 @@ impl<'a, F: DiskFile> Window<'a, F> {
         Window { file, end, start: HEADER_BYTES, bytes: Bytes::new() }
     }
 
-    /// `count` bytes from `offset`; fewer at the end.
+    /// Returns `count` bytes at `offset`, or fewer at the end of the file.
     pub(crate) async fn get(&mut self, offset: u64, count: usize) -> io::Result<&[u8]> {
         let wanted_end = offset.saturating_add(count as u64).min(self.end);
         if wanted_end <= offset {
@@ -247,13 +250,14 @@ impl<'a, F: DiskFile> Window<'a, F> {
         Ok(self.bytes.get(from..to).unwrap_or(&[]))
     }
 
-    /// The frame at `offset`, if there is a whole one, and where it ends.
+    /// Returns the frame at `offset` and its end offset, or `None` if there is no valid frame.
     pub(crate) async fn frame(
         &mut self,
         offset: u64,
         generation: u64,
     ) -> io::Result<Option<(FrameHead, Body<'_>, u64)>> {
-        let Some(Claim { body_bytes, head }) = claim(self.get(offset, FRAME_BYTES).await?) else {
+        let Some(UnverifiedHead { body_bytes, head }) = parse_head(self.get(offset, FRAME_BYTES).await?)
+        else {
             return Ok(None);
         };
         let end = offset + frame_bytes(body_bytes) as u64;

@@ -1,25 +1,26 @@
-//! What the handles and the writer share: the log as memory knows it.
+//! The in-memory state shared by the WAL handles and the writer task.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use store_api::LogIndex;
 use store_env::{Disk, Env};
 
-use crate::entries::Entries;
+use crate::entry_index::EntryIndex;
+use crate::fsync_latency::FsyncLatency;
 use crate::segment::Segment;
-use crate::syncs::SyncTimes;
 use crate::types::{LogConfig, LogEntry, LogPosition, LogState, Vote, WriteError};
 
-/// Completed with the outcome of a write.
+/// A completion callback for a write.
 pub(crate) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 pub(crate) type SegmentOf<E> = Arc<Segment<<<E as Env>::Disk as Disk>::File>>;
 
-/// One call, on its way to the writer. They reach the disk in the order in which they changed [`View`].
+/// A request to the writer. Jobs are written in the order in which they modified the [`View`].
 pub(crate) enum Job {
     Append {
         entries: Vec<(u64, LogEntry)>,
@@ -29,7 +30,7 @@ pub(crate) enum Job {
         vote: Vote,
         done: Done,
     },
-    /// Rides along with the next write: losing it costs only a slower start.
+    /// Piggybacked on the next write. Losing it only slows down the next startup.
     Committed(LogPosition),
     Truncate {
         after: Option<LogIndex>,
@@ -45,9 +46,9 @@ pub(crate) enum Job {
     Close,
 }
 
-/// The log as its readers see it.
+/// The state of the log as readers see it.
 pub(crate) struct View<E: Env> {
-    pub(crate) entries: Entries,
+    pub(crate) entries: EntryIndex,
     pub(crate) purged: Option<LogPosition>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogPosition>,
@@ -66,9 +67,9 @@ impl<E: Env> View<E> {
         }
     }
 
-    pub(crate) fn check_sound(&self) -> Result<(), WriteError> {
+    pub(crate) fn check_not_poisoned(&self) -> Result<(), WriteError> {
         match &self.poisoned {
-            Some(why) => Err(WriteError::Poisoned(why.clone())),
+            Some(reason) => Err(WriteError::Poisoned(reason.clone())),
             None => Ok(()),
         }
     }
@@ -78,27 +79,27 @@ pub(crate) struct Shared<E: Env> {
     pub(crate) env: E,
     pub(crate) dir: PathBuf,
     pub(crate) config: LogConfig,
-    pub(crate) syncs: SyncTimes,
-    /// The writer waits for room on the disk.
-    starved: AtomicBool,
-    /// Somebody closes the log: nothing is waited for any more.
+    pub(crate) syncs: FsyncLatency,
+    /// Whether the writer is waiting for free disk space.
+    out_of_space: AtomicBool,
+    /// Whether the log is being closed, in which case the writer stops waiting for space.
     closing: AtomicBool,
     view: Mutex<View<E>>,
 }
 
 impl<E: Env> Shared<E> {
     pub(crate) fn new(env: E, dir: PathBuf, config: LogConfig, view: View<E>) -> Shared<E> {
-        let (starved, closing) = (AtomicBool::new(false), AtomicBool::new(false));
-        Shared { env, dir, config, syncs: SyncTimes::new(), starved, closing, view: Mutex::new(view) }
+        let (out_of_space, closing) = (AtomicBool::new(false), AtomicBool::new(false));
+        Shared { env, dir, config, syncs: FsyncLatency::new(), out_of_space, closing, view: Mutex::new(view) }
     }
 
-    /// Notes whether the writer waits for room, and returns whether it did.
-    pub(crate) fn set_starved(&self, starved: bool) -> bool {
-        self.starved.swap(starved, Ordering::Relaxed)
+    /// Sets the out-of-space flag and returns its previous value.
+    pub(crate) fn set_out_of_space(&self, out_of_space: bool) -> bool {
+        self.out_of_space.swap(out_of_space, Ordering::Relaxed)
     }
 
     pub(crate) fn is_out_of_space(&self) -> bool {
-        self.starved.load(Ordering::Relaxed)
+        self.out_of_space.load(Ordering::Relaxed)
     }
 
     pub(crate) fn close(&self) {
@@ -109,9 +110,8 @@ impl<E: Env> Shared<E> {
         self.closing.load(Ordering::Relaxed)
     }
 
-    /// The log in memory. Never held across an await. A panic under it leaves it as it was: nothing in
-    /// here changes it in two steps that can fail between.
+    /// Locks the in-memory state. The guard must not be held across an await.
     pub(crate) fn view(&self) -> MutexGuard<'_, View<E>> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock()
     }
 }

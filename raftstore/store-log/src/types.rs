@@ -1,4 +1,4 @@
-//! What the log stores and what it says about itself.
+//! The WAL's public types: entries, state, configuration and errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,99 +7,100 @@ use std::time::Duration;
 use bytes::Bytes;
 use store_api::{LogIndex, MemberId, Term};
 
-/// The identity of an entry: who led when it was proposed, and where it stands.
+/// The identity of an entry: the term and leader that proposed it, and its index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition {
-    /// The term it was proposed in.
+    /// The term in which the entry was proposed.
     pub term: Term,
-    /// The member that led in that term.
+    /// The leader of that term.
     pub leader: MemberId,
-    /// Where it stands in the log.
+    /// The entry's index.
     pub index: LogIndex,
 }
 
-/// One entry. The log does not look into the payload.
+/// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its identity.
+    /// The entry's identity.
     pub position: LogPosition,
-    /// What it says.
+    /// The payload, which is opaque to the WAL.
     pub payload: Bytes,
 }
 
-/// The vote of this member, as Raft keeps it.
+/// This member's persistent Raft vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Vote {
-    /// The term voted in.
+    /// The term of the vote.
     pub term: Term,
-    /// Whom it went to, if anyone yet.
+    /// The candidate voted for, if any.
     pub voted_for: Option<MemberId>,
-    /// Whether a quorum is known to have granted it.
+    /// Whether the candidate is known to have won a quorum.
     pub committed: bool,
 }
 
-/// Where the log stands. What is in here may still be on its way to the disk.
+/// A summary of the log. It may include writes that are not yet durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
-    /// The last entry that was purged, if any.
+    /// The last purged entry, if any.
     pub purged: Option<LogPosition>,
-    /// The last entry; the purged one if none is left behind it.
+    /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogPosition>,
-    /// The vote that was saved last.
+    /// The most recently saved vote.
     pub vote: Option<Vote>,
-    /// The commit position that was saved last. A hint for a faster start: it may lag.
+    /// The most recently saved commit position. It may lag, and only serves to speed up startup.
     pub committed: Option<LogPosition>,
 }
 
-/// What [`Log::open`](crate::Log::open) found.
+/// The result of recovery, returned by [`Log::open`](crate::Log::open).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// Where the log stands.
+    /// The recovered state.
     pub state: LogState,
-    /// Bytes behind the last whole frame that this opening cut off.
+    /// The torn tail that this recovery truncated, if any.
     pub torn_tail: Option<TornTail>,
-    /// Set when this opening, or an earlier one since the last [`Log::caught_up`](crate::Log::caught_up),
-    /// cut off a tail. What was cut off may have been acknowledged and damaged later, so the member must
-    /// not vote until it has caught up with a leader (or until every voter says the same of itself).
+    /// Whether a torn tail has been truncated since the last [`Log::caught_up`](crate::Log::caught_up).
+    ///
+    /// The lost frames may have been acknowledged and corrupted later, so the member must not vote until it
+    /// has caught up with a leader, or until every voter reports the same condition.
     pub must_catch_up: bool,
 }
 
-/// A tail that was cut off.
+/// The location of a truncated torn tail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The file that held it.
+    /// The segment file.
     pub file: PathBuf,
-    /// Where in the file it began.
+    /// The offset at which the tail started.
     pub offset: u64,
 }
 
-/// Sizes and times. The defaults are the product's; tests and the simulator use small segments.
+/// The WAL configuration. The defaults are for production; tests and the simulator use small segments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
-    /// The length of a segment. An entry must fit into one with [`SEGMENT_OVERHEAD_BYTES`] to spare.
+    /// The segment size in bytes. An entry plus [`SEGMENT_OVERHEAD_BYTES`] must fit in one segment.
     pub segment_bytes: u64,
-    /// The length of the very first one, which a new member waits for.
+    /// The size of the first segment, whose preallocation delays a new member's startup.
     pub first_segment_bytes: u64,
-    /// How many segments are kept ready ahead, recycled ones included.
+    /// The number of preallocated segments to keep ready, including recycled ones.
     pub spare_segments: usize,
-    /// How many bytes of payload are kept in memory for readers, the newest. What is not on disk yet is
-    /// kept whatever this says.
+    /// The size of the cache of recent payloads, in bytes. Payloads that are not yet durable are cached
+    /// regardless.
     pub cache_bytes_max: u64,
-    /// How many bytes one write takes from the queue before it goes to the disk.
+    /// The batch size in bytes at which the writer stops draining the queue and syncs.
     pub batch_bytes_max: usize,
-    /// How many calls may wait for the writer; a caller beyond that waits for room.
+    /// The capacity of the writer's queue. Further callers wait.
     pub queue_calls_max: usize,
-    /// How long after the last write an idle writer records what is durable.
+    /// The idle time after which the writer records the durable watermark.
     pub watermark_delay: Duration,
 }
 
-/// What a segment needs for itself: its header and the state that opens it.
+/// Space reserved in each segment for its header and initial metadata frame.
 pub const SEGMENT_OVERHEAD_BYTES: u64 = 8 * 1024;
 
 impl Default for LogConfig {
     fn default() -> LogConfig {
         LogConfig {
-            // Two of them are filled with zeroes as soon as half of the first segment is used.
+            // Two segments of this size are zero-filled as soon as the first segment is half full.
             segment_bytes: 16 << 20,
             first_segment_bytes: 8 << 20,
             spare_segments: 2,
@@ -111,66 +112,65 @@ impl Default for LogConfig {
     }
 }
 
-/// Why the log could not be opened.
+/// A failure to open the WAL.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Something that was durable is damaged or missing. Starting without it could break promises that
-    /// this member made to the others.
+    /// Durable data is corrupt or missing. Starting without it could violate Raft's guarantees to other
+    /// members.
     #[error(
-        "the Raft log is damaged: {file}, offset {offset}: {what}; this member must not go on with it: \
-         remove the member and add it again under a new id", file = file.display()
+        "WAL is corrupt: {file}, offset {offset}: {what}; do not restart this member from this data: remove the member and add it again under a new id", file = file.display()
     )]
     Corrupt {
-        /// The damaged file.
+        /// The corrupt file.
         file: PathBuf,
-        /// Where in it.
+        /// The offset of the corruption.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: String,
     },
-    /// A later version wrote it.
+    /// The WAL was written by a newer release.
     #[error(
-        "the Raft log has format {found}, this version reads up to {known}: {file}",
+        "unsupported WAL format {found} in {file}: this release supports formats up to {known}",
         file = file.display()
     )]
     Format {
-        /// The file.
+        /// The segment file.
         file: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// The newest format known here.
+        /// The latest supported format version.
         known: u32,
     },
-    /// The disk failed.
-    #[error("the Raft log cannot be read or written: {file}", file = file.display())]
+    /// An I/O error occurred.
+    #[error("failed to open WAL: I/O error on {file}", file = file.display())]
     Io {
-        /// The file or folder.
+        /// The file or directory.
         file: PathBuf,
-        /// What the disk said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Why something was not written.
+/// A failed WAL write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// A write failed, now or before: nothing more is accepted until the member starts anew.
-    #[error("the Raft log failed and accepts nothing more: {0}")]
+    /// This write or an earlier one failed. The WAL accepts no more writes until the member restarts.
+    #[error("WAL is read-only after a failed write: {0}")]
     Poisoned(String),
-    /// The log was closed.
-    #[error("the Raft log is closed")]
+    /// The WAL has been closed.
+    #[error("WAL is closed")]
     Closed,
-    /// The entry is larger than a segment holds.
-    #[error("an entry of {bytes} bytes exceeds the {bytes_max} that a segment of the Raft log holds")]
+    /// The entry does not fit in a segment.
+    #[error("entry of {bytes} bytes exceeds the WAL's limit of {bytes_max} bytes")]
     TooLarge {
-        /// Its size.
+        /// The payload size.
         bytes: u64,
-        /// The most it may be.
+        /// The maximum payload size.
         bytes_max: u64,
     },
-    /// The entry does not follow the last one.
-    #[error("entry {found} does not follow the last entry of the Raft log, {last:?}")]
+    /// The entry's index does not follow the last entry's.
+    #[error("entry {found} does not follow the last entry in the WAL ({last:?})")]
     Gap {
         /// The index of the entry.
         found: LogIndex,
@@ -185,35 +185,35 @@ impl From<WriteError> for io::Error {
     }
 }
 
-/// A segment that no longer holds what was written: the next start would refuse it.
+/// A corrupt segment, which would make the next startup fail.
 #[derive(Debug)]
 pub struct DamagedSegment {
-    /// It goes once the entries up to this one are purged.
+    /// The index up to which entries must be purged to retire the segment.
     pub last: LogIndex,
-    /// Where the damage is.
+    /// The error that locates the corruption.
     pub error: ReadError,
 }
 
-/// Why entries could not be read.
+/// A failed WAL read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The range begins before the first entry that is left.
-    #[error("the entries up to {0} were purged from the Raft log")]
+    /// The range starts at a purged entry.
+    #[error("entries up to {0} have been purged from the WAL")]
     Purged(LogIndex),
-    /// What was read is not what was written.
-    #[error("the Raft log is damaged: {file}, offset {offset}", file = file.display())]
+    /// A frame failed validation.
+    #[error("WAL is corrupt: {file}, offset {offset}", file = file.display())]
     Corrupt {
-        /// The file.
+        /// The corrupt file.
         file: PathBuf,
-        /// Where in it.
+        /// The offset of the corruption.
         offset: u64,
     },
-    /// The disk failed.
-    #[error("the Raft log cannot be read: {file}", file = file.display())]
+    /// An I/O error occurred.
+    #[error("failed to read WAL segment {file}", file = file.display())]
     Io {
-        /// The file.
+        /// The segment file.
         file: PathBuf,
-        /// What the disk said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },

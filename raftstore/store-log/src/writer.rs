@@ -1,5 +1,5 @@
-//! The one task that writes: it takes everything queued, makes one write and one sync of it, and then
-//! completes the calls.
+//! The WAL writer task. It does group commit: drains the queue into one write and one fsync, then completes
+//! the requests. It also rotates, preallocates and recycles segments.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -17,39 +17,40 @@ use store_env::{DiskFile, Env};
 use tokio::sync::{mpsc, watch};
 
 use crate::frame::{Body, FrameHead, HEADER_BYTES, Header, Meta, TERMINATOR_BYTES, put_frame};
-use crate::segment::{DiskFailure, Making, Spare, begin, on, prepare, retire};
+use crate::segment::{DiskFailure, Pace, PreallocatedSegment, begin, preallocate, retire, with_path};
 use crate::shared::{Done, Job, SegmentOf, Shared};
 use crate::types::{LogEntry, SEGMENT_OVERHEAD_BYTES};
 
-/// How often it is looked whether a full disk has room again.
-const ROOM_POLL: Duration = Duration::from_millis(500);
-/// What the system has in memory of a file, it has in pages.
+/// Retry interval while the disk is full.
+const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
+/// Size of a page in the page cache.
 const PAGE_BYTES: u64 = 4096;
-/// The least that a segment has which the log waited for, unless all have less.
-const AWAITED_BYTES_MIN: u64 = 1 << 20;
-/// A log that grows by more bytes than this in a second has its spares made without leisure.
-const FAST_BYTES: u64 = 2 << 20;
+/// Minimum size of a segment whose preallocation is cut short, unless the configured size is smaller.
+const URGENT_BYTES_MIN: u64 = 1 << 20;
+/// Write rate in bytes per second above which preallocation speeds up.
+const FAST_BYTES_PER_SECOND: u64 = 2 << 20;
 
 type InstantOf<E> = <<E as Env>::Runtime as AsyncRuntime>::Instant;
-type PreparingTask<E> = <<E as Env>::Runtime as AsyncRuntime>::JoinHandle<Result<Spare, DiskFailure>>;
+type PreallocationTask<E> =
+    <<E as Env>::Runtime as AsyncRuntime>::JoinHandle<Result<PreallocatedSegment, DiskFailure>>;
 
-/// A spare on its way.
-struct Preparing<E: Env> {
-    task: PreparingTask<E>,
-    /// Where the writer says that it waits for it.
-    making: watch::Sender<Making>,
-    /// Since when bytes that the log grows by are counted, for a second at most, and how many they are.
-    grown: (InstantOf<E>, u64),
+/// A preallocation in progress.
+struct Preallocation<E: Env> {
+    task: PreallocationTask<E>,
+    /// Lets the writer speed up the preallocation.
+    pace: watch::Sender<Pace>,
+    /// The start of the current one-second window, and the bytes appended to the log in it.
+    growth: (InstantOf<E>, u64),
 }
 
-/// Where writing goes on.
+/// The append position, and the state needed to continue from it.
 pub(crate) struct Cursor<E: Env> {
     pub(crate) segment: SegmentOf<E>,
     pub(crate) position: u64,
     pub(crate) next_sequence: u64,
     pub(crate) epoch: u32,
     pub(crate) meta: Meta,
-    pub(crate) spares: VecDeque<Spare>,
+    pub(crate) spares: VecDeque<PreallocatedSegment>,
     pub(crate) next_spare: u64,
 }
 
@@ -57,21 +58,22 @@ pub(crate) struct Writer<E: Env> {
     shared: Arc<Shared<E>>,
     jobs: mpsc::Receiver<Job>,
     at: Cursor<E>,
-    /// Every frame up to this one is durable.
+    /// The highest durable sequence number.
     durable: u64,
-    /// When to record what is durable, unless a write does so before. `None` while nothing is to record.
+    /// The deadline for recording the watermark, unless another write records it first. `None` if it is up to
+    /// date.
     watermark_due: Option<InstantOf<E>>,
     committed_unwritten: bool,
-    /// Owned here: awaited when the next segment needs it, and at the end.
-    preparing: Option<Preparing<E>>,
-    /// The last attempt to make a spare ahead failed, in this segment.
-    preparing_failed: bool,
+    /// Awaited when the next segment is needed, and at shutdown.
+    preallocation: Option<Preallocation<E>>,
+    /// Whether preallocation has failed since the current segment was started.
+    preallocation_failed: bool,
     batch: Batch,
-    /// Of the call whose frames are being put into the batch.
+    /// The callback of the job that is being added to the batch.
     current: Option<Done>,
 }
 
-/// What goes to the disk with the next write.
+/// The frames and callbacks of the next write.
 #[derive(Default)]
 struct Batch {
     bytes: BytesMut,
@@ -95,42 +97,42 @@ impl<E: Env> Writer<E> {
             at,
             watermark_due: None,
             committed_unwritten: false,
-            preparing: None,
-            preparing_failed: false,
+            preallocation: None,
+            preallocation_failed: false,
             batch: Batch::default(),
             current: None,
         }
     }
 
-    /// Opens a new epoch behind what was recovered, so that what was cut off stays cut off.
+    /// Starts a new epoch after the recovered frames, so that discarded frames are never replayed.
     pub(crate) async fn open_epoch(&mut self) -> Result<(), DiskFailure> {
         self.put(&Body::Meta(self.at.meta)).await?;
         self.flush().await
     }
 
-    /// Writes until the log is closed or dropped.
+    /// Runs the writer until the log is closed or dropped.
     pub(crate) async fn run(mut self) {
         if let Err(failure) = self.write_all().await {
-            let why = format!("{}: {}", failure.file.display(), failure.source);
-            tracing::error!(file = %failure.file.display(), error = %failure.source, "the Raft log failed");
-            self.shared.view().poisoned = Some(why.clone());
+            let reason = format!("{}: {}", failure.file.display(), failure.source);
+            tracing::error!(file = %failure.file.display(), error = %failure.source, "WAL write failed");
+            self.shared.view().poisoned = Some(reason.clone());
             for done in self.batch.done.drain(..).chain(self.current.take()) {
-                done(Err(io::Error::other(why.clone())));
+                done(Err(io::Error::other(reason.clone())));
             }
             while let Some(job) = self.jobs.recv().await
                 && !matches!(job, Job::Close)
             {
-                refuse(job, &why);
+                reject(job, &reason);
             }
         }
         self.jobs.close();
         while let Ok(job) = self.jobs.try_recv() {
-            refuse(job, "the Raft log is closed");
+            reject(job, "WAL is closed");
         }
-        if let Some(preparing) = self.preparing.take() {
-            // Nobody needs the rest of it, and one that failed is no loss now.
-            preparing.making.send_replace(Making::Awaited { bytes: 0 });
-            preparing.task.await.ok();
+        if let Some(preallocation) = self.preallocation.take() {
+            // The spare is no longer needed, so stop filling it and ignore any error.
+            preallocation.pace.send_replace(Pace::Urgent { bytes: 0 });
+            preallocation.task.await.ok();
         }
     }
 
@@ -144,8 +146,8 @@ impl<E: Env> Writer<E> {
                             return self.finish().await;
                         }
                         self.take(job).await?;
-                        let room = self.batch.bytes.len() < self.shared.config.batch_bytes_max;
-                        next = if room { self.jobs.try_recv().ok() } else { None };
+                        let has_capacity = self.batch.bytes.len() < self.shared.config.batch_bytes_max;
+                        next = if has_capacity { self.jobs.try_recv().ok() } else { None };
                     }
                     self.flush().await?;
                 }
@@ -169,7 +171,7 @@ impl<E: Env> Writer<E> {
         received.map_or(Next::Closed, Next::Job)
     }
 
-    /// Puts the frames of one call into the batch.
+    /// Adds the frames of one job to the batch.
     async fn take(&mut self, job: Job) -> Result<(), DiskFailure> {
         match job {
             Job::Append { entries, done } => {
@@ -177,7 +179,7 @@ impl<E: Env> Writer<E> {
                 for (ticket, LogEntry { position, payload }) in entries {
                     let offset = self.put(&Body::Entry { position, payload: &payload }).await?;
                     self.batch.entries.push(WrittenEntry { index: position.index, ticket, offset });
-                    self.at.segment.note_entry(position.index);
+                    self.at.segment.record_entry(position.index);
                 }
                 self.complete_with_batch();
             }
@@ -218,17 +220,17 @@ impl<E: Env> Writer<E> {
         Ok(())
     }
 
-    /// All frames of the current call are in the batch: it completes with it.
+    /// Ties the completion of the current job to the batch, once all its frames have been added.
     fn complete_with_batch(&mut self) {
         self.batch.done.extend(self.current.take());
     }
 
-    /// Adds a frame to the batch, in a new segment if this one has no room, and returns its offset.
+    /// Adds a frame to the batch, rotating the segment first if it is full, and returns the frame's offset.
     async fn put(&mut self, body: &Body<'_>) -> Result<u32, DiskFailure> {
         let needed = (body.frame_bytes() + TERMINATOR_BYTES) as u64;
         if self.at.position + self.batch.bytes.len() as u64 + needed > self.at.segment.length {
             self.flush().await?;
-            self.begin_segment(needed).await?;
+            self.rotate_segment(needed).await?;
         }
         Ok(self.put_here(body))
     }
@@ -243,7 +245,7 @@ impl<E: Env> Writer<E> {
         u32::try_from(offset).expect("invariant: a segment is shorter than 4 GiB")
     }
 
-    /// Writes and syncs the batch, then completes its calls.
+    /// Writes and syncs the batch, then completes its jobs.
     async fn flush(&mut self) -> Result<(), DiskFailure> {
         if self.batch.frames == 0 {
             return Ok(());
@@ -260,16 +262,16 @@ impl<E: Env> Writer<E> {
         }
         let written = self.batch.bytes.len() as u64;
         let segment = self.at.segment.clone();
-        // Zeroes up to the end of the page: of a page that is written in part, the system would first have to read
-        // the rest, if the segment was made so long ago that it has left memory.
+        // Pad with zeros to a page boundary. A partial page write would force the kernel to read the page
+        // first if it has been evicted since the segment was preallocated.
         let end = self.at.position + written + TERMINATOR_BYTES as u64;
         let end = end.next_multiple_of(PAGE_BYTES).min(segment.length);
         self.batch.bytes.resize((end - self.at.position) as usize, 0);
         let bytes = self.batch.bytes.split().freeze();
-        let begun = InstantOf::<E>::now();
+        let started = InstantOf::<E>::now();
         self.shared.syncs.begin(self.shared.env.now());
-        on(&segment.path, segment.file.write_at_and_sync(self.at.position, bytes).await)?;
-        self.shared.syncs.note(InstantOf::<E>::now() - begun);
+        with_path(&segment.path, segment.file.write_at_and_sync(self.at.position, bytes).await)?;
+        self.shared.syncs.observe(InstantOf::<E>::now() - started);
 
         self.at.position += written;
         self.durable = self.at.next_sequence - 1;
@@ -285,8 +287,8 @@ impl<E: Env> Writer<E> {
         for done in self.batch.done.drain(..) {
             done(Ok(()));
         }
-        self.prepare_ahead();
-        self.hurry(written);
+        self.preallocate_ahead();
+        self.adjust_pace(written);
         Ok(())
     }
 
@@ -294,8 +296,8 @@ impl<E: Env> Writer<E> {
         InstantOf::<E>::now() + self.shared.config.watermark_delay
     }
 
-    /// Records that everything before is durable. The frame itself needs no such record: nobody was
-    /// promised it.
+    /// Writes a frame that marks all earlier frames as durable. It needs no watermark of its own, because it
+    /// is never acknowledged.
     async fn write_watermark(&mut self) -> Result<(), DiskFailure> {
         self.put(&Body::Watermark).await?;
         self.flush().await?;
@@ -310,28 +312,28 @@ impl<E: Env> Writer<E> {
         if self.watermark_due.is_some() { self.write_watermark().await } else { Ok(()) }
     }
 
-    /// Goes on in a new segment, which has room for `needed` bytes. Everything before is durable by now.
+    /// Rotates to a new segment with space for at least `needed` bytes. All earlier frames must be durable.
     ///
-    /// Where the log has caught up with the making of its next segment, that one becomes as short as it is: all
-    /// who write would wait for the rest of it.
-    async fn begin_segment(&mut self, needed: u64) -> Result<(), DiskFailure> {
-        self.preparing_failed = false;
+    /// If the next segment is still being preallocated, it is cut short, because all writes would otherwise
+    /// stall until it is complete.
+    async fn rotate_segment(&mut self, needed: u64) -> Result<(), DiskFailure> {
+        self.preallocation_failed = false;
         while self.at.spares.is_empty() {
-            self.prepare_one();
-            if let Some(preparing) = self.preparing.take() {
-                let bytes = (needed + SEGMENT_OVERHEAD_BYTES).max(AWAITED_BYTES_MIN);
-                preparing.making.send_replace(Making::Awaited { bytes });
-                match joined::<E>(preparing.task.await) {
+            self.start_preallocation();
+            if let Some(preallocation) = self.preallocation.take() {
+                let bytes = (needed + SEGMENT_OVERHEAD_BYTES).max(URGENT_BYTES_MIN);
+                preallocation.pace.send_replace(Pace::Urgent { bytes });
+                match joined::<E>(preallocation.task.await) {
                     Ok(spare) => self.at.spares.push_back(spare),
                     Err(failure) if is_full(&failure.source) && !self.shared.is_closing() => {
-                        wait_for_room(self.shared.clone(), failure).await;
+                        wait_for_space(self.shared.clone(), failure).await;
                     }
                     Err(failure) => return Err(failure),
                 }
             }
         }
-        if self.shared.set_starved(false) {
-            tracing::info!("the disk has room again: the Raft log goes on");
+        if self.shared.set_out_of_space(false) {
+            tracing::info!("disk space is available again; resuming WAL writes");
         }
         let spare = self.at.spares.pop_front().expect("invariant: a spare was prepared above");
         let header = Header {
@@ -346,61 +348,63 @@ impl<E: Env> Writer<E> {
         Ok(())
     }
 
-    /// Once the segment is half full, has spares made until there are as many as wanted, one at a time.
-    fn prepare_ahead(&mut self) {
-        if let Some(preparing) = &mut self.preparing
+    /// Once the segment is half full, preallocates spares one at a time up to the configured number.
+    fn preallocate_ahead(&mut self) {
+        if let Some(preallocation) = &mut self.preallocation
             && let Poll::Ready(outcome) =
-                Pin::new(&mut preparing.task).poll(&mut Context::from_waker(Waker::noop()))
+                Pin::new(&mut preallocation.task).poll(&mut Context::from_waker(Waker::noop()))
         {
-            self.preparing = None;
+            self.preallocation = None;
             match joined::<E>(outcome) {
                 Ok(spare) => self.at.spares.push_back(spare),
-                // Not fatal yet: tried again when the next segment begins, and then it is.
+                // Not fatal yet. It is retried at the next rotation, where a failure is fatal.
                 Err(DiskFailure { file, source }) => {
-                    self.preparing_failed = true;
-                    tracing::warn!(file = %file.display(), error = %source, "cannot prepare a segment");
+                    self.preallocation_failed = true;
+                    tracing::warn!(file = %file.display(), error = %source, "failed to preallocate WAL segment");
                 }
             }
         }
         let half_full = self.at.position > self.at.segment.length / 2;
-        if half_full && self.wants_spare() && !self.preparing_failed {
-            self.prepare_one();
+        if half_full && self.wants_spare() && !self.preallocation_failed {
+            self.start_preallocation();
         }
     }
 
-    /// Ends the leisure of the spare that is being made, if the log, which has just `written` more, may soon need it.
-    fn hurry(&mut self, written: u64) {
-        let Some(Preparing { making, grown: (since, bytes), .. }) = &mut self.preparing else { return };
+    /// Speeds up the running preallocation if the log, which just grew by `written` bytes, may need it soon.
+    fn adjust_pace(&mut self, written: u64) {
+        let Some(Preallocation { pace, growth: (since, bytes), .. }) = &mut self.preallocation else {
+            return;
+        };
         if since.elapsed() >= Duration::from_secs(1) {
             (*since, *bytes) = (InstantOf::<E>::now(), 0);
         }
         *bytes += written;
         let is_near = self.at.spares.is_empty() && self.at.position > self.at.segment.length / 4 * 3;
-        if is_near || *bytes > FAST_BYTES {
-            making.send_if_modified(|making| std::mem::replace(making, Making::Ahead) != Making::Ahead);
+        if is_near || *bytes > FAST_BYTES_PER_SECOND {
+            pace.send_if_modified(|pace| std::mem::replace(pace, Pace::Throttled) != Pace::Throttled);
         }
     }
 
     fn wants_spare(&self) -> bool {
-        let coming = usize::from(self.preparing.is_some());
+        let coming = usize::from(self.preallocation.is_some());
         self.at.spares.len() + coming < self.shared.config.spare_segments
     }
 
-    fn prepare_one(&mut self) {
-        if self.preparing.is_some() {
+    fn start_preallocation(&mut self) {
+        if self.preallocation.is_some() {
             return;
         }
         let shared = &self.shared;
         let (env, dir) = (shared.env.clone(), shared.dir.clone());
-        let (making, told) = watch::channel(Making::Leisurely);
-        let work = prepare(env, dir, self.at.next_spare, shared.config.segment_bytes, told);
+        let (pace, pace_receiver) = watch::channel(Pace::Background);
+        let work = preallocate(env, dir, self.at.next_spare, shared.config.segment_bytes, pace_receiver);
         self.at.next_spare += 1;
-        self.preparing =
-            Some(Preparing { task: E::Runtime::spawn(work), making, grown: (InstantOf::<E>::now(), 0) });
+        self.preallocation =
+            Some(Preallocation { task: E::Runtime::spawn(work), pace, growth: (InstantOf::<E>::now(), 0) });
     }
 
-    /// Recycles the oldest segments that hold nothing beyond what was purged. The purge is durable; what
-    /// the handles have purged or truncated since is not, and does not count.
+    /// Recycles the oldest segments whose entries are all purged. Only the durable purge position counts, not
+    /// later purges or truncations that exist only in memory.
     async fn recycle(&mut self) -> Result<(), DiskFailure> {
         let Some(purged) = self.at.meta.purged else { return Ok(()) };
         loop {
@@ -418,24 +422,24 @@ impl<E: Env> Writer<E> {
             self.at.next_spare += 1;
             shared.view().segments.remove(&oldest.generation);
             if let Some(path) = retire(&shared.env, &shared.dir, &oldest.path, number).await? {
-                self.at.spares.push_back(Spare { path, length: oldest.length });
+                self.at.spares.push_back(PreallocatedSegment { path, length: oldest.length });
             }
         }
     }
 }
 
-/// A full disk is not the end: what is queued waits, and goes on when there is room.
-async fn wait_for_room<E: Env>(shared: Arc<Shared<E>>, failure: DiskFailure) {
-    if !shared.set_starved(true) {
+/// Waits before retrying on a full disk. Queued writes stall and resume once space is available.
+async fn wait_for_space<E: Env>(shared: Arc<Shared<E>>, failure: DiskFailure) {
+    if !shared.set_out_of_space(true) {
         tracing::error!(
             file = %failure.file.display(), error = %failure.source,
-            "the disk is full: the Raft log waits for room"
+            "disk is full; WAL writes are stalled until space is freed"
         );
     }
-    E::Runtime::sleep(ROOM_POLL).await;
+    E::Runtime::sleep(DISK_FULL_RETRY).await;
 }
 
-/// Whether the disk failed for want of room.
+/// Returns whether an error means that the disk or the user's quota is full.
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -446,22 +450,22 @@ enum Next {
     Closed,
 }
 
-/// Answers a call that comes too late.
-fn refuse(job: Job, why: &str) {
+/// Fails a job that arrives after the writer has stopped.
+fn reject(job: Job, reason: &str) {
     match job {
         Job::Append { done, .. }
         | Job::Vote { done, .. }
         | Job::Truncate { done, .. }
         | Job::Purge { done, .. }
-        | Job::CaughtUp { done } => done(Err(io::Error::other(why.to_owned()))),
+        | Job::CaughtUp { done } => done(Err(io::Error::other(reason.to_owned()))),
         Job::Committed(_) | Job::Close => {}
     }
 }
 
-/// The outcome of a task that prepared a spare; a task that did not end is a failure of the disk.
+/// Flattens the result of a preallocation task, treating a panic or cancellation as a disk failure.
 fn joined<E: Env>(
-    outcome: Result<Result<Spare, DiskFailure>, <E::Runtime as AsyncRuntime>::JoinError>,
-) -> Result<Spare, DiskFailure> {
+    outcome: Result<Result<PreallocatedSegment, DiskFailure>, <E::Runtime as AsyncRuntime>::JoinError>,
+) -> Result<PreallocatedSegment, DiskFailure> {
     outcome.unwrap_or_else(|error| {
         Err(DiskFailure { file: PathBuf::new(), source: io::Error::other(error.to_string()) })
     })

@@ -1,4 +1,4 @@
-//! What opening a log makes of the files that it finds.
+//! WAL recovery tests against real files: torn writes, corruption, missing segments and recycling.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,13 +15,13 @@ use store_log::{Log, LogConfig, LogEntry, LogPosition, OpenError, ReadError, Rec
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
 
-/// A member alone in the world.
+/// A network without peers.
 #[derive(Clone, Debug)]
 struct NoPeers;
 
 impl PeerNet for NoPeers {
     async fn call(&self, _: &Member, _: PeerMethod, _: Bytes, _: Duration) -> Result<Bytes, PeerCallError> {
-        Err(PeerCallError::Unreachable("there is nobody".to_owned()))
+        Err(PeerCallError::Unreachable("no peers".to_owned()))
     }
 
     fn serve(&self, _: Arc<dyn PeerService>) {}
@@ -29,7 +29,7 @@ impl PeerNet for NoPeers {
 
 type TestLog = Log<RealEnv<NoPeers>>;
 
-/// Small segments, no cache, no watermark unless a test lets time pass.
+/// Small segments, no cache, and no idle watermark during a test.
 fn config() -> LogConfig {
     LogConfig {
         segment_bytes: 32 * 1024,
@@ -40,13 +40,13 @@ fn config() -> LogConfig {
     }
 }
 
-async fn open_with(folder: &Path, config: LogConfig) -> Result<(TestLog, Recovered), OpenError> {
-    let disk = RealDisk::open(folder).expect("the folder is free");
+async fn open_with(dir: &Path, config: LogConfig) -> Result<(TestLog, Recovered), OpenError> {
+    let disk = RealDisk::open(dir).expect("the directory is not locked");
     Log::open(&RealEnv::new(disk, NoPeers), Path::new("log"), config).await
 }
 
-async fn open(folder: &Path) -> Result<(TestLog, Recovered), OpenError> {
-    open_with(folder, config()).await
+async fn open(dir: &Path) -> Result<(TestLog, Recovered), OpenError> {
+    open_with(dir, config()).await
 }
 
 fn position(index: u64) -> LogPosition {
@@ -58,7 +58,7 @@ fn entry(index: u64, payload_bytes: usize) -> LogEntry {
     LogEntry { position: position(index), payload: Bytes::from(payload) }
 }
 
-/// Appends and waits until it is durable.
+/// Appends entries and waits until they are durable.
 async fn append(log: &TestLog, entries: Vec<LogEntry>) -> io::Result<()> {
     let (done, outcome) = tokio::sync::oneshot::channel();
     log.append(entries, move |result| drop(done.send(result))).await?;
@@ -69,20 +69,20 @@ async fn read(log: &TestLog, range: std::ops::Range<u64>) -> Result<Vec<LogEntry
     log.entries(LogIndex(range.start), LogIndex(range.end), u64::MAX).await
 }
 
-/// The files of a log, to be put back in another state.
-fn files(folder: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
-    fs::read_dir(folder.join("log"))?
+/// Reads all files of a WAL, so that a test can modify and restore them.
+fn files(dir: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
+    fs::read_dir(dir.join("log"))?
         .map(|file| file.and_then(|file| Ok((file.path(), fs::read(file.path())?))))
         .collect()
 }
 
-fn restore(folder: &Path, files: &BTreeMap<PathBuf, Vec<u8>>) -> io::Result<()> {
-    fs::remove_dir_all(folder.join("log"))?;
-    fs::create_dir_all(folder.join("log"))?;
+fn restore(dir: &Path, files: &BTreeMap<PathBuf, Vec<u8>>) -> io::Result<()> {
+    fs::remove_dir_all(dir.join("log"))?;
+    fs::create_dir_all(dir.join("log"))?;
     files.iter().try_for_each(|(path, bytes)| fs::write(path, bytes))
 }
 
-/// The one file in which two states differ, and where its differences begin and end.
+/// Returns the first file that differs between two states, and the byte range of the difference.
 fn difference(
     before: &BTreeMap<PathBuf, Vec<u8>>,
     after: &BTreeMap<PathBuf, Vec<u8>>,
@@ -93,15 +93,15 @@ fn difference(
         .find(|(_, old, new)| old != new)
         .expect("something was written");
     let differs = |at: &usize| old[*at] != new[*at];
-    let start = (0..old.len()).find(differs).expect("they differ");
-    let end = (0..old.len()).rfind(differs).expect("they differ") + 1;
+    let start = (0..old.len()).find(differs).expect("the files differ");
+    let end = (0..old.len()).rfind(differs).expect("the files differ") + 1;
     (path.clone(), start..end)
 }
 
 #[tokio::test]
-async fn everything_completed_is_there_again() -> TestResult {
-    let folder = tempfile::tempdir()?;
-    let (log, fresh) = open(folder.path()).await?;
+async fn completed_writes_survive_reopening() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let (log, fresh) = open(dir.path()).await?;
     assert_eq!(fresh, Recovered { state: Default::default(), torn_tail: None, must_catch_up: false });
     let vote = Vote { term: Term(7), voted_for: Some(MemberId(3)), committed: true };
     append(&log, (0..40).map(|index| entry(index, 3000)).collect()).await?;
@@ -117,15 +117,15 @@ async fn everything_completed_is_there_again() -> TestResult {
     drop(log);
 
     for _ in 0..3 {
-        let (log, recovered) = open(folder.path()).await?;
+        let (log, recovered) = open(dir.path()).await?;
         assert_eq!(recovered, Recovered { state, torn_tail: None, must_catch_up: false });
         assert_eq!(recovered.state.vote, Some(vote));
         assert_eq!(recovered.state.committed, Some(position(30)));
-        let mut wanted: Vec<LogEntry> = (5..36).map(|index| entry(index, 3000)).collect();
-        wanted.push(entry(36, 10));
-        assert_eq!(read(&log, 5..100).await?, wanted);
-        assert_eq!(log.entries(LogIndex(6), LogIndex(20), 6000).await?, wanted[1..3]);
-        assert_eq!(log.entries(LogIndex(6), LogIndex(20), 1).await?, wanted[1..2]);
+        let mut expected: Vec<LogEntry> = (5..36).map(|index| entry(index, 3000)).collect();
+        expected.push(entry(36, 10));
+        assert_eq!(read(&log, 5..100).await?, expected);
+        assert_eq!(log.entries(LogIndex(6), LogIndex(20), 6000).await?, expected[1..3]);
+        assert_eq!(log.entries(LogIndex(6), LogIndex(20), 1).await?, expected[1..2]);
         assert!(matches!(read(&log, 4..6).await, Err(ReadError::Purged(LogIndex(4)))));
         log.close().await;
     }
@@ -133,87 +133,91 @@ async fn everything_completed_is_there_again() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_batch_that_was_torn_anywhere_is_cut_off_and_nothing_else() -> TestResult {
-    let folder = tempfile::tempdir()?;
-    let (log, _) = open(folder.path()).await?;
+async fn torn_batch_is_truncated_at_the_last_valid_frame() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let (log, _) = open(dir.path()).await?;
     append(&log, vec![entry(0, 100), entry(1, 300)]).await?;
-    let before = files(folder.path())?;
+    let before = files(dir.path())?;
     append(&log, vec![entry(2, 50), entry(3, 1), entry(4, 200)]).await?;
-    let after = files(folder.path())?;
+    let after = files(dir.path())?;
     log.close().await;
     drop(log);
     let (path, batch) = difference(&before, &after);
 
-    let mut whole = Vec::new();
+    let mut recovered_counts = Vec::new();
     for torn_at in batch.clone().step_by(3).chain([batch.end]) {
         let mut torn = before.clone();
-        let file = torn.get_mut(&path).expect("it is there");
+        let file = torn.get_mut(&path).expect("the segment exists");
         file[batch.start..torn_at].copy_from_slice(&after[&path][batch.start..torn_at]);
-        restore(folder.path(), &torn)?;
+        restore(dir.path(), &torn)?;
 
-        let (log, recovered) = open(folder.path()).await?;
+        let (log, recovered) = open(dir.path()).await?;
         let entries = read(&log, 0..10).await?;
-        let wanted: Vec<LogEntry> =
+        let expected: Vec<LogEntry> =
             [entry(0, 100), entry(1, 300), entry(2, 50), entry(3, 1), entry(4, 200)].into();
-        assert!(wanted.starts_with(&entries) && entries.len() >= 2, "torn at {torn_at}");
+        assert!(expected.starts_with(&entries) && entries.len() >= 2, "torn at {torn_at}");
         let cut = torn_at > batch.start && recovered.torn_tail.is_some();
         assert_eq!(recovered.must_catch_up, cut, "torn at {torn_at}");
-        whole.push(entries.len());
+        recovered_counts.push(entries.len());
 
-        // What was cut off does not come back, even under a write that ends where it goes on.
+        // Discarded frames must not reappear, even if a new write ends exactly where one of them starts.
         let next = entries.len() as u64;
         append(&log, vec![entry(next, 50)]).await?;
         log.close().await;
         drop(log);
-        let (log, again) = open(folder.path()).await?;
+        let (log, again) = open(dir.path()).await?;
         assert_eq!(again.torn_tail, None);
-        assert_eq!(again.must_catch_up, cut, "nobody said that it has caught up");
+        assert_eq!(again.must_catch_up, cut, "caught_up was not called");
         assert_eq!(again.state.last, Some(position(next)));
         log.caught_up().await?;
         log.close().await;
         drop(log);
-        let (log, caught_up) = open(folder.path()).await?;
+        let (log, caught_up) = open(dir.path()).await?;
         assert!(!caught_up.must_catch_up);
         log.close().await;
     }
-    assert!(whole.is_sorted(), "{whole:?}");
-    assert_eq!((whole.first(), whole.last()), (Some(&2), Some(&5)));
+    assert!(recovered_counts.is_sorted(), "{recovered_counts:?}");
+    assert_eq!((recovered_counts.first(), recovered_counts.last()), (Some(&2), Some(&5)));
     Ok(())
 }
 
-/// The first of two frames is lost, and the frame that the next opening wrote in its place is just as
-/// long, and the power fails once more before the zeroes behind it are on the disk.
+/// The first of two frames is lost. Recovery writes a frame of the same length in its place, and the power
+/// fails again before the zero terminator after it reaches the disk.
 #[tokio::test]
-async fn what_an_opening_cut_off_is_not_taken_up_by_the_next() -> TestResult {
+async fn discarded_frames_are_not_replayed_by_a_later_recovery() -> TestResult {
     const FRAME: usize = 104;
-    let folder = tempfile::tempdir()?;
-    let (log, _) = open(folder.path()).await?;
+    let dir = tempfile::tempdir()?;
+    let (log, _) = open(dir.path()).await?;
     append(&log, vec![entry(0, 9), entry(1, 9)]).await?;
     log.purge(position(0)).await?;
     log.save_committed(position(1)).await?;
     log.save_vote(Vote { term: Term(1), voted_for: Some(MemberId(2)), committed: true }).await?;
-    let before = files(folder.path())?;
+    let before = files(dir.path())?;
     append(&log, vec![entry(2, FRAME - 56), entry(3, FRAME - 56)]).await?;
-    let mut torn = files(folder.path())?;
+    let mut torn = files(dir.path())?;
     log.close().await;
     drop(log);
     let (path, batch) = difference(&before, &torn);
     let first = batch.start..batch.start + FRAME;
-    torn.get_mut(&path).expect("it is there")[first.clone()].fill(0);
-    restore(folder.path(), &torn)?;
+    torn.get_mut(&path).expect("the segment exists")[first.clone()].fill(0);
+    restore(dir.path(), &torn)?;
 
-    let (log, recovered) = open(folder.path()).await?;
+    let (log, recovered) = open(dir.path()).await?;
     assert_eq!(recovered.state.last, Some(position(1)));
     assert!(recovered.must_catch_up);
-    let mut again = files(folder.path())?;
+    let mut again = files(dir.path())?;
     log.close().await;
     drop(log);
-    let (file, left) = (again.get_mut(&path).expect("it is there"), &torn[&path]);
-    assert_ne!(file[first.end - 8..first.end], [0; 8], "the opening fills the first frame");
+    let (file, left) = (again.get_mut(&path).expect("the segment exists"), &torn[&path]);
+    assert_ne!(
+        file[first.end - 8..first.end],
+        [0; 8],
+        "the epoch's first frame overwrites the lost frame exactly"
+    );
     file[first.end..].copy_from_slice(&left[first.end..]);
-    restore(folder.path(), &again)?;
+    restore(dir.path(), &again)?;
 
-    let (log, recovered) = open(folder.path()).await?;
+    let (log, recovered) = open(dir.path()).await?;
     assert_eq!(recovered.state.last, Some(position(1)));
     append(&log, vec![entry(2, 1)]).await?;
     log.close().await;
@@ -221,29 +225,29 @@ async fn what_an_opening_cut_off_is_not_taken_up_by_the_next() -> TestResult {
 }
 
 #[tokio::test]
-async fn damage_below_the_watermark_refuses_the_start() -> TestResult {
-    let folder = tempfile::tempdir()?;
-    let (log, _) = open(folder.path()).await?;
+async fn corruption_below_the_watermark_fails_recovery() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let (log, _) = open(dir.path()).await?;
     append(&log, vec![entry(0, 100), entry(1, 300)]).await?;
-    let before = files(folder.path())?;
+    let before = files(dir.path())?;
     append(&log, vec![entry(2, 100)]).await?;
-    let after = files(folder.path())?;
-    log.close().await; // The watermark that this leaves covers all of it.
+    let after = files(dir.path())?;
+    log.close().await; // Closing writes a watermark that covers every entry.
     drop(log);
-    let sound = files(folder.path())?;
+    let intact = files(dir.path())?;
     let (path, last) = difference(&before, &after);
 
     for at in (4096..last.end).step_by(16) {
-        let mut damaged = sound.clone();
-        let byte = &mut damaged.get_mut(&path).expect("it is there")[at];
+        let mut damaged = intact.clone();
+        let byte = &mut damaged.get_mut(&path).expect("the segment exists")[at];
         *byte ^= 0x40;
-        restore(folder.path(), &damaged)?;
-        match open(folder.path()).await {
+        restore(dir.path(), &damaged)?;
+        match open(dir.path()).await {
             Err(OpenError::Corrupt { file, offset, .. }) => {
                 assert!(path.ends_with(&file) && offset <= at as u64, "{}, {offset}", file.display());
             }
             Ok((log, recovered)) => {
-                // Padding between frames is nobody's.
+                // The padding between frames is not checksummed.
                 assert_eq!(recovered.torn_tail, None, "{at}");
                 assert_eq!(read(&log, 0..10).await?, [entry(0, 100), entry(1, 300), entry(2, 100)]);
                 log.close().await;
@@ -255,79 +259,79 @@ async fn damage_below_the_watermark_refuses_the_start() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_segment_that_is_gone_or_short_refuses_the_start() -> TestResult {
-    let folder = tempfile::tempdir()?;
-    let (log, _) = open(folder.path()).await?;
+async fn missing_or_truncated_segment_fails_recovery() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let (log, _) = open(dir.path()).await?;
     for index in 0..40 {
         append(&log, vec![entry(index, 3000)]).await?;
     }
     log.close().await;
     drop(log);
-    let sound = files(folder.path())?;
+    let intact = files(dir.path())?;
     let segments: Vec<&PathBuf> =
-        sound.keys().filter(|path| path.extension().is_some_and(|e| e == "seg")).collect();
+        intact.keys().filter(|path| path.extension().is_some_and(|e| e == "seg")).collect();
     assert!(segments.len() > 3);
-    let (last, earlier) = segments.split_last().expect("there are some");
+    let (last, earlier) = segments.split_last().expect("at least one segment");
 
     for gone in earlier {
-        let mut damaged = sound.clone();
+        let mut damaged = intact.clone();
         damaged.remove(*gone);
-        restore(folder.path(), &damaged)?;
-        assert!(matches!(open(folder.path()).await, Err(OpenError::Corrupt { .. })), "{}", gone.display());
+        restore(dir.path(), &damaged)?;
+        assert!(matches!(open(dir.path()).await, Err(OpenError::Corrupt { .. })), "{}", gone.display());
     }
     for short in segments.clone() {
-        let mut damaged = sound.clone();
-        damaged.get_mut(short).expect("it is there").truncate(5000);
-        restore(folder.path(), &damaged)?;
-        assert!(matches!(open(folder.path()).await, Err(OpenError::Corrupt { .. })), "{}", short.display());
+        let mut damaged = intact.clone();
+        damaged.get_mut(short).expect("the segment exists").truncate(5000);
+        restore(dir.path(), &damaged)?;
+        assert!(matches!(open(dir.path()).await, Err(OpenError::Corrupt { .. })), "{}", short.display());
     }
-    let mut later = sound.clone();
-    let header = later.get_mut(*last).expect("it is there");
+    let mut later = intact.clone();
+    let header = later.get_mut(*last).expect("the segment exists");
     header[8] = 9;
     let crc = crc32c::crc32c(&header[..40]);
     header[40..44].copy_from_slice(&crc.to_le_bytes());
-    restore(folder.path(), &later)?;
-    assert!(matches!(open(folder.path()).await, Err(OpenError::Format { found: 9, known: 1, .. })));
+    restore(dir.path(), &later)?;
+    assert!(matches!(open(dir.path()).await, Err(OpenError::Format { found: 9, known: 1, .. })));
     Ok(())
 }
 
 #[tokio::test]
-async fn damage_of_a_full_segment_is_found_while_the_log_runs_and_goes_with_its_entries() -> TestResult {
-    let folder = tempfile::tempdir()?;
-    let (log, _) = open(folder.path()).await?;
+async fn scrub_finds_a_corrupt_sealed_segment_and_purge_removes_it() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let (log, _) = open(dir.path()).await?;
     for index in 0..40 {
         append(&log, vec![entry(index, 3000)]).await?;
     }
     assert!(log.scrub(Duration::ZERO).await.is_none());
-    let mut files = files(folder.path())?.into_iter();
+    let mut files = files(dir.path())?.into_iter();
     let (path, mut bytes) =
         files.find(|(path, _)| path.ends_with("0000000000000002.seg")).expect("there is a second segment");
     bytes[5000] ^= 1;
     fs::write(&path, bytes)?;
 
-    let damaged = log.scrub(Duration::ZERO).await.expect("it is found");
+    let damaged = log.scrub(Duration::ZERO).await.expect("the scrub finds the corruption");
     let is_there = |file: &Path, offset| path.ends_with(file) && (4096..=5000).contains(&offset);
     let error = &damaged.error;
     assert!(matches!(error, ReadError::Corrupt { file, offset } if is_there(file, *offset)), "{error}");
     log.purge(position(damaged.last.0)).await?;
-    // What is purged goes behind the answer.
+    // Segments are recycled after the purge has returned.
     while log.scrub(Duration::ZERO).await.is_some() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     log.close().await;
     drop(log);
-    let (log, recovered) = open(folder.path()).await?;
+    let (log, recovered) = open(dir.path()).await?;
     assert_eq!((recovered.state.last, recovered.torn_tail), (Some(position(39)), None));
     log.close().await;
     Ok(())
 }
 
 #[tokio::test]
-async fn purging_recycles_segments_whose_old_frames_never_come_back() -> TestResult {
-    let folder = tempfile::tempdir()?;
+async fn recycled_segments_never_replay_stale_frames() -> TestResult {
+    let dir = tempfile::tempdir()?;
     let mut index: u64 = 0;
     for round in 0..6 {
-        let (log, recovered) = open(folder.path()).await?;
+        let (log, recovered) = open(dir.path()).await?;
         assert_eq!(recovered.torn_tail, None, "round {round}");
         assert_eq!(recovered.state.last, index.checked_sub(1).map(position));
         for _ in 0..30 {
@@ -339,7 +343,7 @@ async fn purging_recycles_segments_whose_old_frames_never_come_back() -> TestRes
         assert_eq!(read(&log, purged + 1..index + 1).await?.len() as u64, index - purged - 1);
         log.close().await;
         drop(log);
-        let names: Vec<PathBuf> = files(folder.path())?.into_keys().collect();
+        let names: Vec<PathBuf> = files(dir.path())?.into_keys().collect();
         let count =
             |extension| names.iter().filter(|path| path.extension().is_some_and(|e| e == extension)).count();
         assert!(count("seg") <= 2, "{names:?}");
@@ -349,22 +353,22 @@ async fn purging_recycles_segments_whose_old_frames_never_come_back() -> TestRes
 }
 
 #[tokio::test]
-async fn a_log_that_fills_faster_than_its_next_segment_goes_on_in_a_short_one() -> TestResult {
-    let folder = tempfile::tempdir()?;
+async fn preallocation_is_cut_short_when_the_writer_catches_up() -> TestResult {
+    let dir = tempfile::tempdir()?;
     let config = LogConfig { segment_bytes: 32 << 20, ..config() };
-    let (log, _) = open_with(folder.path(), config.clone()).await?;
+    let (log, _) = open_with(dir.path(), config.clone()).await?;
     for index in 0..40 {
         append(&log, vec![entry(index, if index == 30 { 2 << 20 } else { 100_000 })]).await?;
     }
     log.close().await;
     drop(log);
-    let lengths: Vec<usize> = files(folder.path())?
+    let lengths: Vec<usize> = files(dir.path())?
         .into_iter()
         .filter(|(path, _)| path.extension().is_some_and(|extension| extension == "seg"))
         .map(|(_, bytes)| bytes.len())
         .collect();
     assert!(lengths.len() > 2 && lengths[1..].iter().any(|length| *length < 32 << 20), "{lengths:?}");
-    let (log, recovered) = open_with(folder.path(), config.clone()).await?;
+    let (log, recovered) = open_with(dir.path(), config.clone()).await?;
     assert_eq!(recovered.torn_tail, None);
     assert_eq!(read(&log, 0..40).await?.len(), 40);
     log.close().await;
@@ -372,9 +376,9 @@ async fn a_log_that_fills_faster_than_its_next_segment_goes_on_in_a_short_one() 
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_and_changes_nothing() -> TestResult {
-    let folder = tempfile::tempdir()?;
-    let (log, _) = open(folder.path()).await?;
+async fn invalid_appends_are_rejected_without_effect() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let (log, _) = open(dir.path()).await?;
     append(&log, vec![entry(5, 10)]).await?;
     let gap = log.append(vec![entry(7, 10)], |_| {}).await;
     assert_eq!(gap, Err(WriteError::Gap { found: LogIndex(7), last: Some(LogIndex(5)) }));

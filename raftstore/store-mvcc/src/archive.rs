@@ -1,49 +1,42 @@
-//! Moves old values from memory to [`History`], and finds them there.
+//! The archive: moves old values from memory to the [`History`] database and reads them back.
 //!
-//! The newest old values stay in memory, up to a budget: watches and reads of the recent past touch no
-//! disk, and a store that changes little never writes history at all. What is beyond the budget leaves
-//! memory once it is in history durably. Nothing is there only: whoever owns the archive can always fill
-//! an empty history again, from a snapshot and the log behind it ([`Archive::begin_rebuild`]).
+//! The most recent old values stay in memory, up to a budget, so watches and reads of recent revisions need
+//! no disk access and a quiet store never writes history at all. Values beyond the budget are evicted once
+//! they are durable in history. History is never the only copy: the owner can always rebuild it from a
+//! snapshot and the log ([`Archive::begin_rebuild`]).
 //!
-//! A state that arrives from another member has the same past as the one that is there, and goes further. So its
-//! old values go to the same history while it is read, behind those of the present state, which finds them there
-//! if it gets so far by itself.
+//! A snapshot that is being received from another member extends the current state's history. While it is
+//! read, its old values are therefore appended to the same database, where the current state also finds them
+//! if it catches up by itself.
 //!
-//! # Why a value found in history is the right one
-//! A block says which chain hash its last revision had. [`Archive::advance`] takes a block that it did
-//! not write itself only if the state has that very hash at that revision, and lets values leave memory
-//! only then. A read compares the digest of the block, the key and the revision.
+//! # Correctness
+//! Each block records the chain hash at its last revision. [`Archive::advance`] adopts a block that it did
+//! not write, and evicts the values in it, only if the state has the same hash at that revision. Every read
+//! verifies the block's digest, the key and the revision.
+
+mod offload;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use store_api::Revision;
 use tokio::sync::Notify;
 
 use crate::history::{Block, BlockMark, History, HistoryError, MemoryHistory};
-use crate::hub::give_way;
-use crate::old::{Old, Place};
 use crate::packed::Packed;
-use crate::prefetch::prefetch;
-use crate::view::View;
+use crate::revisions::{OldValue, ValueRef};
 
-/// How many blocks that were read stay in memory.
+/// Number of decoded blocks in the read cache.
 const CACHED_BLOCKS: usize = 32;
-/// How many bytes of values one call of [`Archive::advance`] moves, about.
-const MOVE_BYTES_MAX: u64 = 4 << 20;
-/// How many values, about: writes wait while they are picked.
-const MOVE_VALUES_MAX: usize = 8 * 1024;
-/// How many revisions it looks through.
-const SCAN_RECORDS_MAX: usize = 64 * 1024;
-/// How many blocks that are there already it takes up.
-const TAKEN_UP_AT_ONCE: usize = 64;
 
-/// How much stays in memory.
+/// The memory budget and block size of an [`Archive`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArchiveConfig {
-    /// Old values up to about this many bytes, and an eighth more, stay in memory; the oldest leave first.
+    /// The memory budget for old values, in bytes. It may be exceeded by an eighth. The oldest values are
+    /// evicted first.
     pub resident_bytes: u64,
-    /// About how many bytes of values a block of history holds.
+    /// The approximate size of the values in one block, in bytes.
     pub block_bytes: u64,
 }
 
@@ -53,72 +46,54 @@ impl Default for ArchiveConfig {
     }
 }
 
-/// The way between one state and its history. Shared by the state's views.
+/// The link between a state and its history database, shared by all views of the state.
 #[derive(Debug)]
 pub struct Archive {
     history: Arc<dyn History>,
     config: ArchiveConfig,
     inner: Mutex<Inner>,
-    /// Held by who moves values: blocks are added in order.
+    /// Serializes the moving of values, so that blocks are appended in order.
     moving: tokio::sync::Mutex<()>,
-    /// Told when damage is repaired or the archive is closed.
+    /// Notified when a rebuild finishes or the archive is closed.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// By their last revision.
+    /// Keyed by last revision.
     blocks: BTreeMap<Revision, BlockMark>,
-    present: Cursor,
-    arriving: Cursor,
-    /// The history was cleared since a state began to arrive.
-    lost_arriving: bool,
-    /// What ended before it is forgotten.
+    current: Cursor,
+    incoming: Cursor,
+    /// Whether the history has been cleared since the incoming snapshot started.
+    incoming_lost: bool,
+    /// Values superseded before this revision have been pruned.
     floor: Revision,
-    /// Views that must stay readable, by the first revision that they need.
+    /// Pin counts, keyed by the oldest revision that the pinned views need.
     pins: BTreeMap<Revision, usize>,
     cache: VecDeque<(BlockMark, Arc<Block>)>,
     damaged: Option<String>,
     closed: bool,
 }
 
-/// How far the old values of a state have left memory.
+/// The archiving progress of one state.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cursor {
-    /// What these revisions and those before them ended is in history.
+    /// All values superseded at or before this revision are in history.
     moved: Revision,
-    /// Up to here, what is still in memory is counted in `pending_bytes`.
+    /// The revision up to which resident values are counted in `pending_bytes`.
     scanned: Revision,
     pending_bytes: u64,
-    /// Counts how often it began anew.
+    /// Incremented on every reset, to detect stale work.
     epoch: u64,
 }
 
 impl Cursor {
-    fn begin_anew(&mut self) {
+    fn reset(&mut self) {
         *self = Cursor { epoch: self.epoch + 1, ..Cursor::default() };
     }
 }
 
-/// Which state's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Whose {
-    /// The one that is there.
-    Present,
-    /// One that may take its place.
-    Arriving,
-}
-
-impl Inner {
-    fn cursor(&mut self, whose: Whose) -> &mut Cursor {
-        match whose {
-            Whose::Present => &mut self.present,
-            Whose::Arriving => &mut self.arriving,
-        }
-    }
-}
-
-/// Keeps what a view needs from being forgotten, for as long as it lives.
+/// A guard that keeps the history needed by a view from being pruned.
 #[derive(Debug)]
 pub struct Pin {
     archive: Arc<Archive>,
@@ -138,15 +113,16 @@ impl Drop for Pin {
 }
 
 impl Archive {
-    /// An archive over what `history` has already. What that is, is compared with the state when the
-    /// state has come so far.
+    /// Opens an archive on the existing blocks of `history`. Each block is checked against the state once the
+    /// state reaches its revisions.
     pub async fn open(history: Arc<dyn History>, config: ArchiveConfig) -> Result<Archive, HistoryError> {
         let blocks = history.blocks().await?.into_iter().map(|mark| (mark.last, mark)).collect();
         let inner = Mutex::new(Inner { blocks, ..Inner::default() });
         Ok(Archive { history, config, inner, moving: tokio::sync::Mutex::default(), changed: Notify::new() })
     }
 
-    /// An archive to which nothing is moved unless somebody calls [`Archive::advance`], and then to memory.
+    /// Creates an archive backed by a [`MemoryHistory`]. Nothing is moved unless [`Archive::advance`] is
+    /// called.
     pub fn in_memory() -> Archive {
         Archive {
             history: Arc::new(MemoryHistory::default()),
@@ -157,187 +133,30 @@ impl Archive {
         }
     }
 
-    /// Moves a piece of what is beyond the budget, oldest first; whether more is left to do. The views are of one
-    /// state, that does not go back.
-    ///
-    /// After [`HistoryError::Damaged`] the history tells of another past than the state: see
-    /// [`Archive::begin_rebuild`]. After other errors nothing has changed, and it may be tried again.
-    pub async fn advance(&self, view: View) -> Result<bool, HistoryError> {
-        self.advance_keeping(Whose::Present, view, self.config.resident_bytes).await
-    }
-
-    /// Another state begins to arrive, in place of any that did before.
+    /// Starts archiving for an incoming snapshot, abandoning any previous one.
     pub fn begin_incoming(&self) {
         let mut inner = self.inner();
-        inner.arriving.begin_anew();
-        inner.lost_arriving = false;
+        inner.incoming.reset();
+        inner.incoming_lost = false;
     }
 
-    /// As [`Archive::advance`], of the state that arrives.
-    pub async fn advance_incoming(&self, view: View) -> Result<bool, HistoryError> {
-        self.advance_keeping(Whose::Arriving, view, self.config.resident_bytes).await
-    }
-
-    /// Whether the history still has what the state that arrives no longer has in memory.
+    /// Returns whether the history still holds the values that were evicted from the incoming state.
     pub fn is_incoming_intact(&self) -> bool {
-        !self.inner().lost_arriving
+        !self.inner().incoming_lost
     }
 
-    async fn advance_keeping(
-        &self,
-        whose: Whose,
-        view: View,
-        resident_bytes: u64,
-    ) -> Result<bool, HistoryError> {
-        let _alone = self.moving.lock().await;
-        if let Some(more) = self.take_up(whose, &view)? {
-            return Ok(more);
-        }
-        let (epoch, moved, more) = self.scan(whose, &view);
-        let excess = self.inner().cursor(whose).pending_bytes.saturating_sub(resident_bytes);
-        // What is moved at a time is worth the syncs that it takes.
-        let worthwhile = self.config.block_bytes.max(resident_bytes / 8);
-        if excess == 0 || (resident_bytes > 0 && excess < worthwhile) {
-            return Ok(more);
-        }
-        let pieces = self.cut(whose, &view, moved, excess.min(MOVE_BYTES_MAX));
-        let applied = view.applied().0;
-        // From here on the writer need not copy what the view has.
-        drop(view);
-        let mut blocks = Vec::with_capacity(pieces.len());
-        for piece in &pieces {
-            blocks.push((piece.mark, Block::encode(piece.mark, applied, &piece.values()?)));
-            give_way().await;
-        }
-        self.history.append(blocks).await?;
-        if self.note_moved(whose, epoch, &pieces) {
-            for piece in &pieces {
-                prefetch(piece.olds.iter().map(|old| old.bytes()));
-                piece.olds.iter().for_each(|old| old.leave());
-            }
-        }
-        Ok(true)
-    }
-
-    /// Notes blocks that history has now; whether the state that they were cut from is still there.
-    fn note_moved(&self, whose: Whose, epoch: u64, pieces: &[Piece]) -> bool {
-        let mut inner = self.inner();
-        // Should another state be there by now, its past is the same as far as this one goes.
-        inner.blocks.extend(pieces.iter().map(|piece| (piece.mark.last, piece.mark)));
-        let cursor = inner.cursor(whose);
-        if cursor.epoch != epoch {
-            return false;
-        }
-        for piece in pieces {
-            cursor.moved = piece.mark.last;
-            cursor.pending_bytes = cursor.pending_bytes.saturating_sub(piece.bytes);
-        }
-        true
-    }
-
-    /// Lets go of what history has already. `None`: it has nothing more of the state's past; otherwise
-    /// whether to go on.
-    fn take_up(&self, whose: Whose, view: &View) -> Result<Option<bool>, HistoryError> {
-        for _ in 0..TAKEN_UP_AT_ONCE {
-            let (epoch, start, block) = {
-                let mut inner = self.inner();
-                let Cursor { moved, epoch, .. } = *inner.cursor(whose);
-                let start = moved.next().max(view.compacted());
-                (epoch, start, inner.blocks.range(start..).next().map(|(_, mark)| *mark))
-            };
-            let Some(block) = block else { return Ok(None) };
-            if block.last > view.revision() {
-                // The log is still being replayed.
-                return Ok(Some(false));
-            }
-            if view.record(block.last).map(|record| record.chain_hash) != Some(block.chain_hash) {
-                let why = format!("the block {block:?} tells of another past than the state");
-                return Err(HistoryError::Damaged(why));
-            }
-            // History may begin later than this state: it has forgotten what the state, which was read from
-            // an older snapshot, is about to compact. Until then that stays in memory.
-            for (_, record) in view.records_in(start.max(block.first)..=block.last) {
-                record.ended().for_each(|old| old.leave());
-            }
-            let mut inner = self.inner();
-            let cursor = inner.cursor(whose);
-            if cursor.epoch != epoch {
-                return Ok(Some(true));
-            }
-            *cursor = Cursor { moved: block.last, scanned: block.last, pending_bytes: 0, epoch };
-        }
-        Ok(Some(true))
-    }
-
-    /// Counts what came since it was last here.
-    fn scan(&self, whose: Whose, view: &View) -> (u64, Revision, bool) {
-        let (epoch, from) = {
-            let mut inner = self.inner();
-            let cursor = inner.cursor(whose);
-            cursor.scanned = cursor.scanned.max(cursor.moved);
-            (cursor.epoch, cursor.scanned.next())
-        };
-        let (mut bytes, mut scanned, mut left) = (0, None, SCAN_RECORDS_MAX);
-        for (revision, record) in view.records_in(from..) {
-            if left == 0 {
-                break;
-            }
-            left -= 1;
-            bytes += record.superseded_bytes();
-            scanned = Some(revision);
-        }
-        let mut inner = self.inner();
-        let cursor = inner.cursor(whose);
-        if cursor.epoch == epoch
-            && let Some(scanned) = scanned
-        {
-            cursor.scanned = scanned;
-            cursor.pending_bytes += bytes;
-        }
-        (epoch, cursor.moved, left == 0)
-    }
-
-    /// Cuts the oldest values in memory into blocks, until these have `bytes`.
-    fn cut(&self, whose: Whose, view: &View, moved: Revision, mut bytes: u64) -> Vec<Piece> {
-        let scanned = self.inner().cursor(whose).scanned;
-        let (mut pieces, mut values) = (Vec::new(), 0);
-        let mut piece: Option<Piece> = None;
-        for (revision, record) in view.records_in(moved.next().max(view.compacted())..=scanned) {
-            let mark = BlockMark { first: revision, last: revision, chain_hash: record.chain_hash };
-            let growing = piece.get_or_insert_with(|| Piece::new(mark));
-            growing.mark = BlockMark { first: growing.mark.first, ..mark };
-            let before = growing.olds.len();
-            growing.olds.extend(record.ended().cloned());
-            growing.olds[before..].sort_by(|a, b| a.key().cmp(b.key()));
-            growing.bytes += record.superseded_bytes();
-            if growing.bytes >= self.config.block_bytes {
-                bytes = bytes.saturating_sub(growing.bytes);
-                values += growing.olds.len();
-                pieces.extend(piece.take());
-            }
-            if bytes == 0 || values >= MOVE_VALUES_MAX {
-                break;
-            }
-        }
-        // One that is not full is written only if nothing else is: when all that there is, is to move.
-        if pieces.is_empty() || bytes > 0 {
-            pieces.extend(piece);
-        }
-        pieces
-    }
-
-    /// The values, in order: from memory or history. Waits while the history is being repaired.
-    pub(crate) async fn fetch(&self, places: &[Place]) -> Result<Vec<Packed>, HistoryError> {
-        let mut values: Vec<_> = places.iter().map(Place::here).collect();
-        let away = places.iter().zip(&mut values).filter_map(|(place, value)| match place {
-            Place::Old(old) if value.is_none() => Some((old.ended, old, value)),
+    /// Returns the values in order, from memory or history. Waits while the history is being rebuilt.
+    pub(crate) async fn fetch(&self, places: &[ValueRef]) -> Result<Vec<Packed>, HistoryError> {
+        let mut values: Vec<_> = places.iter().map(ValueRef::resident).collect();
+        let evicted = places.iter().zip(&mut values).filter_map(|(place, value)| match place {
+            ValueRef::Old(old) if value.is_none() => Some((old.superseded_at, old, value)),
             _ => None,
         });
-        // In the order of history, so that each block is read once.
-        let mut away: Vec<_> = away.collect();
-        away.sort_unstable_by_key(|(ended, ..)| *ended);
+        // Read in history order, so that each block is loaded once.
+        let mut evicted: Vec<_> = evicted.collect();
+        evicted.sort_unstable_by_key(|(superseded_at, ..)| *superseded_at);
         let mut recent = None;
-        for (_, old, value) in away {
+        for (_, old, value) in evicted {
             *value = Some(self.find(old, &mut recent).await?);
         }
         Ok(values.into_iter().flatten().collect())
@@ -345,13 +164,13 @@ impl Archive {
 
     async fn find(
         &self,
-        old: &Old,
+        old: &OldValue,
         recent: &mut Option<(BlockMark, Arc<Block>)>,
     ) -> Result<Packed, HistoryError> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            let found = match self.mark_of(old.ended) {
+            let found = match self.mark_of(old.superseded_at) {
                 Ok(Some(mark)) => {
                     let block = match recent {
                         Some((known, block)) if *known == mark => Ok(Arc::clone(block)),
@@ -363,7 +182,9 @@ impl Archive {
                         found
                     })
                 }
-                Ok(None) => Err(HistoryError::Damaged(format!("no block has what {} ended", old.ended))),
+                Ok(None) => {
+                    Err(HistoryError::Damaged(format!("no block covers revision {}", old.superseded_at)))
+                }
                 Err(HistoryError::Damaged(_)) => {
                     changed.await;
                     continue;
@@ -373,29 +194,29 @@ impl Archive {
             match found {
                 Ok(kv) => return Ok(kv),
                 Err(HistoryError::NoSpace) => return Err(HistoryError::NoSpace),
-                // It may have been forgotten or cleared while it was read.
-                Err(error) => match self.mark_of(old.ended) {
+                // The block may have been pruned or cleared during the read.
+                Err(error) => match self.mark_of(old.superseded_at) {
                     Err(known) if known != error => {}
-                    _ => self.note_damage(error),
+                    _ => self.mark_corrupt(error),
                 },
             }
         }
     }
 
-    /// The block that has what `ended` ended.
-    fn mark_of(&self, ended: Revision) -> Result<Option<BlockMark>, HistoryError> {
+    /// Looks up the block that holds the values superseded at `superseded_at`.
+    fn mark_of(&self, superseded_at: Revision) -> Result<Option<BlockMark>, HistoryError> {
         let inner = self.inner();
         if inner.closed {
             return Err(HistoryError::Closed);
         }
-        if ended < inner.floor {
+        if superseded_at < inner.floor {
             return Err(HistoryError::Gone(inner.floor));
         }
-        if let Some(why) = &inner.damaged {
-            return Err(HistoryError::Damaged(why.clone()));
+        if let Some(reason) = &inner.damaged {
+            return Err(HistoryError::Damaged(reason.clone()));
         }
-        let found = inner.blocks.range(ended..).next().map(|(_, mark)| *mark);
-        Ok(found.filter(|mark| mark.first <= ended))
+        let found = inner.blocks.range(superseded_at..).next().map(|(_, mark)| *mark);
+        Ok(found.filter(|mark| mark.first <= superseded_at))
     }
 
     async fn block(&self, mark: BlockMark) -> Result<Arc<Block>, HistoryError> {
@@ -412,16 +233,16 @@ impl Archive {
         Ok(block)
     }
 
-    fn note_damage(&self, error: HistoryError) {
+    fn mark_corrupt(&self, error: HistoryError) {
         let mut inner = self.inner();
         if inner.damaged.is_none() {
-            tracing::error!(%error, "the history is to be built anew");
+            tracing::error!(%error, "history database is corrupt and will be rebuilt");
             inner.damaged = Some(error.to_string());
         }
     }
 
-    /// Reads one block after another as they were written, `after` the one read before, and says which it
-    /// was; `None` at the end. For a scrub, which looks for damage before a reader finds it.
+    /// Verifies the first block after revision `after` and returns its last revision, or `None` at the end.
+    /// Scrubbing finds corruption before a reader does.
     pub async fn scrub(&self, after: Revision) -> Option<Revision> {
         let mark = {
             let inner = self.inner();
@@ -438,73 +259,68 @@ impl Archive {
             && error != HistoryError::NoSpace
             && self.inner().blocks.contains_key(&mark.last)
         {
-            self.note_damage(error);
+            self.mark_corrupt(error);
         }
         Some(mark.last)
     }
 
-    /// How many blocks there are.
+    /// Returns the number of blocks.
     pub fn block_count(&self) -> usize {
         self.inner().blocks.len()
     }
 
-    /// Why the history must be built anew, if it must.
+    /// Returns the reason why the history must be rebuilt, if it must.
     pub fn damaged(&self) -> Option<String> {
         self.inner().damaged.clone()
     }
 
-    /// Removes all that history has, and returns the revision up to which values are missing in memory:
-    /// that far, the owner shows the archive, with [`Archive::refill`], views of a second state that it
-    /// builds from a snapshot and the log. Then [`Archive::finish_rebuild`].
+    /// Clears the history and returns the revision up to which values are missing from memory.
+    ///
+    /// The owner then replays a snapshot and the log into a scratch state up to that revision, passes its
+    /// views to [`Archive::refill`], and calls [`Archive::finish_rebuild`].
     pub async fn begin_rebuild(&self) -> Result<Revision, HistoryError> {
-        let _alone = self.moving.lock().await;
+        let _guard = self.moving.lock().await;
         let missing = {
             let mut inner = self.inner();
-            inner.damaged.get_or_insert_with(|| "it was found to tell of another past".to_owned());
+            inner.damaged.get_or_insert_with(|| "history does not match the state".to_owned());
             inner.blocks.clear();
             inner.cache.clear();
-            inner.lost_arriving = true;
-            let missing = inner.present.moved;
-            inner.present.begin_anew();
+            inner.incoming_lost = true;
+            let missing = inner.current.moved;
+            inner.current.reset();
             missing
         };
         self.history.clear().await?;
         Ok(missing)
     }
 
-    /// Moves all old values of a second state of the same past.
-    pub async fn refill(&self, view: &View) -> Result<(), HistoryError> {
-        while self.advance_keeping(Whose::Present, view.clone(), 0).await? {}
-        Ok(())
-    }
-
-    /// The history has again what the state itself no longer has, which was `missing`. Otherwise it says
-    /// no, and the history stays damaged.
+    /// Ends a rebuild and wakes the waiting readers. Returns `false`, and leaves the history marked as
+    /// corrupt, if it has not been refilled up to `missing`.
     pub fn finish_rebuild(&self, missing: Revision) -> bool {
-        let whole = {
+        let complete = {
             let mut inner = self.inner();
-            let Cursor { moved, scanned, pending_bytes, epoch } = inner.present;
-            let whole = scanned >= missing && pending_bytes == 0;
-            if whole {
+            let Cursor { moved, scanned, pending_bytes, epoch } = inner.current;
+            let complete = scanned >= missing && pending_bytes == 0;
+            if complete {
                 inner.damaged = None;
             }
-            // From where the state's own values are in memory.
+            // Resume from the point where the current state's values are still resident.
             let moved = moved.min(missing);
-            inner.present = Cursor { moved, scanned: moved, pending_bytes: 0, epoch: epoch + 1 };
-            whole
+            inner.current = Cursor { moved, scanned: moved, pending_bytes: 0, epoch: epoch + 1 };
+            complete
         };
-        if whole {
+        if complete {
             self.changed.notify_waiters();
         }
-        whole
+        complete
     }
 
-    /// Another state takes the place of the one before. What history has of its past is taken up again.
+    /// Restarts archiving after the state has been replaced. Matching blocks are adopted again.
     pub fn reset(&self) {
-        self.inner().present.begin_anew();
+        self.inner().current.reset();
     }
 
-    /// Forgets what ended below `compacted`, as far as no pin needs it.
+    /// Prunes the values superseded before `compacted`, except those that are pinned.
     pub async fn prune_below(&self, compacted: Revision) -> Result<(), HistoryError> {
         let bound = {
             let mut inner = self.inner();
@@ -521,64 +337,35 @@ impl Archive {
         self.history.prune_below(bound).await
     }
 
-    /// Keeps what `view` needs until the pin is dropped. Ask while the view's revisions are still there.
-    pub fn pin(self: &Arc<Archive>, view: &View) -> Pin {
-        let revision = view.compacted();
-        *self.inner().pins.entry(revision).or_default() += 1;
-        Pin { archive: Arc::clone(self), revision }
-    }
-
-    /// Ends all reads that wait, now and later.
+    /// Fails all pending and future history reads.
     pub fn close(&self) {
         self.inner().closed = true;
         self.changed.notify_waiters();
     }
 
-    /// Whether [`Archive::close`] was called.
+    /// Returns whether [`Archive::close`] has been called.
     pub fn is_closed(&self) -> bool {
         self.inner().closed
     }
 
-    /// Bytes on the disk.
+    /// Returns the disk usage of the history, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         self.history.disk_bytes()
     }
 
-    /// The revision up to which ended values are in history.
+    /// Returns the revision up to which superseded values are in history.
     pub fn moved(&self) -> Revision {
-        self.inner().present.moved
+        self.inner().current.moved
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        // It is consistent between any two statements that could panic.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 
-fn value_in(block: &Block, old: &Old) -> Result<Packed, HistoryError> {
-    let found = block.get(old.ended, old.key()).filter(|kv| kv.mod_revision == old.mod_revision);
-    let missing = || HistoryError::Damaged(format!("a block lacks what {} ended", old.ended));
+fn value_in(block: &Block, old: &OldValue) -> Result<Packed, HistoryError> {
+    let found = block.get(old.superseded_at, old.key()).filter(|kv| kv.mod_revision == old.mod_revision);
+    let missing =
+        || HistoryError::Damaged(format!("block lacks a value superseded at revision {}", old.superseded_at));
     found.as_ref().map(Packed::new).ok_or_else(missing)
-}
-
-/// A block in the making.
-struct Piece {
-    mark: BlockMark,
-    bytes: u64,
-    olds: Vec<Arc<Old>>,
-}
-
-impl Piece {
-    fn new(mark: BlockMark) -> Piece {
-        Piece { mark, bytes: 0, olds: Vec::new() }
-    }
-
-    /// Each behind the revision that ended it.
-    fn values(&self) -> Result<Vec<(Revision, Packed)>, HistoryError> {
-        let value = |old: &Arc<Old>| {
-            let lost = || format!("a value ended by {} is neither here nor there", old.ended);
-            Ok((old.ended, old.here().ok_or_else(|| HistoryError::Damaged(lost()))?))
-        };
-        self.olds.iter().map(value).collect()
-    }
 }

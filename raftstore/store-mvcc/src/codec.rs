@@ -1,8 +1,9 @@
-//! How numbers and byte strings lie in a snapshot: little-endian u64, and a length before bytes.
+//! The binary encoding of snapshots and history blocks: little-endian `u64`s and length-prefixed byte
+//! strings.
 
 use store_api::{Revision, StoreLeaseId};
 
-use crate::packed::Fields;
+use crate::fields::Fields;
 
 pub(crate) fn put_u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
@@ -21,10 +22,10 @@ pub(crate) fn put_key_value(out: &mut Vec<u8>, kv: &Fields<'_>) {
     }
 }
 
-/// Takes values off the front of a frame's payload; `None` where it is too short.
-pub(crate) struct Take<'a>(pub(crate) &'a [u8]);
+/// A cursor over a payload. Each method returns `None` if too few bytes remain.
+pub(crate) struct Decoder<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Take<'a> {
+impl<'a> Decoder<'a> {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

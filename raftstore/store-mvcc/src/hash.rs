@@ -1,11 +1,11 @@
-//! Hashes that members compare: the first eight bytes of SHA-256, so that they are the same on every
-//! machine and in every version.
+//! The hashes that members compare to detect divergence, like etcd's `HashKV`. Each is the first eight bytes
+//! of a SHA-256, so it is stable across machines and releases.
 
 use sha2::{Digest, Sha256};
 use store_api::{Event, EventKind, Revision, Setting};
 
-use crate::packed::Fields;
-use crate::state::StoreLease;
+use crate::fields::Fields;
+use crate::lease::StoreLease;
 
 fn first_eight(hasher: Sha256) -> u64 {
     let digest = hasher.finalize();
@@ -14,14 +14,14 @@ fn first_eight(hasher: Sha256) -> u64 {
     u64::from_le_bytes(head)
 }
 
-/// The hash of any bytes.
+/// Hashes a byte string.
 pub(crate) fn bytes(bytes: &[u8]) -> u64 {
     let mut hasher = Sha256::new();
     hasher.update(bytes);
     first_eight(hasher)
 }
 
-/// The hash of one key with everything that belongs to it.
+/// Hashes a key with its value and metadata.
 pub(crate) fn key_value(kv: &Fields<'_>) -> u64 {
     let mut hasher = Sha256::new();
     hasher.update((kv.key.len() as u64).to_le_bytes());
@@ -32,8 +32,8 @@ pub(crate) fn key_value(kv: &Fields<'_>) -> u64 {
     first_eight(hasher)
 }
 
-/// The chain hash after `revision`, whose events come with the hash of what they left of their key: it
-/// covers `before`, the hash after the revision before.
+/// Extends the chain hash `before` by one revision. Each event comes with the hash of the resulting key-value
+/// pair.
 pub(crate) fn chain<'a>(
     before: u64,
     revision: Revision,
@@ -52,7 +52,7 @@ pub(crate) fn chain<'a>(
     first_eight(hasher)
 }
 
-/// The hash of one store lease.
+/// Hashes a store lease.
 pub(crate) fn lease(lease: &StoreLease) -> u64 {
     let mut hasher = Sha256::new();
     hasher.update(lease.id.0.to_le_bytes());
@@ -60,7 +60,7 @@ pub(crate) fn lease(lease: &StoreLease) -> u64 {
     first_eight(hasher)
 }
 
-/// The hash of one setting.
+/// Hashes a setting.
 pub(crate) fn setting(name: &str, setting: &Setting) -> u64 {
     let mut hasher = Sha256::new();
     hasher.update((name.len() as u64).to_le_bytes());
@@ -70,7 +70,7 @@ pub(crate) fn setting(name: &str, setting: &Setting) -> u64 {
     first_eight(hasher)
 }
 
-/// One hash over numbers.
+/// Hashes a sequence of integers.
 pub(crate) fn numbers(numbers: &[u64]) -> u64 {
     let mut hasher = Sha256::new();
     for number in numbers {

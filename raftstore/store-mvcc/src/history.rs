@@ -1,103 +1,104 @@
-//! Where values go that were overwritten or deleted: out of memory, into blocks on a disk.
+//! The [`History`] trait for on-disk storage of superseded (overwritten or deleted) values, and its block
+//! format.
 //!
-//! A block holds the values that the revisions `first..=last` ended, with the chain hash after `last`,
-//! so that whoever finds it later can tell whether it tells of the same past, and a digest, so that
-//! damage is noticed. A [`History`] keeps blocks and knows nothing of what is in them.
+//! A block holds the values superseded by the revisions `first..=last`. It also holds the chain hash at
+//! `last`, which shows whether it belongs to a given state, and a digest, which detects corruption. A
+//! [`History`] stores blocks without interpreting them.
 //!
-//! Example. Key `k` is put in revision 2 and 5, key `j` in 3, `k` is deleted in 7. Revisions 2 to 6 as
-//! one block: `{k@2 ended 5}`. Revision 7 as another: `{k@5 ended 7}`. The value of `j` lives, and is
-//! in none.
+//! Example: key `k` is put at revisions 2 and 5 and deleted at 7, and key `j` is put at 3. The block for
+//! revisions 2 to 6 is `{k@2 superseded at 5}`, and the block for revision 7 is `{k@5 superseded at 7}`. The
+//! value of `j` is live, so it is in no block.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use store_api::{LogIndex, Revision};
 
-use crate::codec::{self, Take};
+use crate::codec::{self, Decoder};
+use crate::fields::Fields;
 use crate::hash;
-use crate::packed::{Fields, Packed};
+use crate::packed::Packed;
 
 const FORMAT: u64 = 1;
-/// A block has seven numbers, and so has each value in it.
+/// Encoded size of the seven integers in a block's header and digest, and of the seven in each value.
 const NUMBERS_BYTES: usize = 7 * 8;
 
-/// Why old values cannot be had from history, or put there.
+/// A failure to read or write the history database.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    /// What is there is not what was put there. It is to be built anew from a snapshot and the log.
-    #[error("the history is damaged: {0}")]
+    /// The data is corrupt. The history must be rebuilt from a snapshot and the log.
+    #[error("history database is corrupt: {0}")]
     Damaged(String),
-    /// The disk failed or is full; what was there before still is.
-    #[error("the history cannot be written: {0}")]
+    /// An I/O error occurred or the disk is full. Existing blocks are intact.
+    #[error("history database I/O error: {0}")]
     Io(String),
-    /// The disk has no room, and reading needs some. What is there stays there.
-    #[error("the history cannot be read while the disk is full")]
+    /// The disk is full, and reading needs free space. Existing blocks are intact.
+    #[error("history database cannot be read while the disk is full")]
     NoSpace,
-    /// It was compacted.
-    #[error("the history begins at revision {0}")]
+    /// The values were compacted. The field is the oldest available revision.
+    #[error("history before revision {0} has been compacted")]
     Gone(Revision),
     /// The replica has stopped.
-    #[error("the history is closed")]
+    #[error("history database is closed")]
     Closed,
 }
 
-/// What identifies a block.
+/// The identity of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockMark {
-    /// The first revision whose ended values are in it.
+    /// The first revision that the block covers.
     pub first: Revision,
-    /// The last.
+    /// The last revision that the block covers.
     pub last: Revision,
-    /// The chain hash after `last`.
+    /// The chain hash at `last`.
     pub chain_hash: u64,
 }
 
-/// Keeps blocks. Implementations do not look into them; they may lose all of them, and then must say so
-/// by not listing them.
+/// Storage for opaque blocks. An implementation may lose all its blocks, and must then no longer list them.
 #[async_trait]
 pub trait History: Debug + Send + Sync + 'static {
-    /// The blocks that are there, each read and found whole, oldest first.
+    /// Returns the stored blocks, oldest first, after reading and verifying each.
     async fn blocks(&self) -> Result<Vec<BlockMark>, HistoryError>;
 
-    /// Adds blocks, oldest first, newer than all that are there. When it returns, they survive a power
-    /// cut. After [`HistoryError::Io`] none of them need be there.
+    /// Durably appends blocks, which are ordered oldest first and newer than all stored ones. After
+    /// [`HistoryError::Io`], any of them may be missing.
     async fn append(&self, blocks: Vec<(BlockMark, Bytes)>) -> Result<(), HistoryError>;
 
-    /// The bytes of a block.
+    /// Reads a block.
     async fn read(&self, mark: BlockMark) -> Result<Bytes, HistoryError>;
 
-    /// Blocks whose last revision is below `revision` are no longer needed, and their place on the disk
-    /// is given back sooner or later.
+    /// Releases the blocks whose last revision is below `revision`. Their disk space is reclaimed eventually.
     async fn prune_below(&self, revision: Revision) -> Result<(), HistoryError>;
 
-    /// Removes everything.
+    /// Removes all blocks.
     async fn clear(&self) -> Result<(), HistoryError>;
 
-    /// How many bytes it takes on the disk.
+    /// Returns the disk usage in bytes.
     fn disk_bytes(&self) -> u64;
 }
 
-/// A block as it is in memory: ended values, ordered by the revision that ended them, then by key.
+/// A decoded block: values ordered by the revision that superseded them, then by key.
 #[derive(Debug)]
 pub(crate) struct Block {
     bytes: Bytes,
-    /// Which revision ended each value, and where it begins. Most readers want few of them.
+    /// The superseding revision and byte offset of each value. Values are decoded lazily, since most readers
+    /// need only a few.
     values: Vec<(Revision, usize)>,
 }
 
 impl Block {
-    /// The bytes of a block of these values, which are sorted. `applied` is for whoever looks at a dump.
+    /// Encodes a block from sorted values. `applied` is recorded only for debugging.
     pub(crate) fn encode(mark: BlockMark, applied: LogIndex, values: &[(Revision, Packed)]) -> Bytes {
         let bytes: usize = values.iter().map(|(_, kv)| NUMBERS_BYTES + kv.fields().bytes() as usize).sum();
         let mut out = Vec::with_capacity(NUMBERS_BYTES + bytes);
         for number in [FORMAT, mark.first.0, mark.last.0, applied.0, mark.chain_hash, values.len() as u64] {
             codec::put_u64(&mut out, number);
         }
-        for (ended, kv) in values {
-            codec::put_u64(&mut out, ended.0);
+        for (superseded_at, kv) in values {
+            codec::put_u64(&mut out, superseded_at.0);
             codec::put_key_value(&mut out, &kv.fields());
         }
         let digest = hash::bytes(&out);
@@ -107,62 +108,63 @@ impl Block {
 
     fn decode(bytes: &Bytes) -> Result<(BlockMark, Block), String> {
         let body = checked(bytes)?;
-        let mut take = Take(body);
-        let short = "the block is too short";
-        let mark = take_mark(&mut take)?;
-        let count = take.u64().ok_or(short)?;
+        let mut decoder = Decoder(body);
+        let short = "block is truncated";
+        let mark = take_mark(&mut decoder)?;
+        let count = decoder.u64().ok_or(short)?;
         let mut values = Vec::new();
         for _ in 0..count {
-            let ended = Revision(take.u64().ok_or(short)?);
-            values.push((ended, body.len() - take.0.len()));
-            take.key_value().ok_or(short)?;
+            let superseded_at = Revision(decoder.u64().ok_or(short)?);
+            values.push((superseded_at, body.len() - decoder.0.len()));
+            decoder.key_value().ok_or(short)?;
         }
         Ok((mark, Block { bytes: bytes.clone(), values }))
     }
 
-    /// Reads a block that was stored under `mark`.
+    /// Decodes a block and checks that it matches `mark`.
     pub(crate) fn read(mark: BlockMark, bytes: &Bytes) -> Result<Block, HistoryError> {
         let block = match Block::decode(bytes) {
             Ok((found, block)) if found == mark => Ok(block),
-            Ok((found, _)) => Err(format!("block {found:?} is where {mark:?} should be")),
+            Ok((found, _)) => Err(format!("found block {found:?}, expected {mark:?}")),
             Err(what) => Err(what),
         };
         block.map_err(HistoryError::Damaged)
     }
 
-    /// The value that `ended` ended.
-    pub(crate) fn get(&self, ended: Revision, key: &[u8]) -> Option<Fields<'_>> {
-        let from = |offset: usize| Take(&self.bytes[offset..]);
-        let at =
-            self.values.binary_search_by_key(&(ended, Some(key)), |(found, at)| (*found, from(*at).bytes()));
+    /// Returns the value of `key` that was superseded at `superseded_at`.
+    pub(crate) fn get(&self, superseded_at: Revision, key: &[u8]) -> Option<Fields<'_>> {
+        let from = |offset: usize| Decoder(&self.bytes[offset..]);
+        let at = self
+            .values
+            .binary_search_by_key(&(superseded_at, Some(key)), |(found, at)| (*found, from(*at).bytes()));
         from(self.values[at.ok()?].1).key_value()
     }
 }
 
-/// Compares a block with its digest and says which it is: for implementations of [`History`] when they
-/// open what they find. The error says what is wrong.
+/// Verifies a block's digest and returns its mark, or a description of the problem. Implementations of
+/// [`History`] use it when they open existing data.
 pub fn verify_block(bytes: &[u8]) -> Result<BlockMark, String> {
-    take_mark(&mut Take(checked(bytes)?))
+    take_mark(&mut Decoder(checked(bytes)?))
 }
 
 fn checked(bytes: &[u8]) -> Result<&[u8], String> {
-    let (body, digest) = bytes.split_last_chunk::<8>().ok_or("the block is too short")?;
+    let (body, digest) = bytes.split_last_chunk::<8>().ok_or("block is truncated")?;
     if hash::bytes(body) != u64::from_le_bytes(*digest) {
-        return Err("the digest of a block is wrong".to_owned());
+        return Err("block digest mismatch".to_owned());
     }
     Ok(body)
 }
 
-fn take_mark(take: &mut Take<'_>) -> Result<BlockMark, String> {
-    let mut number = || take.u64().ok_or("the block is too short");
+fn take_mark(decoder: &mut Decoder<'_>) -> Result<BlockMark, String> {
+    let mut number = || decoder.u64().ok_or("block is truncated");
     let (format, first, last, _applied, chain_hash) = (number()?, number()?, number()?, number()?, number()?);
     if format != FORMAT {
-        return Err(format!("the block has format {format}, which this version does not read"));
+        return Err(format!("unsupported block format {format}"));
     }
     Ok(BlockMark { first: Revision(first), last: Revision(last), chain_hash })
 }
 
-/// Blocks in memory: for tests, and for a store that keeps nothing.
+/// An in-memory [`History`], for tests and ephemeral stores.
 #[derive(Debug, Default)]
 pub struct MemoryHistory {
     blocks: Mutex<BTreeMap<Revision, (BlockMark, Bytes)>>,
@@ -170,7 +172,7 @@ pub struct MemoryHistory {
 
 impl MemoryHistory {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Revision, (BlockMark, Bytes)>> {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.blocks.lock()
     }
 }
 

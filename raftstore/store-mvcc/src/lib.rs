@@ -1,49 +1,57 @@
-//! The state machine of the store: pure, deterministic, in memory.
+//! The store's multi-version (MVCC) state machine: pure, deterministic and in memory. The counterpart is
+//! etcd's `server/storage/mvcc`.
 //!
-//! [`Mvcc`] applies commands in log order, under one writer. What it has applied is visible to readers
-//! at once: a [`Reader`] hands out [`View`]s, each a consistent state that never changes and costs a few
-//! reference counts. A [`WatchHub`] turns the revisions into watches. A [`SnapshotWriter`] writes a view as framed chunks, a [`SnapshotReader`] builds an
-//! [`Mvcc`] from them and verifies what it built.
+//! [`Mvcc`] has a single writer and applies commands in log order. Applied entries are immediately visible
+//! through a [`Reader`], which hands out [`View`]s: immutable, consistent states that cost a few reference
+//! counts. A [`WatchHub`] turns revisions into watch events. A [`SnapshotWriter`] serializes a view into
+//! frames, and a [`SnapshotReader`] rebuilds and verifies an [`Mvcc`] from them.
+//!
+//! A value is *live* until a later revision overwrites or deletes it. It is then *superseded*, and is kept as
+//! an *old value* until compaction.
 //!
 //! # Invariants
-//! - Equal commands at equal indexes and terms give equal states, hashes and snapshot bytes on every
-//!   member: nothing here reads a clock, a random number or an unordered map.
-//! - A revision is one transaction that changed something. Each key changes at most once in it.
-//! - `(applied index, effect)` is one step: a view shows both or neither.
-//! - Readers and watchers never make the writer wait longer than a look at one key takes.
-//! - Everything from the compacted revision on is in every snapshot. Live values and the index of the
-//!   past are in memory; old values are, or are in a [`History`], which is never the only copy.
+//! - The same commands at the same indexes and terms produce the same state, hashes and snapshot bytes on
+//!   every member. Nothing here reads a clock, draws a random number or iterates over an unordered map.
+//! - A revision is one transaction that changed something. Each key changes at most once per revision.
+//! - The applied index and an entry's effects advance atomically: a view shows both or neither.
+//! - Readers and watchers never block the writer for longer than a single-key lookup.
+//! - Every snapshot contains all revisions from the compacted one on. Live values and the index of old values
+//!   are in memory. Old values are in memory or in a [`History`], which is never the only copy.
 //!
-//! # Deliberately absent
-//! No disk, no consensus, no clock and no tasks. Leases do not expire here: somebody proposes their
-//! revocation. Somebody else implements [`History`] over a disk.
+//! # Non-goals
+//! There is no disk I/O, consensus, clock or background task. Leases do not expire here: `store-raft`
+//! proposes their revocation. `store-sled` implements [`History`] on disk.
 //!
-//! Reading order: [`mvcc`], `path`, `state` with `index` and `packed`, `old`, `origin`, [`view`], `past`, [`hub`],
-//! [`snapshot`], [`history`], [`archive`].
+//! Reading order: [`state_machine`], `txn`, `state` (with `key_index`, `packed` and `revisions`), [`view`],
+//! [`watch`], [`snapshot`], [`history`], [`archive`], then `provenance` and `key_history`.
 
 pub mod archive;
 mod codec;
+mod fields;
 mod hash;
 pub mod history;
-pub mod hub;
-mod index;
-pub mod mvcc;
-mod old;
-mod origin;
+mod key_history;
+mod key_index;
+mod lease;
 mod packed;
-mod past;
-mod path;
 mod prefetch;
+mod provenance;
+mod revisions;
 pub mod snapshot;
 mod state;
+pub mod state_machine;
+mod txn;
 pub mod view;
+pub mod watch;
+mod yield_now;
 
 pub use archive::{Archive, ArchiveConfig, Pin};
 pub use history::{BlockMark, History, HistoryError, MemoryHistory, verify_block};
-pub use hub::WatchHub;
-pub use mvcc::{Applied, Effect, Entry, LeaseChange, Mvcc};
-pub use origin::Written;
-pub use past::Search;
+pub use key_history::Search;
+pub use lease::StoreLease;
+pub use provenance::Written;
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
-pub use state::{RevisionRecord, StoreLease};
+pub use state::RevisionRecord;
+pub use state_machine::{Applied, Effect, Entry, LeaseChange, Mvcc};
 pub use view::{Reader, View};
+pub use watch::WatchHub;

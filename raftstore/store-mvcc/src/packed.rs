@@ -1,47 +1,20 @@
-//! A key with its value as memory has it: in one piece, a third smaller than as a [`KeyValue`] where the value has 256
-//! bytes.
+//! The in-memory representation of a key-value pair: a single allocation, a third smaller than a [`KeyValue`]
+//! for a 256-byte value.
 //!
-//! The piece has the hash, the length of the key, the key, the two revisions, version and store lease, and the value.
-//! Numbers take seven bits a byte (LEB128): 300 is `ac 02`.
+//! The buffer holds the hash, the key length, the key, the create and mod revisions, the version, the lease
+//! id and the value. Integers are LEB128 varints: 300 is `ac 02`.
 
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use store_api::{KeyValue, Revision, StoreLeaseId};
 
+use crate::fields::Fields;
 use crate::hash;
 
 const HASH_BYTES: usize = 8;
 
-/// What a [`KeyValue`] has, borrowed from wherever it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fields<'a> {
-    pub(crate) key: &'a [u8],
-    pub(crate) value: &'a [u8],
-    pub(crate) create_revision: Revision,
-    pub(crate) mod_revision: Revision,
-    pub(crate) version: u64,
-    pub(crate) lease: StoreLeaseId,
-}
-
-impl Fields<'_> {
-    pub(crate) fn of(kv: &KeyValue) -> Fields<'_> {
-        let KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = *kv;
-        Fields { key, value, create_revision, mod_revision, version, lease }
-    }
-
-    /// Bytes of key and value.
-    pub(crate) fn bytes(&self) -> u64 {
-        (self.key.len() + self.value.len()) as u64
-    }
-
-    /// In the order in which hashes and all encodings have them.
-    pub(crate) fn numbers(&self) -> [u64; 4] {
-        [self.create_revision.0, self.mod_revision.0, self.version, self.lease.0]
-    }
-}
-
-/// The piece. Clones share it.
+/// A packed key-value pair. Clones share the buffer.
 #[derive(Clone, Debug)]
 pub(crate) struct Packed(Arc<[u8]>);
 
@@ -49,9 +22,9 @@ impl Packed {
     pub(crate) fn new(fields: &Fields<'_>) -> Packed {
         let numbers: usize =
             fields.numbers().into_iter().chain([fields.key.len() as u64]).map(number_bytes).sum();
-        let mut piece: Arc<[u8]> =
+        let mut buffer: Arc<[u8]> =
             std::iter::repeat_n(0, HASH_BYTES + numbers + fields.bytes() as usize).collect();
-        let mut out = Arc::make_mut(&mut piece);
+        let mut out = Arc::make_mut(&mut buffer);
         out.put_u64_le(hash::key_value(fields));
         put_number(&mut out, fields.key.len() as u64);
         out.put_slice(fields.key);
@@ -59,10 +32,10 @@ impl Packed {
             put_number(&mut out, number);
         }
         out.put_slice(fields.value);
-        Packed(piece)
+        Packed(buffer)
     }
 
-    /// What a delete leaves of a key in its event.
+    /// Returns the tombstone that a delete event carries.
     pub(crate) fn tombstone(key: &[u8], mod_revision: Revision) -> Packed {
         let (create_revision, lease) = (Revision(0), StoreLeaseId(0));
         Packed::new(&Fields { key, value: &[], create_revision, mod_revision, version: 0, lease })
@@ -80,26 +53,26 @@ impl Packed {
         Fields { key, value: rest, create_revision, mod_revision, version, lease }
     }
 
-    /// For a reader. Key and value are not copied: each keeps the whole piece.
+    /// Converts to a [`KeyValue`] without copying. Its key and value both keep the whole buffer alive.
     pub(crate) fn unpack(&self) -> Arc<KeyValue> {
         let Fields { key, value, create_revision, mod_revision, version, lease } = self.fields();
-        let mut piece = Bytes::from_owner(Arc::clone(&self.0));
-        let key = piece.slice_ref(key);
-        piece.advance(piece.len() - value.len());
-        Arc::new(KeyValue { key, value: piece, create_revision, mod_revision, version, lease })
+        let mut buffer = Bytes::from_owner(Arc::clone(&self.0));
+        let key = buffer.slice_ref(key);
+        buffer.advance(buffer.len() - value.len());
+        Arc::new(KeyValue { key, value: buffer, create_revision, mod_revision, version, lease })
     }
 
-    /// The hash that was taken when it was made.
+    /// Returns the hash computed at creation.
     pub(crate) fn hash(&self) -> u64 {
-        u64::from_le_bytes(*self.0.first_chunk().expect("invariant: it begins with the hash"))
+        u64::from_le_bytes(*self.0.first_chunk().expect("invariant: the buffer starts with the hash"))
     }
 
-    /// Whether it is still what it was made as.
-    pub(crate) fn is_whole(&self) -> bool {
+    /// Returns whether the contents still match the hash.
+    pub(crate) fn is_intact(&self) -> bool {
         hash::key_value(&self.fields()) == self.hash()
     }
 
-    /// The same with one bit changed, as by failing memory.
+    /// Returns a copy with one bit flipped, to simulate faulty memory.
     #[cfg(test)]
     pub(crate) fn flipped(&self, bit: usize) -> Packed {
         let mut bytes = self.0.to_vec();
@@ -110,7 +83,7 @@ impl Packed {
     fn key_and_rest(&self) -> (&[u8], &[u8]) {
         let mut rest = &self.0[HASH_BYTES..];
         let length = take_number(&mut rest) as usize;
-        // A length that memory has changed is for the scrub to tell of.
+        // Clamp a corrupted length instead of panicking. The scrub reports it.
         rest.split_at(length.min(rest.len()))
     }
 }
@@ -149,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_out_as_it_went_in() {
+    fn pack_and_unpack_round_trip() {
         for number in [0, 127, 128, 300, u64::MAX] {
             for fields in [fields(b"k", b"", number), fields(&[0xff; 200], &[0x80; 300], number)] {
                 assert_eq!(Fields::of(&Packed::new(&fields).unpack()), fields);
@@ -158,9 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_is_noticed() {
+    fn any_flipped_bit_is_detected() {
         let packed = Packed::new(&fields(b"key", b"value", 300));
-        assert!(packed.is_whole());
-        assert!((0..8 * packed.0.len()).all(|bit| !packed.flipped(bit).is_whole()));
+        assert!(packed.is_intact());
+        assert!((0..8 * packed.0.len()).all(|bit| !packed.flipped(bit).is_intact()));
     }
 }

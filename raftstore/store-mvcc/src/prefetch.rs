@@ -1,10 +1,10 @@
-//! Asking memory for many things at once.
+//! Group prefetching, to overlap cache misses.
 //!
-//! A write follows half a dozen pointers to what is in no cache, and waits for each in turn: longer than all else that
-//! it does. A short loop that takes one such step for many writes does not wait between them ("group prefetching": Chen
-//! and others, *Improving Hash Join Performance through Prefetching*, 2004). It changes nothing but the time.
+//! A write follows about six pointers into uncached memory, and those sequential stalls dominate its cost. A
+//! tight loop that takes one step for many writes lets the CPU overlap the misses (Chen et al., *Improving
+//! Hash Join Performance through Prefetching*, 2004). This only affects speed.
 
-/// Reads all of them, for nothing but that they are in the processor's cache afterwards.
+/// Performs the reads only to pull their data into the CPU cache.
 pub(crate) fn prefetch<T>(reads: impl Iterator<Item = T>) {
     reads.for_each(|read| drop(std::hint::black_box(read)));
 }

@@ -1,22 +1,21 @@
-//! Snapshots: frames of bytes, the same on every member with the same state and extra bytes.
+//! The native snapshot format. Members with the same state and extra bytes produce identical snapshots.
 //!
-//! A frame is `length: u32, crc32c of the payload: u32, payload`, little-endian; the payload's first
-//! byte is its kind. In order:
+//! A snapshot is a sequence of frames, each `length: u32, crc32c of the payload: u32, payload`,
+//! little-endian. The first byte of the payload is the frame's kind. The kinds appear in this order:
 //!
-//! | kind | holds |
+//! | kind | contents |
 //! |---|---|
 //! | header | magic, format, applied index and term, revision, compacted revision, chain hash before it |
-//! | base | the keys as they were just before the compacted revision |
-//! | records | every revision from the compacted one on: its events, without what a replay tells |
+//! | base | the keys as of just before the compacted revision |
+//! | records | the events of each revision from the compacted one on, minus the fields that replay derives |
 //! | leases | the store leases |
-//! | settings | the settings, in order of their names |
-//! | origins | when the revisions were made, and by whom; not there where nothing is known of that |
+//! | settings | the settings, sorted by name |
+//! | origins | the timestamps and authors of the revisions; omitted if none are known |
 //! | extra | the caller's bytes |
-//! | trailer | chain hash, hash of the live keys, hash of the leases, SHA-256 of all frames before |
+//! | trailer | chain hash, hashes of the live keys, leases and settings, SHA-256 of all earlier frames |
 //!
-//! A restore starts from the base, replays the records through the code that apply runs, and compares
-//! the hashes it arrives at: so a snapshot that does not describe the state it was taken from is
-//! refused, not believed.
+//! A restore starts from the base, replays the records through the same code as apply, and compares the
+//! resulting hashes with the trailer. A snapshot that does not reproduce its source state is rejected.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,28 +25,29 @@ use sha2::{Digest, Sha256};
 use store_api::{EventKind, KeyRange, LogIndex, Revision, Setting, StoreLeaseId, Term};
 
 use crate::archive::{Archive, Pin};
-use crate::codec::{self, Take};
+use crate::codec::{self, Decoder};
 use crate::history::HistoryError;
-use crate::hub::give_way;
-use crate::mvcc::Mvcc;
-use crate::old::{Change, Place, Record};
-use crate::origin::{self, Made};
+use crate::lease::StoreLease;
 use crate::packed::Packed;
-use crate::state::{Draft, State, StoreLease};
+use crate::provenance::{self, Provenance};
+use crate::revisions::{Change, Record, ValueRef};
+use crate::state::{Draft, State, base_revision};
+use crate::state_machine::Mvcc;
 use crate::view::View;
+use crate::yield_now::yield_now;
 
 const MAGIC: &[u8] = b"xebec snapshot";
-/// Has origins.
+/// The current format, with origins frames.
 const FORMAT: u32 = 3;
-/// Has none: written as long as there are none, for members of an earlier version.
+/// The previous format. It is still written when there are no origins, so that older members can read it.
 const FORMAT_WITHOUT_ORIGINS: u32 = 2;
-/// About how many bytes the making of a revision takes.
+/// Approximate encoded size of one revision's provenance.
 const ORIGIN_BYTES: usize = 48;
-/// The values of so many frames are fetched together. History has them by when they ended, in another order than
-/// frames: fetched for one frame, nearly each value would cost a block.
+/// Number of frames whose values are fetched together. History is ordered by superseding revision, not in
+/// frame order, so fetching per frame would read a block for almost every value.
 const FRAMES_AHEAD: usize = 128;
 const FRAME_HEAD_BYTES: usize = 8;
-/// More than any frame can be: a length beyond it is damage, and is not waited for.
+/// Maximum frame length. A larger one is treated as corruption instead of being buffered.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
 const HEADER: u8 = 1;
@@ -57,33 +57,33 @@ const LEASES: u8 = 4;
 const SETTINGS: u8 = 5;
 const EXTRA: u8 = 6;
 const TRAILER: u8 = 7;
-/// Between the settings and the extra bytes.
+/// Appears between the settings and the extra bytes.
 const ORIGINS: u8 = 8;
 
-/// The kinds in the order in which they come.
+/// The frame kinds in file order.
 const ORDER: [u8; 8] = [HEADER, BASE, RECORDS, LEASES, SETTINGS, ORIGINS, EXTRA, TRAILER];
 
-/// Why a snapshot was refused.
+/// The reason a snapshot was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// Written by a version this one does not read.
-    #[error("the snapshot has format {0}, which this version does not read")]
+    /// The snapshot's format version is not supported.
+    #[error("unsupported snapshot format {0}")]
     Unsupported(u32),
-    /// Damaged.
-    #[error("the snapshot is damaged in the frame at byte {at}: {what}")]
+    /// The snapshot is corrupt.
+    #[error("snapshot is corrupt in the frame at offset {at}: {what}")]
     Corrupt {
         /// The offset of the frame.
         at: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         what: String,
     },
-    /// The end is missing.
-    #[error("the snapshot ends early, after {0} bytes")]
+    /// The snapshot is truncated.
+    #[error("snapshot is truncated after {0} bytes")]
     Incomplete(u64),
 }
 
-/// The frames of a snapshot, in order, one at a time, so that a caller writes them at its own pace
-/// while the store goes on. What it still needs is not forgotten meanwhile.
+/// Produces a snapshot one frame at a time, so that the caller can write it at its own pace while the store
+/// keeps running. The history that it needs is pinned until it is dropped.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     _pin: Pin,
@@ -92,20 +92,20 @@ pub struct SnapshotWriter {
     frame_bytes: usize,
     digest: Sha256,
     stage: Stage,
-    /// The values that the next frames have, in their order.
+    /// Prefetched values for the next frames, in order.
     ahead: VecDeque<Packed>,
 }
 
 #[derive(Debug)]
 enum Stage {
     Header,
-    /// From this key on.
+    /// Continues at this key.
     Base(Bytes),
-    /// From this revision on.
+    /// Continues at this revision.
     Records(Revision),
     Leases,
     Settings,
-    /// From this revision on.
+    /// Continues at this revision.
     Origins(Revision),
     Extra,
     Trailer,
@@ -126,7 +126,7 @@ impl SnapshotWriter {
         }
     }
 
-    /// The last entry that the snapshot covers.
+    /// Returns the index and term of the last entry that the snapshot covers.
     pub fn applied(&self) -> (LogIndex, Term) {
         self.view.applied()
     }
@@ -155,7 +155,7 @@ impl SnapshotWriter {
         out
     }
 
-    /// A frame of the base from `from` on, and the key after it.
+    /// Encodes the base frame that starts at `from`, and returns the key at which the next one starts.
     async fn base(&mut self, from: Bytes) -> Result<(Vec<u8>, Option<Bytes>), HistoryError> {
         let mut out = vec![BASE];
         let (places, next) = self.base_places(from.clone());
@@ -168,11 +168,12 @@ impl SnapshotWriter {
         Ok((out, next))
     }
 
-    /// Fetches the values of the frames from `from` on. `frame` says where those of one are, and where the next begins.
+    /// Prefetches the values of the frames that start at `from`. `frame` returns the values of one frame and
+    /// the start of the next.
     async fn fetch_ahead<At>(
         &mut self,
         mut from: At,
-        frame: impl Fn(&Self, At) -> (Vec<Place>, Option<At>),
+        frame: impl Fn(&Self, At) -> (Vec<ValueRef>, Option<At>),
     ) -> Result<(), HistoryError> {
         let mut places = Vec::new();
         for _ in 0..FRAMES_AHEAD {
@@ -180,13 +181,13 @@ impl SnapshotWriter {
             places.extend(more);
             let Some(next) = next else { break };
             from = next;
-            give_way().await;
+            yield_now().await;
         }
         self.ahead = self.view.archive().fetch(&places).await?.into();
         Ok(())
     }
 
-    fn base_places(&self, from: Bytes) -> (Vec<Place>, Option<Bytes>) {
+    fn base_places(&self, from: Bytes) -> (Vec<ValueRef>, Option<Bytes>) {
         let state = self.view.state();
         let (mut places, mut bytes) = (Vec::new(), 0);
         let Some(at) = base_revision(state.compacted) else { return (places, None) };
@@ -200,7 +201,8 @@ impl SnapshotWriter {
         (places, None)
     }
 
-    /// A frame of the revisions from `from` on, and the revision after it.
+    /// Encodes the records frame that starts at `from`, and returns the revision at which the next one
+    /// starts.
     async fn records(&mut self, from: Revision) -> Result<(Vec<u8>, Option<Revision>), HistoryError> {
         let mut out = vec![RECORDS];
         let (records, next) = self.some_records(from);
@@ -216,7 +218,7 @@ impl SnapshotWriter {
                     codec::put_bytes(&mut out, change.key());
                     continue;
                 }
-                let kv = self.ahead.pop_front().expect("invariant: a value for each place");
+                let kv = self.ahead.pop_front().expect("invariant: one value was fetched per put");
                 let kv = kv.fields();
                 out.push(0);
                 codec::put_bytes(&mut out, kv.key);
@@ -227,7 +229,7 @@ impl SnapshotWriter {
         Ok((out, next))
     }
 
-    fn record_places(&self, from: Revision) -> (Vec<Place>, Option<Revision>) {
+    fn record_places(&self, from: Revision) -> (Vec<ValueRef>, Option<Revision>) {
         let (records, next) = self.some_records(from);
         let changes = records.iter().flat_map(|(_, record)| record.changes.iter());
         (changes.filter_map(Change::put).collect(), next)
@@ -265,16 +267,18 @@ impl SnapshotWriter {
     }
 
     fn has_origins(&self) -> bool {
-        self.view.records_in(..).any(|(_, record)| record.made.is_known())
+        self.view.records_in(..).any(|(_, record)| record.provenance.is_known())
     }
 
-    /// A frame of what is known of the making of revisions from `from` on, and the revision after it.
+    /// Encodes the origins frame that starts at `from`, and returns the revision at which the next one
+    /// starts.
     fn origins(&self, from: Revision) -> (Vec<u8>, Option<Revision>) {
-        let known = self.view.records_in(from..).filter(|(_, record)| record.made.is_known());
-        let mut known = known.map(|(revision, record)| (revision.0, &record.made));
-        let some: Vec<(u64, &Made)> = known.by_ref().take(self.frame_bytes.div_ceil(ORIGIN_BYTES)).collect();
+        let known = self.view.records_in(from..).filter(|(_, record)| record.provenance.is_known());
+        let mut known = known.map(|(revision, record)| (revision.0, &record.provenance));
+        let some: Vec<(u64, &Provenance)> =
+            known.by_ref().take(self.frame_bytes.div_ceil(ORIGIN_BYTES)).collect();
         let next = known.next().map(|(revision, _)| Revision(revision));
-        ([&[ORIGINS], &origin::encode(&some)[..]].concat(), next)
+        ([&[ORIGINS], &provenance::encode(&some)[..]].concat(), next)
     }
 
     fn trailer(&self) -> Vec<u8> {
@@ -286,10 +290,8 @@ impl SnapshotWriter {
         codec::put_bytes(&mut out, &self.digest.clone().finalize());
         out
     }
-}
 
-impl SnapshotWriter {
-    /// The next frame; `None` after the last. Waits where old values lie on a disk.
+    /// Returns the next frame, or `None` after the last. May wait for old values to be read from disk.
     pub async fn next(&mut self) -> Result<Option<Bytes>, HistoryError> {
         let payload;
         (payload, self.stage) = match std::mem::replace(&mut self.stage, Stage::Done) {
@@ -322,25 +324,28 @@ impl SnapshotWriter {
     }
 }
 
-/// The revision whose keys are the base: the one before the compacted revision, so that the events
-/// of the compacted revision are replayed and have their `prev`. `None`: the base is empty.
-pub(crate) fn base_revision(compacted: Revision) -> Option<Revision> {
-    compacted.0.checked_sub(1).filter(|revision| *revision >= Revision::EMPTY.0).map(Revision)
+impl View {
+    /// Starts a snapshot of this state. `extra` is returned to the caller on restore, and carries its
+    /// deduplication window and membership. Each frame holds about `frame_bytes` of payload, or more if a
+    /// single value is larger.
+    pub fn snapshot(&self, extra: Bytes, frame_bytes: usize) -> SnapshotWriter {
+        SnapshotWriter::new(self.clone(), extra, frame_bytes)
+    }
 }
 
-/// Builds a state machine from the bytes of a snapshot, however they are cut.
+/// Rebuilds a state machine from snapshot bytes, which may arrive in chunks of any size.
 #[derive(Debug)]
 pub struct SnapshotReader {
-    /// Bytes of a frame that is not complete.
+    /// The bytes of an incomplete frame.
     pending: BytesMut,
-    /// Where `pending` begins.
+    /// The offset of `pending` in the snapshot.
     at: u64,
     digest: Sha256,
-    /// The kind of the last frame.
+    /// The kind of the previous frame.
     last: u8,
     state: State,
     archive: Arc<Archive>,
-    /// What the header promises.
+    /// The revision declared in the header.
     revision: Revision,
     extra: BytesMut,
 }
@@ -352,13 +357,13 @@ impl Default for SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// Before the first byte.
+    /// Creates a reader that keeps all history in memory.
     pub fn new() -> SnapshotReader {
         SnapshotReader::with_archive(Arc::new(Archive::in_memory()))
     }
 
-    /// Before the first byte, for a state whose old values are found through `archive`: show it
-    /// [`SnapshotReader::view`] now and then, so that they leave memory while the rest is read.
+    /// Creates a reader whose state uses `archive`. Periodically pass [`SnapshotReader::view`] to the
+    /// archive, so that old values are evicted while the rest is read.
     pub fn with_archive(archive: Arc<Archive>) -> SnapshotReader {
         SnapshotReader {
             archive,
@@ -372,14 +377,14 @@ impl SnapshotReader {
         }
     }
 
-    /// Takes the next bytes. After an error the reader is of no more use.
+    /// Consumes the next chunk. After an error the reader must be discarded.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.pending.extend_from_slice(bytes);
         while let Some(head) = self.pending.first_chunk::<FRAME_HEAD_BYTES>() {
             let [l0, l1, l2, l3, c0, c1, c2, c3] = *head;
             let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
             if len == 0 || len > FRAME_BYTES_MAX {
-                return Err(self.corrupt("the length is impossible"));
+                return Err(self.corrupt("invalid frame length"));
             }
             if self.pending.len() < FRAME_HEAD_BYTES + len {
                 return Ok(());
@@ -387,7 +392,7 @@ impl SnapshotReader {
             let frame = self.pending.split_to(FRAME_HEAD_BYTES + len).freeze();
             let payload = frame.slice(FRAME_HEAD_BYTES..);
             if crc32c::crc32c(&payload) != u32::from_le_bytes([c0, c1, c2, c3]) {
-                return Err(self.corrupt("the checksum is wrong"));
+                return Err(self.corrupt("checksum mismatch"));
             }
             self.take(payload)?;
             self.digest.update(&frame);
@@ -396,7 +401,7 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// Returns the state machine with the caller's extra bytes, if the snapshot came whole.
+    /// Returns the state machine and the caller's extra bytes. Fails if the snapshot is incomplete.
     pub fn finish(self) -> Result<(Mvcc, Bytes), SnapshotError> {
         if self.last != TRAILER || self.pending.has_remaining() {
             return Err(SnapshotError::Incomplete(self.at + self.pending.len() as u64));
@@ -404,7 +409,7 @@ impl SnapshotReader {
         Ok((Mvcc::from_state(self.state, self.archive), self.extra.freeze()))
     }
 
-    /// The state as far as it was read.
+    /// Returns a view of the state restored so far.
     pub fn view(&self) -> View {
         View::new(&self.state, &self.archive)
     }
@@ -416,45 +421,45 @@ impl SnapshotReader {
     fn take(&mut self, payload: Bytes) -> Result<(), SnapshotError> {
         let kind = payload[0];
         let rest = &payload[1..];
-        // Each kind may follow itself (if it comes in pieces) or the kind before it.
+        // A frame follows the previous kind, or its own kind if that may span several frames.
         let place = |kind: u8| ORDER.iter().position(|known| *known == kind);
         let follows = |before: u8| place(kind) == place(before).map_or(Some(0), |before| Some(before + 1));
         let in_order = matches!(kind, BASE | RECORDS | ORIGINS | EXTRA) && kind == self.last
             || follows(self.last)
             || kind == EXTRA && self.last == SETTINGS;
         if !in_order {
-            return Err(self.corrupt("the frame is out of order"));
+            return Err(self.corrupt("frame is out of order"));
         }
         self.last = kind;
-        let short = || "the frame is too short".to_owned();
+        let short = || "frame is truncated".to_owned();
         let done = match kind {
-            HEADER => return self.take_header(Take(rest)),
-            BASE => self.take_base(Take(rest)).ok_or_else(short),
-            RECORDS => self.take_records(Take(rest)),
-            LEASES => self.take_leases(Take(rest)),
-            SETTINGS => self.take_settings(Take(rest)).ok_or_else(short),
-            ORIGINS => self.take_origins(Take(rest)),
+            HEADER => return self.take_header(Decoder(rest)),
+            BASE => self.take_base(Decoder(rest)).ok_or_else(short),
+            RECORDS => self.take_records(Decoder(rest)),
+            LEASES => self.take_leases(Decoder(rest)),
+            SETTINGS => self.take_settings(Decoder(rest)).ok_or_else(short),
+            ORIGINS => self.take_origins(Decoder(rest)),
             EXTRA => {
                 self.extra.extend_from_slice(rest);
                 Ok(())
             }
-            _ => self.take_trailer(Take(rest)),
+            _ => self.take_trailer(Decoder(rest)),
         };
         done.map_err(|what| SnapshotError::Corrupt { at: self.at, what })
     }
 
-    fn take_header(&mut self, mut take: Take<'_>) -> Result<(), SnapshotError> {
-        if take.bytes() != Some(MAGIC) {
-            return Err(self.corrupt("it is not a snapshot"));
+    fn take_header(&mut self, mut decoder: Decoder<'_>) -> Result<(), SnapshotError> {
+        if decoder.bytes() != Some(MAGIC) {
+            return Err(self.corrupt("not a snapshot: invalid magic"));
         }
-        let format = take.u64().and_then(|format| u32::try_from(format).ok()).unwrap_or(u32::MAX);
+        let format = decoder.u64().and_then(|format| u32::try_from(format).ok()).unwrap_or(u32::MAX);
         if ![FORMAT, FORMAT_WITHOUT_ORIGINS].contains(&format) {
             return Err(SnapshotError::Unsupported(format));
         }
-        let mut number = || take.u64();
+        let mut number = || decoder.u64();
         let numbers = (|| Some([number()?, number()?, number()?, number()?, number()?]))();
         let [index, term, revision, compacted, chain] =
-            numbers.ok_or_else(|| self.corrupt("the header is too short"))?;
+            numbers.ok_or_else(|| self.corrupt("header is truncated"))?;
         self.revision = Revision(revision);
         self.state.applied = (LogIndex(index), Term(term));
         self.state.compacted = Revision(compacted);
@@ -464,91 +469,89 @@ impl SnapshotReader {
         Ok(())
     }
 
-    fn take_base(&mut self, mut take: Take<'_>) -> Option<()> {
-        while !take.is_empty() {
-            self.state.insert_base(&take.key_value()?);
+    fn take_base(&mut self, mut decoder: Decoder<'_>) -> Option<()> {
+        while !decoder.is_empty() {
+            self.state.insert_base(&decoder.key_value()?);
         }
         Some(())
     }
 
-    fn take_records(&mut self, mut take: Take<'_>) -> Result<(), String> {
-        while !take.is_empty() {
-            let short = "the record is too short";
-            let revision = take.u64().ok_or(short)?;
+    fn take_records(&mut self, mut decoder: Decoder<'_>) -> Result<(), String> {
+        while !decoder.is_empty() {
+            let short = "record is truncated";
+            let revision = decoder.u64().ok_or(short)?;
             if Revision(revision) != self.state.revision.next() {
                 return Err(format!("revision {revision} does not follow {}", self.state.revision));
             }
             let mut draft = Draft::default();
-            for _ in 0..take.u64().ok_or(short)? {
-                let deleted = take.byte().ok_or(short)? != 0;
-                let key = take.bytes().ok_or(short)?;
+            for _ in 0..decoder.u64().ok_or(short)? {
+                let deleted = decoder.byte().ok_or(short)? != 0;
+                let key = decoder.bytes().ok_or(short)?;
                 if deleted {
                     if self.state.get(key).is_none() {
-                        return Err(format!("revision {revision} deletes a key that is not there"));
+                        return Err(format!("revision {revision} deletes a missing key"));
                     }
                     self.state.delete(key, &mut draft);
                 } else {
-                    let value = take.bytes().ok_or(short)?;
-                    let lease = StoreLeaseId(take.u64().ok_or(short)?);
+                    let value = decoder.bytes().ok_or(short)?;
+                    let lease = StoreLeaseId(decoder.u64().ok_or(short)?);
                     self.state.put(key, value, lease, &mut draft);
                 }
             }
             if self.state.commit(draft).is_none() {
                 if Revision(revision) != self.state.compacted {
-                    return Err(format!("revision {revision} changes nothing"));
+                    return Err(format!("revision {revision} has no changes"));
                 }
-                self.state.pass();
+                self.state.commit_empty();
             }
         }
         Ok(())
     }
 
-    fn take_leases(&mut self, mut take: Take<'_>) -> Result<(), String> {
-        while !take.is_empty() {
-            let (id, ttl_seconds) = (take.u64().zip(take.u64())).ok_or("the store lease is too short")?;
+    fn take_leases(&mut self, mut decoder: Decoder<'_>) -> Result<(), String> {
+        while !decoder.is_empty() {
+            let (id, ttl_seconds) = (decoder.u64().zip(decoder.u64())).ok_or("store lease is truncated")?;
             self.state.grant(StoreLease { id: StoreLeaseId(id), ttl_seconds });
         }
-        // Attached here and not in the replay: a lease of an old value may be long gone.
+        // Attach keys now, not during replay, because an old value's lease may have been revoked since.
         let read = self.state.clone();
         for kv in read.live_in(&KeyRange::all()).map(Packed::fields) {
             if kv.lease != StoreLeaseId(0) && !self.state.leases.contains_key(&kv.lease) {
-                return Err(format!(
-                    "a key is attached to the store lease {}, which does not exist",
-                    kv.lease
-                ));
+                return Err(format!("a key is attached to the unknown store lease {}", kv.lease));
             }
             self.state.attach(kv.key, kv.lease);
         }
         Ok(())
     }
 
-    fn take_settings(&mut self, mut take: Take<'_>) -> Option<()> {
-        while !take.is_empty() {
-            let name = std::str::from_utf8(take.bytes()?).ok()?;
-            let (version, value) = (take.u64()?, take.bytes()?);
+    fn take_settings(&mut self, mut decoder: Decoder<'_>) -> Option<()> {
+        while !decoder.is_empty() {
+            let name = std::str::from_utf8(decoder.bytes()?).ok()?;
+            let (version, value) = (decoder.u64()?, decoder.bytes()?);
             self.state.set(name, Setting { version, value: Bytes::copy_from_slice(value) });
         }
         Some(())
     }
 
-    fn take_origins(&mut self, take: Take<'_>) -> Result<(), String> {
-        for (revision, made) in origin::decode(take).ok_or("the origins are malformed")? {
+    fn take_origins(&mut self, decoder: Decoder<'_>) -> Result<(), String> {
+        for (revision, provenance) in provenance::decode(decoder).ok_or("malformed origins frame")? {
             let record = self.state.records.get_mut(Revision(revision));
-            record.ok_or_else(|| format!("there is no revision {revision} to tell of"))?.made = made;
+            record.ok_or_else(|| format!("origin refers to the unknown revision {revision}"))?.provenance =
+                provenance;
         }
         Ok(())
     }
 
-    fn take_trailer(&mut self, mut take: Take<'_>) -> Result<(), String> {
-        let mut number = || take.u64().ok_or("the trailer is too short");
+    fn take_trailer(&mut self, mut decoder: Decoder<'_>) -> Result<(), String> {
+        let mut number = || decoder.u64().ok_or("trailer is truncated");
         let State { chain_hash, live_hash, lease_hash, settings_hash, revision, .. } = self.state;
         if [number()?, number()?, number()?, number()?] != [chain_hash, live_hash, lease_hash, settings_hash]
             || revision != self.revision
         {
-            return Err("the state built from it has other hashes than the one it was taken from".into());
+            return Err("hashes of the restored state do not match the trailer".into());
         }
-        if take.bytes() != Some(self.digest.clone().finalize().as_slice()) {
-            return Err("the digest is wrong".into());
+        if decoder.bytes() != Some(self.digest.clone().finalize().as_slice()) {
+            return Err("digest mismatch".into());
         }
         Ok(())
     }

@@ -1,25 +1,27 @@
-//! The state itself: persistent maps, so that a copy for readers costs a few reference counts and
-//! the writer goes on with its own.
+//! The MVCC state and its mutations, including compaction. The counterparts are `kvstore.go` and
+//! `key_index.go` in etcd's `mvcc` package.
 //!
-//! All values of a key stand together, so that a write looks the key up once. When revision `r` overwrites
-//! or deletes the live value, it moves to the key's past, marked "ended at `r`": it is what a read at any
-//! revision in `mod_revision .. r` sees. So at each revision at most one version of a key is valid, and a
-//! tombstone needs no place in either.
+//! The state is built from persistent data structures, so a copy for readers costs a few reference counts and
+//! does not block the writer.
 //!
-//! Example. Key `k` is put in revision 2 and 5 and deleted in 7:
+//! All versions of a key are stored together, so a write needs one lookup. When revision `r` overwrites or
+//! deletes the live value, that value joins the key's old values, marked as superseded at `r`, and is visible
+//! to reads at revisions in `mod_revision..r`. At most one version of a key is visible at any revision, so
+//! tombstones need not be stored.
+//!
+//! Example: key `k` is put at revisions 2 and 5 and deleted at 7. `@2..5` is the value written at 2 and
+//! superseded at 5.
 //!
 //! ```text
-//! after 2:  k: live @2   past []
-//! after 5:  k: live @5   past [@2 ended 5]
-//! after 7:  k: live -    past [@2 ended 5, @5 ended 7]
-//! compacted to 5: revisions below 5 go, and with them what they ended:
-//!           k: live -    past [@2 ended 5, @5 ended 7]
-//! compacted to 6:
-//!           k: live -    past [@5 ended 7]: a read at 6 still sees k@5.
-//! compacted to 8: nothing is left of k.
+//! after 2:         live @2   old []
+//! after 5:         live @5   old [@2..5]
+//! after 7:         live -    old [@2..5, @5..7]
+//! compacted to 5:  live -    old [@2..5, @5..7]   only values superseded before 5 are freed
+//! compacted to 6:  live -    old [@5..7]          a read at 6 still sees k@5
+//! compacted to 8:  k is removed from the index
 //! ```
 //!
-//! `k@2` outlives the compaction to 5 though no read may see it: it is the `prev` of the event of
+//! `k@2` survives the compaction to 5 although no read can see it, because it is the `prev` of the event at
 //! revision 5, which a watch from 5 still delivers.
 
 use std::cmp::Ordering;
@@ -32,17 +34,19 @@ use store_api::{
     Event, EventKind, Key, KeyRange, LogIndex, Range, RangeResult, Revision, Setting, StoreLeaseId, Term,
 };
 
+use crate::fields::Fields;
 use crate::hash;
-use crate::index::{Index, Keyed};
-use crate::old::{After, Change, Changes, Old, Place, Record, Records};
-use crate::origin::Made;
-use crate::packed::{Fields, Packed};
+use crate::key_index::{Index, Keyed};
+use crate::lease::StoreLease;
+use crate::packed::Packed;
 use crate::prefetch::prefetch;
+use crate::provenance::Provenance;
+use crate::revisions::{After, Change, Changes, OldValue, Record, Records, ValueRef};
 
-/// What looking at a key costs beside its content, in bytes that could be hashed meanwhile.
+/// Fixed cost of visiting a key during verification, expressed in bytes hashed.
 const KEY_COST_BYTES: u64 = 64;
 
-/// So many values of a range are asked of memory together.
+/// Number of values of a range that are prefetched together.
 const UNPACKED_AT_ONCE: usize = 64;
 
 /// One revision: the events of one transaction.
@@ -50,96 +54,89 @@ const UNPACKED_AT_ONCE: usize = 64;
 pub struct RevisionRecord {
     /// The revision.
     pub revision: Revision,
-    /// Its events in the order of the transaction, at most one a key.
+    /// The events in transaction order, at most one per key.
     pub events: Arc<[Event]>,
-    /// The hash of this revision and all before it.
+    /// The hash of this revision and all earlier ones.
     pub chain_hash: u64,
 }
 
-/// A store lease as the state machine knows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreLease {
-    /// Its id.
-    pub id: StoreLeaseId,
-    /// Seconds to live, counted by whoever leads.
-    pub ttl_seconds: u64,
-}
-
-/// What a key is and was: at least one of the two.
+/// A key's live value and old values. At least one of the two is present.
 #[derive(Clone, Debug)]
 pub(crate) struct Versions {
     live: Option<Packed>,
-    /// Most keys have none.
-    past: Option<Arc<Past>>,
+    /// `None` for most keys.
+    old_values: Option<Arc<OldValues>>,
 }
 
 #[derive(Clone, Debug)]
-struct Past {
-    /// Shared with the old values, which need it when they have left memory.
+struct OldValues {
+    /// Shared with the old values, which need the key after they have been evicted.
     key: Arc<[u8]>,
-    /// In the order in which they ended.
-    olds: Vector<Arc<Old>>,
+    /// Ordered by superseding revision.
+    olds: Vector<Arc<OldValue>>,
 }
 
 impl Keyed for Versions {
     fn key(&self) -> &[u8] {
-        let key = self.live.as_ref().map(Packed::key).or_else(|| Some(&self.past.as_ref()?.key));
-        key.expect("invariant: a key is or was")
+        let key = self.live.as_ref().map(Packed::key).or_else(|| Some(&self.old_values.as_ref()?.key));
+        key.expect("invariant: a key has a live or an old value")
     }
 }
 
 impl Versions {
-    /// The values that ended, in that order.
-    pub(crate) fn past(&self) -> impl DoubleEndedIterator<Item = &Arc<Old>> {
-        self.past.iter().flat_map(|past| past.olds.iter())
+    /// Returns the old values, oldest first.
+    pub(crate) fn old_values(&self) -> impl DoubleEndedIterator<Item = &Arc<OldValue>> {
+        self.old_values.iter().flat_map(|old_values| old_values.olds.iter())
     }
 
-    /// The value as of `revision`.
+    /// Returns the value visible at `revision`.
     fn at(&self, revision: Revision) -> Option<Value<'_>> {
         if let Some(live) = self.live.as_ref().filter(|live| live.fields().mod_revision <= revision) {
             return Some(Value::Live(live));
         }
-        let past = &self.past.as_ref()?.olds;
-        let over = |old: &Arc<Old>| if old.ended <= revision { Ordering::Less } else { Ordering::Greater };
-        let at = past.binary_search_by(over).unwrap_or_else(|at| at);
-        past.get(at).filter(|old| old.mod_revision <= revision).map(Value::Old)
+        let old_values = &self.old_values.as_ref()?.olds;
+        let over = |old: &Arc<OldValue>| {
+            if old.superseded_at <= revision { Ordering::Less } else { Ordering::Greater }
+        };
+        let at = old_values.binary_search_by(over).unwrap_or_else(|at| at);
+        old_values.get(at).filter(|old| old.mod_revision <= revision).map(Value::Old)
     }
 
-    /// Ends the live value, if there is one.
-    fn end(&mut self, ended: Revision) -> Option<(Packed, Arc<Old>)> {
+    /// Turns the live value, if any, into an old value.
+    fn supersede(&mut self, superseded_at: Revision) -> Option<(Packed, Arc<OldValue>)> {
         let live = self.live.take()?;
-        let past =
-            self.past.get_or_insert_with(|| Arc::new(Past { key: live.key().into(), olds: Vector::new() }));
-        let old = Arc::new(Old::new(Arc::clone(&past.key), &live, ended));
-        Arc::make_mut(past).olds.push_back(Arc::clone(&old));
+        let old_values = self
+            .old_values
+            .get_or_insert_with(|| Arc::new(OldValues { key: live.key().into(), olds: Vector::new() }));
+        let old = Arc::new(OldValue::new(Arc::clone(&old_values.key), &live, superseded_at));
+        Arc::make_mut(old_values).olds.push_back(Arc::clone(&old));
         Some((live, old))
     }
 
-    /// Forgets the value that ended first; whether nothing is left but the key.
-    fn forget_oldest(&mut self) -> bool {
-        match &mut self.past {
-            Some(past) if past.olds.len() > 1 => drop(Arc::make_mut(past).olds.pop_front()),
+    /// Drops the oldest old value. Returns `true` if the key has no other values and must be removed.
+    fn drop_oldest(&mut self) -> bool {
+        match &mut self.old_values {
+            Some(old_values) if old_values.olds.len() > 1 => drop(Arc::make_mut(old_values).olds.pop_front()),
             _ if self.live.is_none() => return true,
-            _ => self.past = None,
+            _ => self.old_values = None,
         }
         false
     }
 }
 
-/// The changes of a revision in the making: as those see them who are told now, and as they are
-/// remembered.
+/// A revision under construction: its events for watchers and its changes for the revision log.
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
     pub(crate) events: Vec<Event>,
     changes: Changes,
-    made: Made,
-    /// The operations that made them.
+    provenance: Provenance,
+    /// The operations executed so far.
     pub(crate) ops: OpCounts,
 }
 
 impl Draft {
-    pub(crate) fn new(made: Made) -> Draft {
-        Draft { made, ..Draft::default() }
+    pub(crate) fn new(provenance: Provenance) -> Draft {
+        Draft { provenance, ..Draft::default() }
     }
 
     fn push(&mut self, event: Event, change: Change) {
@@ -148,11 +145,11 @@ impl Draft {
     }
 }
 
-/// A value found by a read in the past.
+/// A value found by a read at an old revision.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
     Live(&'a Packed),
-    Old(&'a Arc<Old>),
+    Old(&'a Arc<OldValue>),
 }
 
 impl<'a> Value<'a> {
@@ -163,7 +160,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Bytes of key and value.
+    /// Returns the size of the key and value.
     pub(crate) fn bytes(self) -> u64 {
         match self {
             Value::Live(kv) => kv.fields().bytes(),
@@ -171,15 +168,15 @@ impl<'a> Value<'a> {
         }
     }
 
-    pub(crate) fn place(self) -> Place {
+    pub(crate) fn place(self) -> ValueRef {
         match self {
-            Value::Live(kv) => Place::Here(kv.clone()),
-            Value::Old(old) => Place::Old(Arc::clone(old)),
+            Value::Live(kv) => ValueRef::Resident(kv.clone()),
+            Value::Old(old) => ValueRef::Old(Arc::clone(old)),
         }
     }
 }
 
-/// What a range holds, within its limit.
+/// The values of a range up to its limit, and the total count.
 struct Found<T> {
     values: Vec<T>,
     count: u64,
@@ -187,7 +184,7 @@ struct Found<T> {
 }
 
 impl<T> Found<T> {
-    /// Keeps what is within the limit as `keep` has it, and counts the rest.
+    /// Maps the values within the limit through `keep` and counts the rest.
     fn collect<V>(range: &Range, mut values: impl Iterator<Item = V>, keep: impl Fn(V) -> T) -> Found<T> {
         let limit =
             if range.limit == 0 { usize::MAX } else { usize::try_from(range.limit).unwrap_or(usize::MAX) };
@@ -205,35 +202,35 @@ pub(crate) struct LeaseState {
     pub(crate) keys: OrdSet<Key>,
 }
 
-/// Everything that apply changes. `Clone` is cheap and shares structure.
+/// All state that apply modifies. Clones are cheap and share structure.
 #[derive(Clone, Debug)]
 pub(crate) struct State {
     pub(crate) applied: (LogIndex, Term),
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
-    /// The chain hash just before `compacted`: where a restore starts the chain.
+    /// The chain hash just before `compacted`, from which a restore resumes the chain.
     pub(crate) chain_before_compacted: u64,
     pub(crate) chain_hash: u64,
-    /// The sum of the hashes of all live keys, wrapping: independent of order.
+    /// The wrapping sum of the hashes of all live keys, which is independent of order.
     pub(crate) live_hash: u64,
-    /// The same over the leases.
+    /// The wrapping sum of the hashes of all leases.
     pub(crate) lease_hash: u64,
-    /// Bytes of keys and values, old ones too, in memory or not. Differs between members while
-    /// one reclaims later than the other.
+    /// The size of all keys and values, including old and evicted ones. It can differ between members, which
+    /// reclaim at different times.
     pub(crate) stored_bytes: u64,
-    /// Bytes of keys and values that were ever ended here, since this state was restored: what two times
-    /// differ in, is what the history between them holds.
+    /// The cumulative size of the keys and values superseded since this state was restored. The difference
+    /// between two samples is the size of the history between them.
     pub(crate) superseded_bytes: u64,
     pub(crate) keys: Index<Versions>,
-    /// How many of them have a live value.
+    /// The number of keys with a live value.
     pub(crate) live_count: u64,
-    /// From `compacted` on, and those below it that are not reclaimed yet.
+    /// The revisions from `compacted` on, and earlier ones that have not been reclaimed yet.
     pub(crate) records: Records,
     pub(crate) leases: OrdMap<StoreLeaseId, LeaseState>,
     pub(crate) settings: OrdMap<String, Setting>,
-    /// The sum of the hashes of all settings, wrapping.
+    /// The wrapping sum of the hashes of all settings.
     pub(crate) settings_hash: u64,
-    /// What was done here. Each member counts for itself.
+    /// Operation counts, which are local to this member.
     pub(crate) ops: OpCounts,
 }
 
@@ -259,7 +256,7 @@ impl State {
         }
     }
 
-    /// One number over everything that is replicated: see [`crate::View::state_hash`].
+    /// Hashes the replicated state. See [`crate::View::state_hash`].
     pub(crate) fn hash(&self) -> u64 {
         let State { revision, compacted, chain_hash, live_hash, lease_hash, settings_hash, .. } = *self;
         hash::numbers(&[revision.0, compacted.0, chain_hash, live_hash, lease_hash, settings_hash])
@@ -269,42 +266,43 @@ impl State {
         self.keys.get(key)?.live.as_ref()
     }
 
-    /// Has memory bring what writes of these keys will touch, one step for all after the other.
+    /// Prefetches the memory that writes to `keys` will touch, one pointer level at a time.
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        let found: Vec<&Versions> = keys.filter_map(|key| self.keys.guess(key)).collect();
+        let found: Vec<&Versions> = keys.filter_map(|key| self.keys.probable_item(key)).collect();
         let lives = || found.iter().filter_map(|versions| versions.live.as_ref());
-        let pasts = || found.iter().filter_map(|versions| versions.past.as_ref());
+        let old_lists = || found.iter().filter_map(|versions| versions.old_values.as_ref());
         prefetch(lives().map(Packed::hash));
-        prefetch(
-            pasts().map(|past| (Arc::strong_count(past), Arc::strong_count(&past.key), past.olds.len())),
-        );
-        prefetch(pasts().map(|past| past.olds.back().map(Arc::as_ptr)));
-        let made: Vec<_> = lives().filter_map(|live| self.records.get(live.fields().mod_revision)).collect();
-        prefetch(made.iter().map(|record| record.changes.len()));
+        prefetch(old_lists().map(|old_values| {
+            (Arc::strong_count(old_values), Arc::strong_count(&old_values.key), old_values.olds.len())
+        }));
+        prefetch(old_lists().map(|old_values| old_values.olds.back().map(Arc::as_ptr)));
+        let records: Vec<_> =
+            lives().filter_map(|live| self.records.get(live.fields().mod_revision)).collect();
+        prefetch(records.iter().map(|record| record.changes.len()));
     }
 
-    /// [`crate::View::verify_live_values`].
+    /// Implements [`crate::View::verify_live_values`].
     pub(crate) fn verify_live_values(&self, from: &[u8], bytes_max: u64) -> Result<Option<Key>, Key> {
         let mut bytes = 0;
         for versions in self.keys.range(KeyRange { start: Key::copy_from_slice(from), end: None }) {
             if bytes >= bytes_max {
                 return Ok(Some(Key::copy_from_slice(versions.key())));
             }
-            // A key that is gone takes a look, too.
+            // Deleted keys also count toward the budget.
             bytes += KEY_COST_BYTES + versions.live.as_ref().map_or(0, |live| live.fields().bytes());
-            if versions.live.as_ref().is_some_and(|live| !live.is_whole()) {
+            if versions.live.as_ref().is_some_and(|live| !live.is_intact()) {
                 return Err(Key::copy_from_slice(versions.key()));
             }
         }
         Ok(None)
     }
 
-    /// The live values of a range, in key order.
+    /// Returns the live values in a range, in key order.
     pub(crate) fn live_in<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = &'a Packed> + use<'a> {
         self.keys.range(range.clone()).filter_map(|versions| versions.live.as_ref())
     }
 
-    /// The values of a range as of `revision`, in key order.
+    /// Returns the values in a range as of `revision`, in key order.
     pub(crate) fn values_at<'a>(
         &'a self,
         range: &KeyRange,
@@ -313,14 +311,14 @@ impl State {
         self.keys.range(range.clone()).filter_map(move |versions| versions.at(revision))
     }
 
-    /// [`State::range_now`] of a range that is one key.
+    /// Does the same as [`State::range_now`], faster, for a single-key range.
     pub(crate) fn key_now(&self, range: &Range) -> RangeResult {
         let found = self.get(&range.range.start);
         let kvs = found.filter(|_| !range.count_only).map(Packed::unpack).into_iter().collect();
         RangeResult { count: u64::from(found.is_some()), more: false, kvs, revision: self.revision }
     }
 
-    /// Reads a range as of now.
+    /// Reads a range at the current revision.
     pub(crate) fn range_now(&self, range: &Range) -> RangeResult {
         let found = Found::collect(range, self.live_in(&range.range), |live| live);
         let mut kvs = Vec::with_capacity(found.values.len());
@@ -331,15 +329,16 @@ impl State {
         RangeResult { count: found.count, more: found.more, kvs, revision: self.revision }
     }
 
-    /// Reads a range as of an old revision, which must be readable: the answer but for the values.
-    pub(crate) fn range_old(&self, range: &Range, revision: Revision) -> (RangeResult, Vec<Place>) {
+    /// Reads a range at an old, readable revision. Returns the result without its values, and references to
+    /// them.
+    pub(crate) fn range_old(&self, range: &Range, revision: Revision) -> (RangeResult, Vec<ValueRef>) {
         let found = Found::collect(range, self.values_at(&range.range, revision), Value::place);
         let result =
             RangeResult { count: found.count, more: found.more, kvs: Vec::new(), revision: self.revision };
         (result, found.values)
     }
 
-    /// Writes a key as part of the revision that `draft` collects.
+    /// Writes a key as part of the revision in `draft`.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: StoreLeaseId, draft: &mut Draft) {
         let revision = self.revision.next();
         let make = |prev: Option<Fields<'_>>| {
@@ -347,38 +346,39 @@ impl State {
             let version = prev.map_or(1, |prev| prev.version + 1);
             Packed::new(&Fields { key, value, create_revision, mod_revision: revision, version, lease })
         };
-        let (live, ended) = match self.keys.get_mut(key) {
+        let (live, superseded) = match self.keys.get_mut(key) {
             Some(versions) => {
                 let live = make(versions.live.as_ref().map(Packed::fields));
-                let ended = versions.end(revision);
+                let superseded = versions.supersede(revision);
                 versions.live = Some(live.clone());
-                (live, ended)
+                (live, superseded)
             }
             None => {
                 let live = make(None);
-                self.keys.insert(Versions { live: Some(live.clone()), past: None });
+                self.keys.insert(Versions { live: Some(live.clone()), old_values: None });
                 (live, None)
             }
         };
-        if let Some((before, old)) = &ended {
-            self.note_end(before, old);
+        if let Some((before, old)) = &superseded {
+            self.record_superseded(before, old);
         }
         self.attach(key, lease);
-        self.note_live(&live);
-        let (before, old) = ended.unzip();
+        self.record_live(&live);
+        let (before, old) = superseded.unzip();
         draft.push(
             Event { kind: EventKind::Put, kv: live.unpack(), prev: before.as_ref().map(Packed::unpack) },
             Change { after: After::Live(live), prev: old },
         );
     }
 
-    /// Deletes a key as part of the revision that `draft` collects, if it is live.
+    /// Deletes a key, if it is live, as part of the revision in `draft`.
     pub(crate) fn delete(&mut self, key: &[u8], draft: &mut Draft) {
         let revision = self.revision.next();
-        let Some((live, old)) = self.keys.get_mut(key).and_then(|versions| versions.end(revision)) else {
+        let Some((live, old)) = self.keys.get_mut(key).and_then(|versions| versions.supersede(revision))
+        else {
             return;
         };
-        self.note_end(&live, &old);
+        self.record_superseded(&live, &old);
         let tombstone = Packed::tombstone(key, revision);
         draft.push(
             Event { kind: EventKind::Delete, kv: tombstone.unpack(), prev: Some(live.unpack()) },
@@ -386,9 +386,9 @@ impl State {
         );
     }
 
-    /// Closes the revision that `draft` collected; none if nothing changed.
+    /// Commits `draft` as the next revision. Returns `None` if it has no changes.
     pub(crate) fn commit(&mut self, draft: Draft) -> Option<RevisionRecord> {
-        let Draft { events, changes, made, ops } = draft;
+        let Draft { events, changes, provenance, ops } = draft;
         self.ops.add_txn(ops);
         if events.is_empty() {
             return None;
@@ -399,30 +399,29 @@ impl State {
             After::Old(_) | After::Deleted => hash::key_value(&Fields::of(&event.kv)),
         });
         self.chain_hash = hash::chain(self.chain_hash, self.revision, events.iter().zip(hashes));
-        let record = Record { chain_hash: self.chain_hash, changes, made };
+        let record = Record { chain_hash: self.chain_hash, changes, provenance };
         self.records.push(self.revision, record);
         Some(RevisionRecord { revision: self.revision, events: events.into(), chain_hash: self.chain_hash })
     }
 
-    /// Makes `revision` out of the revisions before it, in which nothing changed: it is the newest, and
-    /// all before it are compacted.
+    /// Jumps to `revision`, as an empty revision with all earlier ones compacted.
     pub(crate) fn begin_at(&mut self, revision: Revision) {
         self.revision = Revision(revision.0 - 1);
         self.chain_before_compacted = self.chain_hash;
         self.compacted = revision;
-        self.pass();
+        self.commit_empty();
     }
 
-    /// A revision in which nothing changes: only the first one after a restore is.
-    pub(crate) fn pass(&mut self) {
+    /// Commits an empty revision. Only the first revision after a restore is empty.
+    pub(crate) fn commit_empty(&mut self) {
         self.revision = self.revision.next();
         self.chain_hash = hash::chain(self.chain_hash, self.revision, std::iter::empty());
-        let made = Made::default();
+        let provenance = Provenance::default();
         self.records
-            .push(self.revision, Record { chain_hash: self.chain_hash, changes: Changes::None, made });
+            .push(self.revision, Record { chain_hash: self.chain_hash, changes: Changes::None, provenance });
     }
 
-    /// Everything below `revision` is no longer to be read. Freeing it is [`State::reclaim`]'s.
+    /// Makes the revisions below `revision` unreadable. [`State::reclaim`] frees them later.
     pub(crate) fn compact(&mut self, revision: Revision) {
         if let Some(before) = revision.0.checked_sub(1).and_then(|r| self.records.get(Revision(r))) {
             self.chain_before_compacted = before.chain_hash;
@@ -430,17 +429,17 @@ impl State {
         self.compacted = revision;
     }
 
-    /// Frees at most `records_max` compacted revisions; whether more are left.
+    /// Frees up to `records_max` compacted revisions and returns whether more remain.
     pub(crate) fn reclaim(&mut self, records_max: usize) -> bool {
         for _ in 0..records_max {
             if self.reclaimable().is_none() {
                 return false;
             }
             if let Some(record) = self.records.pop_first() {
-                for old in record.ended() {
+                for old in record.superseded() {
                     self.stored_bytes -= old.bytes();
-                    // Revisions are freed in order, so that it is the key's oldest.
-                    if self.keys.get_mut(old.key()).is_some_and(Versions::forget_oldest) {
+                    // Revisions are freed in order, so this is the key's oldest value.
+                    if self.keys.get_mut(old.key()).is_some_and(Versions::drop_oldest) {
                         self.keys.remove(old.key());
                     }
                 }
@@ -453,24 +452,24 @@ impl State {
         self.records.first().map(|(revision, _)| revision).filter(|revision| *revision < self.compacted)
     }
 
-    /// Counts a new live value.
-    fn note_live(&mut self, live: &Packed) {
+    /// Accounts for a new live value.
+    fn record_live(&mut self, live: &Packed) {
         self.live_count += 1;
         self.live_hash = self.live_hash.wrapping_add(live.hash());
         self.stored_bytes += live.fields().bytes();
     }
 
-    /// Notes everywhere else that a live value has become an old one.
-    fn note_end(&mut self, live: &Packed, old: &Arc<Old>) {
+    /// Updates the counters, the revision log and the lease when a live value is superseded.
+    fn record_superseded(&mut self, live: &Packed, old: &Arc<OldValue>) {
         let kv = live.fields();
         self.live_count -= 1;
         self.live_hash = self.live_hash.wrapping_sub(live.hash());
         self.superseded_bytes += old.bytes();
-        // The revision that made it must not keep its value in memory.
+        // Replace the reference in the revision that wrote the value, or it could never be evicted.
         if let Some(record) = self.records.get_mut(kv.mod_revision) {
-            let made =
+            let wrote =
                 |change: &&mut Change| matches!(&change.after, After::Live(live) if live.key() == kv.key);
-            if let Some(change) = record.changes.iter_mut().find(made) {
+            if let Some(change) = record.changes.iter_mut().find(wrote) {
                 change.after = After::Old(Arc::clone(old));
             }
         }
@@ -494,14 +493,14 @@ impl State {
         self.leases.insert(lease.id, LeaseState { lease, keys: OrdSet::new() });
     }
 
-    /// Takes a lease away; its keys are the caller's to delete.
+    /// Removes a lease. The caller must delete its keys.
     pub(crate) fn revoke(&mut self, id: StoreLeaseId) -> Option<LeaseState> {
         let state = self.leases.remove(&id)?;
         self.lease_hash = self.lease_hash.wrapping_sub(hash::lease(&state.lease));
         Some(state)
     }
 
-    /// Gives a setting its new value.
+    /// Stores a setting.
     pub(crate) fn set(&mut self, name: &str, setting: Setting) {
         self.settings_hash = self.settings_hash.wrapping_add(hash::setting(name, &setting));
         if let Some(before) = self.settings.insert(name.to_owned(), setting) {
@@ -509,13 +508,19 @@ impl State {
         }
     }
 
-    /// Takes a value of a snapshot's base; whether its key is new.
+    /// Inserts a value from a snapshot's base. Returns whether the key was new.
     pub(crate) fn insert_base(&mut self, kv: &Fields<'_>) -> bool {
         let (live, is_new) = (Packed::new(kv), self.keys.get(kv.key).is_none());
-        self.note_live(&live);
-        self.keys.insert(Versions { live: Some(live), past: None });
+        self.record_live(&live);
+        self.keys.insert(Versions { live: Some(live), old_values: None });
         is_new
     }
+}
+
+/// Returns the revision of a snapshot's base, or `None` if the base is empty. It is the one before the
+/// compacted revision, so that the events of the compacted revision are replayed and have their `prev`.
+pub(crate) fn base_revision(compacted: Revision) -> Option<Revision> {
+    compacted.0.checked_sub(1).filter(|revision| *revision >= Revision::EMPTY.0).map(Revision)
 }
 
 #[cfg(test)]
@@ -523,7 +528,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_that_memory_changed_is_found() {
+    fn corrupted_live_value_is_detected() {
         let mut state = State::new();
         let mut draft = Draft::default();
         for key in ["a", "b", "c"] {
@@ -533,7 +538,7 @@ mod tests {
         assert_eq!(state.verify_live_values(b"", u64::MAX), Ok(None));
         assert_eq!(state.verify_live_values(b"", 1), Ok(Some(Key::from("b"))));
         let live = state.keys.get_mut(&b"b"[..]).and_then(|versions| versions.live.as_mut());
-        let live = live.expect("it lives");
+        let live = live.expect("the key is live");
         *live = live.flipped(0);
         assert_eq!(state.verify_live_values(b"", u64::MAX), Err(Key::from("b")));
         assert_eq!(state.verify_live_values(b"c", u64::MAX), Ok(None));

@@ -1,31 +1,31 @@
-//! Folders: their files, their sizes, and making them durable.
+//! Directory helpers: durable creation and removal, recursive sync, and disk usage.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The files below a folder, and the folders, itself last.
-fn walk(folder: &Path, files: &mut Vec<PathBuf>, folders: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+/// Collects the files and directories under `dir`, with `dir` itself last.
+fn walk(dir: &Path, files: &mut Vec<PathBuf>, dirs: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            walk(&entry.path(), files, folders)?;
+            walk(&entry.path(), files, dirs)?;
         } else {
             files.push(entry.path());
         }
     }
-    folders.push(folder.to_owned());
+    dirs.push(dir.to_owned());
     Ok(())
 }
 
-/// Makes everything below a folder durable, names included.
-pub(crate) fn sync_all_below(folder: &Path) -> io::Result<()> {
-    let (mut files, mut folders) = (Vec::new(), Vec::new());
-    walk(folder, &mut files, &mut folders)?;
-    for path in files.iter().chain(&folders) {
+/// Syncs every file and directory under `dir`.
+pub(crate) fn sync_recursive(dir: &Path) -> io::Result<()> {
+    let (mut files, mut dirs) = (Vec::new(), Vec::new());
+    walk(dir, &mut files, &mut dirs)?;
+    for path in files.iter().chain(&dirs) {
         match File::open(path) {
             Ok(file) => file.sync_all()?,
-            // sled removes files of its own.
+            // sled may delete its own files concurrently.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -33,10 +33,10 @@ pub(crate) fn sync_all_below(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The bytes of all files below a folder.
-pub(crate) fn bytes_below(folder: &Path) -> io::Result<u64> {
-    let (mut files, mut folders) = (Vec::new(), Vec::new());
-    walk(folder, &mut files, &mut folders)?;
+/// Returns the total size of the files under `dir`.
+pub(crate) fn disk_usage(dir: &Path) -> io::Result<u64> {
+    let (mut files, mut dirs) = (Vec::new(), Vec::new());
+    walk(dir, &mut files, &mut dirs)?;
     let mut total = 0;
     for path in files {
         match fs::metadata(&path) {
@@ -48,23 +48,23 @@ pub(crate) fn bytes_below(folder: &Path) -> io::Result<u64> {
     Ok(total)
 }
 
-/// Removes a folder with all in it, durably.
-pub(crate) fn remove(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+/// Durably removes a directory and its contents.
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    match folder.parent() {
-        Some(above) => File::open(above)?.sync_all(),
+    match dir.parent() {
+        Some(parent) => File::open(parent)?.sync_all(),
         None => Ok(()),
     }
 }
 
-/// Makes a folder, and its name durable.
-pub(crate) fn create(folder: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    match folder.parent() {
-        Some(above) => File::open(above)?.sync_all(),
+/// Durably creates a directory.
+pub(crate) fn create(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    match dir.parent() {
+        Some(parent) => File::open(parent)?.sync_all(),
         None => Ok(()),
     }
 }

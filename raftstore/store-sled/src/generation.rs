@@ -1,8 +1,8 @@
-//! One sled database, and the guard around it.
+//! A generation: one sled database, with panic isolation.
 //!
-//! sled is made for small values: it writes a page anew at every tenth change and when it splits, and a large page
-//! becomes a file of its own. So blocks stand on *shelves*: trees with so few of them that their one page is written
-//! once. A shelf is named as its first block is.
+//! sled is designed for small values. It rewrites a page on every tenth update and on every split, and stores
+//! a large page as a separate file. To avoid that write amplification, blocks are grouped into *shards*: sled
+//! trees so small that their single page is written only once. A shard is named after its first block.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,55 +18,56 @@ use store_mvcc::{BlockMark, HistoryError, verify_block};
 
 use crate::files;
 
-/// What sled keeps of its pages in memory. The archive has a cache of its own.
+/// Size of sled's page cache. It is small because the archive has its own cache.
 const PAGE_CACHE_BYTES: u64 = 1 << 20;
-/// The blocks of a shelf.
-const SHELF_BLOCKS: usize = 8;
-/// Whatever its cache may hold, sled keeps up to 256 pages: after so many blocks came or went, it is worth closing.
+/// Number of blocks per shard.
+const SHARD_BLOCKS: usize = 8;
+/// Number of block reads and writes after which closing the database frees significant memory. sled retains
+/// up to 256 pages regardless of its cache size.
 const WARM_BLOCKS: usize = 256;
-/// How long a database that was closed a moment ago may still be locked.
+/// Maximum wait for the file lock of a database that was just closed.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 
-/// A directory with blocks that follow each other.
+/// A directory that holds a consecutive run of blocks.
 #[derive(Debug)]
 pub(crate) struct Generation {
-    /// Opened when it is needed.
+    /// Opened lazily.
     db: Option<sled::Db>,
-    /// How many blocks were read or written since then.
+    /// The number of blocks read or written since the database was opened.
     touched: usize,
     path: PathBuf,
-    /// The shelf of each block, both by their first revisions.
-    shelves: BTreeMap<Revision, Revision>,
-    /// The first revision of its first block; none while it is empty.
+    /// Maps each block to its shard. Both are identified by their first revision.
+    shards: BTreeMap<Revision, Revision>,
+    /// The first revision of the first block, or `None` if there are no blocks.
     pub(crate) first: Option<Revision>,
-    /// The last revision of its last block.
+    /// The last revision of the last block.
     pub(crate) last: Revision,
-    /// Bytes of blocks.
+    /// The total size of the blocks.
     pub(crate) bytes: u64,
 }
 
 impl Generation {
-    /// Opens a directory, or makes it, and reads everything in it.
+    /// Opens or creates a generation and verifies all its blocks.
     pub(crate) fn open(path: &Path) -> Result<(Generation, Vec<BlockMark>), HistoryError> {
-        files::create(path).map_err(failed)?;
-        let found = guard(|| blocks_in(&open_db(path)?))?;
+        files::create(path).map_err(io_error)?;
+        let found = catch_panic(|| blocks_in(&open_db(path)?))?;
         let mut generation = Generation {
             db: None,
             touched: 0,
             path: path.to_owned(),
-            shelves: BTreeMap::new(),
+            shards: BTreeMap::new(),
             first: None,
             last: Revision(0),
             bytes: 0,
         };
-        for (shelf, mark, len) in &found {
-            generation.note(*shelf, *mark, *len);
+        for (shard, mark, len) in &found {
+            generation.index_block(*shard, *mark, *len);
         }
         Ok((generation, found.into_iter().map(|(_, mark, _)| mark).collect()))
     }
 
-    fn note(&mut self, shelf: Revision, mark: BlockMark, len: usize) {
-        self.shelves.insert(mark.first, shelf);
+    fn index_block(&mut self, shard: Revision, mark: BlockMark, len: usize) {
+        self.shards.insert(mark.first, shard);
         self.first.get_or_insert(mark.first);
         self.last = self.last.max(mark.last);
         self.bytes += len as u64;
@@ -77,86 +78,89 @@ impl Generation {
         Ok(self.db.insert(db))
     }
 
-    /// Adds blocks, all or none; durable when it returns.
+    /// Appends blocks atomically and durably.
     pub(crate) fn append(&mut self, blocks: &[(BlockMark, Bytes)]) -> Result<(), HistoryError> {
         self.touched += blocks.len();
-        guard(|| {
+        catch_panic(|| {
             let db = self.db()?;
-            let shelves = blocks.chunks(SHELF_BLOCKS).map(|shelf| db.open_tree(name(shelf[0].0.first)));
-            let shelved: TransactionResult<(), sled::Error> =
-                shelves.collect::<Result<Vec<_>, _>>()?.transaction(|shelves| {
+            let shards = blocks.chunks(SHARD_BLOCKS).map(|shard| db.open_tree(name(shard[0].0.first)));
+            let committed: TransactionResult<(), sled::Error> =
+                shards.collect::<Result<Vec<_>, _>>()?.transaction(|shards| {
                     for (at, (mark, block)) in blocks.iter().enumerate() {
-                        shelves[at / SHELF_BLOCKS].insert(&name(mark.first), block.as_ref())?;
+                        shards[at / SHARD_BLOCKS].insert(&name(mark.first), block.as_ref())?;
                     }
                     Ok(())
                 });
-            shelved.map_err(|(TransactionError::Abort(error) | TransactionError::Storage(error))| error)?;
+            committed.map_err(|(TransactionError::Abort(error) | TransactionError::Storage(error))| error)?;
             db.flush()
         })?;
-        files::sync_all_below(&self.path).map_err(failed)?;
-        for shelf in blocks.chunks(SHELF_BLOCKS) {
-            shelf.iter().for_each(|(mark, block)| self.note(shelf[0].0.first, *mark, block.len()));
+        files::sync_recursive(&self.path).map_err(io_error)?;
+        for shard in blocks.chunks(SHARD_BLOCKS) {
+            shard.iter().for_each(|(mark, block)| self.index_block(shard[0].0.first, *mark, block.len()));
         }
         Ok(())
     }
 
-    /// A block; none if it is not there.
+    /// Reads the block that starts at `first`, or returns `None` if there is no such block.
     pub(crate) fn read(&mut self, first: Revision) -> Result<Option<Bytes>, HistoryError> {
-        let Some(shelf) = self.shelves.get(&first).copied() else { return Ok(None) };
+        let Some(shard) = self.shards.get(&first).copied() else { return Ok(None) };
         self.touched += 1;
-        guard(|| match self.db() {
-            // sled writes when it opens.
+        catch_panic(|| match self.db() {
+            // Opening a sled database writes to disk.
             Err(sled::Error::Io(error)) if error.kind() == io::ErrorKind::StorageFull => {
                 Ok(Err(HistoryError::NoSpace))
             }
-            db => Ok(Ok(db?.open_tree(name(shelf))?.get(name(first))?.map(Bytes::from_owner))),
+            db => Ok(Ok(db?.open_tree(name(shard))?.get(name(first))?.map(Bytes::from_owner))),
         })?
     }
 
-    /// Gives back what sled keeps in memory, if that may be much.
-    pub(crate) fn rest(&mut self) -> Result<(), HistoryError> {
+    /// Closes the database if it is likely to hold a lot of memory.
+    pub(crate) fn release_memory(&mut self) -> Result<(), HistoryError> {
         if self.touched >= WARM_BLOCKS { self.close() } else { Ok(()) }
     }
 
-    /// Closes it until it is needed again.
+    /// Closes the database. It is reopened on demand.
     pub(crate) fn close(&mut self) -> Result<(), HistoryError> {
         self.touched = 0;
-        guard(|| {
+        catch_panic(|| {
             self.db = None;
             Ok(())
         })
     }
 
-    /// What it takes on the disk.
+    /// Returns the disk usage in bytes.
     pub(crate) fn disk_bytes(&self) -> u64 {
-        files::bytes_below(&self.path).unwrap_or(self.bytes)
+        files::disk_usage(&self.path).unwrap_or(self.bytes)
     }
 
-    /// Closes it and removes its directory.
+    /// Closes the database and removes its directory.
     pub(crate) fn remove(mut self) -> Result<(), HistoryError> {
         self.close()?;
-        files::remove(&self.path).map_err(failed)
+        files::remove(&self.path).map_err(io_error)
     }
 }
 
-/// What a block or a shelf is found by.
+/// Returns the key of a block, or the name of a shard.
 fn name(first: Revision) -> [u8; 8] {
     first.0.to_be_bytes()
 }
 
-/// Reads all blocks, oldest first: the shelf of each, which it is, and its bytes.
+/// Verifies all blocks and returns the shard, mark and size of each, oldest first.
 fn blocks_in(db: &sled::Db) -> sled::Result<Vec<(Revision, BlockMark, usize)>> {
     let mut found = Vec::new();
-    for shelf in db.tree_names() {
-        for item in db.open_tree(&shelf)?.iter() {
+    for shard in db.tree_names() {
+        for item in db.open_tree(&shard)?.iter() {
             let (key, block) = item?;
             let mark = verify_block(&block).map_err(sled::Error::ReportableBug)?;
             if key.as_ref() != name(mark.first) {
-                return Err(sled::Error::ReportableBug(format!("a block lies under {key:?}")));
+                return Err(sled::Error::ReportableBug(format!(
+                    "block is stored under the wrong key {key:?}"
+                )));
             }
-            let earlier = |_| sled::Error::Unsupported("it was written by an earlier release".to_owned());
-            let shelf = u64::from_be_bytes(shelf.as_ref().try_into().map_err(earlier)?);
-            found.push((Revision(shelf), mark, block.len()));
+            let earlier =
+                |_| sled::Error::Unsupported("database has the layout of an earlier release".to_owned());
+            let shard = u64::from_be_bytes(shard.as_ref().try_into().map_err(earlier)?);
+            found.push((Revision(shard), mark, block.len()));
         }
     }
     found.sort_by_key(|(_, mark, _)| mark.first);
@@ -164,7 +168,8 @@ fn blocks_in(db: &sled::Db) -> sled::Result<Vec<(Revision, BlockMark, usize)>> {
 }
 
 fn open_db(path: &Path) -> sled::Result<sled::Db> {
-    // An opening that a full disk or a kill broke off leaves half a file, which sled 0.34 would take for damage.
+    // An open that was interrupted by a full disk or a kill leaves a partial file, which sled 0.34 would
+    // report as corruption.
     for entry in fs::read_dir(path)? {
         let file = entry?.path();
         if file.extension().is_some_and(|extension| extension == "generating") {
@@ -174,7 +179,7 @@ fn open_db(path: &Path) -> sled::Result<sled::Db> {
     let config = sled::Config::new()
         .path(path)
         .cache_capacity(PAGE_CACHE_BYTES)
-        // Flushed when a batch is complete, and only then.
+        // Flush only explicitly, after each batch.
         .flush_every_ms(None);
     let until = Instant::now() + LOCK_WAIT;
     loop {
@@ -191,20 +196,22 @@ fn is_locked(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::WouldBlock || error.to_string().contains("lock")
 }
 
-/// Runs sled. A panic in it, and whatever it finds wrong, is damage; a disk that fails or is full is not.
-pub(crate) fn guard<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, HistoryError> {
+/// Runs a sled operation. Panics and sled's own errors are reported as corruption, and I/O errors as I/O
+/// errors.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, HistoryError> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(sled::Error::Io(error))) => Err(failed(error)),
+        Ok(Err(sled::Error::Io(error))) => Err(io_error(error)),
         Ok(Err(error)) => Err(HistoryError::Damaged(format!("sled: {error}"))),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text");
+            let text =
+                text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic payload");
             Err(HistoryError::Damaged(format!("sled panicked: {text}")))
         }
     }
 }
 
-pub(crate) fn failed(error: io::Error) -> HistoryError {
+pub(crate) fn io_error(error: io::Error) -> HistoryError {
     HistoryError::Io(error.to_string())
 }

@@ -1,25 +1,26 @@
-//! [`store_mvcc::History`] over generations of sled databases.
+//! An implementation of [`store_mvcc::History`] on a sequence of sled databases.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use store_api::Revision;
 use store_mvcc::{BlockMark, History, HistoryError};
 
 use crate::files;
-use crate::generation::{Generation, failed};
+use crate::generation::{Generation, io_error};
 
-/// Sizes.
+/// The configuration of a [`SledHistory`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SledConfig {
-    /// A directory gets no more blocks once it has so many bytes of them. About this much room is not
-    /// given back though it is no longer needed.
+    /// The total block size in bytes at which a new generation is started. Up to about this much disk space
+    /// stays allocated after it has been compacted.
     pub generation_bytes: u64,
 }
 
@@ -29,7 +30,7 @@ impl Default for SledConfig {
     }
 }
 
-/// A folder of sled databases. All work is done on blocking threads, one piece at a time.
+/// A directory of sled databases. Operations run one at a time on the blocking thread pool.
 #[derive(Clone, Debug)]
 pub struct SledHistory {
     shared: Arc<Shared>,
@@ -45,33 +46,33 @@ struct Shared {
 
 #[derive(Debug)]
 struct State {
-    /// By number, which is their order.
+    /// Keyed by generation number, oldest first.
     generations: BTreeMap<u64, Generation>,
     next_number: u64,
-    /// What was there when it was opened, until somebody asks.
+    /// The blocks found at open, held until [`History::blocks`] takes them.
     found: Vec<BlockMark>,
 }
 
 impl SledHistory {
-    /// Opens the folder `root`, which nobody else may use, and reads all that is in it. Whatever looks
-    /// wrong is wiped: only a disk that fails is an error. Blocks the thread.
+    /// Opens the directory `root`, which the caller must own exclusively, and verifies its contents. Invalid
+    /// contents are wiped, so only I/O errors are returned. This function blocks.
     pub fn open(root: &Path, config: SledConfig) -> io::Result<SledHistory> {
         files::create(root)?;
         let state = match open_all(root) {
             Ok(state) => state,
             Err(error) => {
-                tracing::error!(folder = %root.display(), %error, "the history is wiped and will be built anew");
+                tracing::error!(dir = %root.display(), %error, "failed to open history database; wiping it for a rebuild");
                 wipe(root)?;
                 State { generations: BTreeMap::new(), next_number: 1, found: Vec::new() }
             }
         };
         let shared =
             Shared { root: root.to_owned(), config, disk_bytes: AtomicU64::new(0), state: Mutex::new(state) };
-        shared.measure(&shared.lock());
+        shared.update_disk_bytes(&shared.lock());
         Ok(SledHistory { shared: Arc::new(shared) })
     }
 
-    async fn on_thread<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Shared) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
@@ -83,10 +84,12 @@ impl SledHistory {
 
 fn open_all(root: &Path) -> Result<State, HistoryError> {
     let mut numbers = Vec::new();
-    for entry in fs::read_dir(root).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
+    for entry in fs::read_dir(root).map_err(io_error)? {
+        let name = entry.map_err(io_error)?.file_name();
         let number = name.to_str().and_then(|name| name.parse::<u64>().ok());
-        numbers.push(number.ok_or_else(|| HistoryError::Damaged(format!("there is a {name:?} in it")))?);
+        numbers.push(
+            number.ok_or_else(|| HistoryError::Damaged(format!("unexpected directory entry {name:?}")))?,
+        );
     }
     numbers.sort_unstable();
     let mut generations = BTreeMap::new();
@@ -95,7 +98,7 @@ fn open_all(root: &Path) -> Result<State, HistoryError> {
         let (generation, marks) = Generation::open(&path_of(root, number))?;
         for mark in marks {
             if found.last().is_some_and(|before| before.last >= mark.first) {
-                return Err(HistoryError::Damaged(format!("the block {mark:?} is out of order")));
+                return Err(HistoryError::Damaged(format!("block {mark:?} is out of order")));
             }
             found.push(mark);
         }
@@ -114,7 +117,7 @@ fn wipe(root: &Path) -> io::Result<()> {
             fs::remove_file(&path)?;
         }
     }
-    files::sync_all_below(root)
+    files::sync_recursive(root)
 }
 
 fn path_of(root: &Path, number: u64) -> PathBuf {
@@ -123,11 +126,10 @@ fn path_of(root: &Path, number: u64) -> PathBuf {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic of sled is caught before it gets here.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
-    fn measure(&self, state: &State) {
+    fn update_disk_bytes(&self, state: &State) {
         let bytes = state.generations.values().map(Generation::disk_bytes).sum();
         self.disk_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -154,12 +156,12 @@ impl Shared {
             self.append_to_newest(state, now)?;
             blocks = later;
         }
-        self.measure(state);
+        self.update_disk_bytes(state);
         Ok(())
     }
 
     fn begin_generation(&self, state: &mut State) -> Result<(), HistoryError> {
-        state.generations.values_mut().try_for_each(Generation::rest)?;
+        state.generations.values_mut().try_for_each(Generation::release_memory)?;
         let number = state.next_number;
         let (generation, _) = Generation::open(&path_of(&self.root, number))?;
         state.generations.insert(number, generation);
@@ -171,8 +173,8 @@ impl Shared {
         let Some((number, newest)) = state.generations.iter_mut().next_back() else { return Ok(()) };
         let appended = newest.append(blocks);
         if appended.is_err() {
-            // After a failed write, a database does nothing more until it is opened again. Where that fails, too, as
-            // on a full disk, what it holds is still known.
+            // After a failed write, sled rejects all operations until it is reopened. If reopening fails too,
+            // as it does on a full disk, the old in-memory index of the blocks is kept.
             newest.close()?;
             *newest = Generation::open(&path_of(&self.root, *number))?.0;
         }
@@ -182,15 +184,16 @@ impl Shared {
     fn read(&self, mark: BlockMark) -> Result<Bytes, HistoryError> {
         let mut state = self.lock();
         let mut generation = None;
-        for (age, one) in state.generations.values_mut().rev().enumerate() {
-            if generation.is_none() && one.first.is_some_and(|first| first <= mark.first) {
-                generation = Some(one);
+        for (age, candidate) in state.generations.values_mut().rev().enumerate() {
+            if generation.is_none() && candidate.first.is_some_and(|first| first <= mark.first) {
+                generation = Some(candidate);
             } else if age > 0 {
-                // Memory has pages of the one that is written and of the one that is read, however many there are.
-                one.rest()?;
+                // Bound memory: only the generation being written and the one being read keep many pages
+                // cached.
+                candidate.release_memory()?;
             }
         }
-        let missing = || HistoryError::Damaged(format!("the block {mark:?} is missing"));
+        let missing = || HistoryError::Damaged(format!("block {mark:?} is missing"));
         generation.map_or(Ok(None), |generation| generation.read(mark.first))?.ok_or_else(missing)
     }
 
@@ -202,7 +205,7 @@ impl Shared {
         {
             oldest.remove().remove()?;
         }
-        self.measure(state);
+        self.update_disk_bytes(state);
         Ok(())
     }
 
@@ -213,8 +216,8 @@ impl Shared {
         while let Some((_, generation)) = state.generations.pop_first() {
             generation.remove()?;
         }
-        wipe(&self.root).map_err(failed)?;
-        self.measure(state);
+        wipe(&self.root).map_err(io_error)?;
+        self.update_disk_bytes(state);
         Ok(())
     }
 }
@@ -226,19 +229,19 @@ impl History for SledHistory {
     }
 
     async fn append(&self, blocks: Vec<(BlockMark, Bytes)>) -> Result<(), HistoryError> {
-        self.on_thread(move |shared| shared.append(&blocks)).await
+        self.run_blocking(move |shared| shared.append(&blocks)).await
     }
 
     async fn read(&self, mark: BlockMark) -> Result<Bytes, HistoryError> {
-        self.on_thread(move |shared| shared.read(mark)).await
+        self.run_blocking(move |shared| shared.read(mark)).await
     }
 
     async fn prune_below(&self, revision: Revision) -> Result<(), HistoryError> {
-        self.on_thread(move |shared| shared.prune_below(revision)).await
+        self.run_blocking(move |shared| shared.prune_below(revision)).await
     }
 
     async fn clear(&self) -> Result<(), HistoryError> {
-        self.on_thread(Shared::clear).await
+        self.run_blocking(Shared::clear).await
     }
 
     fn disk_bytes(&self) -> u64 {

@@ -1,18 +1,19 @@
-//! History on a disk, in sled: old values beyond what memory has room for.
+//! The on-disk history database, built on sled. It holds the old values that exceed the memory budget.
+//!
+//! Unlike etcd's bbolt backend, it is only a cache of data that snapshots and the WAL also contain.
 //!
 //! # Invariants
-//! - Nothing is here only. The owner fills an empty history again from a snapshot and the log, so
-//!   whatever looks wrong is wiped, and the log says so.
-//! - What [`store_mvcc::History::append`] has returned for survives a power cut. sled's own `flush`
-//!   syncs nothing: after it, all files and folders are synced here.
-//! - Every block is compared with its digest when the history is opened, and by the archive whenever it
-//!   is read.
-//! - sled runs behind a guard: a panic in it is damage, and not the end of the process.
-//! - The disk gets its room back: sled reuses room but never shrinks, so blocks go to one directory
-//!   after another (a *generation*), and a directory goes as a whole when all in it is compacted.
+//! - The database is never the only copy. The owner can rebuild it from a snapshot and the WAL, so invalid
+//!   contents are logged and wiped.
+//! - Blocks survive a power failure once [`store_mvcc::History::append`] returns. sled's `flush` does not
+//!   fsync, so this crate syncs all files and directories afterward.
+//! - Each block's digest is verified when the database is opened, and again by the archive on every read.
+//! - A panic in sled is caught and treated as corruption. It does not terminate the process.
+//! - Disk space is reclaimed. sled reuses space but never shrinks, so blocks are written to a sequence of
+//!   directories (*generations*), and a generation is deleted once all its blocks are compacted.
 //!
-//! # Deliberately absent
-//! No knowledge of what a block holds. No deletion inside a generation.
+//! # Non-goals
+//! Block contents are opaque to this crate, and nothing is deleted within a generation.
 //!
 //! Reading order: [`history`], `generation`, `files`.
 

@@ -257,8 +257,7 @@ mod tests {
         assert_eq!(again.read_at(5, 2).await?, Bytes::from_static(b"y\0"));
 
         disk.remove(&dir.join("two")).await?;
-        let gone =
-            disk.open(&dir.join("the file was removed"), OpenMode::Read).await.expect_err("it was removed");
+        let gone = disk.open(&dir.join("two"), OpenMode::Read).await.expect_err("the file was removed");
         assert_eq!(gone.kind(), io::ErrorKind::NotFound);
         Ok(())
     }

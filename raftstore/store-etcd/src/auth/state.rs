@@ -1,5 +1,6 @@
-//! Users, roles and what they may do: pure. The whole of it is one setting of the store, replaced by
-//! each change under compare-and-set.
+//! Users, roles and permission checks, without I/O. The counterpart is etcd's `auth.AuthStore`.
+//!
+//! The whole state is stored in one setting, which each change replaces by compare-and-swap.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,11 @@ use crate::errors::{self, EtcdError};
 use crate::proto::authpb::permission::Type;
 use crate::proto::authpb::{Permission, Role, User};
 
-/// The role that may do everything, and the user that must exist and have it before authentication is
+/// Name of the superuser role, and of the user that must exist and hold it before authentication can be
 /// enabled.
 pub(crate) const ROOT: &str = "root";
 
-/// What is stored.
+/// The persisted form of [`AuthState`].
 #[derive(Clone, PartialEq, Message)]
 struct Stored {
     #[prost(bool, tag = "1")]
@@ -27,13 +28,13 @@ struct Stored {
     token_key: Bytes,
 }
 
-/// Everything that decides who may do what.
+/// The complete authentication and authorization state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct AuthState {
     /// The version of the setting that this was read from.
     pub(crate) version: u64,
     pub(crate) enabled: bool,
-    /// Signs the tokens of authenticated users; made anew whenever authentication is enabled.
+    /// The token signing key, regenerated whenever authentication is enabled.
     pub(crate) token_key: Bytes,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
@@ -126,7 +127,7 @@ impl AuthState {
         if !known {
             return Err(errors::ROLE_NOT_FOUND);
         }
-        if let Err(at) = user.roles.binary_search_by(|has| has.as_str().cmp(role)) {
+        if let Err(at) = user.roles.binary_search_by(|held| held.as_str().cmp(role)) {
             user.roles.insert(at, role.to_owned());
         }
         Ok(())
@@ -140,7 +141,7 @@ impl AuthState {
         if !has_role(user, role) {
             return Err(errors::ROLE_NOT_GRANTED);
         }
-        user.roles.retain(|has| has != role);
+        user.roles.retain(|held| held != role);
         Ok(())
     }
 
@@ -162,16 +163,16 @@ impl AuthState {
         }
         self.roles.remove(name).ok_or(errors::ROLE_NOT_FOUND)?;
         for user in self.users.values_mut() {
-            user.roles.retain(|has| has != name);
+            user.roles.retain(|held| held != name);
         }
         Ok(())
     }
 
     pub(crate) fn grant_permission(&mut self, role: &str, granted: Permission) -> Result<(), EtcdError> {
         let role = self.roles.get_mut(role).ok_or(errors::ROLE_NOT_FOUND)?;
-        let same = |has: &&mut Permission| has.key == granted.key && has.range_end == granted.range_end;
+        let same = |held: &&mut Permission| held.key == granted.key && held.range_end == granted.range_end;
         match role.key_permission.iter_mut().find(same) {
-            Some(has) => has.perm_type = granted.perm_type,
+            Some(held) => held.perm_type = granted.perm_type,
             None => {
                 role.key_permission.push(granted);
                 role.key_permission.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
@@ -188,36 +189,37 @@ impl AuthState {
     ) -> Result<(), EtcdError> {
         let role = self.roles.get_mut(role).ok_or(errors::ROLE_NOT_FOUND)?;
         let before = role.key_permission.len();
-        role.key_permission.retain(|has| has.key != key || has.range_end != range_end);
+        role.key_permission.retain(|held| held.key != key || held.range_end != range_end);
         if role.key_permission.len() == before { Err(errors::PERMISSION_NOT_GRANTED) } else { Ok(()) }
     }
 
-    /// Whether anybody asks at all. As with etcd, the name in a certificate need not be that of a user.
-    pub(crate) fn check_named(&self, user: &str) -> Result<(), EtcdError> {
+    /// Checks that the caller is authenticated. As in etcd, a certificate's common name need not match a
+    /// user.
+    pub(crate) fn check_authenticated(&self, user: &str) -> Result<(), EtcdError> {
         if self.enabled && user.is_empty() { Err(errors::USER_EMPTY) } else { Ok(()) }
     }
 
-    /// Whether a user has the role that may do everything.
+    /// Checks that `user` has the root role.
     pub(crate) fn check_admin(&self, user: &str) -> Result<(), EtcdError> {
-        match self.asking(user)? {
+        match self.calling_user(user)? {
             Some(user) if !has_role(user, ROOT) => Err(errors::PERMISSION_DENIED),
             _ => Ok(()),
         }
     }
 
-    /// Whether a user may read the keys from `key` up to `range_end`, in etcd's notation.
+    /// Checks that `user` may read `[key, range_end)`, given in etcd's range notation.
     pub(crate) fn check_read(&self, user: &str, key: &[u8], range_end: &[u8]) -> Result<(), EtcdError> {
         self.check_range(user, key, range_end, &[Type::Read, Type::Readwrite])
     }
 
-    /// Whether a user may write them.
+    /// Checks that `user` may write `[key, range_end)`, given in etcd's range notation.
     pub(crate) fn check_write(&self, user: &str, key: &[u8], range_end: &[u8]) -> Result<(), EtcdError> {
         self.check_range(user, key, range_end, &[Type::Write, Type::Readwrite])
     }
 
-    /// The user that asks; `None` while authentication is off.
-    fn asking(&self, user: &str) -> Result<Option<&User>, EtcdError> {
-        self.check_named(user)?;
+    /// Looks up the calling user. Returns `None` while authentication is disabled.
+    fn calling_user(&self, user: &str) -> Result<Option<&User>, EtcdError> {
+        self.check_authenticated(user)?;
         if !self.enabled {
             return Ok(None);
         }
@@ -229,16 +231,16 @@ impl AuthState {
         user: &str,
         key: &[u8],
         range_end: &[u8],
-        enough: &[Type],
+        sufficient: &[Type],
     ) -> Result<(), EtcdError> {
-        let Some(user) = self.asking(user)? else { return Ok(()) };
+        let Some(user) = self.calling_user(user)? else { return Ok(()) };
         if has_role(user, ROOT) {
             return Ok(());
         }
         let granted = user.roles.iter().filter_map(|role| self.roles.get(role));
         let mut spans: Vec<Span<'_>> = granted
             .flat_map(|role| &role.key_permission)
-            .filter(|permission| enough.contains(&permission.perm_type()))
+            .filter(|permission| sufficient.contains(&permission.perm_type()))
             .map(|permission| Span::new(&permission.key, &permission.range_end))
             .collect();
         spans.sort();
@@ -246,12 +248,12 @@ impl AuthState {
     }
 }
 
-/// Whether a user has a role.
+/// Returns whether `user` holds `role`.
 pub(crate) fn has_role(user: &User, role: &str) -> bool {
-    user.roles.iter().any(|has| has == role)
+    user.roles.iter().any(|held| held == role)
 }
 
-/// Where a span of keys ends: before a key, right after one, or nowhere.
+/// A key interval, ordered by its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Span<'a> {
     start: &'a [u8],
@@ -260,7 +262,7 @@ struct Span<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End<'a> {
-    /// The span holds the one key.
+    /// The span contains only this key.
     After(&'a [u8]),
     Before(&'a [u8]),
     Never,
@@ -300,7 +302,7 @@ impl<'a> Span<'a> {
         Span { start: key, end }
     }
 
-    /// Whether spans, ordered by where they start, cover this one, one alone or several that touch.
+    /// Returns whether the union of `spans`, which must be sorted by start, covers this span.
     fn is_covered_by(&self, spans: &[Span<'_>]) -> bool {
         let mut from = self.start;
         for span in spans {
@@ -310,7 +312,8 @@ impl<'a> Span<'a> {
             if span.end.reaches(self.end) {
                 return true;
             }
-            // A single key joins nothing: what follows it begins at another key.
+            // A single-key span never extends the covered interval, because the next span starts at a
+            // different key.
             if let End::Before(end) = span.end
                 && end > from
             {
@@ -332,23 +335,23 @@ mod tests {
 
     fn grant(state: &mut AuthState, kind: Type, key: &'static str, range_end: &'static str) {
         let permission = Permission { perm_type: kind.into(), key: key.into(), range_end: range_end.into() };
-        state.grant_permission("r", permission).expect("the role is there");
+        state.grant_permission("r", permission).expect("the role exists");
     }
 
     fn state() -> AuthState {
         let mut state = AuthState::default();
-        state.add_role("r").expect("new");
-        state.add_user(user("alice", &["r"])).expect("new");
-        state.add_user(user(ROOT, &[ROOT])).expect("new");
+        state.add_role("r").expect("the role is new");
+        state.add_user(user("alice", &["r"])).expect("the user is new");
+        state.add_user(user(ROOT, &[ROOT])).expect("the user is new");
         grant(&mut state, Type::Read, "a", "m");
         grant(&mut state, Type::Readwrite, "m", "t");
         grant(&mut state, Type::Write, "one", "");
-        state.enable(Bytes::from("k")).expect("root is there");
+        state.enable(Bytes::from("k")).expect("the root user exists");
         state
     }
 
     #[test]
-    fn ranges_that_touch_are_one() {
+    fn adjacent_permission_ranges_are_merged() {
         let state = state();
         assert_eq!(state.check_read("alice", b"b", b"s"), Ok(()));
         assert_eq!(state.check_read("alice", b"b", b"u"), Err(errors::PERMISSION_DENIED));
@@ -359,11 +362,11 @@ mod tests {
     }
 
     #[test]
-    fn nobody_and_strangers_may_nothing() {
+    fn anonymous_and_unknown_users_are_denied() {
         let mut state = state();
         assert_eq!(state.check_read("", b"b", b""), Err(errors::USER_EMPTY));
-        assert_eq!(state.check_named(""), Err(errors::USER_EMPTY));
-        assert_eq!(state.check_named("bob"), Ok(()));
+        assert_eq!(state.check_authenticated(""), Err(errors::USER_EMPTY));
+        assert_eq!(state.check_authenticated("bob"), Ok(()));
         assert_eq!(state.check_read("bob", b"b", b""), Err(errors::PERMISSION_DENIED));
         assert_eq!(state.check_admin("alice"), Err(errors::PERMISSION_DENIED));
         assert_eq!(state.check_admin(ROOT), Ok(()));
@@ -378,12 +381,12 @@ mod tests {
         assert_eq!(state.revoke_role(ROOT, ROOT), Err(errors::INVALID_AUTH_MANAGEMENT));
         let mut without = AuthState::default();
         assert_eq!(without.enable(Bytes::new()), Err(errors::ROOT_USER_NOT_EXIST));
-        without.add_user(user(ROOT, &[])).expect("new");
+        without.add_user(user(ROOT, &[])).expect("the user is new");
         assert_eq!(without.enable(Bytes::new()), Err(errors::ROOT_ROLE_NOT_EXIST));
     }
 
     #[test]
-    fn it_reads_as_written() {
+    fn state_round_trips() {
         let state = state();
         assert_eq!(AuthState::decode(0, &state.encode()), Ok(state));
     }

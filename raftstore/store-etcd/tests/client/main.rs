@@ -1,7 +1,7 @@
-//! A client of etcd's, not ours, against members of the store: what it does with etcd it does here.
+//! Compatibility tests that run the third-party `etcd-client` crate against in-process members.
 
+mod edge_cases;
 mod members;
-mod unusual;
 
 use std::error::Error;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use etcd_client::{
 use store_api::{AUTH_SETTING, Command, Member, MemberId, WriteContext};
 use store_backup::etcd;
 
-use crate::members::{One, Place};
+use crate::members::{PendingMember, TestMember};
 
-type Checked = Result<(), Box<dyn Error>>;
+type TestResult = Result<(), Box<dyn Error>>;
 
-/// Runs a check against a member of its own.
-async fn with_client(check: impl AsyncFnOnce(&One, Client) -> Checked) -> Checked {
-    let one = One::start(|_| {}).await?;
-    let client = one.client(None).await?;
-    let checked = Box::pin(check(&one, client)).await;
-    one.stop().await;
-    checked
+/// Runs `check` against a new single-member cluster.
+async fn with_client(check: impl AsyncFnOnce(&TestMember, Client) -> TestResult) -> TestResult {
+    let member = TestMember::start(|_| {}).await?;
+    let client = member.client(None).await?;
+    let result = Box::pin(check(&member, client)).await;
+    member.stop().await;
+    result
 }
 
 fn message(error: &etcd_client::Error) -> String {
@@ -34,7 +34,7 @@ fn message(error: &etcd_client::Error) -> String {
 }
 
 #[tokio::test]
-async fn keys_are_put_read_and_deleted() -> Checked {
+async fn keys_are_put_read_and_deleted() -> TestResult {
     with_client(async |_, mut client| {
         client.put("k1", "1", None).await?;
         let replaced = client.put("k1", "2", Some(PutOptions::new().with_prev_key())).await?;
@@ -53,9 +53,9 @@ async fn keys_are_put_read_and_deleted() -> Checked {
         let revision = client.get("k1", None).await?.header().map_or(0, |header| header.revision());
         client.compact(revision, None).await?;
         let compacted = client.get("k1", Some(GetOptions::new().with_revision(first))).await;
-        let refused = compacted.expect_err("compacted");
-        assert_eq!(message(&refused), "etcdserver: mvcc: required revision has been compacted");
-        let nameless = client.put("", "x", None).await.expect_err("no key");
+        let rejected = compacted.expect_err("the revision is compacted");
+        assert_eq!(message(&rejected), "etcdserver: mvcc: required revision has been compacted");
+        let nameless = client.put("", "x", None).await.expect_err("the key is empty");
         assert_eq!(message(&nameless), "etcdserver: key is not provided");
         Ok(())
     })
@@ -63,7 +63,7 @@ async fn keys_are_put_read_and_deleted() -> Checked {
 }
 
 #[tokio::test]
-async fn an_answer_comes_in_pieces_of_one_revision() -> Checked {
+async fn range_stream_chunks_share_one_revision() -> TestResult {
     with_client(async |_, mut client| {
         for n in 0..35 {
             client.put(format!("s/{n:02}"), "v", None).await?;
@@ -85,7 +85,7 @@ async fn an_answer_comes_in_pieces_of_one_revision() -> Checked {
 }
 
 #[tokio::test]
-async fn transactions_nest() -> Checked {
+async fn transactions_nest() -> TestResult {
     with_client(async |_, mut client| {
         let inner = Txn::new()
             .when([Compare::version("t", CompareOp::Equal, 0)])
@@ -99,19 +99,19 @@ async fn transactions_nest() -> Checked {
         let done = client.txn(outer.clone()).await?;
         assert!(done.succeeded());
         assert_eq!(done.op_responses().len(), 3);
-        // The inner compare looks at the state before all of it.
+        // The nested compare sees the state before the outer transaction.
         assert_eq!(client.get("inner", None).await?.kvs()[0].value(), b"then");
         assert!(!client.txn(outer).await?.succeeded());
         let twice = Txn::new().and_then([TxnOp::put("d", "1", None), TxnOp::delete("d", None)]);
-        let refused = client.txn(twice).await.expect_err("twice");
-        assert_eq!(message(&refused), "etcdserver: duplicate key given in txn request");
+        let rejected = client.txn(twice).await.expect_err("the key is duplicated");
+        assert_eq!(message(&rejected), "etcdserver: duplicate key given in txn request");
         Ok(())
     })
     .await
 }
 
 #[tokio::test]
-async fn a_transaction_that_only_reads_is_no_entry_of_the_log() -> Checked {
+async fn read_only_txn_is_not_appended_to_the_log() -> TestResult {
     with_client(async |_, mut client| {
         client.put("r", "1", None).await?;
         let first = client.put("r", "2", None).await?.header().map_or(0, |header| header.revision()) - 1;
@@ -121,9 +121,9 @@ async fn a_transaction_that_only_reads_is_no_entry_of_the_log() -> Checked {
             .when([Compare::value("r", CompareOp::Equal, "2")])
             .and_then([TxnOp::get("r", None), TxnOp::get("r", Some(old))])
             .or_else([TxnOp::get("missing", None)]);
-        let answer = client.txn(read).await?;
-        assert!(answer.succeeded());
-        let values: Vec<_> = answer
+        let response = client.txn(read).await?;
+        assert!(response.succeeded());
+        let values: Vec<_> = response
             .op_responses()
             .into_iter()
             .filter_map(|response| match response {
@@ -133,8 +133,9 @@ async fn a_transaction_that_only_reads_is_no_entry_of_the_log() -> Checked {
             .collect();
         assert_eq!(values, [b"2", b"1"]);
         let future = TxnOp::get("r", Some(GetOptions::new().with_revision(first + 100)));
-        let refused = client.txn(Txn::new().and_then([future])).await.expect_err("the future");
-        assert_eq!(message(&refused), "etcdserver: mvcc: required revision is a future revision");
+        let rejected =
+            client.txn(Txn::new().and_then([future])).await.expect_err("the revision is in the future");
+        assert_eq!(message(&rejected), "etcdserver: mvcc: required revision is a future revision");
         assert_eq!(client.status().await?.raft_index(), before);
         Ok(())
     })
@@ -142,13 +143,13 @@ async fn a_transaction_that_only_reads_is_no_entry_of_the_log() -> Checked {
 }
 
 #[tokio::test]
-async fn watches_share_a_stream() -> Checked {
+async fn watches_share_a_stream() -> TestResult {
     with_client(async |_, mut client| {
         let put = client.put("w/1", "1", None).await?;
         let first = put.header().map_or(0, |header| header.revision());
         let options = WatchOptions::new().with_prefix().with_start_revision(first).with_prev_key();
         let mut stream = client.watch("w/", Some(options)).await?;
-        let created = stream.message().await?.ok_or("no answer")?;
+        let created = stream.message().await?.ok_or("no response")?;
         assert!(created.created());
         let past = stream.message().await?.ok_or("no event")?;
         assert_eq!(past.events()[0].kv().map(|kv| kv.value()), Some(&b"1"[..]));
@@ -158,11 +159,11 @@ async fn watches_share_a_stream() -> Checked {
         assert_eq!(event.events()[0].prev_kv().map(|kv| kv.value()), Some(&b"1"[..]));
 
         stream.watch("other", Some(WatchOptions::new().with_watch_id(77))).await?;
-        let other = stream.message().await?.ok_or("no answer")?;
+        let other = stream.message().await?.ok_or("no response")?;
         assert!(other.created() && other.watch_id() == 77);
         stream.watch("another", Some(WatchOptions::new().with_watch_id(77))).await?;
-        let twice = stream.message().await?.ok_or("no answer")?;
-        assert!(twice.canceled() && twice.watch_id() == -1, "the first of that id goes on");
+        let twice = stream.message().await?.ok_or("no response")?;
+        assert!(twice.canceled() && twice.watch_id() == -1, "the existing watch keeps its id");
         client.put("unrelated", "x", None).await?;
         let now = client.put("unrelated", "y", None).await?.header().map_or(0, |header| header.revision());
         stream.request_progress().await?;
@@ -170,13 +171,13 @@ async fn watches_share_a_stream() -> Checked {
         assert!(progress.events().is_empty());
         assert!(progress.header().is_some_and(|header| header.revision() >= now));
         stream.cancel(77).await?;
-        assert!(stream.message().await?.ok_or("no answer")?.canceled());
+        assert!(stream.message().await?.ok_or("no response")?.canceled());
 
         client.compact(now, None).await?;
         let late = WatchOptions::new().with_start_revision(first);
         stream.watch("w/1", Some(late)).await?;
-        assert!(stream.message().await?.ok_or("no answer")?.created());
-        let ended = stream.message().await?.ok_or("no answer")?;
+        assert!(stream.message().await?.ok_or("no response")?.created());
+        let ended = stream.message().await?.ok_or("no response")?;
         assert!(ended.canceled());
         assert_eq!(ended.compact_revision(), now);
         Ok(())
@@ -185,15 +186,15 @@ async fn watches_share_a_stream() -> Checked {
 }
 
 #[tokio::test]
-async fn a_member_that_stops_cancels_no_watch_but_ends_the_stream() -> Checked {
-    with_client(async |one, mut client| {
+async fn shutdown_ends_the_watch_stream_without_canceling_watches() -> TestResult {
+    with_client(async |member, mut client| {
         let mut stream = client.watch("w", None).await?;
-        assert!(stream.message().await?.ok_or("no answer")?.created());
-        one.replica.shutdown().await;
-        let ended = stream.message().await.expect_err("the client is to go on elsewhere");
+        assert!(stream.message().await?.ok_or("no response")?.created());
+        member.replica.shutdown().await;
+        let ended = stream.message().await.expect_err("the stream fails so that the client reconnects");
         assert_eq!(message(&ended), "etcdserver: server stopped");
         let mut late = client.watch("w", None).await?;
-        assert!(late.message().await?.ok_or("no answer")?.created());
+        assert!(late.message().await?.ok_or("no response")?.created());
         assert!(late.message().await.is_err());
         Ok(())
     })
@@ -201,14 +202,14 @@ async fn a_member_that_stops_cancels_no_watch_but_ends_the_stream() -> Checked {
 }
 
 #[tokio::test]
-async fn leases_live_and_go_with_their_keys() -> Checked {
+async fn lease_is_renewed_and_revoked_with_its_keys() -> TestResult {
     with_client(async |_, mut client| {
         let lease = client.lease_grant(100, None).await?;
         assert_eq!(lease.ttl(), 100);
         client.put("l", "v", Some(PutOptions::new().with_lease(lease.id()))).await?;
         let options = LeaseTimeToLiveOptions::new().with_keys();
-        let life = client.lease_time_to_live(lease.id(), Some(options)).await?;
-        assert_eq!((life.granted_ttl(), life.keys()), (100, &[b"l".to_vec()][..]));
+        let ttl = client.lease_time_to_live(lease.id(), Some(options)).await?;
+        assert_eq!((ttl.granted_ttl(), ttl.keys()), (100, &[b"l".to_vec()][..]));
         assert!(client.leases().await?.leases().iter().any(|known| known.id() == lease.id()));
         let (mut keeper, mut stream) = client.lease_keep_alive(lease.id()).await?;
         keeper.keep_alive().await?;
@@ -217,7 +218,7 @@ async fn leases_live_and_go_with_their_keys() -> Checked {
         assert_eq!(client.get("l", None).await?.count(), 0);
         keeper.keep_alive().await?;
         assert_eq!(stream.message().await?.map(|kept| kept.ttl()), Some(0));
-        let gone = client.lease_revoke(lease.id()).await.expect_err("gone");
+        let gone = client.lease_revoke(lease.id()).await.expect_err("the lease was revoked");
         assert_eq!(message(&gone), "etcdserver: requested lease not found");
         Ok(())
     })
@@ -225,10 +226,10 @@ async fn leases_live_and_go_with_their_keys() -> Checked {
 }
 
 #[tokio::test]
-async fn locks_and_elections_have_one_holder() -> Checked {
-    with_client(async |one, mut client| {
+async fn locks_and_elections_have_one_holder() -> TestResult {
+    with_client(async |member, mut client| {
         let held = client.lock("lock", None).await?;
-        let mut other = one.client(None).await?;
+        let mut other = member.client(None).await?;
         let waiting = tokio::spawn(async move { other.lock("lock", None).await });
         client.unlock(held.key()).await?;
         let second = waiting.await??;
@@ -241,13 +242,13 @@ async fn locks_and_elections_have_one_holder() -> Checked {
         let key = won.leader().cloned().ok_or("no key")?;
         let mut seen = client.observe("election").await?;
         assert_eq!(
-            seen.message().await?.and_then(|said| said.kv().map(|kv| kv.value().to_vec())),
+            seen.message().await?.and_then(|response| response.kv().map(|kv| kv.value().to_vec())),
             Some(b"me".to_vec())
         );
-        let says = etcd_client::ProclaimOptions::new().with_leader(key.clone());
-        client.proclaim("more", Some(says)).await?;
+        let options = etcd_client::ProclaimOptions::new().with_leader(key.clone());
+        client.proclaim("more", Some(options)).await?;
         assert_eq!(
-            seen.message().await?.and_then(|said| said.kv().map(|kv| kv.value().to_vec())),
+            seen.message().await?.and_then(|response| response.kv().map(|kv| kv.value().to_vec())),
             Some(b"more".to_vec())
         );
         client.resign(Some(etcd_client::ResignOptions::new().with_leader(key))).await?;
@@ -258,8 +259,8 @@ async fn locks_and_elections_have_one_holder() -> Checked {
 }
 
 #[tokio::test]
-async fn who_may_what_is_decided_by_roles() -> Checked {
-    with_client(async |one, mut client| {
+async fn roles_determine_permissions() -> TestResult {
+    with_client(async |member, mut client| {
         client.user_add("root", "top", None).await?;
         client.user_grant_role("root", "root").await?;
         client.role_add("app").await?;
@@ -268,7 +269,7 @@ async fn who_may_what_is_decided_by_roles() -> Checked {
         client.user_grant_role("ann", "app").await?;
         let lease = client.lease_grant(600, None).await?.id();
         client.auth_enable().await?;
-        for refused in [
+        for rejected in [
             client.get("app/1", None).await.map(drop),
             client.compact(1, None).await.map(drop),
             client.lease_grant(600, None).await.map(drop),
@@ -280,20 +281,24 @@ async fn who_may_what_is_decided_by_roles() -> Checked {
             client.status().await.map(drop),
             client.alarm(AlarmAction::Get, AlarmType::None, None).await.map(drop),
         ] {
-            assert_eq!(message(&refused.expect_err("no user")), "etcdserver: user name is empty");
+            assert_eq!(
+                message(&rejected.expect_err("the client is anonymous")),
+                "etcdserver: user name is empty"
+            );
         }
-        assert!(one.client(Some(("ann", "wrong"))).await.is_err());
-        let mut ann = one.client(Some(("ann", "secret"))).await?;
+        assert!(member.client(Some(("ann", "wrong"))).await.is_err());
+        let mut ann = member.client(Some(("ann", "secret"))).await?;
         ann.put("app/1", "v", None).await?;
-        let denied = ann.put("x", "v", None).await.expect_err("not hers");
+        let denied = ann.put("x", "v", None).await.expect_err("the key is outside the role's range");
         assert_eq!(message(&denied), "etcdserver: permission denied");
-        let denied = ann.compact(1, None).await.expect_err("not hers");
+        let denied = ann.compact(1, None).await.expect_err("compaction requires root");
         assert_eq!(message(&denied), "etcdserver: permission denied");
-        let mut root = one.client(Some(("root", "top"))).await?;
+        let mut root = member.client(Some(("root", "top"))).await?;
         root.put("x", "v", Some(PutOptions::new().with_lease(lease))).await?;
-        let denied = ann.lease_keep_alive(lease).await.expect_err("it holds a key that is not hers");
+        let denied =
+            ann.lease_keep_alive(lease).await.expect_err("the lease has a key that ann may not write");
         assert_eq!(message(&denied), "etcdserver: permission denied");
-        let denied = ann.leases().await.expect_err("one holds a key that is not hers");
+        let denied = ann.leases().await.expect_err("a lease has a key that ann may not read");
         assert_eq!(message(&denied), "etcdserver: permission denied");
         assert_eq!(ann.member_list().await?.members().len(), 1);
         root.role_revoke_permission(
@@ -302,7 +307,7 @@ async fn who_may_what_is_decided_by_roles() -> Checked {
             Some(etcd_client::RoleRevokePermissionOptions::new().with_prefix()),
         )
         .await?;
-        let denied = ann.put("app/1", "w", None).await.expect_err("no longer hers");
+        let denied = ann.put("app/1", "w", None).await.expect_err("the permission was revoked");
         assert_eq!(message(&denied), "etcdserver: permission denied");
         root.auth_disable().await?;
         client.put("x", "w", None).await?;
@@ -312,17 +317,18 @@ async fn who_may_what_is_decided_by_roles() -> Checked {
 }
 
 #[tokio::test]
-async fn the_users_of_a_backup_of_etcds_sign_in() -> Checked {
-    with_client(async |one, mut client| {
+async fn users_restored_from_an_etcd_backup_can_authenticate() -> TestResult {
+    with_client(async |member, mut client| {
         client.user_add("root", "top", None).await?;
         client.user_grant_role("root", "root").await?;
         client.auth_enable().await?;
-        // Such a backup has no key that signs tokens: here the last field, 32 bytes with two before them.
-        let setting = one.replica.operations().setting(AUTH_SETTING);
+        // An etcd backup has no token signing key. Strip it: it is the last field, 32 bytes plus a 2-byte
+        // prefix.
+        let setting = member.replica.operations().setting(AUTH_SETTING);
         let value = setting.value.slice(..setting.value.len() - 34);
         let command = Command::Set { name: AUTH_SETTING.to_owned(), expected: setting.version, value };
-        one.replica.handle().propose(command, WriteContext::default(), Duration::from_secs(10)).await?;
-        let mut root = one.client(Some(("root", "top"))).await?;
+        member.replica.handle().propose(command, WriteContext::default(), Duration::from_secs(10)).await?;
+        let mut root = member.client(Some(("root", "top"))).await?;
         root.put("k", "v", None).await?;
         Ok(())
     })
@@ -330,7 +336,7 @@ async fn the_users_of_a_backup_of_etcds_sign_in() -> Checked {
 }
 
 #[tokio::test]
-async fn a_member_tells_of_itself() -> Checked {
+async fn maintenance_service_reports_status_alarms_and_snapshots() -> TestResult {
     with_client(async |_, mut client| {
         client.put("k", "v", None).await?;
         let status = client.status().await?;
@@ -340,7 +346,7 @@ async fn a_member_tells_of_itself() -> Checked {
         assert_eq!(client.hash_kv(0).await?.hash(), client.hash_kv(0).await?.hash());
         client.defragment().await?;
         client.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await?;
-        let full = client.put("k", "w", None).await.expect_err("alarm");
+        let full = client.put("k", "w", None).await.expect_err("the NOSPACE alarm is active");
         assert_eq!(message(&full), "etcdserver: mvcc: database space exceeded");
         client.delete("k", None).await?;
         client.alarm(AlarmAction::Deactivate, AlarmType::Nospace, None).await?;
@@ -356,49 +362,49 @@ async fn a_member_tells_of_itself() -> Checked {
 }
 
 #[tokio::test]
-async fn leadership_goes_to_whom_it_is_given() -> Checked {
-    let (mut places, mut all) = (Vec::new(), Vec::new());
+async fn move_leader_transfers_leadership() -> TestResult {
+    let (mut unstarted, mut all) = (Vec::new(), Vec::new());
     for id in 1..=3 {
-        places.push(Place::open(MemberId(id), &format!("m{id}")).await?);
+        unstarted.push(PendingMember::open(MemberId(id), &format!("m{id}")).await?);
     }
-    let members: Vec<Member> = places.iter().map(|place| place.member.clone()).collect();
-    for place in places {
-        all.push(place.start(members.clone(), |_| {}).await?);
+    let members: Vec<Member> = unstarted.iter().map(|pending| pending.member.clone()).collect();
+    for pending in unstarted {
+        all.push(pending.start(members.clone(), |_| {}).await?);
     }
     let moved = async {
-        let mut given_to = None;
+        let mut transferee = None;
         loop {
             let leader = all[0].client(None).await?.status().await?.leader();
-            if given_to == Some(leader) {
-                return Checked::Ok(());
+            if transferee == Some(leader) {
+                return TestResult::Ok(());
             }
-            if let Some(from) = all.iter().find(|one| one.replica.handle().status().id.0 == leader) {
+            if let Some(from) = all.iter().find(|member| member.replica.handle().status().id.0 == leader) {
                 let to = leader % 3 + 1;
-                // It may have lost it meanwhile.
+                // The member may have lost leadership in the meantime.
                 if from.client(None).await?.move_leader(to).await.is_ok() {
-                    given_to = Some(to);
+                    transferee = Some(to);
                 }
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(30), Box::pin(moved)).await??;
-    for one in all {
-        one.stop().await;
+    for member in all {
+        member.stop().await;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn an_address_for_metrics_tells_nothing_else() -> Checked {
-    with_client(async |one, mut client| {
+async fn metrics_listener_does_not_serve_the_api() -> TestResult {
+    with_client(async |member, mut client| {
         client.put("k", "v", None).await?;
-        let address = one.server.addresses()[1];
+        let address = member.server.addresses()[1];
         for path in ["/metrics", "/health", "/version"] {
-            let answer = one.http_at(address, &format!("GET {path}"), "").await?;
-            assert!(answer.starts_with("HTTP/1.1 200 "), "{path}: {answer}");
+            let response = member.http_at(address, &format!("GET {path}"), "").await?;
+            assert!(response.starts_with("HTTP/1.1 200 "), "{path}: {response}");
         }
-        let read = one.http_at(address, "POST /v3/kv/range", r#"{"key":"aw=="}"#).await?;
+        let read = member.http_at(address, "POST /v3/kv/range", r#"{"key":"aw=="}"#).await?;
         assert!(read.starts_with("HTTP/1.1 405 "), "{read}");
         let mut client = Client::connect([address.to_string()], None).await?;
         assert!(client.get("k", None).await.is_err());
@@ -408,29 +414,29 @@ async fn an_address_for_metrics_tells_nothing_else() -> Checked {
 }
 
 #[tokio::test]
-async fn a_stream_that_fails_at_once_fails_in_http_too() -> Checked {
-    with_client(async |one, mut client| {
-        let lease = one.http("POST /v3/lease/keepalive", r#"{"ID":"5"}"#).await?;
+async fn immediate_stream_failure_sets_the_http_status() -> TestResult {
+    with_client(async |member, mut client| {
+        let lease = member.http("POST /v3/lease/keepalive", r#"{"ID":"5"}"#).await?;
         assert!(lease.starts_with("HTTP/1.1 200 ") && lease.contains("{\"result\":{"), "{lease}");
         client.user_add("root", "top", None).await?;
         client.user_grant_role("root", "root").await?;
         client.auth_enable().await?;
-        let answer = one.http("POST /v3/maintenance/snapshot", "{}").await?;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
-        assert!(answer.contains("\"grpc_code\":3"), "{answer}");
+        let response = member.http("POST /v3/maintenance/snapshot", "{}").await?;
+        assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
+        assert!(response.contains("\"grpc_code\":3"), "{response}");
         Ok(())
     })
     .await
 }
 
 #[tokio::test]
-async fn calls_are_counted_when_they_begin_and_when_they_end() -> Checked {
-    with_client(async |one, mut client| {
-        client.put("", "v", None).await.expect_err("no key");
+async fn calls_are_counted_when_started_and_handled() -> TestResult {
+    with_client(async |member, mut client| {
+        client.put("", "v", None).await.expect_err("the key is empty");
         let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"} 1"#;
         let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 1"#;
         let stream = client.watch("k", None).await?;
-        let metrics = one.metrics().await?;
+        let metrics = member.metrics().await?;
         assert!(metrics.contains(&format!("grpc_server_started_total{{{put}\n")), "{metrics}");
         assert!(metrics.contains(&format!("{{grpc_code=\"InvalidArgument\",{put}\n")), "{metrics}");
         assert!(metrics.contains(&format!("grpc_server_started_total{{{watch}\n")), "{metrics}");
@@ -438,7 +444,7 @@ async fn calls_are_counted_when_they_begin_and_when_they_end() -> Checked {
         let ended = format!("{{grpc_code=\"Canceled\",{watch}\n");
         assert!(!metrics.contains(&ended), "{metrics}");
         drop(stream);
-        while !one.metrics().await?.contains(&ended) {
+        while !member.metrics().await?.contains(&ended) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
@@ -447,8 +453,8 @@ async fn calls_are_counted_when_they_begin_and_when_they_end() -> Checked {
 }
 
 #[tokio::test]
-async fn what_is_done_to_keys_is_counted_by_operations() -> Checked {
-    with_client(async |one, mut client| {
+async fn mvcc_metrics_count_operations() -> TestResult {
+    with_client(async |member, mut client| {
         client.put("k/1", "v", None).await?;
         let version = Compare::version("k/1", CompareOp::Equal, 1);
         let several = [TxnOp::put("k/2", "v", None), TxnOp::put("k/3", "v", None)];
@@ -458,11 +464,11 @@ async fn what_is_done_to_keys_is_counted_by_operations() -> Checked {
         assert_eq!(client.delete("k/", Some(all)).await?.deleted(), 3);
         let reads = [TxnOp::get("k/1", None), TxnOp::get("k/2", None)];
         client.txn(Txn::new().and_then(reads)).await?;
-        let metrics = one.metrics().await?;
-        // Comparing reads, too.
+        let metrics = member.metrics().await?;
+        // Compares count as ranges.
         let counts = [("put", 3), ("delete", 1), ("txn", 2), ("range", 4)];
         let totals = counts.map(|(operation, total)| format!("etcd_mvcc_{operation}_total {total}"));
-        let stored = one.replica.operations().stored_bytes();
+        let stored = member.replica.operations().stored_bytes();
         let size = |which: &str| format!("etcd_mvcc_db_total_size_{which}bytes {stored}");
         let version = "etcd_server_version{server_version=\"3.5.30\"} 1".to_owned();
         for expected in totals.into_iter().chain([size("in_"), size("in_use_in_"), version]) {
@@ -474,10 +480,10 @@ async fn what_is_done_to_keys_is_counted_by_operations() -> Checked {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_an_alarm_of_its_member() -> Checked {
-    // Of no disk so much is free.
-    let one = One::start(|config| config.disk_reserve_bytes = u64::MAX / 2).await?;
-    let mut client = one.client(None).await?;
+async fn full_disk_raises_a_nospace_alarm() -> TestResult {
+    // No disk can satisfy this reserve.
+    let member = TestMember::start(|config| config.disk_reserve_bytes = u64::MAX / 2).await?;
+    let mut client = member.client(None).await?;
     let alarms = loop {
         let listed = client.alarm(AlarmAction::Get, AlarmType::None, None).await?;
         if !listed.alarms().is_empty() {
@@ -486,37 +492,37 @@ async fn a_full_disk_is_an_alarm_of_its_member() -> Checked {
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!((alarms.alarms()[0].member_id(), alarms.alarms()[0].alarm()), (7, AlarmType::Nospace));
-    let full = client.put("k", "v", None).await.expect_err("no room");
+    let full = client.put("k", "v", None).await.expect_err("the disk is full");
     assert_eq!(message(&full), "etcdserver: mvcc: database space exceeded");
     client.delete("k", None).await?;
-    one.stop().await;
+    member.stop().await;
     Ok(())
 }
 
 #[tokio::test]
-async fn a_member_without_a_quorum_is_alive_but_has_no_leader() -> Checked {
+async fn a_member_without_a_quorum_is_alive_but_has_no_leader() -> TestResult {
     let absent = Member {
         id: MemberId(8),
         name: "two".into(),
         peer_address: "127.0.0.1:1".into(),
         client_url: String::new(),
     };
-    let one = One::start(|config| config.initial_members.push(absent)).await?;
+    let member = TestMember::start(|config| config.initial_members.push(absent)).await?;
     let leaderless = async {
-        while !one.metrics().await?.contains("\netcd_server_has_leader 0") {
+        while !member.metrics().await?.contains("\netcd_server_has_leader 0") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        Checked::Ok(())
+        TestResult::Ok(())
     };
     tokio::time::timeout(Duration::from_secs(30), leaderless).await??;
-    // For all it knows, authentication was switched on while it was away.
-    let mut client = one.client(None).await?;
+    // Even serializable reads fail: authentication may have been enabled while the member was down.
+    let mut client = member.client(None).await?;
     assert!(client.get("a", Some(GetOptions::new().with_serializable())).await.is_err());
     client.status().await?;
-    let well = one.http("GET /health", "").await?;
-    assert!(well.starts_with("HTTP/1.1 503 ") && well.contains("RAFT NO LEADER"), "{well}");
-    let alive = one.http("GET /health?serializable=true", "").await?;
+    let health = member.http("GET /health", "").await?;
+    assert!(health.starts_with("HTTP/1.1 503 ") && health.contains("RAFT NO LEADER"), "{health}");
+    let alive = member.http("GET /health?serializable=true", "").await?;
     assert!(alive.starts_with("HTTP/1.1 200 "), "{alive}");
-    one.stop().await;
+    member.stop().await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Members of the store in this process, with etcd's face.
+//! Test fixtures: in-process store members that serve the etcd API.
 
 use std::error::Error;
 use std::io::Cursor;
@@ -20,13 +20,13 @@ use store_raft::{Replica, ReplicaConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Makes snapshots in memory.
+/// A snapshot source that buffers the snapshot in memory.
 struct Snapshots(Arc<dyn Backups>);
 
 #[async_trait]
 impl SnapshotSource for Snapshots {
-    async fn take(&self, form: SnapshotFormat) -> Result<SnapshotBlob, String> {
-        assert_eq!(form, SnapshotFormat::Etcd, "etcd's clients know no other");
+    async fn take(&self, format: SnapshotFormat) -> Result<SnapshotBlob, String> {
+        assert_eq!(format, SnapshotFormat::Etcd, "etcd clients request only this format");
         let (view, _pin) = self.0.view();
         let mut file = Cursor::new(Vec::new());
         let bytes = etcd::export(&view, &mut file).await.map_err(|error| error.to_string())?;
@@ -35,29 +35,29 @@ impl SnapshotSource for Snapshots {
     }
 }
 
-/// Where a member is to start: its folder, and the door at which the others call.
-pub(crate) struct Place {
+/// A member that has its data directory and peer listener but has not started yet.
+pub(crate) struct PendingMember {
     dir: tempfile::TempDir,
     net: TonicNet,
-    door: PeerListener,
+    peer_listener: PeerListener,
     pub(crate) member: Member,
 }
 
-impl Place {
-    pub(crate) async fn open(id: MemberId, name: &str) -> Result<Place, Box<dyn Error>> {
+impl PendingMember {
+    pub(crate) async fn open(id: MemberId, name: &str) -> Result<PendingMember, Box<dyn Error>> {
         let net = TonicNet::new(id, PeerAuth::Plain);
-        let door = net.listen(anywhere()).await?;
-        let (peer_address, client_url) = (door.address().to_string(), "http://127.0.0.1:1".into());
+        let peer_listener = net.listen(any_local_port()).await?;
+        let (peer_address, client_url) = (peer_listener.address().to_string(), "http://127.0.0.1:1".into());
         let member = Member { id, name: name.into(), peer_address, client_url };
-        Ok(Place { dir: tempfile::tempdir()?, net, door, member })
+        Ok(PendingMember { dir: tempfile::tempdir()?, net, peer_listener, member })
     }
 
     pub(crate) async fn start(
         self,
         members: Vec<Member>,
         configure: impl FnOnce(&mut ReplicaConfig),
-    ) -> Result<One, Box<dyn Error>> {
-        let Place { dir, net, door, member } = self;
+    ) -> Result<TestMember, Box<dyn Error>> {
+        let PendingMember { dir, net, peer_listener, member } = self;
         let member_id = member.id.0;
         let mut config = ReplicaConfig::new("c", member, members);
         configure(&mut config);
@@ -72,29 +72,31 @@ impl Place {
             peer_scheme: "http",
             limits: Limits::default(),
         };
-        let listen = |metrics_only| Listen { address: anywhere(), tls: None, metrics_only };
+        let listen = |metrics_only| Listen { address: any_local_port(), tls: None, metrics_only };
         let server = EtcdServer::start(parts, vec![listen(false), listen(true)]).await?;
-        Ok(One { replica, door, server, _dir: dir })
+        Ok(TestMember { replica, peer_listener, server, _dir: dir })
     }
 }
 
-fn anywhere() -> SocketAddr {
+fn any_local_port() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
-/// A member with etcd's face: a cluster of its own, if nothing else is said.
-pub(crate) struct One {
+/// A running member with its etcd API server. `start` creates a single-member cluster.
+pub(crate) struct TestMember {
     pub(crate) replica: Replica<RealEnv<TonicNet>>,
-    door: PeerListener,
+    peer_listener: PeerListener,
     pub(crate) server: EtcdServer,
     _dir: tempfile::TempDir,
 }
 
-impl One {
-    pub(crate) async fn start(configure: impl FnOnce(&mut ReplicaConfig)) -> Result<One, Box<dyn Error>> {
-        let place = Place::open(MemberId(7), "one").await?;
-        let members = vec![place.member.clone()];
-        place.start(members, configure).await
+impl TestMember {
+    pub(crate) async fn start(
+        configure: impl FnOnce(&mut ReplicaConfig),
+    ) -> Result<TestMember, Box<dyn Error>> {
+        let pending = PendingMember::open(MemberId(7), "one").await?;
+        let members = vec![pending.member.clone()];
+        pending.start(members, configure).await
     }
 
     pub(crate) async fn client(&self, user: Option<(&str, &str)>) -> Result<Client, etcd_client::Error> {
@@ -105,25 +107,25 @@ impl One {
         Client::connect([self.server.addresses()[0].to_string()], Some(options)).await
     }
 
-    /// What it tells Prometheus.
+    /// Scrapes `/metrics`.
     pub(crate) async fn metrics(&self) -> Result<String, Box<dyn Error>> {
         self.http("GET /metrics", "").await
     }
 
-    /// Its answer by plain HTTP, head and all.
-    pub(crate) async fn http(&self, what: &str, body: &str) -> Result<String, Box<dyn Error>> {
-        self.http_at(self.server.addresses()[0], what, body).await
+    /// Sends a plain HTTP request and returns the raw response, including the headers.
+    pub(crate) async fn http(&self, request_line: &str, body: &str) -> Result<String, Box<dyn Error>> {
+        self.http_at(self.server.addresses()[0], request_line, body).await
     }
 
     pub(crate) async fn http_at(
         &self,
         address: SocketAddr,
-        what: &str,
+        request_line: &str,
         body: &str,
     ) -> Result<String, Box<dyn Error>> {
         let mut stream = TcpStream::connect(address).await?;
         let head = format!("Host: one\r\nConnection: close\r\nContent-Length: {}", body.len());
-        stream.write_all(format!("{what} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).await?;
+        stream.write_all(format!("{request_line} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).await?;
         let mut text = String::new();
         stream.read_to_string(&mut text).await?;
         Ok(text)
@@ -132,6 +134,6 @@ impl One {
     pub(crate) async fn stop(self) {
         self.server.shutdown().await;
         self.replica.shutdown().await;
-        self.door.shutdown().await;
+        self.peer_listener.shutdown().await;
     }
 }

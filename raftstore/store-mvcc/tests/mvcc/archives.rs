@@ -1,4 +1,4 @@
-//! Old values that have left memory: found, compared, lost and put back.
+//! Archive tests: reading evicted values, adopting existing history, corruption and rebuilds.
 
 use std::sync::Arc;
 
@@ -17,21 +17,21 @@ use crate::watches::drain;
 
 const CONFIG: ArchiveConfig = ArchiveConfig { resident_bytes: 50, block_bytes: 40 };
 
-/// Keeps blocks in memory, and gives wrong ones back for the asking.
+/// An in-memory history that returns corrupt blocks on demand.
 #[derive(Debug, Default)]
-struct Fragile {
+struct CorruptibleHistory {
     blocks: MemoryHistory,
     broken: std::sync::atomic::AtomicBool,
 }
 
-impl Fragile {
-    fn break_it(&self) {
+impl CorruptibleHistory {
+    fn corrupt(&self) {
         self.broken.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 }
 
 #[async_trait]
-impl History for Fragile {
+impl History for CorruptibleHistory {
     async fn blocks(&self) -> Result<Vec<BlockMark>, HistoryError> {
         self.blocks.blocks().await
     }
@@ -65,10 +65,10 @@ impl History for Fragile {
 }
 
 fn open(history: Arc<dyn History>) -> Arc<Archive> {
-    Arc::new(block_on(Archive::open(history, CONFIG)).expect("it opens"))
+    Arc::new(block_on(Archive::open(history, CONFIG)).expect("open archive"))
 }
 
-/// Revisions 2 to 61 of seven keys, one of them deleted now and then.
+/// Writes revisions 2 to 61 over seven keys, periodically deleting one of them.
 fn fill(mvcc: &mut Mvcc) {
     for i in 0..60 {
         let command = match i % 9 {
@@ -80,14 +80,14 @@ fn fill(mvcc: &mut Mvcc) {
 }
 
 fn advance(archive: &Archive, mvcc: &Mvcc) {
-    while block_on(archive.advance(mvcc.view())).expect("it moves") {}
+    while block_on(archive.advance(mvcc.view())).expect("archive old values") {}
 }
 
 fn at(revision: u64) -> Range {
     Range { revision: Some(Revision(revision)), ..Range::now(KeyRange::all()) }
 }
 
-/// The same reads and watches have the same answers as in a store whose past is in memory.
+/// Asserts that reads, watches and snapshots match those of a store that keeps its history in memory.
 fn check_same(mvcc: &Mvcc, plain: &Mvcc) {
     for revision in 0..=mvcc.revision().0 {
         let read = block_on(mvcc.view().read(&at(revision)));
@@ -110,17 +110,17 @@ fn pair(history: Arc<dyn History>) -> (Arc<Archive>, Mvcc, Mvcc) {
 }
 
 #[test]
-fn reads_watches_and_snapshots_find_what_has_left_memory() {
+fn reads_watches_and_snapshots_see_evicted_values() {
     let (archive, mvcc, plain) = pair(Arc::new(MemoryHistory::default()));
     advance(&archive, &mvcc);
     let unavailable = mvcc.view().range(&at(5));
     assert!(matches!(unavailable, Err(ReadError::Unavailable(_))), "{unavailable:?}");
-    assert!(mvcc.view().range(&at(60)).is_ok(), "the newest past stays in memory");
+    assert!(mvcc.view().range(&at(60)).is_ok(), "recent revisions stay in memory");
     check_same(&mvcc, &plain);
 }
 
 #[test]
-fn a_restored_store_takes_up_the_history_that_it_finds() {
+fn restored_store_adopts_existing_history() {
     let history = Arc::new(MemoryHistory::default());
     let (archive, mut mvcc, mut plain) = pair(history.clone());
     advance(&archive, &mvcc);
@@ -128,56 +128,56 @@ fn a_restored_store_takes_up_the_history_that_it_finds() {
     for store in [&mut mvcc, &mut plain] {
         apply(store, &Command::Compact { revision: Revision(30) }).expect("compacted");
     }
-    block_on(archive.prune_below(Revision(30))).expect("forgotten");
+    block_on(archive.prune_below(Revision(30))).expect("prune");
     check_same(&mvcc, &plain);
 
     let again = open(history);
     let mut reader = SnapshotReader::with_archive(again.clone());
     for frame in snapshot {
-        reader.push(&frame).expect("whole");
+        reader.push(&frame).expect("valid snapshot");
     }
-    let (mut restored, _) = reader.finish().expect("whole");
+    let (mut restored, _) = reader.finish().expect("valid snapshot");
     advance(&again, &restored);
     assert!(again.moved() > Revision(30));
-    assert!(restored.view().range(&at(40)).is_err(), "it has left memory again");
+    assert!(restored.view().range(&at(40)).is_err(), "the value is evicted again");
     apply(&mut restored, &Command::Compact { revision: Revision(30) }).expect("compacted");
     check_same(&restored, &plain);
 }
 
 #[test]
-fn a_state_that_arrives_leaves_memory_while_the_present_one_goes_on() {
+fn incoming_state_is_archived_alongside_the_current_one() {
     let (archive, mut mvcc, plain) = pair(Arc::new(MemoryHistory::default()));
     advance(&archive, &mvcc);
-    // It has the same past, and is twice as far.
+    // The leader has the same history and twice as many revisions.
     let mut leader = Mvcc::new();
     fill(&mut leader);
     fill(&mut leader);
     archive.begin_incoming();
     let mut reader = SnapshotReader::with_archive(archive.clone());
     for frame in frames(&leader, "", 100) {
-        reader.push(&frame).expect("whole");
-        while block_on(archive.advance_incoming(reader.view())).expect("it moves") {}
+        reader.push(&frame).expect("valid snapshot");
+        while block_on(archive.advance_incoming(reader.view())).expect("archive old values") {}
         advance(&archive, &mvcc);
     }
     check_same(&mvcc, &plain);
-    let (arrived, _) = reader.finish().expect("whole");
+    let (incoming, _) = reader.finish().expect("valid snapshot");
     for revision in [5, 100] {
-        let read = arrived.view().range(&at(revision));
+        let read = incoming.view().range(&at(revision));
         assert!(matches!(read, Err(ReadError::Unavailable(_))), "{revision} is in memory: {read:?}");
     }
     assert!(archive.is_incoming_intact());
-    mvcc.install(arrived);
+    mvcc.install(incoming);
     check_same(&mvcc, &leader);
     advance(&archive, &mvcc);
     check_same(&mvcc, &leader);
 
     archive.begin_incoming();
     block_on(archive.begin_rebuild()).expect("cleared");
-    assert!(!archive.is_incoming_intact(), "what it had there is gone");
+    assert!(!archive.is_incoming_intact(), "its blocks were cleared");
 }
 
 #[test]
-fn history_of_another_past_is_noticed_and_replaced() {
+fn mismatched_history_is_detected_and_rebuilt() {
     let history = Arc::new(MemoryHistory::default());
     let (archive, mvcc, _) = pair(history.clone());
     advance(&archive, &mvcc);
@@ -188,30 +188,30 @@ fn history_of_another_past_is_noticed_and_replaced() {
         apply(store, &txn(vec![put("other", "past")])).expect("applied");
         fill(store);
     }
-    let doubt = block_on(other.advance(mvcc.view()));
-    assert!(matches!(doubt, Err(HistoryError::Damaged(_))), "{doubt:?}");
+    let mismatch = block_on(other.advance(mvcc.view()));
+    assert!(matches!(mismatch, Err(HistoryError::Damaged(_))), "{mismatch:?}");
     let missing = block_on(other.begin_rebuild()).expect("cleared");
-    assert_eq!(missing, Revision(0), "nothing had left memory");
+    assert_eq!(missing, Revision(0), "nothing had been evicted");
     assert!(other.finish_rebuild(missing));
     advance(&other, &mvcc);
     check_same(&mvcc, &plain);
 }
 
 #[test]
-fn readers_wait_while_a_damaged_history_is_built_anew() {
-    let history = Arc::new(Fragile::default());
+fn readers_wait_while_corrupt_history_is_rebuilt() {
+    let history = Arc::new(CorruptibleHistory::default());
     let (archive, mvcc, plain) = pair(history.clone());
     advance(&archive, &mvcc);
-    history.break_it();
+    history.corrupt();
     let view = mvcc.view();
     let range = at(5);
     let mut read = Box::pin(view.read(&range));
-    assert_eq!(read.as_mut().now_or_never(), None, "it waits");
+    assert_eq!(read.as_mut().now_or_never(), None, "the read blocks");
     assert!(archive.damaged().is_some());
 
     let missing = block_on(archive.begin_rebuild()).expect("cleared");
     let mut scratch = Mvcc::with_archive(archive.clone());
-    assert!(!archive.finish_rebuild(missing), "it is not yet whole");
+    assert!(!archive.finish_rebuild(missing), "the history has not been refilled");
     fill(&mut scratch);
     block_on(archive.refill(&scratch.view())).expect("refilled");
     assert!(archive.finish_rebuild(missing));
@@ -221,8 +221,8 @@ fn readers_wait_while_a_damaged_history_is_built_anew() {
 }
 
 #[test]
-fn a_scrub_finds_damage_before_a_reader_does() {
-    let history = Arc::new(Fragile::default());
+fn scrub_detects_corrupt_blocks() {
+    let history = Arc::new(CorruptibleHistory::default());
     let (archive, mvcc, _) = pair(history.clone());
     advance(&archive, &mvcc);
     let mut after = Revision(0);
@@ -230,26 +230,26 @@ fn a_scrub_finds_damage_before_a_reader_does() {
         after = last;
     }
     assert_eq!((after, archive.damaged()), (archive.moved(), None));
-    history.break_it();
+    history.corrupt();
     block_on(archive.scrub(Revision(0)));
     assert!(archive.damaged().is_some());
 }
 
 #[test]
-fn what_a_snapshot_needs_is_not_forgotten() {
+fn snapshot_pins_the_history_it_needs() {
     let (archive, mut mvcc, plain) = pair(Arc::new(MemoryHistory::default()));
     advance(&archive, &mvcc);
     let mut writer = mvcc.view().snapshot(Bytes::new(), 100);
     let early = mvcc.view();
     apply(&mut mvcc, &Command::Compact { revision: Revision(50) }).expect("compacted");
-    block_on(archive.prune_below(Revision(50))).expect("asked");
+    block_on(archive.prune_below(Revision(50))).expect("prune");
     let mut seen = Vec::new();
-    while let Some(frame) = block_on(writer.next()).expect("still there") {
+    while let Some(frame) = block_on(writer.next()).expect("the history is pinned") {
         seen.push(frame);
     }
     assert_eq!(seen, frames(&plain, "", 100));
     drop(writer);
-    block_on(archive.prune_below(Revision(50))).expect("asked");
+    block_on(archive.prune_below(Revision(50))).expect("prune");
     let gone = block_on(early.read(&at(20)));
     assert!(matches!(gone, Err(ReadError::Compacted { .. })), "{gone:?}");
 }

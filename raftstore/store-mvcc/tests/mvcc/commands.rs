@@ -1,4 +1,4 @@
-//! Single behaviours of commands and reads.
+//! Tests of individual commands and reads.
 
 use bytes::Bytes;
 use store_api::{
@@ -22,36 +22,36 @@ pub(crate) fn txn(success: Vec<Op>) -> Command {
     Command::Txn(Txn { success, ..Txn::default() })
 }
 
-/// Applies a command as the next entry and returns its answer.
+/// Applies a command as the next entry and returns its outcome.
 pub(crate) fn apply(mvcc: &mut Mvcc, command: &Command) -> Result<CommandOutcome, WriteError> {
     let LogIndex(last) = mvcc.view().applied().0;
     mvcc.apply(LogIndex(last + 1), Term(1), command, None).outcome
 }
 
-fn check_refused(success: Vec<Op>) {
+fn check_rejected(success: Vec<Op>) {
     let mut mvcc = Mvcc::new();
     let before = mvcc.view().state_hash();
-    let answer = apply(&mut mvcc, &txn(success));
-    assert!(matches!(answer, Err(WriteError::Invalid(_))), "{answer:?}");
+    let outcome = apply(&mut mvcc, &txn(success));
+    assert!(matches!(outcome, Err(WriteError::Invalid(_))), "{outcome:?}");
     assert_eq!(mvcc.view().state_hash(), before);
-    assert_eq!(mvcc.view().applied().0, LogIndex(1), "a refused command is applied too");
+    assert_eq!(mvcc.view().applied().0, LogIndex(1), "a rejected command advances the applied index");
 }
 
 #[test]
-fn a_key_changes_once_in_a_transaction() {
-    check_refused(vec![put("k", "1"), put("k", "2")]);
-    check_refused(vec![put("k", "1"), delete("k")]);
-    check_refused(vec![Op::Delete { range: KeyRange::prefix("") }, put("k", "1")]);
-    check_refused(vec![put("", "1")]);
+fn duplicate_or_empty_key_in_txn_is_rejected() {
+    check_rejected(vec![put("k", "1"), put("k", "2")]);
+    check_rejected(vec![put("k", "1"), delete("k")]);
+    check_rejected(vec![Op::Delete { range: KeyRange::prefix("") }, put("k", "1")]);
+    check_rejected(vec![put("", "1")]);
 }
 
 #[test]
-fn a_fence_of_another_term_refuses_the_write() {
+fn fence_from_another_term_rejects_the_write() {
     let mut mvcc = Mvcc::new();
     let write = txn(vec![put("k", "1")]);
-    let refused = mvcc.apply(LogIndex(1), Term(4), &write, Some(Term(3)));
-    assert_eq!(refused.outcome, Err(WriteError::Fenced { carried: Term(3), current: Term(4) }));
-    assert_eq!(refused.effect.record, None);
+    let rejected = mvcc.apply(LogIndex(1), Term(4), &write, Some(Term(3)));
+    assert_eq!(rejected.outcome, Err(WriteError::Fenced { carried: Term(3), current: Term(4) }));
+    assert_eq!(rejected.effect.record, None);
     assert!(mvcc.apply(LogIndex(2), Term(4), &write, Some(Term(4))).outcome.is_ok());
 }
 
@@ -63,13 +63,13 @@ fn a_view_does_not_change() {
     let view = reader.view();
     apply(&mut mvcc, &txn(vec![put("k", "2")])).expect("put");
     apply(&mut mvcc, &Command::Compact { revision: Revision(3) }).expect("compact");
-    assert_eq!(view.get(b"k").expect("there").value, "1");
+    assert_eq!(view.get(b"k").expect("the key exists").value, "1");
     assert_eq!(view.revision(), Revision(2));
-    assert_eq!(reader.view().get(b"k").expect("there").value, "2");
+    assert_eq!(reader.view().get(b"k").expect("the key exists").value, "2");
 }
 
 #[test]
-fn compaction_frees_what_was_overwritten() {
+fn compaction_frees_overwritten_values() {
     let mut mvcc = Mvcc::new();
     for i in 0..1000 {
         apply(&mut mvcc, &txn(vec![put("k", &format!("{i:04}"))])).expect("put");
@@ -78,7 +78,7 @@ fn compaction_frees_what_was_overwritten() {
     let revision = mvcc.view().revision();
     apply(&mut mvcc, &Command::Compact { revision }).expect("compact");
     while mvcc.reclaim(100) {}
-    // What stays is the value and the `prev` of the compacted revision's own event.
+    // The live value and the `prev` of the compacted revision's event remain.
     assert_eq!((full, mvcc.view().stored_bytes()), (5 * 1000, 5 * 2));
     assert_eq!(mvcc.view().record_count(), 1);
 }
@@ -94,7 +94,7 @@ fn revoking_a_lease_deletes_its_keys_under_one_revision() {
     apply(&mut mvcc, &txn(vec![put("b", "detached")])).expect("put");
     assert_eq!(mvcc.view().lease_keys(id), ["a", "c"]);
     assert_eq!(apply(&mut mvcc, &Command::LeaseRevoke { id }), Ok(CommandOutcome::Lease(Revision(4))));
-    let left = mvcc.view().range(&Range::now(KeyRange::all())).expect("now").kvs;
+    let left = mvcc.view().range(&Range::now(KeyRange::all())).expect("range").kvs;
     assert_eq!(left.iter().map(|kv| kv.key.clone()).collect::<Vec<_>>(), ["b"]);
     assert_eq!(mvcc.view().leases(), []);
 }

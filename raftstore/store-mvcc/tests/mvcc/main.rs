@@ -1,9 +1,9 @@
-//! The state machine through its public face: against a model, and behaviour by behaviour.
+//! Tests of the state machine through its public API, both model-based and example-based.
 
 mod archives;
 mod commands;
+mod key_history;
 mod model;
-mod past;
 mod random;
 mod snapshots;
 mod watches;

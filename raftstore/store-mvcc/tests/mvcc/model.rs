@@ -1,5 +1,5 @@
-//! A second opinion: the list of all writes ever made, searched from the start for every question.
-//! Slow, obvious, and written without a look at the crate.
+//! The reference model: a list of all writes, scanned from the start for every query. It is slow, simple, and
+//! independent of the implementation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ impl Model {
         }
     }
 
-    /// The key as of a revision.
+    /// Returns a key as of `revision`.
     fn key_at(&self, key: &[u8], revision: u64) -> Option<Arc<KeyValue>> {
         let mut found: Option<KeyValue> = None;
         for write in self.writes.iter().filter(|write| write.key == key && write.revision <= revision) {
@@ -121,12 +121,12 @@ impl Model {
                 if self.leases.remove(&id.0).is_none() {
                     return Err(WriteError::LeaseNotFound(*id));
                 }
-                let doomed = self.range_at(&KeyRange::all(), self.revision);
-                let doomed: Vec<_> = doomed.into_iter().filter(|kv| kv.lease == *id).collect();
-                for kv in &doomed {
+                let attached = self.range_at(&KeyRange::all(), self.revision);
+                let attached: Vec<_> = attached.into_iter().filter(|kv| kv.lease == *id).collect();
+                for kv in &attached {
                     self.write(kv.key.clone(), None, 0);
                 }
-                self.revision += u64::from(!doomed.is_empty());
+                self.revision += u64::from(!attached.is_empty());
                 Ok(CommandOutcome::Lease(Revision(self.revision)))
             }
             Command::Set { name, expected, .. } => {
@@ -154,11 +154,11 @@ impl Model {
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResult, WriteError> {
-        for ways in [&txn.success, &txn.failure] {
-            for way in every_way(ways) {
-                for (i, op) in way.iter().enumerate() {
+        for paths in [&txn.success, &txn.failure] {
+            for path in all_paths(paths) {
+                for (i, op) in path.iter().enumerate() {
                     let (Op::Put { key, .. } | Op::Update { key, .. }) = op else { continue };
-                    let again = way.iter().enumerate().any(|(j, other)| match other {
+                    let again = path.iter().enumerate().any(|(j, other)| match other {
                         Op::Put { key: other, .. } | Op::Update { key: other, .. } => j != i && other == key,
                         Op::Delete { range } => range.contains(key),
                         _ => false,
@@ -184,7 +184,7 @@ impl Model {
         }
     }
 
-    /// Does a transaction whose compares look at `original`; the first refusal ends it.
+    /// Executes a transaction whose compares are evaluated against `original`. Stops at the first error.
     fn branch(
         &mut self,
         txn: &Txn,
@@ -200,9 +200,9 @@ impl Model {
                 Op::Update { key, value, lease } => {
                     let Some(old) = original.key_at(key, now) else { return Err(WriteError::KeyNotFound) };
                     let value = value.clone().unwrap_or_else(|| old.value.clone());
-                    // What is kept is known to be there.
+                    // A lease that is kept is known to exist.
                     let kept = lease.is_none().then_some(old.lease.0);
-                    self.put(key, value, kept.unwrap_or_else(|| lease.expect("given").0))?
+                    self.put(key, value, kept.unwrap_or_else(|| lease.expect("the lease is set").0))?
                 }
                 Op::Delete { range } => {
                     let prev = self.range_at(range, now + 1);
@@ -235,12 +235,12 @@ impl Model {
         Ok(OpResult::Put { kv: self.key_at(key, next).expect("just written"), prev })
     }
 
-    /// A read within a transaction that began when there were `before` writes.
+    /// Executes a read in a transaction that started after `before` writes.
     fn read(&self, range: &Range, before: usize) -> Result<RangeResult, WriteError> {
         let (now, changed) = (self.revision, u64::from(self.writes.len() > before));
         let result = match range.revision {
             Some(_) => self.range(range),
-            // What the transaction has written so far is seen too.
+            // The read also sees the transaction's earlier writes.
             None => {
                 Model { revision: now + 1, ..self.clone() }.range(&Range { revision: None, ..range.clone() })
             }
@@ -296,7 +296,7 @@ impl Model {
         }
     }
 
-    /// What a watch of `range` must deliver for each revision from `first` on.
+    /// Returns the events that a watch on `range` must deliver from revision `first` on.
     pub(crate) fn events(&self, range: &KeyRange, first: u64) -> Vec<(Revision, Vec<Event>)> {
         let mut by_revision: BTreeMap<Revision, Vec<Event>> = BTreeMap::new();
         for write in self.writes.iter().filter(|w| w.revision >= first && range.contains(&w.key)) {
@@ -320,18 +320,18 @@ impl Model {
     }
 }
 
-/// Every list of operations that may be done, whichever way the inner transactions go.
-fn every_way(ops: &[Op]) -> Vec<Vec<&Op>> {
-    let mut ways = vec![Vec::new()];
+/// Returns the operations on every possible path through the nested transactions.
+fn all_paths(ops: &[Op]) -> Vec<Vec<&Op>> {
+    let mut paths = vec![Vec::new()];
     for op in ops {
         let continued = match op {
-            Op::Txn(inner) => [every_way(&inner.success), every_way(&inner.failure)].concat(),
+            Op::Txn(inner) => [all_paths(&inner.success), all_paths(&inner.failure)].concat(),
             op => vec![vec![op]],
         };
-        ways = ways
+        paths = paths
             .iter()
-            .flat_map(|way: &Vec<&Op>| continued.iter().map(|more| [way.clone(), more.clone()].concat()))
+            .flat_map(|path: &Vec<&Op>| continued.iter().map(|more| [path.clone(), more.clone()].concat()))
             .collect();
     }
-    ways
+    paths
 }

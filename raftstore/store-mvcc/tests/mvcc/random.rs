@@ -1,4 +1,4 @@
-//! Seeded random commands, each answer and many reads compared with the model.
+//! Seeded random commands, with every outcome and many reads checked against the model.
 
 use bytes::Bytes;
 use futures::executor::block_on;
@@ -123,7 +123,7 @@ fn check_reads(mvcc: &Mvcc, model: &Model, rng: &mut SmallRng) {
     assert_eq!(mvcc.view().range(&range), model.range(&range), "{range:?}");
 }
 
-/// Every revision that can still be watched comes back as the model has it.
+/// Asserts that a watch delivers every uncompacted revision as the model predicts.
 fn check_history(mvcc: &Mvcc, model: &Model, range: KeyRange) {
     let first = Revision(model.compacted);
     let hub = WatchHub::new(mvcc.reader());
@@ -135,7 +135,7 @@ fn check_history(mvcc: &Mvcc, model: &Model, range: KeyRange) {
 }
 
 #[test]
-fn a_random_history_is_as_the_model_has_it() {
+fn random_history_matches_the_model() {
     for seed in 0..20 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut mvcc, mut model) = (Mvcc::new(), Model::new());
@@ -148,14 +148,14 @@ fn a_random_history_is_as_the_model_has_it() {
             };
             let mut seen = mvcc.apply(LogIndex(step), Term(7), &command, fence).outcome;
             if let Ok(outcome) = &mut seen {
-                block_on(mvcc.reader().complete(&command, outcome)).expect("its revisions are there");
+                block_on(mvcc.reader().complete(&command, outcome)).expect("the revisions are readable");
             }
             let expected = model.apply(Term(7), &command, fence);
             match (&seen, &expected) {
                 (Err(WriteError::Invalid(_)), Err(WriteError::Invalid(_))) => {}
                 _ => assert_eq!(seen, expected, "seed {seed}, step {step}: {command:?}"),
             }
-            // Whoever only reads is answered the same without an entry.
+            // A read-only transaction gives the same result without a log entry.
             if let (Command::Txn(txn), Ok(CommandOutcome::Txn(applied))) = (&command, &seen)
                 && txn.is_read_only()
             {
@@ -167,9 +167,9 @@ fn a_random_history_is_as_the_model_has_it() {
                 check_history(&mvcc, &model, key_range(&mut rng));
                 let mut reader = SnapshotReader::new();
                 for frame in frames(&mvcc, "", 64) {
-                    reader.push(&frame).expect("whole");
+                    reader.push(&frame).expect("valid snapshot");
                 }
-                let (restored, _) = reader.finish().expect("whole");
+                let (restored, _) = reader.finish().expect("valid snapshot");
                 assert_eq!(restored.view().state_hash(), mvcc.view().state_hash());
                 check_history(&restored, &model, KeyRange::all());
                 check_reads(&restored, &model, &mut rng);
@@ -180,13 +180,14 @@ fn a_random_history_is_as_the_model_has_it() {
 }
 
 #[test]
-fn members_that_free_memory_at_their_own_pace_agree() {
+fn reclaim_timing_does_not_affect_the_state() {
     let mut rng = SmallRng::seed_from_u64(1);
     let (mut eager, mut lazy) = (Mvcc::new(), Mvcc::new());
     for step in 1..=STEPS {
         let command = command(&mut rng, eager.view().revision().0);
-        let answers = [&mut eager, &mut lazy].map(|mvcc| mvcc.apply(LogIndex(step), Term(1), &command, None));
-        assert_eq!(answers[0], answers[1]);
+        let outcomes =
+            [&mut eager, &mut lazy].map(|mvcc| mvcc.apply(LogIndex(step), Term(1), &command, None));
+        assert_eq!(outcomes[0], outcomes[1]);
         eager.reclaim(usize::MAX);
     }
     assert_eq!(eager.view().state_hash(), lazy.view().state_hash());

@@ -1,4 +1,4 @@
-//! Snapshots: whole, cut, damaged.
+//! Snapshot tests: round trips, truncation and corruption.
 
 use bytes::Bytes;
 use futures::executor::block_on;
@@ -18,11 +18,11 @@ fn sample() -> Mvcc {
     mvcc
 }
 
-/// The frames of a snapshot.
+/// Returns the frames of a snapshot.
 pub(crate) fn frames(mvcc: &Mvcc, extra: &'static str, frame_bytes: usize) -> Vec<Bytes> {
     let mut writer = mvcc.view().snapshot(Bytes::from(extra), frame_bytes);
     let mut frames = Vec::new();
-    while let Some(frame) = block_on(writer.next()).expect("its values are there") {
+    while let Some(frame) = block_on(writer.next()).expect("the values are readable") {
         frames.push(frame);
     }
     frames
@@ -41,11 +41,11 @@ fn read(bytes: &[u8], step: usize) -> Result<(Mvcc, Bytes), SnapshotError> {
 }
 
 #[test]
-fn a_snapshot_restores_the_state_however_it_is_cut() {
+fn snapshot_restores_from_any_chunk_size() {
     let mvcc = sample();
     let bytes = bytes_of(&mvcc);
     for step in [1, 7, 128, bytes.len()] {
-        let (restored, extra) = read(&bytes, step).expect("whole");
+        let (restored, extra) = read(&bytes, step).expect("valid snapshot");
         assert_eq!(extra, "window");
         assert_eq!(restored.view().applied(), mvcc.view().applied());
         assert_eq!(restored.view().state_hash(), mvcc.view().state_hash());
@@ -55,17 +55,17 @@ fn a_snapshot_restores_the_state_however_it_is_cut() {
 
 #[test]
 fn the_empty_store_has_a_snapshot() {
-    let (restored, _) = read(&bytes_of(&Mvcc::new()), 1).expect("whole");
+    let (restored, _) = read(&bytes_of(&Mvcc::new()), 1).expect("valid snapshot");
     assert_eq!(restored.view().revision(), Revision::EMPTY);
 }
 
 #[test]
-fn damage_anywhere_is_refused() {
+fn any_corruption_or_truncation_is_rejected() {
     let bytes = bytes_of(&sample());
     for at in 0..bytes.len() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 0x10;
-        assert!(read(&damaged, damaged.len()).is_err(), "a flipped bit at {at} passed");
+        assert!(read(&damaged, damaged.len()).is_err(), "a flipped bit at {at} was not detected");
     }
     for len in 0..bytes.len() {
         let cut = read(&bytes[..len], bytes.len()).err();

@@ -1,4 +1,4 @@
-//! Watches, driven without an executor: a watch that has nothing is pending.
+//! Watch tests. They poll without an executor, so a watch with no events is simply pending.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,9 +12,9 @@ use store_mvcc::{Mvcc, WatchHub};
 use crate::commands::{delete, put, txn};
 use crate::snapshots::frames;
 
-/// The next item, if there is one without anything happening first.
+/// Returns the next item if one is ready.
 fn poll(watch: &mut Watch) -> Option<Result<WatchItem, WatchError>> {
-    // A watch that looks through long history gives way now and then: ask more than once.
+    // A watch yields periodically while it scans history, so poll repeatedly.
     for _ in 0..100 {
         let next = pin!(watch.next());
         if let Poll::Ready(item) = Future::poll(next, &mut Context::from_waker(Waker::noop())) {
@@ -24,7 +24,7 @@ fn poll(watch: &mut Watch) -> Option<Result<WatchItem, WatchError>> {
     None
 }
 
-/// All events that are there, by revision.
+/// Returns all ready events, grouped by revision.
 pub(crate) fn drain(watch: &mut Watch) -> Vec<(Revision, Vec<Event>)> {
     let mut seen = Vec::new();
     while let Some(Ok(WatchItem::Events { revision, events })) = poll(watch) {
@@ -93,7 +93,7 @@ fn a_watch_of_the_empty_store_waits_for_the_first_revision() {
     let mut store = Fixture::new();
     let mut watch = store.watch(KeyRange::all(), Some(1));
     assert_eq!(poll(&mut watch), None);
-    // Caught up: it gives way to nobody, but waits to be woken.
+    // A caught-up watch waits for a notification instead of yielding in a loop.
     let counted = std::sync::Arc::new(Wakes::default());
     let waker = Waker::from(counted.clone());
     let pending = Future::poll(pin!(watch.next()), &mut Context::from_waker(&waker)).is_pending();
@@ -113,7 +113,7 @@ impl Wake for Wakes {
 }
 
 #[test]
-fn a_watch_sees_only_its_range_and_a_transaction_whole() {
+fn watch_filters_by_range_and_keeps_txns_together() {
     let mut store = Fixture::new();
     let ranges = [
         KeyRange::all(),
@@ -136,7 +136,7 @@ fn a_watch_sees_only_its_range_and_a_transaction_whole() {
 }
 
 #[test]
-fn a_slow_watch_gets_everything_in_the_end() {
+fn slow_watch_catches_up_without_loss() {
     let mut store = Fixture::new();
     let mut slow = store.watch(KeyRange::prefix("k"), None);
     let mut fast = store.watch(KeyRange::prefix("k"), None);
@@ -151,7 +151,7 @@ fn a_slow_watch_gets_everything_in_the_end() {
 }
 
 #[test]
-fn compaction_ends_a_watch_that_it_overtook_and_no_other() {
+fn compaction_cancels_only_lagging_watches() {
     let mut store = Fixture::new();
     store.put("quiet");
     let mut quiet = store.watch(KeyRange::key("quiet"), None);
@@ -161,28 +161,28 @@ fn compaction_ends_a_watch_that_it_overtook_and_no_other() {
         store.put("k");
     }
     store.compact(8);
-    let refused = WatchError::Compacted { requested: Revision(3), compacted: Revision(8) };
-    assert_eq!(poll(&mut behind), Some(Err(refused.clone())));
+    let rejected = WatchError::Compacted { requested: Revision(3), compacted: Revision(8) };
+    assert_eq!(poll(&mut behind), Some(Err(rejected.clone())));
     check_revisions(&mut at_edge, &[8, 9, 10, 11, 12]);
     store.put("quiet");
     check_revisions(&mut quiet, &[13]);
     let request = WatchRequest { range: KeyRange::all(), start: Some(Revision(3)) };
-    assert_eq!(store.hub.watch(request).err(), Some(refused));
+    assert_eq!(store.hub.watch(request).err(), Some(rejected));
 }
 
 #[test]
-fn progress_is_reported_once_a_call_and_only_if_there_is_some() {
+fn progress_is_reported_only_when_the_store_advanced() {
     let mut store = Fixture::new();
     let mut watch = store.watch(KeyRange::key("k"), None);
     let mut future = store.watch(KeyRange::key("k"), Some(100));
     store.hub.progress();
-    assert_eq!(poll(&mut watch), None, "the store has not moved on");
+    assert_eq!(poll(&mut watch), None, "the store has not advanced");
     store.put("k");
     store.put("other");
     store.hub.progress();
     check_revisions(&mut watch, &[2]);
     store.hub.progress();
-    assert_eq!(poll(&mut watch), None, "the drain took the report; nothing is new");
+    assert_eq!(poll(&mut watch), None, "the drain consumed the notification");
     store.put("other");
     store.hub.progress();
     assert_eq!(poll(&mut watch), Some(Ok(WatchItem::Progress(Revision(4)))));
@@ -190,7 +190,7 @@ fn progress_is_reported_once_a_call_and_only_if_there_is_some() {
 }
 
 #[test]
-fn a_watch_goes_on_after_the_state_was_replaced() {
+fn watch_resumes_after_snapshot_install() {
     let mut leader = Fixture::new();
     let mut follower = Fixture::new();
     let mut watch = follower.watch(KeyRange::all(), Some(2));
@@ -204,9 +204,9 @@ fn a_watch_goes_on_after_the_state_was_replaced() {
     leader.compact(3);
     let mut reader = store_mvcc::SnapshotReader::new();
     for frame in frames(&leader.mvcc, "", 1000) {
-        reader.push(&frame).expect("whole");
+        reader.push(&frame).expect("valid snapshot");
     }
-    follower.mvcc.install(reader.finish().expect("whole").0);
+    follower.mvcc.install(reader.finish().expect("valid snapshot").0);
     follower.hub.reset();
     check_revisions(&mut watch, &[3, 4, 5, 6, 7]);
     let compacted = WatchError::Compacted { requested: Revision(2), compacted: Revision(3) };
@@ -217,8 +217,8 @@ fn a_watch_goes_on_after_the_state_was_replaced() {
 fn a_stopped_hub_ends_all_watches() {
     let store = Fixture::new();
     let mut watch = store.watch(KeyRange::all(), None);
-    store.hub.stop("going down");
-    let stopped = WatchError::Stopped("going down".into());
+    store.hub.stop("shutting down");
+    let stopped = WatchError::Stopped("shutting down".into());
     assert_eq!(poll(&mut watch), Some(Err(stopped.clone())));
     let request = WatchRequest { range: KeyRange::all(), start: None };
     assert_eq!(store.hub.watch(request).err(), Some(stopped));

@@ -1,0 +1,233 @@
+//! The KV service: Range, Put, DeleteRange, Txn and Compact, with their permission checks.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use store_api::{
+    Command, CommandOutcome, Consistency, Op, OpResult, RangeResult, Revision, Txn, TxnResult, WriteError,
+};
+use tonic::Status;
+
+use crate::auth::Caller;
+use crate::auth::state::AuthState;
+use crate::context::ServerContext;
+use crate::errors::{self, EtcdError, status};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+};
+use crate::v3rpc::{range, txn};
+
+/// Maximum number of times a write is authorized and proposed when users or roles keep changing.
+const ATTEMPTS_MAX: usize = 16;
+/// Polling interval while a physical compaction waits for completion.
+const RECLAIM_POLL: Duration = Duration::from_millis(20);
+
+impl ServerContext {
+    /// Authorizes a command with `check` and proposes it. Retries if users or roles change before it is
+    /// applied.
+    pub(crate) async fn write(
+        &self,
+        caller: &Caller,
+        command: Command,
+        check: impl Fn(&AuthState, &str) -> Result<(), EtcdError>,
+    ) -> Result<CommandOutcome, Status> {
+        let mut permit = self.auth.permit(caller, &check)?;
+        for _ in 0..ATTEMPTS_MAX {
+            match self.propose(permit.guard(command.clone()), &permit.user).await {
+                Err(WriteError::SettingChanged { .. }) => permit = self.auth.permit(caller, &check)?,
+                outcome => return outcome.map_err(errors::write_error_status),
+            }
+        }
+        Err(status(errors::TIMEOUT))
+    }
+
+    /// Proposes a transaction with a single operation.
+    async fn write_one(
+        &self,
+        caller: &Caller,
+        op: Op,
+        check: impl Fn(&AuthState, &str) -> Result<(), EtcdError>,
+    ) -> Result<(OpResult, Revision), Status> {
+        let command = Command::Txn(Txn { success: vec![op], ..Txn::default() });
+        let outcome = self.write(caller, command, check).await;
+        let TxnResult { revision, mut results, .. } = txn_result(outcome?)?;
+        let result = results.pop().ok_or_else(|| Status::internal("transaction returned no result"))?;
+        Ok((result, revision))
+    }
+
+    pub(crate) async fn put(&self, caller: Caller, request: PutRequest) -> Result<PutResponse, Status> {
+        let op = txn::put_op(&request)?;
+        self.check_bytes(request.key.len() + request.value.len())?;
+        self.alarms.check_space()?;
+        let (result, revision) =
+            self.write_one(&caller, op, |state, user| authorize_put(self, state, user, &request)).await?;
+        Ok(txn::respond_put(&request, result, Some(self.header_at(revision))))
+    }
+
+    pub(crate) async fn delete_range(
+        &self,
+        caller: Caller,
+        request: DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Status> {
+        let op = txn::delete_op(&request)?;
+        let check = |state: &AuthState, user: &str| authorize_delete(state, user, &request);
+        let (result, revision) = self.write_one(&caller, op, check).await?;
+        Ok(txn::respond_delete(&request, result, Some(self.header_at(revision))))
+    }
+
+    pub(crate) async fn txn(&self, caller: Caller, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let txn = txn::to_store(&request, self.limits.txn_ops_max)?;
+        self.check_bytes(prost::Message::encoded_len(&request))?;
+        let check = |state: &AuthState, user: &str| authorize_txn(self, state, user, &request);
+        let result = if txn.is_read_only() {
+            if !is_serializable(&request) {
+                self.linearize().await?;
+            }
+            // Authorize after the barrier, as for a range.
+            self.auth.permit(&caller, check)?;
+            self.store.read_txn(&txn, self.limits.request_timeout).await.map_err(errors::read_error_status)?
+        } else {
+            if may_grow(&request) {
+                self.alarms.check_space()?;
+            }
+            txn_result(self.write(&caller, Command::Txn(txn), check).await?)?
+        };
+        let header = self.header_at(result.revision);
+        Ok(txn::respond(&request, result, Some(header)))
+    }
+
+    pub(crate) async fn range(&self, caller: Caller, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let found = self.find(&caller, &request).await?;
+        let header = self.header_at(found.revision);
+        Ok(range::respond(&request, found, Some(header)))
+    }
+
+    /// Executes a range request and returns the unfiltered, unsorted result.
+    pub(crate) async fn find(&self, caller: &Caller, request: &RangeRequest) -> Result<RangeResult, Status> {
+        range::check(request)?;
+        if !request.serializable {
+            self.linearize().await?;
+        }
+        // Authorize after the barrier, so that the permissions are as fresh as the data.
+        self.auth.permit(caller, |state, user| state.check_read(user, &request.key, &request.range_end))?;
+        let wanted = range::to_store(request);
+        let found = match wanted.revision {
+            None => self.store.range_local(&wanted),
+            Some(_) => self.store.read(&wanted, self.limits.request_timeout).await,
+        };
+        found.map_err(errors::read_error_status)
+    }
+
+    /// Waits until this member has applied every write acknowledged before the call.
+    pub(crate) async fn linearize(&self) -> Result<(), Status> {
+        let barrier = self.store.barrier(Consistency::Linearizable, self.limits.request_timeout).await;
+        barrier.map_err(errors::read_error_status)?;
+        self.has_caught_up.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    pub(crate) async fn compact(
+        &self,
+        caller: Caller,
+        request: CompactionRequest,
+    ) -> Result<CompactionResponse, Status> {
+        let revision = Revision(u64::try_from(request.revision).unwrap_or(0));
+        self.write(&caller, Command::Compact { revision }, AuthState::check_admin).await?;
+        if request.physical {
+            // As in etcd, there is no server-side timeout. The client cancels the call if it takes too long.
+            while !self.operations.is_compaction_done() {
+                tokio::time::sleep(RECLAIM_POLL).await;
+                // A stopped replica would never finish, so check that it is still running.
+                let running = self.store.barrier(Consistency::Local, self.limits.request_timeout).await;
+                running.map_err(errors::read_error_status)?;
+            }
+        }
+        Ok(CompactionResponse { header: Some(self.header()) })
+    }
+
+    fn check_bytes(&self, bytes: usize) -> Result<(), Status> {
+        if bytes > self.limits.request_bytes_max { Err(status(errors::REQUEST_TOO_LARGE)) } else { Ok(()) }
+    }
+}
+
+fn txn_result(outcome: CommandOutcome) -> Result<TxnResult, Status> {
+    match outcome {
+        CommandOutcome::Txn(result) => Ok(result),
+        other => Err(Status::internal(format!("unexpected outcome for a transaction: {other:?}"))),
+    }
+}
+
+/// Returns whether a transaction contains a put.
+fn may_grow(request: &TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).any(|op| match &op.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestTxn(inner)) => may_grow(inner),
+        _ => false,
+    })
+}
+
+/// Returns whether a read-only transaction may be served from local state: it has at least one operation, and
+/// all its ranges are serializable.
+fn is_serializable(request: &TxnRequest) -> bool {
+    let ops = || request.success.iter().chain(&request.failure);
+    ops().next().is_some()
+        && ops().all(|op| match &op.request {
+            Some(Request::RequestRange(range)) => range.serializable,
+            Some(Request::RequestTxn(inner)) => is_serializable(inner),
+            _ => false,
+        })
+}
+
+fn authorize_put(
+    ctx: &ServerContext,
+    state: &AuthState,
+    user: &str,
+    request: &PutRequest,
+) -> Result<(), EtcdError> {
+    state.check_write(user, &request.key, b"")?;
+    if request.prev_kv {
+        state.check_read(user, &request.key, b"")?;
+    }
+    // Otherwise the caller could use the lease to delete other users' keys.
+    authorize_lease(ctx, state, user, request.lease)
+}
+
+/// Checks that `user` is authenticated and may write every key attached to `lease`.
+pub(crate) fn authorize_lease(
+    ctx: &ServerContext,
+    state: &AuthState,
+    user: &str,
+    lease: i64,
+) -> Result<(), EtcdError> {
+    state.check_authenticated(user)?;
+    if lease == 0 || !state.enabled {
+        return Ok(());
+    }
+    let keys = ctx.operations.lease_keys(txn::lease_id(lease));
+    keys.iter().try_for_each(|key| state.check_write(user, key, b""))
+}
+
+fn authorize_delete(state: &AuthState, user: &str, request: &DeleteRangeRequest) -> Result<(), EtcdError> {
+    state.check_write(user, &request.key, &request.range_end)?;
+    if request.prev_kv { state.check_read(user, &request.key, &request.range_end) } else { Ok(()) }
+}
+
+fn authorize_txn(
+    ctx: &ServerContext,
+    state: &AuthState,
+    user: &str,
+    request: &TxnRequest,
+) -> Result<(), EtcdError> {
+    for compare in &request.compare {
+        state.check_read(user, &compare.key, &compare.range_end)?;
+    }
+    request.success.iter().chain(&request.failure).try_for_each(|op: &RequestOp| match &op.request {
+        Some(Request::RequestRange(range)) => state.check_read(user, &range.key, &range.range_end),
+        Some(Request::RequestPut(put)) => authorize_put(ctx, state, user, put),
+        Some(Request::RequestDeleteRange(delete)) => authorize_delete(state, user, delete),
+        Some(Request::RequestTxn(inner)) => authorize_txn(ctx, state, user, inner),
+        None => Ok(()),
+    })
+}
