@@ -1,5 +1,6 @@
-//! Backups: the state of a member that runs, of one that is stopped, and a state put into an empty data
-//! folder, for a new cluster to begin with.
+//! Backup and restore: reads the state of a running or stopped member, and restores a state into an empty
+//! data directory to seed a new cluster. The etcd counterparts are `etcdctl snapshot save` and `etcdutl
+//! snapshot restore`.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -12,93 +13,97 @@ use store_env::{Disk, Env};
 use store_log::{Log, LogConfig, LogState};
 use store_mvcc::{Archive, Mvcc, Pin, View, WatchHub};
 
-use crate::envelope::FEATURE_LEVEL;
-use crate::folder::{self, LOG_DIR};
-use crate::log_store::LogStore;
-use crate::progress::{Progress, TermStart};
-use crate::replica::{Door, StartError};
-use crate::snapshots::{Extra, SnapshotStore, applied_log_id};
-pub use crate::snapshots::{SNAPSHOT_DIR, position_of};
-use crate::state_machine::{Current, Outside, StateMachine};
-use crate::types::{SnapshotMeta, StoredMembership};
-use crate::window::Window;
-use crate::wire::{MembershipWire, PositionWire};
+use crate::encoding::envelope::FEATURE_LEVEL;
+use crate::encoding::raft_types::{SnapshotMeta, StoredMembership};
+use crate::encoding::raft_values::{MembershipWire, PositionWire};
+use crate::error::StartError;
+use crate::local_store::LocalStore;
+use crate::storage::data_dir::{self, LOG_DIR};
+use crate::storage::log_store::LogStore;
+use crate::storage::progress::{Progress, TermStart};
+use crate::storage::proposal_dedup::DedupWindow;
+use crate::storage::snapshots::{ExtraState, SnapshotStore, applied_log_id};
+use crate::storage::state_machine::{ApplyContext, LatestSnapshot, StateMachine};
 
-/// Where a state that is planted stands in the log of its new cluster.
+pub use crate::storage::snapshots::{SNAPSHOT_DIR, position_of};
+
+/// Log index and term of a restored state in its new cluster.
 pub const RESTORED_AT: (LogIndex, Term) = (LogIndex(1), Term(1));
-/// About how many bytes a frame of a planted snapshot has.
+/// Approximate frame size of the snapshots written here, in bytes.
 const FRAME_BYTES: usize = 64 << 10;
-/// How many entries are replayed at a time.
-const REPLAYED_AT_ONCE: u64 = 512;
+/// Log entries read per batch during replay.
+const REPLAY_BATCH: u64 = 512;
 
-/// What whoever makes backups asks of a running member.
+/// Backup operations on a running member.
 pub trait Backups: Send + Sync + 'static {
-    /// The state as it is now; while the pin lives, all its revisions can be read.
+    /// Returns a view of the current state, and a pin that keeps all of its revisions readable.
     fn view(&self) -> (View, Pin);
 
-    /// Has a snapshot written to the data folder within seconds, and says which entry it will cover at
-    /// least.
+    /// Requests a snapshot in the data directory, which is written within seconds. Returns the lowest log
+    /// index that the snapshot is guaranteed to cover.
     fn request_snapshot(&self) -> LogIndex;
 }
 
-impl<E: Env> Backups for Door<E> {
+impl<E: Env> Backups for LocalStore<E> {
     fn view(&self) -> (View, Pin) {
-        let view = self.node.shared.reader.view();
-        let pin = self.node.shared.archive.pin(&view);
+        let view = self.components.state.storage.reader.view();
+        let pin = self.components.state.storage.archive.pin(&view);
         (view, pin)
     }
 
     fn request_snapshot(&self) -> LogIndex {
-        self.node.shared.snapshot_wanted.store(true, Ordering::Relaxed);
-        self.node.shared.reader.view().applied().0
+        self.components.state.storage.snapshot_requested.store(true, Ordering::Relaxed);
+        self.components.state.storage.reader.view().applied().0
     }
 }
 
-/// The state of a member that is stopped: its newest snapshot and all of its log. So it has all that was
-/// acknowledged with this member's help, and perhaps a little that was not acknowledged to anybody.
-/// Whoever holds the folder's lock may ask. Fails for a folder that is no member's, or is quarantined.
+/// Reads the state of a stopped member by replaying its entire log on top of its latest snapshot.
+///
+/// The result contains every write that this member acknowledged, and possibly some uncommitted ones. The
+/// caller must hold the directory lock. Fails if the directory is uninitialized or quarantined.
 pub async fn read_data_dir<E: Env>(env: &E) -> io::Result<Mvcc> {
-    if folder::owner(env.disk()).await.map_err(io::Error::other)?.is_none() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "no member has ever run on it"));
+    if data_dir::owner(env.disk()).await.map_err(io::Error::other)?.is_none() {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "no member has run in this directory"));
     }
-    folder::check_quarantine(env).await.map_err(io::Error::other)?;
+    data_dir::check_quarantine(env).await.map_err(io::Error::other)?;
     Ok(read(env).await.map_err(io::Error::other)?.state)
 }
 
-/// What a data folder holds.
-pub(crate) struct Read {
-    /// After the last entry of the log.
+/// The contents of a data directory.
+pub(crate) struct DataDirContents {
+    /// The state after applying the last log entry.
     pub(crate) state: Mvcc,
     pub(crate) log: LogState,
     pub(crate) membership: MembershipWire,
-    /// Where terms begin, from the end of the snapshot on.
+    /// The first index of each term, starting at the last entry of the snapshot.
     pub(crate) terms: Vec<(LogIndex, Term)>,
-    /// The revision after the last entry that is known to be committed.
+    /// The revision after the last entry known to be committed.
     pub(crate) committed_revision: Revision,
     pub(crate) must_catch_up: bool,
-    /// The last entry that the snapshot covers.
+    /// The last entry covered by the snapshot.
     pub(crate) snapshot_at: LogIndex,
 }
 
-/// Reads a data folder.
-pub(crate) async fn read<E: Env>(env: &E) -> Result<Read, StartError> {
-    let failed = |source| StartError::Io { what: "reading the state", source };
+/// Loads the latest snapshot and replays the log.
+pub(crate) async fn read<E: Env>(env: &E) -> Result<DataDirContents, StartError> {
+    let failed = |source| StartError::Io { what: "failed to read the state", source };
     let (log, recovered) = Log::open(env, Path::new(LOG_DIR), LogConfig::default()).await?;
     let snapshots = SnapshotStore::open(env).await.map_err(failed)?;
     let archive = Arc::new(Archive::in_memory());
     let found = snapshots.newest(&archive).await.map_err(failed)?;
-    let outside = |mvcc: &Mvcc| Outside {
+    let context = |mvcc: &Mvcc| ApplyContext {
         boot: 0,
         feature_level: FEATURE_LEVEL,
-        levels: Arc::default(),
+        feature_gate: Arc::default(),
         hub: Arc::new(WatchHub::new(mvcc.reader())),
         progress: Arc::new(Progress::default()),
     };
-    let mut machine = StateMachine::new(found, archive, outside, snapshots, Current::default(), FRAME_BYTES);
+    let mut machine =
+        StateMachine::new(found, archive, context, snapshots, LatestSnapshot::default(), FRAME_BYTES);
     let snapshot_at = machine.view().applied().0;
     if recovered.state.purged.is_some_and(|purged| purged.index > snapshot_at) {
         return Err(StartError::Damaged(
-            "the log begins behind the newest snapshot that is whole".to_owned(),
+            "there is a gap between the latest valid snapshot and the log".to_owned(),
         ));
     }
     let mut terms: Vec<(LogIndex, Term)> = Vec::new();
@@ -111,7 +116,7 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<Read, StartError> {
     let entries = LogStore::new(log.clone(), Arc::default());
     let mut next = LogIndex(snapshot_at.0 + 1);
     loop {
-        let end = LogIndex(last.0 + 1).min(LogIndex(next.0 + REPLAYED_AT_ONCE));
+        let end = LogIndex(last.0 + 1).min(LogIndex(next.0 + REPLAY_BATCH));
         let read = if next < end { entries.read(next, end).await.map_err(failed)? } else { Vec::new() };
         if read.is_empty() {
             break;
@@ -131,7 +136,7 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<Read, StartError> {
     log.close().await;
     let membership = MembershipWire::of(machine.membership());
     let state = machine.into_state().ok_or_else(|| failed(io::Error::other("the state is still in use")))?;
-    Ok(Read {
+    Ok(DataDirContents {
         state,
         log: recovered.state,
         membership,
@@ -142,14 +147,14 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<Read, StartError> {
     })
 }
 
-/// Puts a state, which stands at [`RESTORED_AT`], into an empty data folder, for a new cluster of
-/// `members`: each of them gets the same.
+/// Writes `state`, which must be at [`RESTORED_AT`], into an empty data directory as the initial state of a
+/// new cluster of `members`. Every member must be restored from the same state.
 pub async fn restore<E: Env>(env: &E, state: &Mvcc, members: &[Member]) -> io::Result<()> {
     let names = env.disk().list(Path::new("")).await?;
     if !names.is_empty() {
         return Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
-            format!("the data folder is not empty: there is {:?}", names[0]),
+            format!("data directory is not empty: found {:?}", names[0]),
         ));
     }
     let view = state.view();
@@ -159,9 +164,9 @@ pub async fn restore<E: Env>(env: &E, state: &Mvcc, members: &[Member]) -> io::R
         members: members.iter().map(|member| (member.id, member.clone())).collect(),
     };
     let membership = membership.into_membership().map_err(io::Error::other)?;
-    let extra = Extra {
+    let extra = ExtraState {
         membership: StoredMembership::new(at, membership),
-        window: Window::default(),
+        window: DedupWindow::default(),
         term_start: TermStart { term: view.applied().1, revision: view.revision() },
     };
     let meta = SnapshotMeta { last_log_id: at, last_membership: extra.membership.clone() };
@@ -170,7 +175,8 @@ pub async fn restore<E: Env>(env: &E, state: &Mvcc, members: &[Member]) -> io::R
     Ok(())
 }
 
-/// Writes a snapshot file of `state`, as a member writes it but without a cluster's own part. Returns its length.
+/// Writes `state` in the snapshot file format, without membership or other Raft metadata. Returns the number
+/// of bytes written.
 pub async fn write_frames(state: &View, out: &mut (dyn Write + Send)) -> io::Result<u64> {
     let mut writer = state.snapshot(Bytes::new(), FRAME_BYTES);
     let mut bytes = 0;
@@ -181,7 +187,7 @@ pub async fn write_frames(state: &View, out: &mut (dyn Write + Send)) -> io::Res
     Ok(bytes)
 }
 
-/// The same in memory.
+/// Like [`write_frames`], but returns the snapshot in memory.
 pub async fn frames(state: &View) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
     write_frames(state, &mut out).await?;

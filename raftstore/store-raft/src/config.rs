@@ -1,64 +1,65 @@
-//! What a replica is told when it starts.
+//! Replica configuration: identity, timeouts, quotas, retention and snapshot policy.
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use store_api::election_timeout::DEFAULT_MILLIS;
 use store_api::{Member, MemberId};
 use store_log::LogConfig;
 use store_mvcc::ArchiveConfig;
 
-use crate::envelope::FEATURE_LEVEL;
+use crate::encoding::envelope::FEATURE_LEVEL;
 
-/// Everything about one member that is not in its data folder.
+/// The configuration of one member.
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
-    /// The cluster that the data folder belongs to. A folder of another one is refused.
+    /// The cluster ID. A data directory that belongs to another cluster is rejected.
     pub cluster_id: String,
     /// This member.
     pub member: Member,
-    /// The voters of a new cluster, this member among them. Later, the addresses and names given here
-    /// stand in for those that the membership recorded: so a cluster may start again on other addresses.
+    /// The voters of a new cluster, including this member. On later starts, the names and addresses given
+    /// here override those recorded in the membership, so a cluster can restart on different addresses.
     pub initial_members: Vec<Member>,
-    /// Whether, once there is a membership, members are where it says, and move when that is changed
-    /// ([`store_api::Operations::update`]). Then the addresses in `initial_members` are for the beginning only.
+    /// Whether peer addresses come from the replicated membership and follow
+    /// [`store_api::Operations::update`]. If set, the addresses in `initial_members` are used only to
+    /// bootstrap.
     pub updatable_addresses: bool,
-    /// Whether a member with an empty data folder begins the cluster together with the other initial
-    /// members, which are told the same. Without it an empty member waits to be added.
+    /// Whether a member with an empty data directory bootstraps the cluster together with the other initial
+    /// members, which must be configured the same way. Otherwise an empty member waits to be added.
     ///
-    /// Never set it for a member that lost its folder: it would vote twice. Such a member comes back
-    /// under a new id.
+    /// Never set this for a member that lost its data directory, because it could vote twice in one term.
+    /// Such a member must rejoin under a new ID.
     pub bootstrap: bool,
-    /// The newest features that this member reads and reports, at most those of this version. While the
-    /// members are being moved to a new release, the level of the release before it keeps the way back open:
-    /// nothing that release cannot read is written as long as one member reports it.
+    /// The highest feature level that this member accepts and reports; at most the level of this release.
+    /// Pinning it to the previous release's level during a rolling upgrade keeps a downgrade possible: as
+    /// long as one member reports the lower level, nothing is written that the previous release cannot read.
     pub feature_level: u32,
-    /// Times. They must be equal on all members. A member that the cluster told another election time runs
-    /// that one, with all other times stretched alike.
+    /// Raft timeouts, which must be the same on all members. If the cluster has changed its election timeout,
+    /// that value takes precedence and the related timeouts are scaled in proportion.
     pub timings: Timings,
-    /// The log.
+    /// Write-ahead log (WAL) settings.
     pub log: LogConfig,
-    /// Snapshots.
+    /// Snapshot settings.
     pub snapshots: SnapshotConfig,
-    /// The most bytes of keys and values, old revisions included, at which writes are still accepted.
-    /// Beyond it only transactions that put nothing, compactions and lease revocations are.
+    /// Storage quota in bytes of keys and values, including old revisions. Once it is exceeded, only
+    /// transactions without puts, compactions and lease revocations are accepted.
     pub quota_bytes: u64,
-    /// When the disk has room for fewer bytes than this, writes that add are refused as beyond the quota,
-    /// until it has a quarter more. What is left is for deletes, compactions and the snapshots that they
-    /// lead to.
+    /// Minimum free disk space in bytes. Below it, writes that add data are rejected as if the quota were
+    /// exceeded, until free space is 25% above the minimum again. The reserve is left for deletes,
+    /// compactions and the snapshots that follow them.
     pub disk_reserve_bytes: u64,
-    /// The most bytes that a command may have.
+    /// Maximum size of an encoded command, in bytes.
     pub command_bytes_max: usize,
-    /// How long old revisions are kept: the holder of the leader lease proposes a compaction to what is
-    /// older. `None`: nobody does.
+    /// Auto-compaction policy, enforced by the leader lease holder. `None` disables auto-compaction.
     pub retention: Option<Retention>,
-    /// How many old values stay in memory.
+    /// Memory budget for old values.
     pub archive: ArchiveConfig,
-    /// How often it is looked whether old values are to leave memory, while there was nothing to do.
+    /// Polling interval of the history archiver when it is idle.
     pub archive_interval: Duration,
 }
 
 impl ReplicaConfig {
-    /// A member of a new cluster, with the product's sizes and times.
+    /// Returns the default configuration for a member of a new cluster.
     pub fn new(cluster_id: impl Into<String>, member: Member, initial_members: Vec<Member>) -> ReplicaConfig {
         ReplicaConfig {
             cluster_id: cluster_id.into(),
@@ -81,10 +82,10 @@ impl ReplicaConfig {
 }
 
 impl ReplicaConfig {
-    /// A member by what is configured, or else by what the membership recorded.
-    pub(crate) fn where_is(&self, id: MemberId, recorded: &Member) -> Member {
+    /// Returns a member's name and addresses, preferring the configuration over the `recorded` membership.
+    pub(crate) fn resolve_member(&self, id: MemberId, recorded: &Member) -> Member {
         let configured = self.initial_members.iter().find(|member| member.id == id);
-        // Who was told only where it is keeps what it has said of itself since.
+        // If only a peer address is configured, keep the name and client URL that the member published.
         let named = configured.filter(|member| !member.client_url.is_empty()).unwrap_or(recorded);
         let placed = configured.filter(|_| !self.updatable_addresses).unwrap_or(recorded);
         Member {
@@ -96,23 +97,23 @@ impl ReplicaConfig {
     }
 }
 
-/// The cluster's times.
+/// Raft timeouts.
 ///
-/// A follower that hears nothing waits for `election_max`, in which it votes for nobody, and then for a
-/// random time between `election_min` and `election_max` before it seeks votes. Of three members with
-/// the default times, the first of the two that are left is ready after 395 to about 560 ms.
+/// A follower that loses contact with the leader first waits for `election_max`, during which it rejects vote
+/// requests, and then for a random time between `election_min` and `election_max` before it campaigns. With
+/// three members and the defaults, the first survivor campaigns after 395 to about 560 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timings {
-    /// How often the leader sends heartbeats; also the most that one may take.
+    /// Heartbeat interval, and the timeout of a heartbeat RPC.
     pub heartbeat: Duration,
-    /// The shortest random wait. More than `heartbeat`.
+    /// Lower bound of the randomized election timeout. Must exceed `heartbeat`.
     pub election_min: Duration,
-    /// The longest random wait, and how long followers refuse to vote after hearing the leader. The leader
-    /// lease is half of it.
+    /// Upper bound of the randomized election timeout, and the time for which a follower rejects vote
+    /// requests after hearing from the leader. The leader lease lasts half as long.
     pub election_max: Duration,
-    /// The most that a call carrying entries or a snapshot's chunk may take.
+    /// Timeout of an RPC that carries log entries or a snapshot chunk.
     pub transfer_timeout: Duration,
-    /// The most that installing a snapshot may take the receiver.
+    /// Time allowed for the receiver to install a snapshot.
     pub install_timeout: Duration,
 }
 
@@ -129,41 +130,51 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// How long the leader lease lasts from the sending of the heartbeat that a quorum acknowledged.
+    /// Returns the leader lease duration, measured from the send time of a heartbeat that a quorum
+    /// acknowledged.
     pub fn lease(&self) -> Duration {
         self.election_max / 2
     }
 
-    /// The longest election timeout in milliseconds.
+    /// Returns `election_max` in milliseconds.
     pub(crate) fn election_millis(&self) -> u32 {
         u32::try_from(self.election_max.as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// The same with another election time, and heartbeats in proportion.
+    /// Returns these timings with `election_max` set to `millis`, and `heartbeat` and `election_min` scaled
+    /// in proportion.
     pub(crate) fn with_election(&self, millis: u32) -> Timings {
-        let stretch = |time: Duration| time * millis / self.election_millis().max(1);
+        let scale = |time: Duration| time * millis / self.election_millis().max(1);
         Timings {
-            heartbeat: stretch(self.heartbeat),
-            election_min: stretch(self.election_min),
+            heartbeat: scale(self.heartbeat),
+            election_min: scale(self.election_min),
             election_max: Duration::from_millis(millis.into()),
             ..self.clone()
         }
     }
 }
 
-/// Which old revisions are kept.
+/// A versioned election timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ElectionProfile {
+    /// Incremented on each change. Version 0 is the timeout in the members' configuration.
+    pub(crate) version: u64,
+    pub(crate) election_millis: u32,
+}
+
+/// Auto-compaction policy: the limits on how much history is retained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retention {
-    /// All revisions younger than this are kept, unless [`Retention::bytes_hard`] is reached.
+    /// Revisions younger than this are always kept, unless [`Retention::bytes_hard`] is reached.
     pub min_age: Duration,
-    /// Those older than this go.
+    /// Revisions older than this are compacted.
     pub max_age: Duration,
-    /// Between the two, they are kept while the values that they ended have no more bytes than this.
+    /// Soft limit on the bytes of superseded values. Applies to revisions older than [`Retention::min_age`].
     pub bytes: u64,
-    /// Whatever their age, they are not kept beyond so many bytes: or one burst of writes would fill the
-    /// store, and refuse all others until it is old enough.
+    /// Hard limit on the bytes of superseded values, regardless of age. Without it, a burst of writes could
+    /// exhaust the quota and block all writers until the burst aged out.
     pub bytes_hard: u64,
-    /// No more than so many revisions are kept beyond [`Retention::min_age`].
+    /// Soft limit on the number of revisions. Applies to revisions older than [`Retention::min_age`].
     pub revisions: u64,
 }
 
@@ -179,36 +190,37 @@ impl Default for Retention {
     }
 }
 
-/// When snapshots are taken and how they travel.
+/// Snapshot triggers and transfer sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotConfig {
-    /// One is taken when the log grew by this many bytes since the last one, or by the size of the last
-    /// one if that is more; from an eighth of it on, if the snapshot would be far smaller than that.
+    /// Log growth in bytes that triggers a snapshot; raised to the size of the last snapshot if that is
+    /// larger. One eighth of this is enough if the snapshot would be much smaller than the log it replaces.
     pub log_bytes: u64,
-    /// One is taken when so many entries, or writes in them, came since the last one, or one for each
-    /// [`SnapshotConfig::BYTES_PER_ENTRY`] of the last one if that is more.
+    /// Number of entries, or of writes within them, that triggers a snapshot; raised to one per
+    /// [`SnapshotConfig::BYTES_PER_ENTRY`] of the last snapshot if that is more.
     pub log_entries: u64,
-    /// How many entries that a snapshot covers stay in the log, for members that are a little behind.
+    /// Number of entries kept in the log after a snapshot, so that slightly lagging followers can catch up.
     pub entries_kept: u64,
-    /// About how many bytes a frame of the file has.
+    /// Approximate size of a frame in the snapshot file, in bytes.
     pub frame_bytes: usize,
-    /// How many bytes one call to another member carries.
+    /// Size of a chunk when sending a snapshot to a peer, in bytes.
     pub chunk_bytes: usize,
 }
 
 impl SnapshotConfig {
-    /// Writing so many bytes of a snapshot is taken to be worth replaying one entry less.
+    /// Cost model: writing this many snapshot bytes costs about as much as replaying one entry.
     pub const BYTES_PER_ENTRY: u64 = 1024;
 
-    /// Whether it is time for the next one: the log grew by `bytes` and `entries` since the last one, which
-    /// has `size` bytes. A store that is large takes them rarely, or it would write little else.
+    /// Returns whether a snapshot is due after the log grew by `bytes` and `entries`. The thresholds scale
+    /// with the `size` of the last snapshot, so that a large store does not spend most of its I/O on
+    /// snapshots.
     pub(crate) fn is_due(&self, bytes: u64, entries: u64, size: u64) -> bool {
         bytes > self.log_bytes.max(size) || entries > self.log_entries.max(size / Self::BYTES_PER_ENTRY)
     }
 
-    /// Whether one pays before it is due: it would have `stored` bytes, and take the place of far more `bytes` of the
-    /// log. So it is after a compaction. Without one, a snapshot has all that the log has, and saves nothing.
-    pub(crate) fn pays(&self, bytes: u64, stored: u64) -> bool {
+    /// Returns whether an early snapshot of `stored` bytes would replace a much larger log of `bytes`. This
+    /// is typical after a compaction; without one, a snapshot holds everything in the log and saves no space.
+    pub(crate) fn is_worthwhile(&self, bytes: u64, stored: u64) -> bool {
         bytes > self.log_bytes / 8 && stored < bytes / 4
     }
 }
@@ -230,18 +242,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_election_time_that_may_be_wanted_leaves_room_for_heartbeats() {
+    fn heartbeat_stays_below_every_allowed_election_timeout() {
         let timings = Timings::default();
         assert_eq!(timings.with_election(DEFAULT_MILLIS), timings);
         for millis in store_api::election_timeout::MILLIS_RANGE {
             let Timings { heartbeat, election_min, election_max, .. } = timings.with_election(millis);
-            // openraft counts in milliseconds.
+            // openraft has millisecond resolution.
             assert!(heartbeat.as_millis() < election_min.as_millis() && election_min < election_max);
         }
     }
 
     #[test]
-    fn a_member_is_where_it_is_configured_unless_members_move() {
+    fn configured_address_wins_unless_addresses_are_updatable() {
         let member = |address: &str, client_url: &str| Member {
             id: MemberId(1),
             name: "m1".to_owned(),
@@ -249,25 +261,26 @@ mod tests {
             client_url: client_url.to_owned(),
         };
         let recorded = member("recorded:1", "http://recorded");
-        for (client_url, expected) in [("", "http://recorded"), ("http://told", "http://told")] {
-            let told = member("told:1", client_url);
-            let mut config = ReplicaConfig::new("c", told.clone(), vec![told]);
-            assert_eq!(config.where_is(MemberId(1), &recorded), member("told:1", expected));
+        for (client_url, expected) in [("", "http://recorded"), ("http://told", "http://configured")] {
+            let configured = member("configured:1", client_url);
+            let mut config = ReplicaConfig::new("c", configured.clone(), vec![configured]);
+            assert_eq!(config.resolve_member(MemberId(1), &recorded), member("configured:1", expected));
             config.updatable_addresses = true;
-            assert_eq!(config.where_is(MemberId(1), &recorded), member("recorded:1", expected));
+            assert_eq!(config.resolve_member(MemberId(1), &recorded), member("recorded:1", expected));
         }
     }
 
     #[test]
-    fn a_snapshot_pays_once_most_of_the_log_is_compacted() {
-        let pays = |log: u64, stored: u64| SnapshotConfig::default().pays(log << 20, stored << 20);
-        assert!(pays(40, 3));
-        assert!(!pays(40, 35), "it would be as large as the log");
-        assert!(!pays(20, 3), "the log is short");
+    fn early_snapshot_is_worthwhile_after_compaction() {
+        let is_worthwhile =
+            |log: u64, stored: u64| SnapshotConfig::default().is_worthwhile(log << 20, stored << 20);
+        assert!(is_worthwhile(40, 3));
+        assert!(!is_worthwhile(40, 35), "the snapshot would be as large as the log");
+        assert!(!is_worthwhile(20, 3), "the log is short");
     }
 
     #[test]
-    fn a_large_store_takes_snapshots_rarely() {
+    fn snapshot_thresholds_scale_with_store_size() {
         let config = SnapshotConfig { log_bytes: 1000, log_entries: 10, ..SnapshotConfig::default() };
         assert!(!config.is_due(1000, 10, 0));
         assert!(config.is_due(1001, 0, 0) && config.is_due(0, 11, 0));

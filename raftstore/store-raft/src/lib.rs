@@ -1,70 +1,68 @@
-//! One member of the replicated store: openraft over `store-log` and `store-mvcc`, the calls between
-//! members, snapshots, the leader lease, and the loop behind [`store_api::StoreHandle`].
+//! One member of the replicated store: Raft consensus (openraft) over the WAL of `store-log` and the state
+//! machine of `store-mvcc`. The etcd counterpart is `server/etcdserver`.
 //!
-//! [`Replica::start`] is the way in and [`Replica::handle`] the way out; nothing generic leaves the
-//! crate. Everything is generic over [`store_env::Env`], so that a simulator runs exactly this code.
+//! [`Replica::start`] starts a member and [`Replica::handle`] returns its [`store_api::StoreHandle`], which
+//! is not generic. Everything inside is generic over [`store_env::Env`], so the simulator runs exactly this
+//! code.
 //!
 //! # Invariants
-//! - Nothing is acknowledged before a quorum has it on disk and this member has applied it.
-//! - `(applied index, effect)` is one step, and each proposal takes effect at most once: it carries an
-//!   id that apply looks up in a replicated window, and the last log index it may stand at, so that it
-//!   cannot land after the window forgot it.
-//! - Two members never hold the leader lease at the same time, by `lease`'s argument, which relies on
-//!   send times of acknowledged heartbeats and on the term's quorum, not on synchronised clocks. The
-//!   fence relies on no clock at all.
-//! - Every byte on disk and between members is of our own format, encoded by `codec` and `wire`.
-//! - Fatal errors stop the replica, and [`Replica::stopped`] says why.
+//! - A write is acknowledged only after a quorum has it on disk and this member has applied it.
+//! - The applied index and an entry's effects advance atomically.
+//! - A proposal takes effect at most once. Apply looks up its ID in a replicated deduplication window, and
+//!   the proposal expires before the window can forget it.
+//! - Two members never hold the leader lease at the same time. The proof in `leadership::leader_lease` relies
+//!   on quorums and heartbeat send times, not on synchronized clocks. The fence relies on no clock at all.
+//! - All disk and wire formats are defined here, never by openraft's own serialization.
+//! - A fatal error stops the replica, and [`Replica::stopped`] returns the reason.
 //!
-//! # Deliberately absent
-//! No reads of the wall clock, no tokio timers or tasks, no unordered iteration that has an effect: see
-//! `store-env`. No lease reads: a linearizable read asks a quorum. No automatic change of membership.
+//! # Non-goals
+//! No decision depends on the wall clock or on unordered iteration, and outside of [`transport::grpc`] all
+//! timers and tasks come from `Env`. There are no lease-based reads: a linearizable read always confirms
+//! leadership with a quorum. Membership never changes automatically.
 //!
-//! Reading order: [`config`], [`replica`], then inward: `folder`, `node` (what a replica is made of),
-//! `propose`, `lead`, `forwarded`, `read`, `membership`, `quorum`, `operations`, `progress`, `lease`, `levels`,
-//! `duties`, `disk_health`, `profile`, `divergence`, `retention`, `archiving`, `scrub`; openraft's side of it:
-//! `types`, `envelope`, `window`, `log_store`, `state_machine`, `snapshots`, `network`, `peer_service`; `wire` and
-//! `codec`; and [`transport::grpc`], the real way to the other members; beside it [`backup`] and [`recovery`].
+//! # Modules
+//! Each module depends only on those listed before it.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`config`], `error`, `deadline` | configuration and basic types |
+//! | `encoding` | disk and wire formats |
+//! | `storage` | data directory, WAL, snapshots, state machine, proposal deduplication |
+//! | `state` | the core that all components share |
+//! | `write`, `read` | proposals, batching and quota; ReadIndex and local reads |
+//! | `leadership` | leader lease, leadership transfer, election timeouts |
+//! | `membership` | membership changes, feature levels |
+//! | `store_leases` | lease renewal and expiry |
+//! | `maintenance` | auto-compaction, snapshot triggers, disk health, scrubbing |
+//! | `components`, `local_store` | the assembled components and the store traits |
+//! | [`transport`] | peer RPCs |
+//! | [`backup`], [`recovery`] | backup, restore and recovery from quorum loss |
+//! | [`replica`] | startup and shutdown |
 
-mod archiving;
 pub mod backup;
-mod codec;
+mod components;
 pub mod config;
-mod disk_health;
-mod divergence;
-mod duties;
-mod envelope;
-mod folder;
-mod forwarded;
-mod lead;
-mod lease;
-mod levels;
-mod log_store;
+mod deadline;
+mod encoding;
+mod error;
+mod leadership;
+mod local_store;
+mod maintenance;
 mod membership;
-mod network;
-mod node;
-mod operations;
-mod peer_service;
-mod profile;
-mod progress;
-mod propose;
-mod quorum;
 mod read;
 pub mod recovery;
 pub mod replica;
-mod retention;
-mod scrub;
-mod snapshots;
-mod state_machine;
+mod state;
+mod storage;
 mod store_leases;
 pub mod transport;
-mod types;
-mod window;
-mod wire;
+mod write;
 
 pub use config::{ReplicaConfig, Retention, SnapshotConfig, Timings};
-pub use folder::{claim, owner};
-pub use replica::{Replica, StartError, TransferError};
-pub use wire::ClusterInfo;
+pub use encoding::rpc::ClusterInfo;
+pub use error::{StartError, TransferError};
+pub use replica::Replica;
+pub use storage::data_dir::{claim, owner};
 
 #[cfg(test)]
 mod tests;

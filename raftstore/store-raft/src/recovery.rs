@@ -1,13 +1,13 @@
-//! After a lost quorum: what the survivors have, which of them is the best to go on from, and what
-//! forbids it. [`inspect`] reads one data folder, [`plan`] judges what was read, [`force_new_cluster`] puts
-//! the state of the best into a fresh folder.
+//! Disaster recovery after a permanent loss of quorum. The etcd counterpart is `--force-new-cluster`.
 //!
-//! # What it can know, and what not
-//! An entry was acknowledged only when a quorum had it. If a majority of the voters is gone, an entry that
-//! none of the survivors has may have been acknowledged by them: nobody can tell. So a recovery is nothing
-//! that a member does by itself, and the revision jumps ahead: whoever saw a revision that is gone is told
-//! that it is compacted, and lists again. Where a majority survives nothing is lost, and there is nothing
-//! to recover.
+//! [`inspect`] reads the data directory of a survivor, [`plan`] picks the best survivor or rejects the
+//! recovery, and [`force_new_cluster`] writes that survivor's state into a new data directory.
+//!
+//! # Data loss
+//! An entry is acknowledged once a quorum has it. If a majority of voters is lost, they may have acknowledged
+//! entries that no survivor has, and there is no way to detect that. Recovery is therefore never automatic,
+//! and it bumps the revision: a client that saw a lost revision gets a compaction error and relists. If a
+//! majority survives, nothing is lost and no recovery is needed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,46 +17,46 @@ use store_api::{LogIndex, Member, MemberId, Revision, Term};
 use store_env::Env;
 use store_mvcc::Mvcc;
 
-use crate::backup::{self, Read};
-use crate::folder;
-use crate::replica::StartError;
+use crate::backup::{self, DataDirContents};
+use crate::error::StartError;
+use crate::storage::data_dir;
 
-/// How many of the newest revisions a survivor gives its history's hash for.
+/// Number of most recent revisions for which a survivor reports the chain hash.
 const HASHES_NEWEST: u64 = 64;
-/// Of the older ones it does so for the multiples of this.
+/// Older revisions are sampled at multiples of this.
 const HASHES_EVERY: u64 = 1024;
-/// No more than so many of them.
+/// Maximum number of older revisions sampled.
 const HASHES_OLD_MAX: usize = 256;
 
-/// What a member left in its data folder. It can be written down and put together with those of other
-/// hosts.
+/// A summary of a surviving member's data directory. It is serializable so that summaries from several hosts
+/// can be compared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
-    /// Its cluster.
+    /// The cluster ID.
     pub cluster_id: String,
-    /// The member.
+    /// The member ID.
     pub member: MemberId,
-    /// The newest term that it voted in or heard of.
+    /// The highest term that the member has seen.
     pub term: Term,
-    /// The last entry of its log, and the term of that.
+    /// The index and term of the last log entry.
     pub last: (LogIndex, Term),
-    /// The last entry that it surely knew to be committed.
+    /// The last entry that the member knew to be committed.
     pub committed: LogIndex,
-    /// The revision after that entry.
+    /// The revision after entry `committed`.
     pub committed_revision: Revision,
-    /// The revision after its last entry.
+    /// The revision after the last log entry.
     pub revision: Revision,
-    /// The hash of its whole state after its last entry.
+    /// The state hash after the last log entry.
     pub state_hash: u64,
-    /// The voters, as its log has them: one set, or two during a change.
+    /// The voters according to the log: one set, or two during joint consensus.
     pub voters: Vec<BTreeSet<MemberId>>,
-    /// All members, learners too.
+    /// All members, including learners.
     pub members: Vec<Member>,
-    /// Where the terms begin in its log: the first of them is what its snapshot ends with.
+    /// The first index of each term in the log, starting at the last entry of the snapshot.
     pub terms: Vec<(LogIndex, Term)>,
-    /// The hashes of its history after some revisions.
+    /// Chain hashes at a sample of revisions.
     pub hashes: Vec<(Revision, u64)>,
-    /// Whether a torn tail was cut off its log since it last heard a leader.
+    /// Whether a torn tail was truncated from the log and the member has not caught up since.
     pub must_catch_up: bool,
 }
 
@@ -68,33 +68,33 @@ impl Survivor {
         self.terms.iter().rev().find(|(first, _)| *first <= index).map(|(_, term)| *term)
     }
 
-    /// The member by its name, or by its id where it has none.
+    /// Returns a member's name, or its hexadecimal ID if it has none.
     fn name_of(&self, id: MemberId) -> String {
         let found = self.members.iter().find(|member| member.id == id && !member.name.is_empty());
         found.map_or_else(|| format!("{:x}", id.0), |member| member.name.clone())
     }
 
-    /// Its own name.
+    /// Returns the survivor's name.
     pub fn name(&self) -> String {
         self.name_of(self.member)
     }
 }
 
-/// Reads the data folder of a member that is stopped; whoever holds the folder's lock may ask. As a start
-/// does, it cuts a torn tail off the log.
+/// Reads the data directory of a stopped member. The caller must hold the directory lock. Like a normal
+/// start, this truncates a torn tail from the log.
 pub async fn inspect<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
-    let Some((cluster_id, member)) = folder::owner(env.disk()).await? else {
-        return Err(StartError::Config("it is not the data folder of a member".to_owned()));
+    let Some((cluster_id, member)) = data_dir::owner(env.disk()).await? else {
+        return Err(StartError::Config("not a member's data directory".to_owned()));
     };
-    folder::check_quarantine(env).await?;
-    let failed = |source| StartError::Io { what: "reading what it has", source };
-    let Read { state, log, membership, terms, committed_revision, must_catch_up, snapshot_at } =
+    data_dir::check_quarantine(env).await?;
+    let failed = |source| StartError::Io { what: "failed to inspect the state", source };
+    let DataDirContents { state, log, membership, terms, committed_revision, must_catch_up, snapshot_at } =
         backup::read(env).await?;
     let committed = log.committed.map_or(snapshot_at, |committed| committed.index.max(snapshot_at));
     let view = state.view();
     let (last, last_term) = view.applied();
     if membership.voters.is_empty() {
-        return Err(failed(io::Error::other("it does not say who the voters are")));
+        return Err(failed(io::Error::other("no voters are recorded")));
     }
     let newest = view.revision();
     let recent = (newest.0.saturating_sub(HASHES_NEWEST)..=newest.0).rev();
@@ -123,83 +123,83 @@ pub async fn inspect<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
     Ok((survivor, state))
 }
 
-/// From which survivor to go on.
+/// A recovery plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Its place among the survivors.
+    /// The index of the survivor to recover from.
     pub best: usize,
-    /// Why it and no other.
+    /// The reason for choosing that survivor.
     pub reason: String,
     /// The voters that are not among the survivors.
     pub lost: Vec<Member>,
-    /// What whoever goes on should know.
+    /// Warnings to show to the operator.
     pub warnings: Vec<String>,
 }
 
-/// Why there is nothing to go on from, or nobody may.
+/// The reason why recovery is impossible, unsafe or unnecessary.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryError {
-    /// There is no usable folder.
-    #[error("no data folder of a member can be used: give the folder of at least one survivor")]
+    /// There is no usable data directory.
+    #[error("no usable data directory; specify the directory of at least one surviving member")]
     NoSurvivor,
-    /// The folders do not belong together.
+    /// The directories belong to different clusters.
     #[error(
-        "{one} belongs to cluster {one_cluster}, {other} to cluster {other_cluster}: give only folders of \
-         one cluster"
+        "{one} belongs to cluster {one_cluster}, but {other} belongs to cluster {other_cluster}; specify \
+         directories of one cluster only"
     )]
     OtherCluster {
-        /// A survivor.
+        /// The name of one survivor.
         one: String,
-        /// Its cluster.
+        /// The cluster ID of `one`.
         one_cluster: String,
-        /// Another survivor.
+        /// The name of the other survivor.
         other: String,
-        /// Its cluster.
+        /// The cluster ID of `other`.
         other_cluster: String,
     },
-    /// One of the two is a copy.
-    #[error("there are two folders of {0}: one of them is a copy, leave out the older")]
+    /// Two directories belong to the same member.
+    #[error("found two data directories of {0}; one is a copy, so omit the older one")]
     Duplicate(String),
-    /// A member runs.
+    /// A member is still running.
     #[error(
-        "{name} answers at {address}: stop it if it is one of the survivors; if it was thought lost, it is \
-         not: start the others again"
+        "{name} is still running at {address}; stop it if it is a survivor, or restart the other members \
+         if it was presumed lost"
     )]
     StillRunning {
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// Where it answers.
+        /// The peer address at which it responded.
         address: String,
     },
-    /// Nothing is lost.
+    /// A majority survives, so no recovery is needed.
     #[error(
-        "{survivors} of {voters} voters are here, which is a majority: nothing is lost, start them again as \
-         they are and replace the others (member remove, member add)"
+        "{survivors} of {voters} voters survive, which is a majority, so no recovery is needed; restart them \
+         and replace the others (member remove, member add)"
     )]
     Majority {
-        /// How many are here.
+        /// The number of surviving voters.
         survivors: usize,
-        /// Of how many.
+        /// The total number of voters.
         voters: usize,
     },
-    /// What was committed is not the same in two folders.
+    /// Two survivors disagree about committed data.
     #[error(
-        "{one} and {other} differ at {place}, which was committed: one of them is damaged, and nothing here \
-         tells which; leave out the one whose disk is in doubt, or restore a backup"
+        "{one} and {other} differ at {location}, which was committed, so one of them is corrupt; omit the one \
+         whose disk is suspect, or restore a backup"
     )]
     Diverged {
-        /// A survivor.
+        /// The name of one survivor.
         one: String,
-        /// Another.
+        /// The name of the other survivor.
         other: String,
-        /// Where.
-        place: String,
+        /// The entry or revision at which they differ.
+        location: String,
     },
 }
 
-/// Judges the survivors. `answering` are the members, of whichever survivor knows them, that something
-/// answers for at their address.
-pub fn plan(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<Plan, RecoveryError> {
+/// Picks the survivor to recover from. `running` holds the members, known to any survivor, whose peer address
+/// still responds.
+pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan, RecoveryError> {
     let (best, chosen) = survivors
         .iter()
         .enumerate()
@@ -218,12 +218,12 @@ pub fn plan(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<Pl
         return Err(RecoveryError::Duplicate(twice.name()));
     }
     let known = survivors.iter().flat_map(|one| &one.members);
-    if let Some(member) = known.clone().find(|member| answering.contains(&member.id)) {
+    if let Some(member) = known.clone().find(|member| running.contains(&member.id)) {
         let (name, address) = (chosen.name_of(member.id), member.peer_address.clone());
         return Err(RecoveryError::StillRunning { name, address });
     }
     let all: BTreeSet<MemberId> = chosen.voters.iter().flatten().copied().collect();
-    // One that cut a tail off its log votes only once all the others have answered it.
+    // A member that truncated its log votes only after all other voters have responded to it.
     let votes = survivors.iter().filter(|one| !one.must_catch_up || all.is_subset(&here));
     let votes: BTreeSet<MemberId> = votes.map(|one| one.member).collect();
     if chosen.voters.iter().all(|set| set.intersection(&votes).count() > set.len() / 2) {
@@ -232,8 +232,8 @@ pub fn plan(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<Pl
     }
     for (n, one) in survivors.iter().enumerate() {
         for other in &survivors[..n] {
-            if let Some(place) = divergence(one, other) {
-                return Err(RecoveryError::Diverged { one: one.name(), other: other.name(), place });
+            if let Some(location) = divergence(one, other) {
+                return Err(RecoveryError::Diverged { one: one.name(), other: other.name(), location });
             }
         }
     }
@@ -248,38 +248,40 @@ pub fn plan(survivors: &[Survivor], answering: &BTreeSet<MemberId>) -> Result<Pl
     });
     let equals = survivors.iter().filter(|one| one.last == chosen.last).count();
     let reason = match (survivors.len(), equals) {
-        (1, _) => "it is the only one".to_owned(),
-        (all, equals) if all == equals => "its log goes as far as that of every other".to_owned(),
-        _ => format!("its log goes furthest: to entry {} of term {}", chosen.last.0, chosen.last.1),
+        (1, _) => "it is the only survivor".to_owned(),
+        (all, equals) if all == equals => "all survivors have equally up-to-date logs".to_owned(),
+        _ => format!("its log is the most up to date (entry {}, term {})", chosen.last.0, chosen.last.1),
     };
     let lost: Vec<Member> = lost.collect();
     let mut warnings = vec![format!(
-        "{} of {} voters are gone: what only they had is lost, even if it was acknowledged",
+        "{} of {} voters are lost; writes that only they had are lost too, even if acknowledged",
         lost.len(),
         all.len()
     )];
     if chosen.last.0 > chosen.committed {
         warnings.push(format!(
-            "the entries behind {} may never have been acknowledged; they are kept",
+            "entries after {} may never have been acknowledged; they are kept",
             chosen.committed
         ));
     }
     if chosen.must_catch_up {
-        warnings
-            .push(format!("a torn tail was cut off the log of {}: its machine lost power", chosen.name()));
+        warnings.push(format!(
+            "a torn tail was truncated from the log of {}, probably after a power loss",
+            chosen.name()
+        ));
     }
     if !all.contains(&chosen.member) {
-        warnings.push(format!("{} was a learner: it may lack what the voters had", chosen.name()));
+        warnings.push(format!("{} was a learner and may lack entries that the voters had", chosen.name()));
     }
     Ok(Plan { best, reason, lost, warnings })
 }
 
-/// Where two survivors differ in what at least one of them, for entries, or both, for revisions, knew to be
-/// committed.
+/// Returns the first point at which two survivors differ: an entry that at least one knew to be committed, or
+/// a revision that both did.
 fn divergence(one: &Survivor, other: &Survivor) -> Option<String> {
     let committed = one.committed.max(other.committed);
     let starts = one.terms.iter().chain(&other.terms).map(|(index, _)| *index);
-    // Terms change at these places only, so two logs that agree there agree in between.
+    // Terms change only at these indexes, so logs that agree here also agree in between.
     for index in starts.chain([committed.min(one.last.0).min(other.last.0)]) {
         let terms = (one.term_at(index), other.term_at(index));
         if let (Some(a), Some(b)) = terms
@@ -297,9 +299,8 @@ fn divergence(one: &Survivor, other: &Survivor) -> Option<String> {
     one.hashes.iter().find(differs).map(|(revision, _)| format!("revision {revision}"))
 }
 
-/// Puts `state`, which stands at [`backup::RESTORED_AT`], into an empty data folder that belongs to `member`
-/// alone, in the cluster `cluster_id`. Neither id was ever used: members of the cluster before have nothing
-/// to do with it.
+/// Writes `state`, which must be at [`backup::RESTORED_AT`], into an empty data directory as a single-member
+/// cluster. Both `cluster_id` and the member ID must be new, so that members of the old cluster cannot join.
 pub async fn force_new_cluster<E: Env>(
     env: &E,
     state: &Mvcc,
@@ -307,7 +308,7 @@ pub async fn force_new_cluster<E: Env>(
     member: &Member,
 ) -> io::Result<()> {
     backup::restore(env, state, std::slice::from_ref(member)).await?;
-    folder::claim(env, cluster_id, member.id).await
+    data_dir::claim(env, cluster_id, member.id).await
 }
 
 #[cfg(test)]
@@ -323,7 +324,7 @@ mod tests {
         }
     }
 
-    /// A survivor of `voters` whose log ends at `last` in `term`, all before it being of term 1.
+    /// Builds one of `voters` members, whose log starts in term 1 and ends at index `last` in `term`.
     fn survivor(id: u64, voters: u64, last: u64, term: u64) -> Survivor {
         Survivor {
             cluster_id: "c".into(),
@@ -342,65 +343,68 @@ mod tests {
         }
     }
 
-    fn judge(survivors: &[Survivor]) -> Result<Plan, RecoveryError> {
+    fn plan_for(survivors: &[Survivor]) -> Result<Plan, RecoveryError> {
         plan(survivors, &BTreeSet::new())
     }
 
     #[track_caller]
-    fn check_refused(survivors: &[Survivor], expected: &str) {
-        let said = judge(survivors).map_err(|refusal| refusal.to_string());
-        assert!(said.as_ref().is_err_and(|said| said.contains(expected)), "{expected:?}: {said:?}");
+    fn check_rejected(survivors: &[Survivor], expected: &str) {
+        let message = plan_for(survivors).map_err(|error| error.to_string());
+        assert!(
+            message.as_ref().is_err_and(|message| message.contains(expected)),
+            "{expected:?}: {message:?}"
+        );
     }
 
     #[test]
-    fn the_best_is_who_would_have_won_the_election() {
-        // The later term counts for more than the longer log.
-        let plan = judge(&[survivor(1, 5, 100, 2), survivor(2, 5, 80, 3)]).expect("a plan");
+    fn picks_the_most_up_to_date_log() {
+        // A higher term beats a longer log.
+        let plan = plan_for(&[survivor(1, 5, 100, 2), survivor(2, 5, 80, 3)]).expect("a recovery plan");
         assert_eq!(plan.best, 1);
-        assert!(plan.reason.contains("entry 80 of term 3"), "{}", plan.reason);
+        assert!(plan.reason.contains("entry 80, term 3"), "{}", plan.reason);
         let lost: Vec<u64> = plan.lost.iter().map(|member| member.id.0).collect();
         assert_eq!(lost, [3, 4, 5]);
-        assert_eq!(judge(&[survivor(2, 3, 80, 3)]).map(|plan| plan.best), Ok(0));
+        assert_eq!(plan_for(&[survivor(2, 3, 80, 3)]).map(|plan| plan.best), Ok(0));
     }
 
     #[test]
-    fn what_would_split_the_cluster_is_refused() {
-        check_refused(&[], "no data folder");
-        check_refused(&[survivor(1, 3, 70, 2), survivor(2, 3, 70, 2)], "2 of 3 voters are here");
-        check_refused(&[survivor(1, 1, 70, 2)], "1 of 1 voters are here");
-        check_refused(&[survivor(1, 5, 70, 2), survivor(1, 5, 71, 2)], "two folders of m1");
+    fn rejects_recovery_that_risks_split_brain() {
+        check_rejected(&[], "no usable data directory");
+        check_rejected(&[survivor(1, 3, 70, 2), survivor(2, 3, 70, 2)], "2 of 3 voters survive");
+        check_rejected(&[survivor(1, 1, 70, 2)], "1 of 1 voters survive");
+        check_rejected(&[survivor(1, 5, 70, 2), survivor(1, 5, 71, 2)], "two data directories of m1");
         let stranger = Survivor { cluster_id: "d".into(), ..survivor(2, 5, 70, 2) };
-        check_refused(&[survivor(1, 5, 71, 2), stranger], "m2 to cluster d");
+        check_rejected(&[survivor(1, 5, 71, 2), stranger], "m2 belongs to cluster d");
         let alive = plan(&[survivor(1, 3, 70, 2)], &[MemberId(3)].into());
-        let said = alive.expect_err("refused").to_string();
-        assert!(said.contains("m3 answers at host-3:2380"), "{said}");
+        let message = alive.expect_err("recovery is rejected").to_string();
+        assert!(message.contains("m3 is still running at host-3:2380"), "{message}");
     }
 
     #[test]
-    fn one_that_cut_its_tail_has_no_vote_while_another_is_gone() {
+    fn truncated_member_does_not_count_while_a_voter_is_lost() {
         let torn = || Survivor { must_catch_up: true, ..survivor(1, 3, 70, 2) };
-        assert!(judge(&[torn(), survivor(2, 3, 70, 2)]).is_ok());
-        check_refused(&[torn(), survivor(2, 3, 70, 2), survivor(3, 3, 70, 2)], "3 of 3 voters are here");
+        assert!(plan_for(&[torn(), survivor(2, 3, 70, 2)]).is_ok());
+        check_rejected(&[torn(), survivor(2, 3, 70, 2), survivor(3, 3, 70, 2)], "3 of 3 voters survive");
     }
 
     #[test]
-    fn both_quorums_of_a_change_count() {
+    fn joint_consensus_needs_both_majorities() {
         let changing = |id| Survivor {
             voters: vec![[1, 2, 3].map(MemberId).into(), [1, 4, 5].map(MemberId).into()],
             members: (1..=5).map(member).collect(),
             ..survivor(id, 3, 70, 2)
         };
-        assert!(judge(&[changing(1), changing(2)]).is_ok());
-        check_refused(&[changing(1), changing(2), changing(4)], "3 of 5 voters");
+        assert!(plan_for(&[changing(1), changing(2)]).is_ok());
+        check_rejected(&[changing(1), changing(2), changing(4)], "3 of 5 voters");
     }
 
     #[test]
-    fn logs_may_differ_only_behind_what_was_committed() {
-        // Both have a tail of their own that nobody acknowledged.
-        assert!(judge(&[survivor(1, 5, 100, 2), survivor(2, 5, 80, 3)]).is_ok());
+    fn logs_may_differ_only_after_the_commit_index() {
+        // Each has its own uncommitted tail.
+        assert!(plan_for(&[survivor(1, 5, 100, 2), survivor(2, 5, 80, 3)]).is_ok());
         let knows_more = Survivor { committed: LogIndex(65), ..survivor(2, 5, 80, 3) };
-        check_refused(&[survivor(1, 5, 100, 2), knows_more], "differ at entry 60");
+        check_rejected(&[survivor(1, 5, 100, 2), knows_more], "differ at entry 60");
         let rotten = Survivor { hashes: vec![(Revision(30), 99)], ..survivor(2, 5, 80, 2) };
-        check_refused(&[survivor(1, 5, 100, 2), rotten], "differ at revision 30");
+        check_rejected(&[survivor(1, 5, 100, 2), rotten], "differ at revision 30");
     }
 }

@@ -1,12 +1,12 @@
-//! Replicas in one process, on real disks and clocks, with calls that can be cut.
+//! Tests of in-process clusters with real disks and clocks, and a network that can be partitioned.
 
 mod backups;
 mod cluster;
-mod divergence;
+mod corruption_check;
 mod failover;
-mod levels;
-mod members;
-mod past;
+mod feature_levels;
+mod key_history;
+mod membership;
 mod storage;
 mod writes;
 

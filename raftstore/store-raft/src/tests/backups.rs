@@ -1,4 +1,4 @@
-//! A state taken out of one cluster and planted into another.
+//! Backup, restore and disaster recovery.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +6,16 @@ use store_api::{Consistency, KeyRange, Range, ReadError, Revision, WatchError, W
 use store_mvcc::{Mvcc, SnapshotReader};
 
 use super::cluster::{Cluster, WAIT, get, member, put};
+use crate::backup;
+use crate::config::ReplicaConfig;
+use crate::error::StartError;
 use crate::recovery::{self, RecoveryError};
-use crate::{Replica, ReplicaConfig, StartError, backup};
+use crate::replica::Replica;
 
-/// The same state in a store that begins a thousand revisions later.
-fn later(state: &Mvcc) -> Mvcc {
+/// Returns a copy of `state` with the revision bumped by 1,000.
+fn bump_revision(state: &Mvcc) -> Mvcc {
     let view = state.view();
-    let live = view.range(&Range::now(KeyRange::all())).expect("now").kvs;
+    let live = view.range(&Range::now(KeyRange::all())).expect("read the current state").kvs;
     let revision = Revision(view.revision().0 + 1000);
     let kvs = live.iter().map(|kv| store_api::KeyValue::clone(kv));
     Mvcc::from_contents(revision, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
@@ -20,10 +23,10 @@ fn later(state: &Mvcc) -> Mvcc {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_member_has_everything_that_it_acknowledged() {
+async fn backups_of_running_and_stopped_member_match() {
     let mut cluster = Cluster::start(1).await;
     for i in 0..20 {
-        put(&cluster.handle(1), &format!("k{}", i % 7), &i.to_string()).await.expect("written");
+        put(&cluster.handle(1), &format!("k{}", i % 7), &i.to_string()).await.expect("write");
     }
     let (view, pin) = cluster.replica(1).backups().view();
     let running = backup::frames(&view).await.expect("frames");
@@ -32,19 +35,19 @@ async fn a_stopped_member_has_everything_that_it_acknowledged() {
     let stopped = backup::read_data_dir(&cluster.env(1).await).await.expect("a state");
     assert_eq!(stopped.view().state_hash(), view.state_hash());
     let mut reader = SnapshotReader::new();
-    reader.push(&running).expect("whole");
-    assert_eq!(reader.finish().expect("whole").0.view().state_hash(), view.state_hash());
+    reader.push(&running).expect("a valid snapshot");
+    assert_eq!(reader.finish().expect("a valid snapshot").0.view().state_hash(), view.state_hash());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_planted_cluster_goes_on_where_nobody_was() {
+async fn restored_cluster_continues_at_a_bumped_revision() {
     let mut before = Cluster::start(1).await;
-    put(&before.handle(1), "a", "1").await.expect("written");
-    let old = put(&before.handle(1), "b", "2").await.expect("written").revision;
+    put(&before.handle(1), "a", "1").await.expect("write");
+    let old = put(&before.handle(1), "b", "2").await.expect("write").revision;
     before.kill(1).await;
-    let state = later(&backup::read_data_dir(&before.env(1).await).await.expect("a state"));
+    let state = bump_revision(&backup::read_data_dir(&before.env(1).await).await.expect("a state"));
 
-    let mut cluster = Cluster::start_planted(3, &state).await;
+    let mut cluster = Cluster::start_restored(3, &state).await;
     let member = cluster.follower().await;
     let store = cluster.handle(member);
     assert_eq!(get(&store, "a").await.as_deref(), Some("1"));
@@ -52,9 +55,9 @@ async fn a_planted_cluster_goes_on_where_nobody_was() {
     let read = store.range(&past, Consistency::Linearizable, WAIT).await;
     assert!(matches!(read, Err(ReadError::Compacted { .. })), "{read:?}");
     let watch = store.watch(WatchRequest { range: KeyRange::all(), start: Some(old.next()) });
-    assert!(matches!(watch.err(), Some(WatchError::Compacted { .. })), "watches are told to list again");
+    assert!(matches!(watch.err(), Some(WatchError::Compacted { .. })), "watchers must relist");
 
-    let first = put(&store, "a", "3").await.expect("written").revision;
+    let first = put(&store, "a", "3").await.expect("write").revision;
     assert_eq!(first, Revision(old.0 + 1001));
     let mut watch =
         store.watch(WatchRequest { range: KeyRange::key("a"), start: Some(first) }).expect("a watch");
@@ -63,7 +66,7 @@ async fn a_planted_cluster_goes_on_where_nobody_was() {
         progress => panic!("{progress:?}"),
     }
     cluster.converge().await;
-    // A handle keeps the folder.
+    // A handle holds the data directory lock.
     drop((store, watch));
     cluster.kill(member).await;
     cluster.run(member).await;
@@ -72,10 +75,10 @@ async fn a_planted_cluster_goes_on_where_nobody_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_survivor_of_three_begins_again_and_two_need_not() {
+async fn recovery_accepts_one_survivor_of_three_and_rejects_two() {
     let mut before = Cluster::start(3).await;
     for n in 0..30 {
-        put(&before.handle(1), &format!("k{}", n % 7), &n.to_string()).await.expect("written");
+        put(&before.handle(1), &format!("k{}", n % 7), &n.to_string()).await.expect("write");
     }
     let agreed = before.converge().await;
     for id in before.ids() {
@@ -90,13 +93,15 @@ async fn one_survivor_of_three_begins_again_and_two_need_not() {
     assert_eq!(refused, Err(RecoveryError::Majority { survivors: 2, voters: 3 }));
     assert_eq!((both[0].revision, both[0].state_hash), (agreed, both[1].state_hash));
 
-    let (survivor, state) = survivors.pop().expect("two");
-    let plan = recovery::plan(std::slice::from_ref(&survivor), &BTreeSet::new()).expect("a plan");
+    let (survivor, state) = survivors.pop().expect("two survivors");
+    let plan = recovery::plan(std::slice::from_ref(&survivor), &BTreeSet::new()).expect("a recovery plan");
     assert_eq!(plan.lost.iter().map(|member| member.id.0).collect::<Vec<_>>(), [1, 2]);
     let mut after = Cluster::start(1).await;
     after.kill(1).await;
     let me = member(17);
-    recovery::force_new_cluster(&after.env(17).await, &later(&state), "again", &me).await.expect("begun");
+    recovery::force_new_cluster(&after.env(17).await, &bump_revision(&state), "force a new cluster", &me)
+        .await
+        .expect("begun");
     let stranger = Replica::start(after.env(17).await, after.config(17)).await.map(drop);
     assert!(matches!(stranger, Err(StartError::IdentityMismatch { .. })), "{stranger:?}");
     let config = ReplicaConfig {
@@ -109,7 +114,7 @@ async fn one_survivor_of_three_begins_again_and_two_need_not() {
     after.holder().await;
     let store = after.handle(17);
     assert_eq!(get(&store, "k1").await.as_deref(), Some("29"));
-    let next = put(&store, "k1", "after").await.expect("written").revision;
+    let next = put(&store, "k1", "after").await.expect("write").revision;
     assert!(next > Revision(agreed.0 + 1000), "{next}");
     assert_eq!(store.status().members.len(), 1);
 }

@@ -1,11 +1,12 @@
-//! A cluster in one process.
+//! An in-process test cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Formatter};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use store_api::{
     ChangeError, Compare, CompareTarget, Consistency, KeyRange, Member, MemberId, Op, Range, Revision,
     StoreHandle, StoreLeaseId, Txn, TxnResult, WriteContext, WriteError,
@@ -14,26 +15,27 @@ use store_env::real::{RealDisk, RealEnv};
 use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
 use store_log::LogConfig;
 
-use crate::envelope::FEATURE_LEVEL;
-use crate::{Replica, ReplicaConfig, SnapshotConfig, Timings};
+use crate::config::{ReplicaConfig, SnapshotConfig, Timings};
+use crate::encoding::envelope::FEATURE_LEVEL;
+use crate::replica::Replica;
 
-/// How long anything may take: machines stand still for seconds at times.
+/// Timeout for every operation. Generous, because test machines can stall for seconds.
 pub(crate) const WAIT: Duration = Duration::from_secs(30);
 
 type Env = RealEnv<LocalNet>;
 
 #[derive(Default)]
-struct Wires {
+struct Network {
     services: BTreeMap<MemberId, Arc<dyn PeerService>>,
-    /// Members nobody reaches and who reach nobody.
+    /// Members that are partitioned from all others.
     cut: BTreeSet<MemberId>,
 }
 
-/// Calls within the process.
+/// An in-process peer network.
 #[derive(Clone)]
 pub(crate) struct LocalNet {
     me: MemberId,
-    wires: Arc<Mutex<Wires>>,
+    network: Arc<Mutex<Network>>,
 }
 
 impl Debug for LocalNet {
@@ -43,15 +45,15 @@ impl Debug for LocalNet {
 }
 
 impl LocalNet {
-    /// Without anybody else.
+    /// Returns a network without peers.
     pub(crate) fn alone() -> LocalNet {
-        LocalNet { me: MemberId(1), wires: Arc::default() }
+        LocalNet { me: MemberId(1), network: Arc::default() }
     }
 
     fn service(&self, to: MemberId) -> Option<Arc<dyn PeerService>> {
-        let wires = self.wires.lock().unwrap_or_else(PoisonError::into_inner);
-        let cut = wires.cut.contains(&self.me) || wires.cut.contains(&to);
-        if cut { None } else { wires.services.get(&to).cloned() }
+        let network = self.network.lock();
+        let cut = network.cut.contains(&self.me) || network.cut.contains(&to);
+        if cut { None } else { network.services.get(&to).cloned() }
     }
 }
 
@@ -63,24 +65,24 @@ impl PeerNet for LocalNet {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, PeerCallError> {
-        let service = self.service(to.id).ok_or_else(|| PeerCallError::Unreachable("cut".into()))?;
-        let answer = tokio::time::timeout(timeout, service.handle(self.me, method, body))
+        let service = self.service(to.id).ok_or_else(|| PeerCallError::Unreachable("partitioned".into()))?;
+        let reply = tokio::time::timeout(timeout, service.handle(self.me, method, body))
             .await
             .map_err(|_| PeerCallError::Timeout)??;
         self.service(to.id).ok_or(PeerCallError::Timeout)?;
-        Ok(answer)
+        Ok(reply)
     }
 
     fn serve(&self, service: Arc<dyn PeerService>) {
-        let mut wires = self.wires.lock().unwrap_or_else(PoisonError::into_inner);
-        wires.services.insert(self.me, service);
+        let mut network = self.network.lock();
+        network.services.insert(self.me, service);
     }
 }
 
-/// Members with their folders; each may run or not.
+/// A set of members, running or stopped, and their data directories.
 pub(crate) struct Cluster {
-    folder: tempfile::TempDir,
-    wires: Arc<Mutex<Wires>>,
+    dir: tempfile::TempDir,
+    network: Arc<Mutex<Network>>,
     members: Vec<Member>,
     snapshots: SnapshotConfig,
     feature_level: u32,
@@ -97,7 +99,7 @@ pub(crate) fn member(id: u64) -> Member {
 }
 
 impl Cluster {
-    /// A new cluster of `count` voters, with a leader that holds the lease.
+    /// Starts a cluster of `count` voters and waits for a leader lease holder.
     pub(crate) async fn start(count: u64) -> Cluster {
         Cluster::start_with(count, SnapshotConfig::default()).await
     }
@@ -106,20 +108,20 @@ impl Cluster {
         Cluster::empty(count, snapshots).begin().await
     }
 
-    /// A new cluster that begins with a state.
-    pub(crate) async fn start_planted(count: u64, state: &store_mvcc::Mvcc) -> Cluster {
+    /// Starts a cluster restored from `state`.
+    pub(crate) async fn start_restored(count: u64, state: &store_mvcc::Mvcc) -> Cluster {
         let cluster = Cluster::empty(count, SnapshotConfig::default());
         for id in 1..=count {
             let env = cluster.env(id).await;
-            crate::backup::restore(&env, state, &cluster.members).await.expect("planted");
+            crate::backup::restore(&env, state, &cluster.members).await.expect("restore");
         }
         cluster.begin().await
     }
 
     fn empty(count: u64, snapshots: SnapshotConfig) -> Cluster {
         Cluster {
-            folder: tempfile::tempdir().expect("a folder"),
-            wires: Arc::default(),
+            dir: tempfile::tempdir().expect("a temporary directory"),
+            network: Arc::default(),
             members: (1..=count).map(member).collect(),
             snapshots,
             feature_level: FEATURE_LEVEL,
@@ -127,14 +129,14 @@ impl Cluster {
         }
     }
 
-    /// A new cluster of members of an earlier release.
+    /// Starts a cluster at the feature level of an earlier release.
     pub(crate) async fn start_at_level(count: u64, level: u32) -> Cluster {
         let mut cluster = Cluster::empty(count, SnapshotConfig::default());
         cluster.set_level(level);
         cluster.begin().await
     }
 
-    /// The release that members are started with from now on.
+    /// Sets the feature level of members started from now on.
     pub(crate) fn set_level(&mut self, level: u32) {
         self.feature_level = level;
     }
@@ -154,7 +156,7 @@ impl Cluster {
             feature_level: self.feature_level,
             log: LogConfig { segment_bytes: 1 << 20, first_segment_bytes: 1 << 20, ..LogConfig::default() },
             snapshots: self.snapshots.clone(),
-            // Longer than the product's, since a machine that runs many tests at once stalls at times.
+            // Longer than the defaults, because parallel tests can stall the machine.
             timings: Timings {
                 heartbeat: Duration::from_millis(100),
                 election_min: Duration::from_millis(200),
@@ -166,43 +168,43 @@ impl Cluster {
         }
     }
 
-    /// The world of a member. A call that another member gave up may hold the folder for a moment after
-    /// the replica stopped.
+    /// Returns the environment of a member. A canceled peer call can hold the directory lock briefly after
+    /// the replica has stopped.
     pub(crate) async fn env(&self, id: u64) -> Env {
-        let folder = self.folder.path().join(id.to_string());
-        let disk = self.eventually("the folder is free", |_| RealDisk::open(&folder).ok()).await;
-        RealEnv::new(disk, LocalNet { me: MemberId(id), wires: self.wires.clone() })
+        let dir = self.dir.path().join(id.to_string());
+        let disk = self.eventually("the data directory is unlocked", |_| RealDisk::open(&dir).ok()).await;
+        RealEnv::new(disk, LocalNet { me: MemberId(id), network: self.network.clone() })
     }
 
-    /// Starts a member on its folder.
+    /// Starts a member on its data directory.
     pub(crate) async fn run(&mut self, id: u64) {
         self.run_with(self.config(id)).await;
     }
 
-    /// Starts a member with a configuration of its own.
+    /// Starts a member with a custom configuration.
     pub(crate) async fn run_with(&mut self, config: ReplicaConfig) {
         let id = config.member.id;
         let replica = Replica::start(self.env(id.0).await, config).await.expect("the replica starts");
         self.running.insert(id, replica);
     }
 
-    /// Takes a member off the network and then stops it.
+    /// Disconnects a member and then stops it.
     pub(crate) async fn kill(&mut self, id: u64) {
         self.cut(id, true);
         if let Some(replica) = self.running.remove(&MemberId(id)) {
             replica.shutdown().await;
         }
-        let mut wires = self.wires.lock().unwrap_or_else(PoisonError::into_inner);
-        wires.services.remove(&MemberId(id));
-        wires.cut.remove(&MemberId(id));
+        let mut network = self.network.lock();
+        network.services.remove(&MemberId(id));
+        network.cut.remove(&MemberId(id));
     }
 
     pub(crate) fn cut(&self, id: u64, cut: bool) {
-        let mut wires = self.wires.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut network = self.network.lock();
         if cut {
-            wires.cut.insert(MemberId(id));
+            network.cut.insert(MemberId(id));
         } else {
-            wires.cut.remove(&MemberId(id));
+            network.cut.remove(&MemberId(id));
         }
     }
 
@@ -218,26 +220,27 @@ impl Cluster {
         self.running.keys().map(|id| id.0).collect()
     }
 
-    /// Waits for a member that holds the leader lease.
+    /// Waits until a member holds the leader lease and returns its ID.
     pub(crate) async fn holder(&self) -> u64 {
-        self.eventually("somebody holds the leader lease", |cluster| cluster.holder_now()).await
+        self.eventually("a member holds the leader lease", |cluster| cluster.holder_now()).await
     }
 
-    /// The member that says of itself that it holds the leader lease. Never two.
+    /// Returns the member that claims the leader lease, and asserts that there are not two.
     pub(crate) fn holder_now(&self) -> Option<u64> {
         let holds =
             |id: u64| self.handle(id).leader_lease().filter(|lease| lease.is_self).map(|lease| lease.term);
         let mut holders: Vec<(u64, _)> =
             self.ids().into_iter().filter_map(|id| Some((id, holds(id)?))).collect();
-        // They were asked one after the other. Who held it before and after another did held it with the other.
+        // Members are sampled in sequence. The leases overlapped only if the first member still holds its
+        // lease after the last was sampled.
         if let [(first, term), .., (last, _)] = holders[..] {
-            assert_ne!(holds(first), Some(term), "{first} and {last} hold the leader lease");
+            assert_ne!(holds(first), Some(term), "both {first} and {last} hold the leader lease");
             holders.clear();
         }
         holders.first().map(|(id, _)| *id)
     }
 
-    /// A running member that does not lead.
+    /// Returns a running follower.
     pub(crate) async fn follower(&self) -> u64 {
         let holder = self.holder().await;
         self.ids().into_iter().find(|id| *id != holder).expect("another member")
@@ -249,12 +252,12 @@ impl Cluster {
             if let Some(found) = found(self) {
                 return found;
             }
-            assert!(tokio::time::Instant::now() < deadline, "not in time: {what}");
+            assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {what}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// All running members have applied the same and agree on the state.
+    /// Waits until all running members have the same applied index and state, and returns the revision.
     pub(crate) async fn converge(&self) -> Revision {
         self.eventually("all members agree", |cluster| {
             let all: BTreeSet<_> = cluster
@@ -272,20 +275,20 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // The tasks end with the test's runtime.
-        let mut wires = self.wires.lock().unwrap_or_else(PoisonError::into_inner);
-        wires.services.clear();
+        let mut network = self.network.lock();
+        network.services.clear();
     }
 }
 
-/// Asks for a change of the membership until it is made. A learner may not have caught up yet, and where the machine
-/// stood still, members that are there did not answer in time.
-pub(crate) async fn granted(ask: impl AsyncFn() -> Result<(), ChangeError>) {
+/// Retries a membership change until it succeeds. A learner may still be catching up, and a stalled machine
+/// can make live members look unreachable.
+pub(crate) async fn retry_change(request: impl AsyncFn() -> Result<(), ChangeError>) {
     let deadline = tokio::time::Instant::now() + WAIT;
     loop {
-        match ask().await {
+        match request().await {
             Err(ChangeError::NotReady(_) | ChangeError::QuorumLost(_))
                 if tokio::time::Instant::now() < deadline => {}
-            answer => return answer.expect("the change is made"),
+            reply => return reply.expect("the membership change succeeds"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -304,7 +307,7 @@ pub(crate) async fn put(store: &StoreHandle, key: &str, value: &str) -> Result<T
     store.txn(txn, WriteContext::default(), WAIT).await
 }
 
-/// Writes if the key was last changed at `revision`.
+/// Writes the key if its mod revision is `revision`.
 pub(crate) async fn put_if(
     store: &StoreHandle,
     key: &str,
@@ -320,7 +323,7 @@ pub(crate) async fn put_if(
     store.txn(txn, WriteContext::default(), WAIT).await
 }
 
-/// The value of a key, as of now.
+/// Reads a key linearizably.
 pub(crate) async fn get(store: &StoreHandle, key: &str) -> Option<String> {
     let range = Range::now(KeyRange::key(Bytes::copy_from_slice(key.as_bytes())));
     let result = store.range(&range, Consistency::Linearizable, WAIT).await.expect("a read");

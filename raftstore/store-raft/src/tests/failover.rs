@@ -1,12 +1,14 @@
-//! Losing members and getting them back.
+//! Member failures, partitions and recovery.
 
 use std::time::Duration;
 
 use store_api::{Consistency, MemberId, ReadError, Revision, WriteContext, WriteError};
 
 use super::Cluster;
-use super::cluster::{WAIT, get, granted, member, put, put_op};
-use crate::{Replica, ReplicaConfig, SnapshotConfig, StartError};
+use super::cluster::{WAIT, get, member, put, put_op, retry_change};
+use crate::config::{ReplicaConfig, SnapshotConfig};
+use crate::error::StartError;
+use crate::replica::Replica;
 
 fn small_snapshots() -> SnapshotConfig {
     SnapshotConfig {
@@ -19,13 +21,13 @@ fn small_snapshots() -> SnapshotConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_the_leader_dies_another_takes_over_and_nothing_is_lost() {
+async fn leader_failover_loses_no_writes() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.holder().await;
-    put(&cluster.handle(first), "before", "v").await.expect("a write");
+    put(&cluster.handle(first), "before", "v").await.expect("write");
     cluster.kill(first).await;
     let survivor = cluster.ids()[0];
-    put(&cluster.handle(survivor), "after", "v").await.expect("a write");
+    put(&cluster.handle(survivor), "after", "v").await.expect("write");
     let second = cluster.holder().await;
     assert_ne!(first, second);
     assert_eq!(get(&cluster.handle(second), "before").await.as_deref(), Some("v"));
@@ -35,10 +37,10 @@ async fn when_the_leader_dies_another_takes_over_and_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_stopped_comes_back_with_everything() {
+async fn full_cluster_restart_loses_no_writes() {
     let mut cluster = Cluster::start_with(3, small_snapshots()).await;
     for n in 0..150 {
-        put(&cluster.handle(1 + n % 3), &format!("k{n}"), "v").await.expect("a write");
+        put(&cluster.handle(1 + n % 3), &format!("k{n}"), "v").await.expect("write");
     }
     let before = cluster.converge().await;
     for id in cluster.ids() {
@@ -52,32 +54,32 @@ async fn a_cluster_that_stopped_comes_back_with_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_catches_up_by_snapshot() {
+async fn lagging_member_catches_up_by_snapshot() {
     let mut cluster = Cluster::start_with(3, small_snapshots()).await;
-    put(&cluster.handle(1), "first", "v").await.expect("a write");
+    put(&cluster.handle(1), "first", "v").await.expect("write");
     let away = cluster.follower().await;
     cluster.kill(away).await;
     let writer = cluster.holder().await;
     for n in 0..300 {
-        put(&cluster.handle(writer), &format!("k{}", n % 50), "v").await.expect("a write");
+        put(&cluster.handle(writer), &format!("k{}", n % 50), "v").await.expect("write");
     }
     cluster.run(away).await;
     assert_eq!(get(&cluster.handle(away), "k49").await.as_deref(), Some("v"));
     assert_eq!(cluster.converge().await, Revision(302));
-    put(&cluster.handle(away), "last", "v").await.expect("a write");
+    put(&cluster.handle(away), "last", "v").await.expect("write");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_isolated_leader_loses_the_lease_before_another_has_it_and_proves_no_read() {
+async fn isolated_leader_loses_its_lease_and_fails_linearizable_reads() {
     let cluster = Cluster::start(3).await;
     let first = cluster.holder().await;
     let mut changes = cluster.handle(first).leader_lease_changes();
     cluster.cut(first, true);
-    // `holder_now` fails if two hold the lease, and is asked all the time.
+    // `holder_now` is polled continuously and panics if two members hold the lease.
     let others = |cluster: &Cluster| cluster.holder_now().filter(|id| *id != first);
-    cluster.eventually("another holds the lease", others).await;
+    cluster.eventually("another member holds the lease", others).await;
     let signalled = tokio::time::timeout(WAIT, changes.changed()).await;
-    signalled.expect("the loss is signalled").expect("the replica runs");
+    signalled.expect("the lease loss is signaled").expect("the replica runs");
     let old = cluster.handle(first);
     let read = old.barrier(Consistency::Linearizable, Duration::from_millis(300)).await;
     assert!(matches!(read, Err(ReadError::NoQuorum(_))), "{read:?}");
@@ -90,30 +92,30 @@ async fn an_isolated_leader_loses_the_lease_before_another_has_it_and_proves_no_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_are_cut_off_say_that_nobody_leads() {
+async fn partitioned_members_report_no_leader() {
     let cluster = Cluster::start(3).await;
     let led = |cluster: &Cluster, count: usize| {
         let leader = |id: &u64| cluster.replica(*id).operations().member_status().leader;
         let led = cluster.ids().iter().filter_map(leader).count();
         (led == count).then_some(())
     };
-    cluster.eventually("all know who leads", |cluster| led(cluster, 3)).await;
-    // No two of them reach each other: the one that led, and those that followed.
+    cluster.eventually("all members report a leader", |cluster| led(cluster, 3)).await;
+    // Isolating two of three members leaves every member without a quorum.
     for id in [1, 2] {
         cluster.cut(id, true);
     }
-    cluster.eventually("nobody leads", |cluster| led(cluster, 0)).await;
+    cluster.eventually("no member reports a leader", |cluster| led(cluster, 0)).await;
     for id in [1, 2] {
         cluster.cut(id, false);
     }
-    cluster.eventually("all know who leads again", |cluster| led(cluster, 3)).await;
+    cluster.eventually("all members report a leader again", |cluster| led(cluster, 3)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_moves_on_request() {
+async fn leadership_transfers_on_request() {
     let cluster = Cluster::start(3).await;
     let mut moves = 0;
-    // Where the machine stalls, a request may come to nothing, or another member may be elected.
+    // On a stalled machine, a transfer may fail or a different member may win.
     let deadline = tokio::time::Instant::now() + 3 * WAIT;
     while moves < 5 {
         assert!(tokio::time::Instant::now() < deadline, "leadership moved {moves} times");
@@ -129,34 +131,34 @@ async fn leadership_moves_on_request() {
             Ok(holder) if holder == to => moves += 1,
             Ok(_) | Err(_) => {}
         }
-        put(&cluster.handle(from), "k", "v").await.expect("a write");
+        put(&cluster.handle(from), "k", "v").await.expect("write");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_added_promoted_and_removed() {
     let mut cluster = Cluster::start(3).await;
-    put(&cluster.handle(1), "k", "v").await.expect("a write");
+    put(&cluster.handle(1), "k", "v").await.expect("write");
     cluster.run(4).await;
     let follower = cluster.follower().await;
     cluster.replica(follower).add_learner(member(4), WAIT).await.expect("added");
     assert_eq!(get(&cluster.handle(4), "k").await.as_deref(), Some("v"));
-    // The leader may hear a moment later than the learner's readers that the learner has caught up.
-    granted(async || cluster.replica(follower).promote(MemberId(4), WAIT).await).await;
+    // The leader may learn that the learner has caught up slightly after the learner serves reads.
+    retry_change(async || cluster.replica(follower).promote(MemberId(4), WAIT).await).await;
     let removed = cluster.follower().await;
     let other = cluster.ids().into_iter().find(|id| *id != removed).expect("another");
-    granted(async || cluster.replica(other).remove(MemberId(removed), WAIT).await).await;
-    // The leader knows it first.
+    retry_change(async || cluster.replica(other).remove(MemberId(removed), WAIT).await).await;
+    // The leader sees the change first.
     let three = |cluster: &Cluster| {
         let members = cluster.handle(other).status().members;
         (members.len() == 3).then_some(members)
     };
-    let members = cluster.eventually("the membership is known", three).await;
+    let members = cluster.eventually("the membership change is visible", three).await;
     assert!(members.iter().all(|(member, _)| member.id.0 != removed));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_of_another_cluster_or_member_is_refused() {
+async fn data_directory_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::start(1).await;
     cluster.kill(1).await;
     let other = ReplicaConfig { cluster_id: "other".into(), ..cluster.config(1) };

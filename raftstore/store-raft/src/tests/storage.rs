@@ -1,4 +1,4 @@
-//! openraft's own conformance suite over our storage.
+//! Runs openraft's storage conformance suite against the log store and state machine.
 
 use std::io;
 use std::path::Path;
@@ -14,16 +14,17 @@ use store_log::{Log, LogConfig};
 use store_mvcc::WatchHub;
 
 use super::cluster::LocalNet;
-use crate::log_store::LogStore;
-use crate::progress::Progress;
-use crate::snapshots::{SnapshotData, SnapshotStore};
-use crate::state_machine::{Current, Outside, StateMachine};
-use crate::types::{RaftLogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::encoding::envelope::FEATURE_LEVEL;
+use crate::encoding::raft_types::{RaftLogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::storage::log_store::LogStore;
+use crate::storage::progress::Progress;
+use crate::storage::snapshots::{SnapshotData, SnapshotStore};
+use crate::storage::state_machine::{ApplyContext, LatestSnapshot, StateMachine};
 
 type Env = RealEnv<LocalNet>;
 type Config = TypeConfig<TokioRuntime>;
 
-/// Our state machine, for a suite that leaves entries out.
+/// Wraps the state machine to tolerate the index gaps that the suite produces.
 struct Gapped(StateMachine<Env>);
 
 impl RaftStateMachine<Config> for Gapped {
@@ -59,38 +60,38 @@ impl RaftStateMachine<Config> for Gapped {
     }
 }
 
-/// All stores put their snapshots into one folder, because the suite hands the snapshot of one to
-/// another.
+/// Builds stores that share one snapshot directory, because the suite passes snapshots between them.
 struct Builder {
     shared: Env,
 }
 
-fn env(folder: &tempfile::TempDir) -> Env {
-    RealEnv::new(RealDisk::open(folder.path()).expect("a disk"), LocalNet::alone())
+fn env(dir: &tempfile::TempDir) -> Env {
+    RealEnv::new(RealDisk::open(dir.path()).expect("a disk"), LocalNet::alone())
 }
 
 impl StoreBuilder<Config, LogStore<Env>, Gapped, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore<Env>, Gapped), StorageError<Config>> {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let config =
             LogConfig { segment_bytes: 256 << 10, first_segment_bytes: 256 << 10, ..LogConfig::default() };
-        let (log, _) = Log::open(&env(&folder), Path::new("log"), config).await.expect("a log");
+        let (log, _) = Log::open(&env(&dir), Path::new("log"), config).await.expect("a log");
         let snapshots = SnapshotStore::open(&self.shared).await.expect("snapshots");
-        let outside = |mvcc: &store_mvcc::Mvcc| Outside {
+        let context = |mvcc: &store_mvcc::Mvcc| ApplyContext {
             boot: 1,
-            feature_level: crate::envelope::FEATURE_LEVEL,
-            levels: Arc::default(),
+            feature_level: FEATURE_LEVEL,
+            feature_gate: Arc::default(),
             hub: Arc::new(WatchHub::new(mvcc.reader())),
             progress: Arc::new(Progress::default()),
         };
         let archive = Arc::new(store_mvcc::Archive::in_memory());
-        let machine = StateMachine::new(None, archive, outside, snapshots, Current::default(), 1 << 10);
-        Ok((folder, LogStore::new(log, Arc::new(AtomicU64::new(0))), Gapped(machine)))
+        let machine =
+            StateMachine::new(None, archive, context, snapshots, LatestSnapshot::default(), 1 << 10);
+        Ok((dir, LogStore::new(log, Arc::new(AtomicU64::new(0))), Gapped(machine)))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn our_storage_keeps_what_openraft_expects() {
-    let folder = tempfile::tempdir().expect("a folder");
-    Suite::test_all(Builder { shared: env(&folder) }).await.expect("the suite passes");
+async fn storage_passes_openraft_conformance_suite() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    Suite::test_all(Builder { shared: env(&dir) }).await.expect("the suite passes");
 }

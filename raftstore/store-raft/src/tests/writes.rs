@@ -1,4 +1,4 @@
-//! Writing and reading through any member.
+//! Writes, reads, watches and store leases through any member.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ async fn a_write_through_any_member_is_read_through_any_other() {
     let cluster = Cluster::start(3).await;
     for writer in cluster.ids() {
         let key = format!("k{writer}");
-        put(&cluster.handle(writer), &key, "v").await.expect("a write");
+        put(&cluster.handle(writer), &key, "v").await.expect("write");
         let own = cluster.handle(writer).range_local(&store_api::Range::now(KeyRange::key(key.clone())));
-        assert_eq!(own.expect("a read").kvs.len(), 1, "the writer sees its own write at once");
+        assert_eq!(own.expect("a read").kvs.len(), 1, "a member reads its own writes immediately");
         for reader in cluster.ids() {
             assert_eq!(get(&cluster.handle(reader), &key).await.as_deref(), Some("v"));
         }
@@ -26,14 +26,14 @@ async fn a_write_through_any_member_is_read_through_any_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_writes_that_expect_the_same_revision_one_wins() {
+async fn only_one_concurrent_compare_and_swap_succeeds() {
     let cluster = Cluster::start(3).await;
     let mut expected = Revision(0);
     for round in 0..20 {
         let a = cluster.handle(1 + round % 3);
         let b = cluster.handle(1 + (round + 1) % 3);
         let (of_a, of_b) = tokio::join!(put_if(&a, "k", expected, "a"), put_if(&b, "k", expected, "b"));
-        let (of_a, of_b) = (of_a.expect("an answer"), of_b.expect("an answer"));
+        let (of_a, of_b) = (of_a.expect("a response"), of_b.expect("a response"));
         assert_ne!(of_a.succeeded, of_b.succeeded, "round {round}");
         let winner = if of_a.succeeded { ("a", of_a.revision) } else { ("b", of_b.revision) };
         assert_eq!(get(&a, "k").await.as_deref(), Some(winner.0));
@@ -42,14 +42,14 @@ async fn of_two_writes_that_expect_the_same_revision_one_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_lose_and_double_nothing() {
+async fn concurrent_writes_apply_exactly_once() {
     let cluster = Cluster::start(3).await;
     let mut tasks = Vec::new();
     for writer in 0..30u64 {
         let store = cluster.handle(1 + writer % 3);
         tasks.push(tokio::spawn(async move {
             for n in 0..20 {
-                put(&store, &format!("{writer}/{n}"), "v").await.expect("a write");
+                put(&store, &format!("{writer}/{n}"), "v").await.expect("write");
             }
         }));
     }
@@ -60,7 +60,7 @@ async fn many_writers_lose_and_double_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_with_the_wrong_fence_does_not_happen() {
+async fn write_with_wrong_fence_is_rejected() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
     let write = |fence: Term| {
@@ -73,14 +73,14 @@ async fn a_write_with_the_wrong_fence_does_not_happen() {
     let refused = write(never).await;
     assert!(matches!(refused, Err(WriteError::Fenced { carried, .. }) if carried == never), "{refused:?}");
     assert_eq!(get(&cluster.handle(follower), "k").await, None);
-    // The term may move on between asking for it and writing with it.
+    // The term may change between reading it and writing with it.
     loop {
         let known = |cluster: &Cluster| cluster.handle(follower).leader_lease();
         let lease = cluster.eventually("a leader lease is known", known).await;
         match write(lease.term).await {
             Err(WriteError::Fenced { carried, current }) => assert!(carried < current),
             written => {
-                written.expect("the right fence");
+                written.expect("a write with the current term succeeds");
                 break;
             }
         }
@@ -89,12 +89,12 @@ async fn a_write_with_the_wrong_fence_does_not_happen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_sees_what_other_members_write() {
+async fn watch_sees_writes_through_other_members() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
     let request = WatchRequest { range: KeyRange::prefix("k"), start: None };
     let mut watch = cluster.handle(follower).watch(request).expect("a watch");
-    let written = put(&cluster.handle(cluster.holder().await), "k1", "v").await.expect("a write");
+    let written = put(&cluster.handle(cluster.holder().await), "k1", "v").await.expect("write");
     let item = tokio::time::timeout(WAIT, watch.next()).await.expect("in time").expect("an item");
     match item {
         WatchItem::Events { revision, events } => {
@@ -119,9 +119,9 @@ async fn a_store_lease_expires_unless_it_is_kept_alive() {
         assert_eq!(replica.keep_alive(kept, WAIT).await, Ok(4));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // Whoever leads anew gives every store lease its full time again.
+    // A leader change resets every store lease to its full TTL.
     let expired = async {
-        while replica.node.lease_ttl(left, WAIT).await.is_ok() {
+        while replica.components.leases.lease_ttl(left, WAIT).await.is_ok() {
             assert_eq!(replica.keep_alive(kept, WAIT).await, Ok(4));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -134,7 +134,7 @@ async fn a_store_lease_expires_unless_it_is_kept_alive() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_lease_is_known_to_the_leader_as_soon_as_a_follower_answers_for_it() {
+async fn lease_granted_through_a_follower_is_immediately_renewable() {
     let cluster = Cluster::start(3).await;
     let id = cluster.follower().await;
     let (store, replica) = (cluster.handle(id), cluster.replica(id));
@@ -142,12 +142,12 @@ async fn a_store_lease_is_known_to_the_leader_as_soon_as_a_follower_answers_for_
         let grant = Command::LeaseGrant { id: lease, ttl_seconds: 60 };
         store.propose(grant, WriteContext::default(), WAIT).await.expect("a grant");
         assert_eq!(replica.keep_alive(lease, WAIT).await, Ok(60));
-        assert!(replica.node.lease_ttl(lease, WAIT).await.is_ok());
+        assert!(replica.components.leases.lease_ttl(lease, WAIT).await.is_ok());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_too_large_or_too_new_is_refused() {
+async fn oversized_write_and_future_revision_are_rejected() {
     let cluster = Cluster::start(1).await;
     let store = cluster.handle(1);
     let large = "x".repeat(3 << 20);

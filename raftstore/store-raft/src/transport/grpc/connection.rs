@@ -1,4 +1,4 @@
-//! One connection to another member.
+//! A client-side HTTP/2 connection to a peer.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -16,34 +16,34 @@ use tokio::task::AbortHandle;
 use tokio_rustls::TlsConnector;
 use tonic::Status;
 
-use super::message::{Answer, Call, PATH, framed, received};
-use super::tls::{PeerAuth, host_name, peer_name, server_name};
+use crate::transport::grpc::message::{Call, PATH, Reply, framed, received};
+use crate::transport::grpc::tls::{PeerAuth, host_name, peer_name, server_name};
 
-/// How long connecting may take, TLS included.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often an open connection is tried, and how long that may take.
+/// Interval and timeout of keepalive pings.
 const KEEPALIVE: Duration = Duration::from_secs(1);
-/// How much may be on its way unread, for one call and for all.
+/// HTTP/2 flow control windows, per stream and per connection.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// How much goes in one frame, which is one call of the system: a whole message of entries.
+/// Maximum HTTP/2 frame size. Large enough to send a whole batch of entries in one system call.
 pub(crate) const FRAME_BYTES: u32 = 1 << 20;
 
-/// TCP, with TLS or without.
+/// A TCP stream, with or without TLS.
 pub(crate) trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for S {}
 
-/// An open connection; it closes when this is dropped.
+/// An open connection, closed on drop.
 ///
-/// Calls are put on HTTP/2 here and not by a client's framework: that sends head, message and end of each call one
-/// after the other, and every piece wakes the member.
+/// This uses `h2` directly because a gRPC client framework writes the headers, message and end of stream
+/// separately, and each write wakes the peer.
 #[derive(Debug)]
 pub(crate) struct Connection {
     send: SendRequest<Bytes>,
     uri: Uri,
     driver: AbortHandle,
-    /// Calls in a row that were not answered in time.
+    /// Number of consecutive calls that timed out.
     timeouts: AtomicU32,
 }
 
@@ -54,23 +54,23 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(proof: PeerAuth, to: MemberId, address: &str) -> Result<Connection, String> {
+    pub(crate) async fn open(auth: PeerAuth, to: MemberId, address: &str) -> Result<Connection, String> {
         let open = async {
             let stream = TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
             stream.set_nodelay(true).map_err(|error| error.to_string())?;
-            let (tls, name) = match proof {
+            let (tls, name) = match auth {
                 PeerAuth::Plain => return Ok(Box::new(stream) as Box<dyn PeerStream>),
                 PeerAuth::Member(tls) => (tls, server_name(to)),
                 PeerAuth::Ca(tls) => (tls, host_name(address)?),
             };
             let secured = TlsConnector::from(tls.client).connect(name, stream).await;
-            secured.map(|stream| Box::new(stream) as Box<dyn PeerStream>).map_err(|error| {
-                format!("{address}: no TLS connection to member {to}: {}", tls_failure(&error))
-            })
+            secured
+                .map(|stream| Box::new(stream) as Box<dyn PeerStream>)
+                .map_err(|error| format!("{address}: TLS handshake failed: {}", tls_failure(&error)))
         };
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, open)
             .await
-            .map_err(|_| format!("{address}: no connection within {CONNECT_TIMEOUT:?}"))??;
+            .map_err(|_| format!("{address}: connect timed out after {CONNECT_TIMEOUT:?}"))??;
         let (send, mut connection) = Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -78,17 +78,18 @@ impl Connection {
             .enable_push(false)
             .handshake::<_, Bytes>(stream)
             .await
-            .map_err(|error| format!("{address}: no HTTP/2 connection: {error}"))?;
-        let pings = connection.ping_pong().expect("invariant: nobody else has asked for it");
+            .map_err(|error| format!("{address}: HTTP/2 handshake failed: {error}"))?;
+        let pings = connection.ping_pong().expect("invariant: the ping handle is taken only once");
+        let peer_address = address.to_owned();
         let driver = tokio::spawn(async move {
             let ended = tokio::select! {
-                // After a moment in which this member stood still, the answer to a ping may be there unread.
+                // Poll the connection first: after a local stall, a ping response may be waiting unread.
                 biased;
                 ended = connection => ended.map_err(|error| error.to_string()),
-                () = silence(pings) => Err("it does not answer".to_owned()),
+                () = keepalive_failure(pings) => Err("keepalive ping timed out".to_owned()),
             };
             if let Err(error) = ended {
-                tracing::debug!(member = %to, %error, "the connection to a member ended");
+                tracing::debug!(address = %peer_address, %error, "peer connection closed");
             }
         });
         let uri = Uri::builder()
@@ -96,12 +97,13 @@ impl Connection {
             .authority(peer_name(to))
             .path_and_query(PATH)
             .build()
-            .expect("invariant: the name of a member is an authority");
+            .expect("invariant: a peer name is a valid URI authority");
         Ok(Connection { send, uri, driver: driver.abort_handle(), timeouts: AtomicU32::new(0) })
     }
 
-    /// Whether no call can begin any more, though earlier ones may still be answered: the member may have said so, and
-    /// HTTP/2 has numbers for a thousand million calls, which busy members use up within days.
+    /// Returns whether the connection accepts no new calls; calls in flight may still complete. This happens
+    /// after a GOAWAY, or when the roughly one billion HTTP/2 stream IDs run out, which takes a busy member a
+    /// few days.
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.send.clone().ready().now_or_never(), Some(Err(_)))
     }
@@ -110,12 +112,12 @@ impl Connection {
         self.timeouts.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_timeout(&self) {
+    pub(crate) fn record_timeout(&self) {
         self.timeouts.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) async fn call(&self, call: Call) -> Result<Bytes, PeerCallError> {
-        // Nothing has been sent yet: what fails here did not reach the peer.
+        // Nothing has been sent yet, so a failure here means that the peer never saw the call.
         let unsent = |error: h2::Error| PeerCallError::Unreachable(error.to_string());
         let mut send = self.send.clone().ready().await.map_err(unsent)?;
         let mut request = Request::new(());
@@ -125,24 +127,24 @@ impl Connection {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
         let (response, mut body) = send.send_request(request, false).map_err(unsent)?;
-        let answer = match body.send_data(framed(&call), true) {
-            Ok(()) => answer_in(response).await,
+        let reply = match body.send_data(framed(&call), true) {
+            Ok(()) => read_reply(response).await,
             Err(error) => Err(error.to_string()),
         };
-        let answer = answer.map_err(PeerCallError::Refused)?;
+        let reply = reply.map_err(PeerCallError::Refused)?;
         self.timeouts.store(0, Ordering::Relaxed);
-        answer.into_result()
+        reply.into_result()
     }
 }
 
-/// The answer to a call, or why there is none.
-async fn answer_in(response: ResponseFuture) -> Result<Answer, String> {
+/// Reads the reply to a call.
+async fn read_reply(response: ResponseFuture) -> Result<Reply, String> {
     let failed = |error: h2::Error| error.to_string();
     let (head, mut body) = response.await.map_err(failed)?.into_parts();
-    if let Some(answer) = received::<Answer>(&mut body).await? {
-        return Ok(answer);
+    if let Some(reply) = received::<Reply>(&mut body).await? {
+        return Ok(reply);
     }
-    // What does not get as far as the member's service has a status alone.
+    // A call that never reached the peer service gets only a gRPC status.
     let status = body.trailers().await.map_err(failed)?.unwrap_or(head.headers);
     Err(Status::from_header_map(&status).map_or_else(
         || format!("HTTP status {}", head.status),
@@ -150,25 +152,23 @@ async fn answer_in(response: ResponseFuture) -> Result<Answer, String> {
     ))
 }
 
-/// Ready when the other end has left a ping without an answer.
-pub(crate) async fn silence(mut pings: PingPong) {
+/// Sends keepalive pings and completes when one fails or times out.
+pub(crate) async fn keepalive_failure(mut pings: PingPong) {
     loop {
         tokio::time::sleep(KEEPALIVE).await;
-        let answer = tokio::time::timeout(KEEPALIVE, pings.ping(Ping::opaque())).await;
-        if !matches!(answer, Ok(Ok(_))) {
+        let reply = tokio::time::timeout(KEEPALIVE, pings.ping(Ping::opaque())).await;
+        if !matches!(reply, Ok(Ok(_))) {
             return;
         }
     }
 }
 
-/// What a failed handshake says, with what to do about it where that is known.
+/// Formats a TLS handshake error, with a hint if the cause is known.
 fn tls_failure(error: &std::io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
         Some(rustls::Error::InvalidCertificate(_)) => {
-            format!(
-                "{error}; all members' certificates must be of one peer CA: give this member and that one theirs"
-            )
+            format!("{error}; all members must use certificates issued by the same peer CA")
         }
         _ => error.to_string(),
     }

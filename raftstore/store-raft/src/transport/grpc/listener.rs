@@ -1,10 +1,9 @@
-//! Answering the other members.
+//! The peer listener: accepts connections from other members and dispatches their calls.
 
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use futures::future::{Either, select};
 use h2::RecvStream;
 use h2::server::{Builder, SendResponse};
 use http::{HeaderMap, HeaderValue, Request, Response, header};
+use parking_lot::Mutex;
 use store_api::MemberId;
 use store_env::{PeerCallError, PeerMethod};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -21,21 +21,23 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 use tonic::Status;
 
-use super::connection::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, STREAM_WINDOW_BYTES, silence};
-use super::message::{Answer, Call, PATH, framed, method, received};
-use super::tls::{PeerAuth, member_of};
-use super::{TonicNet, lock};
+use crate::transport::grpc::client::TonicNet;
+use crate::transport::grpc::connection::{
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES, STREAM_WINDOW_BYTES, keepalive_failure,
+};
+use crate::transport::grpc::message::{Call, PATH, Reply, framed, method, received};
+use crate::transport::grpc::tls::{PeerAuth, member_of};
 
-/// How long a TLS handshake may take.
+/// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// More connections than a cluster's members have among themselves; one more is closed at once.
+/// Connection limit, far above what a cluster needs. Further connections are closed immediately.
 const CONNECTIONS_MAX: usize = 256;
-/// How many calls one member may have open.
+/// Maximum number of concurrent calls per connection.
 const CALLS_MAX: u32 = 4096;
-/// How long the head of a call may be.
+/// Maximum size of the request headers, in bytes.
 const HEAD_BYTES_MAX: u32 = 16 * 1024;
 
-/// The open door of a member. Dropping it closes it, too, without waiting.
+/// A running peer listener. Dropping it stops the listener without waiting.
 #[derive(Debug)]
 pub struct PeerListener {
     address: SocketAddr,
@@ -43,18 +45,25 @@ pub struct PeerListener {
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Why a member cannot be called.
+/// A failure to bind the peer listener.
 #[derive(Debug, thiserror::Error)]
-#[error("the members' address {address} cannot be opened: {source}")]
+#[error("failed to listen on peer address {address}: {source}")]
 pub struct ListenError {
-    /// The address.
+    /// The address to bind.
     pub address: SocketAddr,
-    /// What the system said.
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 
+impl TonicNet {
+    /// Starts the peer listener on `address`. Calls are rejected until a replica is serving them.
+    pub async fn listen(&self, address: SocketAddr) -> Result<PeerListener, ListenError> {
+        PeerListener::bind(self.clone(), address).await
+    }
+}
+
 impl PeerListener {
-    pub(crate) async fn bind(net: TonicNet, address: SocketAddr) -> Result<PeerListener, ListenError> {
+    async fn bind(net: TonicNet, address: SocketAddr) -> Result<PeerListener, ListenError> {
         let failed = |source| ListenError { address, source };
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
@@ -63,19 +72,19 @@ impl PeerListener {
         Ok(PeerListener { address, stop: Mutex::new(Some(stop)), task: Mutex::new(Some(task)) })
     }
 
-    /// The address it listens at.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Closes the door and every connection through it.
+    /// Stops listening and closes all accepted connections.
     pub async fn shutdown(&self) {
-        drop(lock(&self.stop).take());
-        let task = lock(&self.task).take();
+        drop(self.stop.lock().take());
+        let task = self.task.lock().take();
         if let Some(task) = task
             && let Err(error) = task.await
         {
-            tracing::warn!(%error, "the members' door did not close well");
+            tracing::warn!(%error, "peer listener shutdown failed");
         }
     }
 }
@@ -92,10 +101,10 @@ async fn accept(net: TonicNet, listener: TcpListener, mut stopped: oneshot::Rece
             Ok((stream, from)) if connections.len() < CONNECTIONS_MAX => {
                 connections.spawn(serve(net.clone(), stream, from));
             }
-            Ok((_, from)) => tracing::warn!(%from, "too many connections of members: one was closed"),
+            Ok((_, from)) => tracing::warn!(%from, "rejected peer connection: too many connections"),
             Err(error) => {
-                tracing::warn!(%error, "a member's connection was not accepted");
-                // Out of file descriptors, most likely: do not spin on it.
+                tracing::warn!(%error, "failed to accept peer connection");
+                // Most likely out of file descriptors; back off instead of spinning.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -103,14 +112,14 @@ async fn accept(net: TonicNet, listener: TcpListener, mut stopped: oneshot::Rece
     connections.shutdown().await;
 }
 
-/// One connection, from its handshake to its end.
+/// Authenticates and serves one connection.
 async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr) {
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%from, %error, "a connection was gone at once");
+        tracing::debug!(%from, %error, "failed to set TCP_NODELAY on peer connection");
         return;
     }
-    let (tls, named) = match &net.inner.proof {
-        PeerAuth::Plain => return serve_calls(net, None, stream).await,
+    let (tls, named) = match &net.inner.auth {
+        PeerAuth::Plain => return serve_calls(net, None, from, stream).await,
         PeerAuth::Member(tls) => (tls.server.clone(), true),
         PeerAuth::Ca(tls) => (tls.server.clone(), false),
     };
@@ -118,37 +127,37 @@ async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr) {
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::debug!(%from, %error, "a connection to the members' door failed its handshake");
+            tracing::debug!(%from, %error, "peer TLS handshake failed");
             return;
         }
         Err(_) => return,
     };
     if !named {
-        return serve_calls(net, None, stream).await;
+        return serve_calls(net, None, from, stream).await;
     }
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let Some(member) = certificates.first().and_then(member_of) else {
-        tracing::warn!(%from, "a certificate of the peer CA names no member");
+        tracing::warn!(%from, "rejected peer connection: certificate has no member name");
         return;
     };
-    serve_calls(net, Some(member), stream).await;
+    serve_calls(net, Some(member), from, stream).await;
 }
 
-/// The calls on a connection; of `member` alone, if its certificate named it.
-async fn serve_calls<S>(net: TonicNet, member: Option<MemberId>, stream: S)
+/// Serves a connection. If its certificate identified `member`, only calls from that member are accepted.
+async fn serve_calls<S>(net: TonicNet, member: Option<MemberId>, from: SocketAddr, stream: S)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    if let Err(error) = take_calls(net, member, stream).await {
-        tracing::debug!(?member, %error, "the connection of a member ended");
+    if let Err(error) = accept_calls(net, member, stream).await {
+        tracing::debug!(%from, %error, "peer connection closed");
     }
 }
 
-/// Has every call answered that comes, until the connection ends.
+/// Dispatches calls until the connection closes.
 ///
-/// As on the calling side, HTTP/2 is spoken here and not by a framework, which took longer over a call than what most
-/// calls ask for.
-async fn take_calls<S>(net: TonicNet, member: Option<MemberId>, stream: S) -> Result<(), String>
+/// Like the client, this uses `h2` directly: the per-call overhead of a gRPC framework exceeded the cost of
+/// most calls.
+async fn accept_calls<S>(net: TonicNet, member: Option<MemberId>, stream: S) -> Result<(), String>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -162,19 +171,19 @@ where
         .handshake::<_, Bytes>(stream)
         .await
         .map_err(failed)?;
-    let pings = connection.ping_pong().expect("invariant: nobody else has asked for it");
-    let mut silent = pin!(silence(pings));
-    // On tasks of their own, so that no heartbeat waits for the answer to something else.
-    let mut answering = JoinSet::new();
+    let pings = connection.ping_pong().expect("invariant: the ping handle is taken only once");
+    let mut keepalive = pin!(keepalive_failure(pings));
+    // Each call runs in its own task, so that a slow call cannot delay heartbeats.
+    let mut handlers = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             accepted = connection.accept() => accepted,
-            () = &mut silent => return Err("it does not answer".to_owned()),
+            () = &mut keepalive => return Err("keepalive ping timed out".to_owned()),
         };
-        while answering.try_join_next().is_some() {}
+        while handlers.try_join_next().is_some() {}
         match accepted {
             Some(Ok((call, respond))) => {
-                answering.spawn(answer(net.clone(), member, call, respond));
+                handlers.spawn(handle_call(net.clone(), member, call, respond));
             }
             Some(Err(error)) => return Err(failed(error)),
             None => return Ok(()),
@@ -182,83 +191,79 @@ where
     }
 }
 
-/// Answers one call, unless its member gives it up before.
-async fn answer(
+/// Handles one call, unless the caller cancels it first.
+async fn handle_call(
     net: TonicNet,
     from: Option<MemberId>,
     call: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
 ) {
-    let given_up = poll_fn(|context| respond.poll_reset(context));
-    let answer = match select(pin!(answer_to(net, from, call)), given_up).await {
-        Either::Left((answer, _)) => answer,
+    let canceled = poll_fn(|context| respond.poll_reset(context));
+    let reply = match select(pin!(reply_to(net, from, call)), canceled).await {
+        Either::Left((reply, _)) => reply,
         Either::Right(_) => return,
     };
-    let sent = match answer {
-        Ok(answer) => send(&mut respond, &answer),
+    let sent = match reply {
+        Ok(reply) => send(&mut respond, &reply),
         Err(status) => respond.send_response(status.into_http(), true).map(drop),
     };
     if let Err(error) = sent {
-        tracing::debug!(%error, "an answer was not sent");
+        tracing::debug!(%error, "failed to send reply to peer");
     }
 }
 
-/// The answer to a call; a status alone, if that does not get as far as this member's service.
-async fn answer_to(
-    net: TonicNet,
-    from: Option<MemberId>,
-    call: Request<RecvStream>,
-) -> Result<Answer, Status> {
+/// Returns the reply to a call, or a gRPC status if the call cannot be passed to the peer service.
+async fn reply_to(net: TonicNet, from: Option<MemberId>, call: Request<RecvStream>) -> Result<Reply, Status> {
     if call.uri().path() != PATH {
-        return Err(Status::unimplemented("there is one method only"));
+        return Err(Status::unimplemented("unknown gRPC method"));
     }
     let message = received::<Call>(&mut call.into_body()).await;
     match message {
-        Ok(Some(call)) => Ok(Answer::of(take(net, from, call).await)),
-        Ok(None) => Err(Status::internal("the call has no message")),
-        Err(why) => Err(Status::internal(why)),
+        Ok(Some(call)) => Ok(Reply::of(dispatch(net, from, call).await)),
+        Ok(None) => Err(Status::internal("request has no message")),
+        Err(reason) => Err(Status::internal(reason)),
     }
 }
 
-/// Sends an answer, its head and the end that gRPC wants, all at once: the connection has its turn afterwards.
-fn send(respond: &mut SendResponse<Bytes>, answer: &Answer) -> Result<(), h2::Error> {
+/// Queues the headers, message and trailers together, so that the connection writes them at once.
+fn send(respond: &mut SendResponse<Bytes>, reply: &Reply) -> Result<(), h2::Error> {
     let mut head = Response::new(());
     head.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let mut end = HeaderMap::new();
     end.insert("grpc-status", HeaderValue::from_static("0"));
     let mut body = respond.send_response(head, false)?;
-    body.send_data(framed(answer), false)?;
+    body.send_data(framed(reply), false)?;
     body.send_trailers(end)
 }
 
-async fn take(net: TonicNet, named: Option<MemberId>, call: Call) -> Result<Bytes, PeerCallError> {
+async fn dispatch(net: TonicNet, named: Option<MemberId>, call: Call) -> Result<Bytes, PeerCallError> {
     let from = named.unwrap_or(MemberId(call.from));
     if call.from != from.0 {
         return Err(PeerCallError::Refused(format!(
-            "the certificate is member {from}'s, the call claims to be member {}'s",
+            "certificate is for member {from}, but the caller claims to be member {}",
             call.from
         )));
     }
     let me = net.inner.me;
     let method = method(call.method)
-        .ok_or_else(|| PeerCallError::Refused(format!("method {} is not known here", call.method)))?;
-    // Who asks for the members does not know whom it asks.
+        .ok_or_else(|| PeerCallError::Refused(format!("unknown peer method {}", call.method)))?;
+    // A caller fetching cluster information does not know this member's ID.
     if call.to != me.0 && method != PeerMethod::Introduce {
         return Err(PeerCallError::Refused(format!("this is member {me}, not member {}", call.to)));
     }
     let mine = &net.inner.cluster;
     if !mine.is_empty() && !call.cluster.is_empty() && *mine != call.cluster {
         return Err(PeerCallError::Refused(format!(
-            "this is a member of cluster {mine}, the caller is one of cluster {}: a cluster that was restored or \
-             recovered takes members of the one before only anew, with empty data folders",
+            "cluster ID mismatch: this member is in cluster {mine}, the caller in cluster {}; after a restore or \
+             recovery, members of the old cluster must rejoin with empty data directories",
             call.cluster
         )));
     }
-    let service = net.service().ok_or_else(|| PeerCallError::Unreachable("it is starting".to_owned()))?;
+    let service = net.service().ok_or_else(|| PeerCallError::Unreachable("member is starting".to_owned()))?;
     let received = call.body.len();
-    let answer = service.handle(from, method, call.body).await;
+    let reply = service.handle(from, method, call.body).await;
     if let Some(counts) = net.inner.traffic.of(from) {
-        counts.note(answer.as_ref().map_or(0, Bytes::len), received);
+        counts.add_bytes(reply.as_ref().map_or(0, Bytes::len), received);
     }
-    answer
+    reply
 }

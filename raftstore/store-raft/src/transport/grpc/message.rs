@@ -1,4 +1,5 @@
-//! What travels in a gRPC call: one method, whose message names the peer method and carries its bytes.
+//! gRPC framing and protobuf messages. The service has a single method, whose request names the peer method
+//! and carries its encoded body.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::RecvStream;
@@ -6,35 +7,35 @@ use prost::Message;
 use store_api::MemberId;
 use store_env::{PeerCallError, PeerMethod};
 
-/// The only method of the service.
+/// The path of the only gRPC method.
 pub(crate) const PATH: &str = "/xebec.peer.v1.Peer/Call";
-/// No message is larger: a snapshot's chunk, or the entries that one read of the log brings.
+/// Message size limit. The largest messages are snapshot chunks and batches of log entries.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// What stands before a message in gRPC: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and a length.
 const HEAD_BYTES: usize = 5;
 
-/// A message as gRPC has it.
+/// Encodes a length-prefixed gRPC message.
 pub(crate) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut out = BytesMut::with_capacity(HEAD_BYTES + length);
     out.put_u8(0);
-    out.put_u32(u32::try_from(length).expect("invariant: no message comes near 4 GiB"));
-    message.encode(&mut out).expect("invariant: a growing buffer has room");
+    out.put_u32(u32::try_from(length).expect("invariant: messages are far smaller than 4 GiB"));
+    message.encode(&mut out).expect("invariant: BytesMut grows as needed");
     out.freeze()
 }
 
-/// The message that comes in, if there is one, or what is wrong with it.
+/// Reads one gRPC message from `body`. Returns `None` if the body has no message.
 pub(crate) async fn received<M: Message + Default>(body: &mut RecvStream) -> Result<Option<M>, String> {
     let failed = |error: h2::Error| error.to_string();
-    // Most come in one piece, which is not copied.
+    // Most messages arrive in a single frame, which is not copied.
     let (mut before, mut last) = (BytesMut::new(), Bytes::new());
-    while let Some(piece) = body.data().await {
-        let piece = piece.map_err(failed)?;
-        body.flow_control().release_capacity(piece.len()).map_err(failed)?;
-        if before.len() + last.len() + piece.len() > MESSAGE_BYTES_MAX {
-            return Err("the message is too long".to_owned());
+    while let Some(chunk) = body.data().await {
+        let chunk = chunk.map_err(failed)?;
+        body.flow_control().release_capacity(chunk.len()).map_err(failed)?;
+        if before.len() + last.len() + chunk.len() > MESSAGE_BYTES_MAX {
+            return Err("message exceeds the size limit".to_owned());
         }
-        before.put(std::mem::replace(&mut last, piece));
+        before.put(std::mem::replace(&mut last, chunk));
     }
     let bytes = if before.is_empty() {
         last
@@ -46,10 +47,10 @@ pub(crate) async fn received<M: Message + Default>(body: &mut RecvStream) -> Res
         return Ok(None);
     }
     let message = M::decode(bytes.slice(HEAD_BYTES..));
-    message.map(Some).map_err(|error| format!("the message cannot be decoded: {error}"))
+    message.map(Some).map_err(|error| format!("failed to decode message: {error}"))
 }
 
-/// A call.
+/// The request message.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Call {
     #[prost(uint64, tag = "1")]
@@ -60,7 +61,7 @@ pub(crate) struct Call {
     pub(crate) method: u32,
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) body: Bytes,
-    /// The caller's cluster; empty from one that does not know it.
+    /// The caller's cluster ID, or empty if unknown.
     #[prost(string, tag = "5")]
     pub(crate) cluster: String,
 }
@@ -71,13 +72,13 @@ impl Call {
     }
 }
 
-/// An answer. The failures are ours; gRPC's own status tells of the transport only.
+/// The response message. It carries application errors; the gRPC status reports only transport errors.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Answer {
+pub(crate) struct Reply {
     #[prost(uint32, tag = "1")]
     pub(crate) failure: u32,
     #[prost(string, tag = "2")]
-    pub(crate) why: String,
+    pub(crate) reason: String,
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) body: Bytes,
 }
@@ -86,28 +87,28 @@ const UNREACHABLE: u32 = 1;
 const TIMEOUT: u32 = 2;
 const REFUSED: u32 = 3;
 
-impl Answer {
-    pub(crate) fn of(result: Result<Bytes, PeerCallError>) -> Answer {
-        let failed = |failure, why| Answer { failure, why, body: Bytes::new() };
+impl Reply {
+    pub(crate) fn of(result: Result<Bytes, PeerCallError>) -> Reply {
+        let failed = |failure, reason| Reply { failure, reason, body: Bytes::new() };
         match result {
-            Ok(body) => Answer { failure: 0, why: String::new(), body },
-            Err(PeerCallError::Unreachable(why)) => failed(UNREACHABLE, why),
+            Ok(body) => Reply { failure: 0, reason: String::new(), body },
+            Err(PeerCallError::Unreachable(reason)) => failed(UNREACHABLE, reason),
             Err(PeerCallError::Timeout) => failed(TIMEOUT, String::new()),
-            Err(PeerCallError::Refused(why)) => failed(REFUSED, why),
+            Err(PeerCallError::Refused(reason)) => failed(REFUSED, reason),
         }
     }
 
     pub(crate) fn into_result(self) -> Result<Bytes, PeerCallError> {
         match self.failure {
             0 => Ok(self.body),
-            UNREACHABLE => Err(PeerCallError::Unreachable(self.why)),
+            UNREACHABLE => Err(PeerCallError::Unreachable(self.reason)),
             TIMEOUT => Err(PeerCallError::Timeout),
-            _ => Err(PeerCallError::Refused(self.why)),
+            _ => Err(PeerCallError::Refused(self.reason)),
         }
     }
 }
 
-/// The methods by number. A number is never given to another method.
+/// The wire number of each method. Numbers are never reused.
 const METHODS: [(u32, PeerMethod); 13] = [
     (1, PeerMethod::Append),
     (2, PeerMethod::Vote),

@@ -1,15 +1,21 @@
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose,
 };
+use store_api::{Member, MemberId};
+use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
-use super::message::{Answer, PATH};
-use super::*;
+use crate::transport::grpc::client::{Lane, TonicNet};
+use crate::transport::grpc::message::{Call, PATH, Reply};
+use crate::transport::grpc::tls::{PeerAuth, PeerTls, peer_name};
 
 struct Ca(CertifiedIssuer<'static, KeyPair>);
 
@@ -33,7 +39,7 @@ impl Ca {
     }
 }
 
-/// Answers with who called and what.
+/// Replies with the caller, method and body size.
 struct Echo;
 
 #[async_trait]
@@ -47,12 +53,12 @@ impl PeerService for Echo {
     }
 }
 
-/// Never answers a message of Raft, and notices when that is given up.
+/// Never replies to an append, and signals when the caller cancels it.
 struct Waiting(Arc<Notify>);
 
-struct GivenUp(Arc<Notify>);
+struct CancelGuard(Arc<Notify>);
 
-impl Drop for GivenUp {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         self.0.notify_one();
     }
@@ -64,7 +70,7 @@ impl PeerService for Waiting {
         if method != PeerMethod::Append {
             return Ok(body);
         }
-        let _given_up = GivenUp(self.0.clone());
+        let _guard = CancelGuard(self.0.clone());
         std::future::pending().await
     }
 }
@@ -77,13 +83,13 @@ fn at(id: u64, address: SocketAddr) -> Member {
     Member { peer_address: address.to_string(), ..crate::tests::member(id) }
 }
 
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// So often a call is repeated that came to no connection in time.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of attempts when connecting times out.
 const TRIES: u32 = 20;
 
-/// Calls, and calls again as long as there is no connection in time: members have half a second for it, and the
-/// machine may stand still for longer.
-async fn answer_within(
+/// Makes a call, retrying on connect timeouts. That timeout is only 500 ms, and a loaded test machine can
+/// stall for longer.
+async fn call_with_retry(
     net: &TonicNet,
     to: &Member,
     method: PeerMethod,
@@ -91,9 +97,10 @@ async fn answer_within(
     wait: Duration,
 ) -> Result<Bytes, PeerCallError> {
     for _ in 1..TRIES {
-        let answer = net.call(to, method, body.clone(), wait).await;
-        if !matches!(&answer, Err(PeerCallError::Unreachable(why)) if why.contains("no connection ")) {
-            return answer;
+        let reply = net.call(to, method, body.clone(), wait).await;
+        if !matches!(&reply, Err(PeerCallError::Unreachable(reason)) if reason.contains("connect timed out"))
+        {
+            return reply;
         }
     }
     net.call(to, method, body, wait).await
@@ -105,12 +112,12 @@ async fn call(
     method: PeerMethod,
     bytes: usize,
 ) -> Result<String, PeerCallError> {
-    let answer = answer_within(net, to, method, Bytes::from(vec![7; bytes]), ANSWER_WAIT).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let reply = call_with_retry(net, to, method, Bytes::from(vec![7; bytes]), CALL_TIMEOUT).await?;
+    Ok(String::from_utf8_lossy(&reply).into_owned())
 }
 
 #[tokio::test]
-async fn members_call_each_other_and_a_lost_connection_is_made_anew() {
+async fn calls_succeed_and_reconnect_after_connection_loss() {
     let ca = Ca::new();
     let one = TonicNet::new(MemberId(1), ca.tls(&ca, 1));
     let two = TonicNet::new(MemberId(2), ca.tls(&ca, 2));
@@ -122,7 +129,7 @@ async fn members_call_each_other_and_a_lost_connection_is_made_anew() {
     assert_eq!(call(&one, &to, PeerMethod::Vote, 1).await.as_deref(), Ok("1 Vote 1"));
     assert_eq!(call(&one, &to, PeerMethod::Snapshot, 5 << 20).await.as_deref(), Ok("1 Snapshot 5242880"));
     assert_eq!(call(&one, &to, PeerMethod::Status, 0).await, Err(PeerCallError::Refused("no".into())));
-    let slow = answer_within(&one, &to, PeerMethod::Append, Bytes::new(), Duration::from_millis(30)).await;
+    let slow = call_with_retry(&one, &to, PeerMethod::Append, Bytes::new(), Duration::from_millis(30)).await;
     assert_eq!(slow, Err(PeerCallError::Timeout));
 
     listener.shutdown().await;
@@ -136,15 +143,15 @@ async fn members_call_each_other_and_a_lost_connection_is_made_anew() {
 }
 
 #[tokio::test]
-async fn a_connection_that_takes_no_more_calls_is_left_to_those_that_are_open() {
+async fn goaway_replaces_the_connection_and_keeps_calls_in_flight() {
     let listener = tokio::net::TcpListener::bind(any_port()).await.expect("a listener");
     let to = at(2, listener.local_addr().expect("an address"));
     let one = TonicNet::new(MemberId(1), PeerAuth::Plain);
-    let open = answer_within(&one, &to, PeerMethod::Append, Bytes::new(), ANSWER_WAIT);
-    let says_goodbye = async {
+    let open = call_with_retry(&one, &to, PeerMethod::Append, Bytes::new(), CALL_TIMEOUT);
+    let goaway = async {
         let (stream, _) = listener.accept().await.expect("a connection");
         let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
-        let _unanswered = connection.accept().await.expect("a call").expect("a call");
+        let _pending = connection.accept().await.expect("a call").expect("a call");
         connection.graceful_shutdown();
         connection.accept().await.is_some()
     };
@@ -155,51 +162,51 @@ async fn a_connection_that_takes_no_more_calls_is_left_to_those_that_are_open() 
     };
     tokio::select! {
         () = another => {}
-        answer = open => panic!("nobody answers: {answer:?}"),
-        another_call = says_goodbye => panic!("the connection ended: {another_call}"),
+        reply = open => panic!("the call should stay pending: {reply:?}"),
+        another_call = goaway => panic!("the connection ended: {another_call}"),
     }
 }
 
 #[tokio::test]
-async fn what_its_caller_gives_up_ends() {
+async fn canceled_call_cancels_its_handler() {
     let ca = Ca::new();
     let one = TonicNet::new(MemberId(1), ca.tls(&ca, 1));
     let two = TonicNet::new(MemberId(2), ca.tls(&ca, 2));
-    let given_up = Arc::new(Notify::new());
-    two.serve(Arc::new(Waiting(given_up.clone())));
+    let canceled = Arc::new(Notify::new());
+    two.serve(Arc::new(Waiting(canceled.clone())));
     let listener = two.listen(any_port()).await.expect("a listener");
     let to = at(2, listener.address());
-    assert!(call(&one, &to, PeerMethod::Vote, 1).await.is_ok(), "there is a connection");
-    let unanswered = one.call(&to, PeerMethod::Append, Bytes::new(), Duration::from_millis(30)).await;
-    assert_eq!(unanswered, Err(PeerCallError::Timeout));
-    tokio::time::timeout(ANSWER_WAIT, given_up.notified()).await.expect("the call ends");
+    assert!(call(&one, &to, PeerMethod::Vote, 1).await.is_ok(), "the connection is established");
+    let pending = one.call(&to, PeerMethod::Append, Bytes::new(), Duration::from_millis(30)).await;
+    assert_eq!(pending, Err(PeerCallError::Timeout));
+    tokio::time::timeout(CALL_TIMEOUT, canceled.notified()).await.expect("the handler is canceled");
     listener.shutdown().await;
 }
 
-/// Members of earlier releases call through tonic's client.
+/// Earlier releases use tonic's client.
 #[tokio::test]
-async fn what_speaks_grpc_is_answered() {
+async fn serves_a_standard_grpc_client() {
     let two = TonicNet::new(MemberId(2), PeerAuth::Plain);
     two.serve(Arc::new(Echo));
     let listener = two.listen(any_port()).await.expect("a listener");
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", listener.address()));
     let channel = endpoint.expect("an address").connect().await.expect("a connection");
     let mut client = tonic::client::Grpc::new(channel);
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     for path in [PATH, "/xebec.peer.v1.Peer/Other"] {
         client.ready().await.expect("a connection");
         let call = Call::new(MemberId(1), MemberId(2), PeerMethod::Vote, Bytes::from_static(b"x"));
         let path = http::uri::PathAndQuery::from_static(path);
-        let codec = tonic_prost::ProstCodec::<Call, Answer>::default();
-        let answer = client.unary(tonic::Request::new(call), path, codec).await;
-        answers.push(answer.map(|answer| answer.into_inner().body).map_err(|status| status.code()));
+        let codec = tonic_prost::ProstCodec::<Call, Reply>::default();
+        let reply = client.unary(tonic::Request::new(call), path, codec).await;
+        replies.push(reply.map(|reply| reply.into_inner().body).map_err(|status| status.code()));
     }
-    assert_eq!(answers, [Ok(Bytes::from_static(b"1 Vote 1")), Err(tonic::Code::Unimplemented)]);
+    assert_eq!(replies, [Ok(Bytes::from_static(b"1 Vote 1")), Err(tonic::Code::Unimplemented)]);
     listener.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_member_is_reached_at_whichever_of_its_addresses_answers() {
+async fn connects_through_any_reachable_address() {
     let ca = Ca::new();
     let one = TonicNet::new(MemberId(1), ca.tls(&ca, 1));
     let two = TonicNet::new(MemberId(2), ca.tls(&ca, 2));
@@ -214,7 +221,7 @@ async fn a_member_is_reached_at_whichever_of_its_addresses_answers() {
 }
 
 #[tokio::test]
-async fn who_is_not_who_it_claims_is_refused() {
+async fn mismatched_identity_is_rejected() {
     let (ca, other) = (Ca::new(), Ca::new());
     let two = TonicNet::new(MemberId(2), ca.tls(&ca, 2));
     two.serve(Arc::new(Echo));
@@ -225,7 +232,10 @@ async fn who_is_not_who_it_claims_is_refused() {
     assert!(call(&stranger, &to, PeerMethod::Vote, 1).await.is_err(), "a certificate of another CA");
     let impostor = TonicNet::new(MemberId(1), ca.tls(&ca, 3));
     let refused = call(&impostor, &to, PeerMethod::Vote, 1).await;
-    assert!(matches!(&refused, Err(PeerCallError::Refused(why)) if why.contains("member 3")), "{refused:?}");
+    assert!(
+        matches!(&refused, Err(PeerCallError::Refused(reason)) if reason.contains("member 3")),
+        "{refused:?}"
+    );
     let one = TonicNet::new(MemberId(1), ca.tls(&ca, 1));
     let wrong = call(&one, &at(5, listener.address()), PeerMethod::Vote, 1).await;
     assert!(matches!(wrong, Err(PeerCallError::Unreachable(_))), "the server is not member 5: {wrong:?}");
@@ -234,16 +244,16 @@ async fn who_is_not_who_it_claims_is_refused() {
 }
 
 #[tokio::test]
-async fn a_member_of_another_cluster_is_refused_though_its_certificate_and_id_are_right() {
+async fn other_cluster_is_rejected_despite_valid_certificate() {
     let ca = Ca::new();
     let two = TonicNet::in_cluster("new", MemberId(2), ca.tls(&ca, 2));
     two.serve(Arc::new(Echo));
     let listener = two.listen(any_port()).await.expect("a listener");
     let to = at(2, listener.address());
-    let left_behind = TonicNet::in_cluster("old", MemberId(1), ca.tls(&ca, 1));
-    let refused = call(&left_behind, &to, PeerMethod::Vote, 1).await;
+    let old_member = TonicNet::in_cluster("old", MemberId(1), ca.tls(&ca, 1));
+    let refused = call(&old_member, &to, PeerMethod::Vote, 1).await;
     assert!(
-        matches!(&refused, Err(PeerCallError::Refused(why)) if why.contains("cluster new")),
+        matches!(&refused, Err(PeerCallError::Refused(reason)) if reason.contains("cluster new")),
         "{refused:?}"
     );
     let one = TonicNet::in_cluster("new", MemberId(1), ca.tls(&ca, 1));
@@ -252,7 +262,7 @@ async fn a_member_of_another_cluster_is_refused_though_its_certificate_and_id_ar
 }
 
 #[tokio::test]
-async fn garbage_at_the_door_harms_nobody() {
+async fn listener_survives_garbage_input() {
     let ca = Ca::new();
     let two = TonicNet::new(MemberId(2), ca.tls(&ca, 2));
     two.serve(Arc::new(Echo));

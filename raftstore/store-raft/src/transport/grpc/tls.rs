@@ -1,4 +1,4 @@
-//! Certificates of the members among themselves.
+//! Peer authentication with mutual TLS.
 
 use std::sync::Arc;
 
@@ -11,27 +11,27 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const SUFFIX: &str = ".peer.xebec";
 
-/// The DNS name that a member's peer certificate carries, and by which the others know it.
+/// Returns the DNS name that identifies a member in its peer certificate.
 pub fn peer_name(id: MemberId) -> String {
     format!("member-{id}{SUFFIX}")
 }
 
-/// What a member needs to prove itself to the others and to check them.
+/// The client and server TLS configuration for peer connections.
 #[derive(Clone)]
 pub struct PeerTls {
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
 }
 
-/// How members prove to each other who they are.
+/// The way peers authenticate each other.
 #[derive(Clone)]
 pub enum PeerAuth {
-    /// By a certificate of the peer CA that carries [`peer_name`].
+    /// Mutual TLS with a certificate from the peer CA that contains the member's [`peer_name`].
     Member(PeerTls),
-    /// By any certificate of the peer CA: whoever has one is taken for the member it says it is, and a
-    /// member that is called must carry the host it is called at. It is what etcd does.
+    /// Mutual TLS with any certificate from the peer CA, as in etcd. A caller's claimed member ID is trusted,
+    /// and a server's certificate must match the host that was dialed.
     Ca(PeerTls),
-    /// Not at all, over plain TCP: for members on one machine.
+    /// Plain TCP without authentication, for members on a single machine.
     Plain,
 }
 
@@ -41,25 +41,25 @@ impl From<PeerTls> for PeerAuth {
     }
 }
 
-/// Why certificates cannot be used.
+/// An invalid peer TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// They cannot be read.
-    #[error("{what} is not PEM: {source}")]
+    /// An input is not valid PEM.
+    #[error("{what} is not valid PEM: {source}")]
     Pem {
-        /// Which of them.
+        /// The input that failed to parse.
         what: &'static str,
-        /// What is wrong.
+        /// The parse error.
         source: rustls::pki_types::pem::Error,
     },
-    /// They do not fit together.
-    #[error("the peer certificates cannot be used: {0}")]
+    /// The certificates and key are invalid or do not match.
+    #[error("invalid peer certificates: {0}")]
     Unusable(String),
 }
 
 impl PeerTls {
-    /// Takes PEM: the peer CA, this member's certificate (with any intermediate ones) and its key. The
-    /// certificate must be good for both ends of a connection and carry [`peer_name`].
+    /// Builds the configuration from the PEM-encoded peer CA, certificate chain and private key. The
+    /// certificate must allow both client and server authentication and contain the member's [`peer_name`].
     pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<PeerTls, TlsError> {
         let read = |what, pem: &[u8]| -> Result<Vec<CertificateDer<'static>>, TlsError> {
             let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
@@ -74,7 +74,7 @@ impl PeerTls {
         let chain = read("the peer certificate", certificate)?;
         let key = || {
             PrivateKeyDer::from_pem_slice(key)
-                .map_err(|source| TlsError::Pem { what: "the key of the peer certificate", source })
+                .map_err(|source| TlsError::Pem { what: "the peer private key", source })
         };
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -99,19 +99,19 @@ impl PeerTls {
     }
 }
 
-/// The name that a member's certificate must have, for rustls.
+/// Returns the TLS server name of a member.
 pub(crate) fn server_name(id: MemberId) -> ServerName<'static> {
-    ServerName::try_from(peer_name(id)).expect("invariant: the name of a member is a DNS name")
+    ServerName::try_from(peer_name(id)).expect("invariant: a peer name is a valid DNS name")
 }
 
-/// The name in an address, for rustls.
+/// Returns the host part of `address` as a TLS server name.
 pub(crate) fn host_name(address: &str) -> Result<ServerName<'static>, String> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(host.to_owned()).map_err(|error| format!("{address}: {error}"))
 }
 
-/// Which member a certificate belongs to, which the peer CA is known to have signed.
+/// Returns the member ID in a certificate that has already been verified against the peer CA.
 pub(crate) fn member_of(certificate: &CertificateDer<'_>) -> Option<MemberId> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let names = certificate.subject_alternative_name().ok()??;

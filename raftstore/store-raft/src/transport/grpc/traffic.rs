@@ -1,23 +1,25 @@
-//! How much goes to and comes from each other member.
+//! Per-peer traffic metrics.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use store_api::MemberId;
 use store_api::metrics::{DurationHistogram, PeerTraffic};
 
-/// The bound of the first bucket of round trips, as etcd has it.
+/// Upper bound of the first round-trip time bucket, the same as etcd's.
 const FIRST_BOUND: Duration = Duration::from_micros(100);
-/// How many members are counted; ids are never used again, and nobody replaces more in one run.
+/// Maximum number of peers tracked. IDs are never reused, but far fewer members are replaced in one process
+/// lifetime.
 const PEERS_MAX: usize = 256;
 
-/// Of all other members.
+/// The counters of all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic(Mutex<BTreeMap<MemberId, Arc<Counts>>>);
 
-/// Of one.
+/// The counters of one peer.
 #[derive(Debug)]
 pub(crate) struct Counts {
     pub(crate) sent_bytes: AtomicU64,
@@ -27,9 +29,9 @@ pub(crate) struct Counts {
 }
 
 impl Traffic {
-    /// Where to count what goes to and comes from a member; `None` beyond the bound.
+    /// Returns the counters of `peer`, or `None` if [`PEERS_MAX`] is reached.
     pub(crate) fn of(&self, peer: MemberId) -> Option<Arc<Counts>> {
-        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.0.lock();
         if let Some(counts) = peers.get(&peer) {
             return Some(Arc::clone(counts));
         }
@@ -46,9 +48,9 @@ impl Traffic {
         Some(counts)
     }
 
-    /// What was counted so far.
+    /// Returns the current values.
     pub(crate) fn read(&self) -> Vec<PeerTraffic> {
-        let peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.0.lock();
         let read = |(peer, counts): (&MemberId, &Arc<Counts>)| PeerTraffic {
             peer: *peer,
             sent_bytes: counts.sent_bytes.load(Ordering::Relaxed),
@@ -61,8 +63,8 @@ impl Traffic {
 }
 
 impl Counts {
-    /// Counts bytes that went there and bytes that came from there.
-    pub(crate) fn note(&self, sent: usize, received: usize) {
+    /// Adds to the byte counters.
+    pub(crate) fn add_bytes(&self, sent: usize, received: usize) {
         self.sent_bytes.fetch_add(sent as u64, Ordering::Relaxed);
         self.received_bytes.fetch_add(received as u64, Ordering::Relaxed);
     }

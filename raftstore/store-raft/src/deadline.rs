@@ -1,0 +1,42 @@
+//! Request deadlines on the runtime's clock, which is virtual in the simulator.
+
+use std::future::Future;
+use std::time::Duration;
+
+use futures::future::{Either, select};
+use openraft::{AsyncRuntime, Instant};
+use store_env::Env;
+
+/// Delay before retrying a request when there is no leader or the leader is not ready.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// A point in time on the runtime's clock at which a caller stops waiting.
+pub(crate) struct Deadline<E: Env>(<E::Runtime as AsyncRuntime>::Instant);
+impl<E: Env> Clone for Deadline<E> {
+    fn clone(&self) -> Deadline<E> {
+        *self
+    }
+}
+
+impl<E: Env> Copy for Deadline<E> {}
+impl<E: Env> Deadline<E> {
+    pub(crate) fn after(timeout: Duration) -> Deadline<E> {
+        // Cap the timeout at one day so that the addition cannot overflow.
+        let timeout = timeout.min(Duration::from_secs(86_400));
+        Deadline(<E::Runtime as AsyncRuntime>::Instant::now() + timeout)
+    }
+
+    pub(crate) fn left(self) -> Duration {
+        let now = <E::Runtime as AsyncRuntime>::Instant::now();
+        if now < self.0 { self.0 - now } else { Duration::ZERO }
+    }
+
+    /// Awaits `future` and returns its output, or `None` if the deadline passes first.
+    pub(crate) async fn limit<F: Future + Send>(self, future: F) -> Option<F::Output> {
+        let future = std::pin::pin!(future);
+        let sleep = std::pin::pin!(E::Runtime::sleep_until(self.0));
+        match select(future, sleep).await {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Corruption check: members periodically compare their state hashes. The etcd counterpart is the corruption
+//! checker in `server/etcdserver/corrupt.go`.
+//!
+//! Apply is deterministic, so all members have the same state after the same entry. One hash covers history,
+//! live keys, store leases and settings, and a mismatch indicates a hardware fault or a bug. The majority of
+//! voters decides: a member (voter or learner) that disagrees with a quorum transfers leadership, quarantines
+//! its data directory and stops. It must rejoin under a new ID. If no quorum agrees on a hash, every member
+//! logs an error and keeps running.
+//!
+//! Members of earlier releases compare per-revision chain hashes instead; those requests are still served.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use store_api::{LogIndex, MemberId};
+use store_env::{Env, PeerMethod};
+
+use crate::deadline::Deadline;
+use crate::encoding::rpc::{self, HashCall, HashReply};
+use crate::leadership::status::Leadership;
+use crate::leadership::transfer;
+use crate::state::ReplicaState;
+use crate::storage::data_dir;
+
+/// Interval between checks.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The result of comparing state hashes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Finding {
+    /// All known hashes match.
+    Agreement,
+    /// A quorum agrees with this member, and the listed members differ.
+    Others(BTreeSet<MemberId>),
+    /// A quorum agrees on a hash that differs from this member's.
+    ThisMember,
+    /// Hashes differ and none has a quorum.
+    Undecided,
+}
+
+/// Compares the hashes taken after one entry, including this member's. Only voters count toward a quorum.
+fn compare_hashes(me: MemberId, hashes: &BTreeMap<MemberId, u64>, voters: &BTreeSet<MemberId>) -> Finding {
+    let Some(local) = hashes.get(&me) else { return Finding::Agreement };
+    let differ: BTreeSet<MemberId> =
+        hashes.iter().filter(|(_, hash)| *hash != local).map(|(id, _)| *id).collect();
+    if differ.is_empty() {
+        return Finding::Agreement;
+    }
+    let quorum = voters.len() / 2 + 1;
+    let agreeing = |hash: &u64| voters.iter().filter(|id| hashes.get(*id) == Some(hash)).count();
+    if agreeing(local) >= quorum {
+        Finding::Others(differ)
+    } else if hashes.values().any(|hash| agreeing(hash) >= quorum) {
+        Finding::ThisMember
+    } else {
+        Finding::Undecided
+    }
+}
+
+/// Runs the check periodically until the replica stops.
+pub(crate) async fn run<E: Env>(leadership: &Leadership<E>) {
+    let state = &leadership.state;
+    let mut logged = Finding::Agreement;
+    loop {
+        if state.sleep_or_stop(INTERVAL).await.is_break() {
+            return;
+        }
+        compare(leadership, &mut logged).await;
+    }
+}
+
+/// Compares this member's state with the voters' at its last applied entry. `logged` is the previous
+/// finding, which is not logged again.
+async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) {
+    let state = &leadership.state;
+    let me = state.config.member.id;
+    let Some((entry, local)) = state.storage.progress.last_state_hash() else { return };
+    let voters: BTreeSet<MemberId> = state.membership().voter_ids().map(MemberId).collect();
+    let (request, timeout) = (rpc::encode(&entry), state.config.timings.transfer_timeout);
+    let replies: BTreeMap<MemberId, HashReply> =
+        state.broadcast(&voters, PeerMethod::StateHash, request, timeout).await;
+    let known = replies.into_iter().filter_map(|(id, reply)| Some((id, reply.hash?)));
+    let hashes: BTreeMap<MemberId, u64> = known.chain([(me, local)]).collect();
+    let finding = compare_hashes(me, &hashes, &voters);
+    if std::mem::replace(logged, finding.clone()) == finding {
+        return;
+    }
+    match finding {
+        Finding::Agreement => {}
+        Finding::Others(others) => {
+            tracing::error!(members = state.member_names(&others), %entry, "members have diverged from the majority");
+        }
+        Finding::Undecided => {
+            let hashes: Vec<_> = hashes.iter().map(|(id, hash)| (state.member_name(*id), *hash)).collect();
+            tracing::error!(?hashes, %entry, "member states have diverged and no majority agrees");
+        }
+        Finding::ThisMember => quarantine(leadership, entry).await,
+    }
+}
+
+/// Stops this member and prevents it from restarting on this data directory.
+async fn quarantine<E: Env>(leadership: &Leadership<E>, entry: LogIndex) {
+    let reason = format!(
+        "state diverged from the majority at entry {entry}; remove this member from the cluster and add it \
+         again under a new ID"
+    );
+    tracing::error!(reason, "quarantining this member");
+    // Persist the marker first, so that a restart cannot bring the member back.
+    if let Err(error) = data_dir::quarantine(&leadership.state.env, &reason).await {
+        tracing::error!(%error, "failed to write quarantine marker");
+    }
+    transfer::step_down_and_stop(leadership, &reason).await;
+}
+
+/// Handles a peer's request for the state hash after `entry`.
+pub(crate) async fn state_hash<E: Env>(state: &ReplicaState<E>, entry: LogIndex) -> HashReply {
+    let progress = &state.storage.progress;
+    // The caller may be slightly ahead of this member.
+    Deadline::<E>::after(state.config.timings.election_max).limit(progress.wait_for_index(entry)).await;
+    HashReply { hash: progress.state_hash_after(entry) }
+}
+
+/// Handles a request from an earlier release for the chain hash at a revision.
+pub(crate) fn chain_hash<E: Env>(state: &ReplicaState<E>, call: HashCall) -> HashReply {
+    HashReply { hash: state.storage.reader.view().chain_hash_at(call.revision).ok() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check_among(voters: std::ops::RangeInclusive<u64>, hashes: &[(u64, u64)], expected: Finding) {
+        let hashes = hashes.iter().map(|(id, hash)| (MemberId(*id), *hash)).collect();
+        assert_eq!(compare_hashes(MemberId(1), &hashes, &voters.map(MemberId).collect()), expected);
+    }
+
+    #[track_caller]
+    fn check(hashes: &[(u64, u64)], voters: u64, expected: Finding) {
+        check_among(1..=voters, hashes, expected);
+    }
+
+    #[test]
+    fn the_majority_decides() {
+        check(&[(1, 7), (2, 7), (3, 7)], 3, Finding::Agreement);
+        check(&[(1, 7)], 3, Finding::Agreement);
+        check(&[(1, 7), (2, 7), (3, 8)], 3, Finding::Others([MemberId(3)].into()));
+        check(&[(1, 7), (2, 8), (3, 8)], 3, Finding::ThisMember);
+        check(&[(1, 7), (2, 8), (3, 9)], 3, Finding::Undecided);
+        check(&[(1, 7), (2, 8)], 3, Finding::Undecided);
+        check(&[(1, 7), (2, 8)], 2, Finding::Undecided);
+    }
+
+    #[test]
+    fn learner_is_checked_but_does_not_count_toward_quorum() {
+        check_among(2..=4, &[(1, 7), (2, 7), (3, 7), (4, 7)], Finding::Agreement);
+        check_among(2..=4, &[(1, 7), (2, 8), (3, 8)], Finding::ThisMember);
+        check_among(2..=4, &[(1, 7), (2, 7), (3, 8)], Finding::Undecided);
+        check_among(2..=2, &[(1, 7), (2, 8)], Finding::ThisMember);
+    }
+}

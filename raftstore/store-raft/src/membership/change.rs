@@ -1,0 +1,264 @@
+//! Membership changes: adding learners, and promoting, updating and removing members, through joint
+//! consensus. Any member accepts a request and forwards it to the leader. The etcd counterpart is runtime
+//! reconfiguration.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{AsyncRuntime, ChangeMembers};
+use store_api::{ChangeError, MemberId};
+use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
+
+use crate::deadline::{Deadline, RETRY_DELAY};
+use crate::encoding::raft_types::{Config, Peer, RaftLogId};
+use crate::encoding::raft_values::log_index;
+use crate::encoding::rpc::{self, MembershipCall, MembershipReply};
+use crate::leadership::election_timeout::ElectionTimeouts;
+use crate::leadership::status::{Leadership, UNREACHABLE_AFTER};
+use crate::leadership::transfer;
+use crate::membership::feature_negotiation;
+use crate::membership::quorum::{self, Rejection};
+use crate::state::ReplicaState;
+
+/// Timeout of one attempt to complete an interrupted membership change.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Forwards membership changes to the leader, and validates and applies them as the leader.
+pub(crate) struct MembershipChanger<E: Env> {
+    state: Arc<ReplicaState<E>>,
+    leadership: Arc<Leadership<E>>,
+    timeouts: Arc<ElectionTimeouts<E>>,
+    /// Held for the duration of a change, so that this member makes one at a time.
+    changing: tokio::sync::Mutex<()>,
+}
+
+impl<E: Env> MembershipChanger<E> {
+    pub(crate) fn new(leadership: Arc<Leadership<E>>, timeouts: Arc<ElectionTimeouts<E>>) -> Self {
+        let state = leadership.state.clone();
+        MembershipChanger { state, leadership, timeouts, changing: tokio::sync::Mutex::new(()) }
+    }
+
+    /// Requests a membership change from the leader, retrying until `timeout`.
+    pub(crate) async fn change_membership(
+        self: &Arc<Self>,
+        call: MembershipCall,
+        timeout: Duration,
+    ) -> Result<(), ChangeError> {
+        let deadline = Deadline::<E>::after(timeout);
+        loop {
+            let reply = match self.state.leader() {
+                None => MembershipReply::NotLeader,
+                Some(leader) if leader.is_self => deadline
+                    .limit(self.spawn_change(call.clone()))
+                    .await
+                    .ok_or_else(|| ChangeError::Unknown("timed out waiting for commit".to_owned()))?,
+                Some(leader) => {
+                    let body = rpc::encode(&call);
+                    let peer = self.state.env.net().call(
+                        &leader.member,
+                        PeerMethod::Membership,
+                        body,
+                        deadline.left(),
+                    );
+                    match peer.await.and_then(|bytes| rpc::decode_reply(&bytes)) {
+                        Ok(reply) => reply,
+                        Err(PeerCallError::Unreachable(_)) => MembershipReply::NotLeader,
+                        Err(error) => return Err(ChangeError::Unknown(error.to_string())),
+                    }
+                }
+            };
+            match reply {
+                MembershipReply::Done => return Ok(()),
+                MembershipReply::Failed(reason) => return Err(ChangeError::Rejected(reason)),
+                MembershipReply::NotReady => return Err(ChangeError::NotReady(call.member())),
+                MembershipReply::NoVoterLeft => return Err(ChangeError::LastVoter(call.member())),
+                MembershipReply::QuorumLost(reason) => return Err(ChangeError::QuorumLost(reason)),
+                MembershipReply::MemberNotFound => return Err(ChangeError::MemberNotFound(call.member())),
+                MembershipReply::NotLearner => return Err(ChangeError::NotLearner(call.member())),
+                MembershipReply::AddressTaken(taken) => return Err(ChangeError::AddressTaken(taken)),
+                MembershipReply::NotLeader => {}
+            }
+            if deadline.limit(E::Runtime::sleep(RETRY_DELAY)).await.is_none() {
+                return Err(ChangeError::NoLeader);
+            }
+        }
+    }
+
+    /// Changes the membership if this member is the leader. Runs in its own task, so that a canceled caller
+    /// cannot leave a change or a leadership transfer half done.
+    pub(crate) async fn spawn_change(self: &Arc<Self>, call: MembershipCall) -> MembershipReply {
+        let this = self.clone();
+        let task = E::Runtime::spawn(async move { this.change_membership_as_leader(call).await });
+        task.await.unwrap_or_else(|error| MembershipReply::Failed(error.to_string()))
+    }
+
+    /// Leaves a joint configuration whose leader failed between the two steps of a change. Until then,
+    /// commits need a quorum of both voter sets.
+    pub(crate) async fn finish_change(&self) {
+        // If this member is making a change itself, that change performs the second step.
+        if let Ok(_guard) = self.changing.try_lock() {
+            self.leave_joint_config().await;
+        }
+    }
+
+    async fn leave_joint_config(&self) {
+        let membership = self.state.membership();
+        let leads = self.state.is_leader();
+        let committed =
+            membership.log_id().as_ref().is_none_or(|id| log_index(id.index) <= self.state.committed());
+        if !leads || !committed || membership.get_joint_config().len() < 2 {
+            return;
+        }
+        let me = self.state.config.member.id;
+        if membership.get_joint_config().last().is_some_and(|voters| !voters.contains(&me.0)) {
+            // This member is being removed; let a remaining voter complete the change.
+            if let Some(to) = transfer::best_target(&self.leadership) {
+                transfer::start(&self.leadership, to).await;
+            }
+            return;
+        }
+        let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
+        let ended =
+            Deadline::<E>::after(FINISH_TIMEOUT).limit(self.state.raft.change_membership(no_change, false));
+        match ended.await {
+            Some(Ok(_)) => tracing::info!("completed an interrupted membership change"),
+            Some(Err(error)) => {
+                tracing::debug!(%error, "failed to complete an interrupted membership change")
+            }
+            None => tracing::debug!("timed out completing an interrupted membership change"),
+        }
+    }
+
+    async fn change_membership_as_leader(&self, call: MembershipCall) -> MembershipReply {
+        let me = self.state.config.member.id;
+        // A follower's view of the membership may be stale.
+        if !self.state.is_leader() {
+            return MembershipReply::NotLeader;
+        }
+        let Ok(_guard) = self.changing.try_lock() else { return MembershipReply::NotLeader };
+        // Allow one change at a time; openraft would reject a second one and log an error.
+        let latest = self.state.membership();
+        let is_pending = |id: &RaftLogId| log_index(id.index) > self.state.committed();
+        if latest.log_id().as_ref().is_some_and(is_pending) {
+            return MembershipReply::NotLeader;
+        }
+        if latest.get_joint_config().len() > 1 {
+            self.leave_joint_config().await;
+            return MembershipReply::NotLeader;
+        }
+        let is_known = latest.nodes().any(|(id, _)| *id == call.member().0);
+        let voters: BTreeSet<MemberId> = latest.voter_ids().map(MemberId).collect();
+        let change = match &call {
+            MembershipCall::AddLearner(member) | MembershipCall::Update(member) => {
+                let mut others = latest.nodes().filter(|(id, _)| **id != member.id.0);
+                if others.any(|(_, peer)| peer.0.shares_address(member)) {
+                    return MembershipReply::AddressTaken(member.peer_address.clone());
+                }
+                if matches!(call, MembershipCall::AddLearner(_)) {
+                    if let Some(reason) = feature_negotiation::check_new_member(&self.state, member).await {
+                        return MembershipReply::Failed(reason);
+                    }
+                    let added = self.state.raft.add_learner(member.id.0, Peer(member.clone()), false).await;
+                    return to_reply::<E>(added.map(drop));
+                }
+                if !is_known {
+                    return MembershipReply::MemberNotFound;
+                }
+                if latest.nodes().any(|(_, recorded)| recorded.0 == *member) {
+                    return MembershipReply::Done;
+                }
+                ChangeMembers::SetNodes([(member.id.0, Peer(member.clone()))].into())
+            }
+            MembershipCall::Promote(_) | MembershipCall::Remove(_) if !is_known => {
+                return MembershipReply::MemberNotFound;
+            }
+            MembershipCall::Promote(id) => {
+                if voters.contains(id) {
+                    return MembershipReply::NotLearner;
+                }
+                if !self.is_caught_up(*id) {
+                    return MembershipReply::NotReady;
+                }
+                match self.timeouts.runs_current_profile(*id).await {
+                    Some(true) => {}
+                    Some(false) => return MembershipReply::NotReady,
+                    None => return MembershipReply::NotLeader,
+                }
+                let after = voters.iter().chain([id]).copied().collect();
+                if let Some(rejected) = self.check_quorum(&voters, &after).await {
+                    return rejected;
+                }
+                ChangeMembers::AddVoterIds([id.0].into())
+            }
+            MembershipCall::Remove(id) if voters.contains(id) => {
+                let after = voters.iter().filter(|voter| *voter != id).copied().collect();
+                if let Some(rejected) = self.check_quorum(&voters, &after).await {
+                    return rejected;
+                }
+                if *id == me {
+                    // Transfer leadership first. The caller retries, and the new leader removes this member.
+                    if let Some(to) = transfer::best_target(&self.leadership) {
+                        transfer::start(&self.leadership, to).await;
+                    }
+                    return MembershipReply::NotLeader;
+                }
+                ChangeMembers::RemoveVoters([id.0].into())
+            }
+            MembershipCall::Remove(id) => ChangeMembers::RemoveNodes([id.0].into()),
+        };
+        let retain = !matches!(call, MembershipCall::Remove(_));
+        to_reply::<E>(self.state.raft.change_membership(change, retain).await.map(drop))
+    }
+
+    /// Returns the rejection if changing the voters to `after` would lose quorum.
+    ///
+    /// Only members that acknowledge a message sent after this call starts count as reachable, because this
+    /// member may be a new leader or may have been stalled. Heartbeats provide those acknowledgments quickly.
+    async fn check_quorum(
+        &self,
+        voters: &BTreeSet<MemberId>,
+        after: &BTreeSet<MemberId>,
+    ) -> Option<MembershipReply> {
+        let timings = &self.state.config.timings;
+        let started = self.state.env.now();
+        let deadline = Deadline::<E>::after(timings.election_max * UNREACHABLE_AFTER);
+        loop {
+            let live = self.leadership.tracker.lock().acked_since(started);
+            let rejection =
+                quorum::check_change(voters, after, &live, |id| self.state.member_name(id)).err()?;
+            if !self.state.is_leader() {
+                return Some(MembershipReply::NotLeader);
+            }
+            if deadline.limit(E::Runtime::sleep(timings.heartbeat / 2)).await.is_none() {
+                return Some(match rejection {
+                    Rejection::NoVoterLeft => MembershipReply::NoVoterLeft,
+                    Rejection::QuorumLost(reason) => MembershipReply::QuorumLost(reason),
+                });
+            }
+        }
+    }
+
+    /// Returns whether a member has replicated at least 90% of the leader's log, the same threshold as
+    /// etcd's.
+    fn is_caught_up(&self, id: MemberId) -> bool {
+        let status = self.state.replication();
+        let matched = status.matched.iter().find(|(member, _)| *member == id);
+        matched.is_some_and(|(_, at)| at.0.saturating_mul(10) >= status.last_log.0.saturating_mul(9))
+    }
+}
+
+fn to_reply<E: Env>(
+    changed: Result<(), RaftError<Config<E>, ClientWriteError<Config<E>>>>,
+) -> MembershipReply {
+    match changed {
+        Ok(()) => MembershipReply::Done,
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => MembershipReply::NotLeader,
+        // Both are transient: an earlier change, or the first entry of the term, is not yet committed.
+        Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+        ))) => MembershipReply::NotLeader,
+        Err(error) => MembershipReply::Failed(error.to_string()),
+    }
+}

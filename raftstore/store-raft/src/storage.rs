@@ -1,0 +1,158 @@
+//! A member's durable and applied state: the data directory, WAL, snapshots and the Raft state machine.
+//!
+//! [`Storage`] bundles the handles through which the rest of the crate reads that state. Only openraft writes
+//! to it, through [`log_store`] and [`state_machine`].
+
+pub(crate) mod data_dir;
+pub(crate) mod feature_gate;
+pub(crate) mod lease_deadlines;
+pub(crate) mod log_store;
+pub(crate) mod progress;
+pub(crate) mod proposal_dedup;
+pub(crate) mod snapshots;
+pub(crate) mod state_machine;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use store_api::metrics::DurationHistogram;
+use store_env::Env;
+use store_log::Log;
+use store_mvcc::{Archive, History, Reader, WatchHub};
+
+use crate::config::ReplicaConfig;
+use crate::error::StartError;
+use crate::storage::data_dir::{LOG_DIR, dir_size};
+use crate::storage::feature_gate::FeatureGate;
+use crate::storage::progress::Progress;
+use crate::storage::snapshots::SnapshotStore;
+use crate::storage::state_machine::{ApplyContext, LatestSnapshot, SharedMvcc, StateMachine};
+
+/// Shared handles on a member's storage.
+pub(crate) struct Storage<E: Env> {
+    pub(crate) log: Log<E>,
+    /// Bytes appended to the log since the last snapshot.
+    pub(crate) log_growth: Arc<AtomicU64>,
+    pub(crate) snapshots: SnapshotStore<E>,
+    pub(crate) latest_snapshot: LatestSnapshot,
+    /// Set to request a snapshot ahead of schedule.
+    pub(crate) snapshot_requested: AtomicBool,
+    pub(crate) reader: Reader,
+    /// Write access to the MVCC state, for freeing compacted revisions.
+    pub(crate) mvcc: SharedMvcc,
+    pub(crate) archive: Arc<Archive>,
+    /// Latency of commits to the history database.
+    pub(crate) history_commits: DurationHistogram,
+    pub(crate) hub: Arc<WatchHub>,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) feature_gate: Arc<FeatureGate>,
+    /// Size of the data directory at the last measurement, in bytes.
+    pub(crate) disk_bytes: AtomicU64,
+}
+
+/// The result of [`Storage::open`].
+pub(crate) struct OpenedStorage<E: Env> {
+    pub(crate) storage: Storage<E>,
+    pub(crate) machine: StateMachine<E>,
+    /// The random ID of this run, used in proposal IDs.
+    pub(crate) boot: u64,
+    /// Whether the log holds a vote or an entry from an earlier run.
+    pub(crate) has_run_before: bool,
+    /// Whether a torn tail was truncated from the log and the member has not caught up since.
+    pub(crate) must_catch_up: bool,
+}
+
+impl<E: Env> Storage<E> {
+    /// Opens the WAL and the history database, and loads the latest valid snapshot.
+    pub(crate) async fn open(
+        env: &E,
+        config: &ReplicaConfig,
+        history: Arc<dyn History>,
+    ) -> Result<OpenedStorage<E>, StartError> {
+        let (log, recovered) = Log::open(env, Path::new(LOG_DIR), config.log.clone()).await?;
+        let snapshots = SnapshotStore::open(env)
+            .await
+            .map_err(|source| StartError::Io { what: "failed to open the snapshot directory", source })?;
+        let archive = Archive::open(history, config.archive).await.map_err(|error| StartError::Io {
+            what: "failed to open the history database",
+            source: io::Error::other(error),
+        })?;
+        let archive = Arc::new(archive);
+        let found = snapshots
+            .newest(&archive)
+            .await
+            .map_err(|source| StartError::Io { what: "failed to load a snapshot", source })?;
+        let covered =
+            found.as_ref().map_or(store_api::LogIndex(0), |(_, restored)| restored.mvcc.view().applied().0);
+        if let Some(purged) = recovered.state.purged.filter(|purged| purged.index > covered) {
+            return Err(StartError::Damaged(format!(
+                "the log starts after entry {}, which no valid snapshot covers",
+                purged.index
+            )));
+        }
+        let boot = env.random();
+        let progress = Arc::new(Progress::default());
+
+        let latest_snapshot = LatestSnapshot::default();
+        let feature_level = config.feature_level;
+        let feature_gate = Arc::new(FeatureGate::default());
+        let mut context = None;
+        let machine = StateMachine::new(
+            found,
+            archive.clone(),
+            |mvcc| {
+                let hub = Arc::new(WatchHub::new(mvcc.reader()));
+                let (feature_gate, progress) = (feature_gate.clone(), progress.clone());
+                let made = ApplyContext { boot, feature_level, feature_gate, hub, progress };
+                context = Some((mvcc.reader(), made.hub.clone()));
+                made
+            },
+            snapshots.clone(),
+            latest_snapshot.clone(),
+            config.snapshots.frame_bytes,
+        );
+        let mvcc = machine.shared();
+        let (reader, hub) = context.expect("invariant: StateMachine::new calls its context closure");
+        let reached = feature_gate.reached();
+        if reached > feature_level {
+            return Err(StartError::Config(format!(
+                "data directory uses feature level {reached}, but this member is limited to {feature_level}; a \
+                 downgrade is not possible once all members have reached the higher level"
+            )));
+        }
+        let storage = Storage {
+            log,
+            log_growth: Arc::default(),
+            snapshots,
+            latest_snapshot: latest_snapshot,
+            snapshot_requested: AtomicBool::new(false),
+            reader,
+            mvcc,
+            archive,
+            // The same buckets as etcd's backend commit histogram.
+            history_commits: DurationHistogram::new(Duration::from_millis(1)),
+            hub,
+            progress,
+            feature_gate,
+            disk_bytes: AtomicU64::new(0),
+        };
+        let has_run_before = recovered.state.vote.is_some() || recovered.state.last.is_some();
+        Ok(OpenedStorage { storage, machine, boot, has_run_before, must_catch_up: recovered.must_catch_up })
+    }
+
+    /// Updates [`Self::disk_bytes`].
+    pub(crate) async fn measure_disk_usage(&self, env: &E) {
+        let snapshots = self.snapshots.disk_bytes().await;
+        let log = dir_size(env, LOG_DIR.as_ref()).await;
+        match snapshots.and_then(|snapshots| Ok(snapshots + log?)) {
+            Ok(bytes) => {
+                let history = self.archive.disk_bytes();
+                self.disk_bytes.store(bytes + history, Ordering::Relaxed);
+            }
+            Err(error) => tracing::debug!(%error, "failed to measure data directory size"),
+        }
+    }
+}

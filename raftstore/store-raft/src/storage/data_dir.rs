@@ -1,0 +1,182 @@
+//! The data directory: its layout, identity file and quarantine marker.
+//!
+//! | path | contents |
+//! |---|---|
+//! | `identity` | cluster ID, member ID and election timeout profile |
+//! | `log/` | the write-ahead log (WAL) |
+//! | `snapshots/` | snapshot files |
+//! | `quarantine` | present if the member diverged and must not start again |
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use store_api::MemberId;
+use store_env::{Disk, DiskFile, Env, OpenMode};
+
+use crate::config::{ElectionProfile, ReplicaConfig};
+use crate::encoding::codec::{self, CodecError};
+use crate::error::StartError;
+
+/// The WAL directory.
+pub(crate) const LOG_DIR: &str = "log";
+/// The file that records which member owns the directory.
+const IDENTITY: &str = "identity";
+const IDENTITY_FORMAT: u8 = 1;
+/// Identity followed by an election timeout profile. Releases without profiles cannot read this format, which
+/// keeps them from starting with timeouts that the other members no longer use.
+const PROFILE_FORMAT: u8 = 2;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Identity {
+    cluster_id: String,
+    member: MemberId,
+}
+
+/// Returns the cluster ID and member ID that own a data directory, or `None` if it is unclaimed.
+pub async fn owner<D: Disk>(disk: &D) -> Result<Option<(String, MemberId)>, StartError> {
+    let found = read(disk).await?;
+    Ok(found.map(|(identity, _)| (identity.cluster_id, identity.member)))
+}
+
+async fn read<D: Disk>(disk: &D) -> Result<Option<(Identity, Option<ElectionProfile>)>, StartError> {
+    let failed = |what| move |source| StartError::Io { what, source };
+    let file = match disk.open(Path::new(IDENTITY), OpenMode::Read).await {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(StartError::Io { what: "failed to open the identity file", source }),
+    };
+    let size = file.size().await.map_err(failed("failed to read the identity file"))?;
+    let bytes = file.read_at(0, size as usize).await.map_err(failed("failed to read the identity file"))?;
+    let damaged = || StartError::Damaged(format!("file {IDENTITY:?} is invalid or fails its checksum"));
+    let (crc, body) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
+    if u32::from_le_bytes(*crc) != crc32c::crc32c(body) {
+        return Err(damaged());
+    }
+    decode(body).map(Some).map_err(|_| damaged())
+}
+
+fn encode(identity: &Identity, profile: Option<ElectionProfile>) -> Bytes {
+    match profile {
+        None => codec::encode(IDENTITY_FORMAT, identity),
+        Some(profile) => codec::encode(PROFILE_FORMAT, &(identity, profile)),
+    }
+}
+
+fn decode(body: &[u8]) -> Result<(Identity, Option<ElectionProfile>), CodecError> {
+    if body.first() == Some(&PROFILE_FORMAT) {
+        let (identity, profile): (Identity, ElectionProfile) = codec::decode(PROFILE_FORMAT, body)?;
+        return Ok((identity, Some(profile)));
+    }
+    Ok((codec::decode(IDENTITY_FORMAT, body)?, None))
+}
+
+/// Verifies that the directory belongs to the configured member, or claims it if it is empty. Returns the
+/// stored election timeout profile, if any.
+pub(crate) async fn check_identity<E: Env>(
+    env: &E,
+    config: &ReplicaConfig,
+) -> Result<Option<ElectionProfile>, StartError> {
+    let failed = |what| move |source| StartError::Io { what, source };
+    let disk = env.disk();
+    let Some((identity, profile)) = read(disk).await? else {
+        // The identity file is always written before the log.
+        if disk.list(Path::new(LOG_DIR)).await.is_ok_and(|names| !names.is_empty()) {
+            return Err(StartError::Damaged(format!("found a log but no {IDENTITY:?} file")));
+        }
+        let claimed = claim(env, &config.cluster_id, config.member.id);
+        return claimed.await.map(|()| None).map_err(failed("failed to write the identity file"));
+    };
+    if identity.cluster_id != config.cluster_id || identity.member != config.member.id {
+        return Err(StartError::IdentityMismatch {
+            found_cluster: identity.cluster_id,
+            found_member: identity.member,
+            cluster: config.cluster_id.clone(),
+            member: config.member.id,
+        });
+    }
+    // The process that claimed the directory may have been killed before it synced the directory entry.
+    disk.sync_dir(Path::new("")).await.map(|()| profile).map_err(failed("failed to sync the directory"))
+}
+
+/// Claims the data directory for a member by writing its identity file.
+pub async fn claim<E: Env>(env: &E, cluster_id: &str, member: MemberId) -> io::Result<()> {
+    write(env, &Identity { cluster_id: cluster_id.to_owned(), member }, None).await
+}
+
+/// Persists the election timeout profile that the member uses from its next start.
+pub(crate) async fn save_profile<E: Env>(
+    env: &E,
+    config: &ReplicaConfig,
+    profile: ElectionProfile,
+) -> io::Result<()> {
+    let identity = Identity { cluster_id: config.cluster_id.clone(), member: config.member.id };
+    write(env, &identity, Some(profile)).await
+}
+
+async fn write<E: Env>(env: &E, identity: &Identity, profile: Option<ElectionProfile>) -> io::Result<()> {
+    let body = encode(identity, profile);
+    let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
+    let disk = env.disk();
+    let temporary = PathBuf::from(format!("{IDENTITY}.temporary"));
+    let file = disk.open(&temporary, OpenMode::Write).await?;
+    file.set_len(0).await?;
+    file.write_at_and_sync(0, Bytes::from(bytes)).await?;
+    disk.rename(&temporary, Path::new(IDENTITY)).await?;
+    disk.sync_dir(Path::new("")).await
+}
+
+/// Returns the total size of the files in `dir`, in bytes.
+pub(crate) async fn dir_size<E: Env>(env: &E, dir: &Path) -> io::Result<u64> {
+    let mut total = 0;
+    for name in env.disk().list(dir).await? {
+        match env.disk().open(&dir.join(name), OpenMode::Read).await {
+            Ok(file) => total += file.size().await?,
+            // The file was removed after the listing.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(total)
+}
+
+/// The quarantine marker. It contains the reason.
+const QUARANTINE: &str = "quarantine";
+
+/// Writes the quarantine marker, which prevents any further start from this directory.
+pub(crate) async fn quarantine<E: Env>(env: &E, reason: &str) -> io::Result<()> {
+    let disk = env.disk();
+    let file = disk.open(Path::new(QUARANTINE), OpenMode::Write).await?;
+    file.set_len(0).await?;
+    file.write_at_and_sync(0, Bytes::copy_from_slice(reason.as_bytes())).await?;
+    disk.sync_dir(Path::new("")).await
+}
+
+/// Fails if the directory is quarantined.
+pub(crate) async fn check_quarantine<E: Env>(env: &E) -> Result<(), StartError> {
+    let failed = |source| StartError::Io { what: "failed to read the quarantine marker", source };
+    let file = match env.disk().open(Path::new(QUARANTINE), OpenMode::Read).await {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(source) => return Err(failed(source)),
+    };
+    let size = file.size().await.map_err(failed)?;
+    let reason = file.read_at(0, size as usize).await.map_err(failed)?;
+    Err(StartError::Damaged(format!("member is quarantined: {}", String::from_utf8_lossy(&reason))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn identity_round_trips_and_first_format_is_stable() {
+        let identity = Identity { cluster_id: "c".into(), member: MemberId(7) };
+        let written: &[u8] = &[1, 1, b'c', 7];
+        assert_eq!(encode(&identity, None), written);
+        for profile in [None, Some(ElectionProfile { version: 3, election_millis: 500 })] {
+            assert_eq!(decode(&encode(&identity, profile)), Ok((identity.clone(), profile)));
+        }
+    }
+}

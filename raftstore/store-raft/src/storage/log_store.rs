@@ -1,0 +1,195 @@
+//! Adapter that exposes the write-ahead log (WAL) of `store-log` as openraft's log storage.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::Stream;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
+use store_api::LogIndex;
+use store_env::Env;
+use store_log::{Log, LogEntry, ReadError};
+
+use crate::encoding::envelope::{payload_from_bytes, payload_to_bytes};
+use crate::encoding::raft_types::{Config, Entry, RaftLogId, RaftVote};
+use crate::encoding::raft_values::{
+    log_id_from_stored, log_index, stored_position, stored_vote, vote_from_stored,
+};
+
+/// Maximum payload bytes per read, for replication and apply.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+/// A handle on the WAL that implements openraft's storage traits.
+pub(crate) struct LogStore<E: Env> {
+    log: Log<E>,
+    /// Bytes appended since the last snapshot, used to trigger the next one.
+    growth: Arc<AtomicU64>,
+}
+
+impl<E: Env> LogStore<E> {
+    pub(crate) fn new(log: Log<E>, growth: Arc<AtomicU64>) -> LogStore<E> {
+        LogStore { log, growth }
+    }
+
+    /// Returns the entries of `first..end` that exist, up to the size limit of one read.
+    pub(crate) async fn read(&self, first: LogIndex, end: LogIndex) -> io::Result<Vec<Entry>> {
+        let entries = match self.log.entries(first, end, READ_BYTES_MAX).await {
+            Ok(entries) => entries,
+            // A purge can race with this read; openraft tolerates the missing prefix.
+            Err(ReadError::Purged(purged)) if purged.0 + 1 < end.0 => {
+                let first = LogIndex(purged.0 + 1);
+                self.log.entries(first, end, READ_BYTES_MAX).await.map_err(io::Error::other)?
+            }
+            Err(ReadError::Purged(_)) => Vec::new(),
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        entries.into_iter().map(to_entry).collect()
+    }
+
+    /// Converts an openraft range to store indexes, clamped to the first retained entry.
+    fn bounds<RB: RangeBounds<u64>>(&self, range: &RB) -> (LogIndex, LogIndex) {
+        let oldest = self.log.first_index().unwrap_or(LogIndex(1));
+        let first = match range.start_bound() {
+            Bound::Included(first) => log_index(*first),
+            Bound::Excluded(before) => log_index(before + 1),
+            Bound::Unbounded => oldest,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(last) => log_index(last + 1),
+            Bound::Excluded(end) => log_index(*end),
+            Bound::Unbounded => self.log.state().last.map_or(first, |last| LogIndex(last.index.0 + 1)),
+        };
+        (first.max(oldest), end)
+    }
+}
+
+impl<E: Env> Clone for LogStore<E> {
+    fn clone(&self) -> LogStore<E> {
+        LogStore { log: self.log.clone(), growth: self.growth.clone() }
+    }
+}
+
+fn to_entry(entry: LogEntry) -> io::Result<Entry> {
+    let payload = payload_from_bytes(entry.payload)
+        .map_err(|error| io::Error::other(format!("entry {}: {error}", entry.position.index)))?;
+    Ok(Entry { log_id: log_id_from_stored(entry.position), payload })
+}
+
+impl<E: Env> RaftLogReader<Config<E>> for LogStore<E> {
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        // Read in chunks to bound memory when there is a large backlog to apply.
+        let (first, end) = self.bounds(&range);
+        let store = self.clone();
+        futures::stream::unfold(
+            (store, first, end, Vec::new().into_iter()),
+            |(store, next, end, mut read)| async move {
+                if let Some(entry) = read.next() {
+                    return Some((Ok(entry), (store, next, end, read)));
+                }
+                match store.read(next, end).await {
+                    Ok(entries) => {
+                        let next = LogIndex(log_index(entries.last()?.log_id.index).0 + 1);
+                        let mut read = entries.into_iter();
+                        Some((Ok(read.next()?), (store, next, end, read)))
+                    }
+                    Err(error) => Some((Err(error), (store, end, end, read))),
+                }
+            },
+        )
+    }
+
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> io::Result<Vec<Entry>> {
+        let (mut first, end) = self.bounds(&range);
+        let mut all = Vec::new();
+        while first < end {
+            let read = self.read(first, end).await?;
+            let Some(last) = read.last() else { break };
+            first = LogIndex(log_index(last.log_id.index).0 + 1);
+            all.extend(read);
+        }
+        Ok(all)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {
+        Ok(self.log.state().vote.and_then(vote_from_stored))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let (first, end) = self.bounds(&(start..end));
+        self.read(first, end).await
+    }
+}
+
+impl<E: Env> RaftLogStorage<Config<E>> for LogStore<E> {
+    type LogReader = LogStore<E>;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<Config<E>>> {
+        let state = self.log.state();
+        Ok(LogState {
+            last_purged_log_id: state.purged.map(log_id_from_stored),
+            last_log_id: state.last.map(log_id_from_stored),
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> LogStore<E> {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
+        Ok(self.log.save_vote(stored_vote(vote)).await?)
+    }
+
+    async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
+        match committed {
+            Some(committed) => Ok(self.log.save_committed(stored_position(&committed)).await?),
+            None => Ok(()),
+        }
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<RaftLogId>> {
+        let state = self.log.state();
+        // The commit index is written after the entries it covers, so it is never ahead of the log. A
+        // snapshot may be.
+        let last = state.last.map(|last| last.index);
+        Ok(state.committed.filter(|committed| Some(committed.index) <= last).map(log_id_from_stored))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Config<E>>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries: Vec<LogEntry> = entries
+            .into_iter()
+            .map(|entry| LogEntry {
+                position: stored_position(&entry.log_id),
+                payload: payload_to_bytes(&entry.payload),
+            })
+            .collect();
+        let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
+        self.growth.fetch_add(bytes, Ordering::Relaxed);
+        Ok(self.log.append(entries, move |result| callback.io_completed(result)).await?)
+    }
+
+    async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {
+        Ok(self.log.truncate_after(last.map(|last| log_index(last.index))).await?)
+    }
+
+    async fn purge(&mut self, up_to: RaftLogId) -> io::Result<()> {
+        Ok(self.log.purge(stored_position(&up_to)).await?)
+    }
+}
+
+/// Returns the openraft log ID of the last entry.
+pub(crate) fn last_log_id<E: Env>(log: &Log<E>) -> Option<RaftLogId> {
+    log.state().last.map(log_id_from_stored)
+}

@@ -1,0 +1,438 @@
+//! The Raft state machine: applies committed entries to `store-mvcc`, and builds and installs snapshots. The
+//! etcd counterpart is `server/etcdserver/apply`.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
+use openraft::{AsyncRuntime, EntryPayload, Instant, OptionalSend, RaftSnapshotBuilder};
+use parking_lot::{Mutex, MutexGuard};
+use store_api::{LogIndex, Revision, Term, WriteError, WrittenAt};
+use store_env::Env;
+use store_mvcc::{Archive, Effect, LeaseChange, Mvcc, Pin, StoreLease, View, WatchHub, Written};
+
+use crate::encoding::envelope::{BATCHED_LEVEL, Envelope, PROPOSAL_TARGET, STAMPED_LEVEL};
+use crate::encoding::raft_types::{
+    Config, Entry, Membership, Proposal, RaftLogId, Snapshot, SnapshotMeta, StoredMembership,
+};
+use crate::encoding::raft_values::log_index;
+use crate::storage::feature_gate::FeatureGate;
+use crate::storage::progress::{ApplyResult, Progress, TermStart};
+use crate::storage::proposal_dedup::{CACHED_PROPOSALS_MAX, DedupWindow, Outcome, Seen};
+use crate::storage::snapshots::{
+    ExtraState, Restored, SnapshotData, SnapshotFile, SnapshotStore, applied_log_id,
+};
+
+/// Retry interval for writing a snapshot to a full disk.
+const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
+/// Maximum number of entries applied before their effects are published.
+const BATCH_ENTRIES_MAX: usize = 256;
+/// Threshold for counting an apply as slow: the default of etcd's `--warning-apply-duration`.
+const SLOW_APPLY: Duration = Duration::from_millis(100);
+
+/// The replicated state, owned by openraft's apply task. Its effects reach watchers and waiters through
+/// [`ApplyContext`].
+pub(crate) struct StateMachine<E: Env> {
+    /// Shared with the task that frees compacted revisions.
+    mvcc: SharedMvcc,
+    archive: Arc<Archive>,
+    /// The last entry applied.
+    applied: LogIndex,
+    extra: ExtraState,
+    context: ApplyContext,
+    snapshots: SnapshotStore<E>,
+    latest_snapshot: LatestSnapshot,
+    frame_bytes: usize,
+}
+
+/// The MVCC state. Apply holds the lock for one entry at a time.
+pub(crate) type SharedMvcc = Arc<Mutex<Mvcc>>;
+
+/// The member-local context in which entries are applied and their effects published.
+#[derive(Clone, Debug)]
+pub(crate) struct ApplyContext {
+    pub(crate) boot: u64,
+    /// The highest feature level that this member accepts.
+    pub(crate) feature_level: u32,
+    /// The feature level of the cluster.
+    pub(crate) feature_gate: Arc<FeatureGate>,
+    pub(crate) hub: Arc<WatchHub>,
+    pub(crate) progress: Arc<Progress>,
+}
+
+/// The latest snapshot on disk, shared with the snapshot builder.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LatestSnapshot(Arc<Mutex<Option<SnapshotFile>>>);
+
+impl LatestSnapshot {
+    pub(crate) fn get(&self) -> Option<SnapshotFile> {
+        self.0.lock().clone()
+    }
+
+    /// Stores `file` unless a newer snapshot is already present. A locally built snapshot can race with a
+    /// received one.
+    fn offer(&self, file: SnapshotFile) {
+        let mut latest_snapshot = self.0.lock();
+        if latest_snapshot
+            .as_ref()
+            .is_none_or(|latest_snapshot| latest_snapshot.meta.last_log_id <= file.meta.last_log_id)
+        {
+            *latest_snapshot = Some(file);
+        }
+    }
+}
+
+/// The results of an entry's proposals, and openraft's responder for the entry.
+type Applied<E> = (Vec<ProposalResult>, Option<ApplyResponder<Config<E>>>);
+
+/// The result of applying one proposal.
+#[derive(Debug)]
+pub(crate) struct ProposalResult {
+    effect: Effect,
+    /// The sequence number and result, if this process made the proposal.
+    result: Option<(u64, ApplyResult)>,
+}
+
+impl<E: Env> StateMachine<E> {
+    /// Creates the state machine from the snapshot in `found`, or an empty one backed by `archive`.
+    pub(crate) fn new(
+        found: Option<(SnapshotFile, Restored)>,
+        archive: Arc<Archive>,
+        context: impl FnOnce(&Mvcc) -> ApplyContext,
+        snapshots: SnapshotStore<E>,
+        latest_snapshot: LatestSnapshot,
+        frame_bytes: usize,
+    ) -> StateMachine<E> {
+        let (mvcc, extra) = match found {
+            Some((file, restored)) => {
+                latest_snapshot.offer(file);
+                (restored.mvcc, restored.extra)
+            }
+            None => (Mvcc::with_archive(archive.clone()), ExtraState::default()),
+        };
+        let context = context(&mvcc);
+        let applied = mvcc.applied().0;
+        let mvcc = Arc::new(Mutex::new(mvcc));
+        let machine =
+            StateMachine { mvcc, archive, applied, extra, context, snapshots, latest_snapshot, frame_bytes };
+        machine.raise_feature_level();
+        machine.record_state_hash();
+        machine.advance(0);
+        machine
+    }
+
+    /// Returns the MVCC state, for the task that frees compacted revisions.
+    pub(crate) fn shared(&self) -> SharedMvcc {
+        self.mvcc.clone()
+    }
+
+    pub(crate) fn view(&self) -> View {
+        self.mvcc().view()
+    }
+
+    /// Returns the revision after the last applied entry.
+    pub(crate) fn newest_revision(&self) -> Revision {
+        self.mvcc().revision()
+    }
+
+    /// Returns the membership after the last applied entry.
+    pub(crate) fn membership(&self) -> &Membership {
+        self.extra.membership.membership()
+    }
+
+    /// Returns the MVCC state, or `None` if it is still shared.
+    pub(crate) fn into_state(self) -> Option<Mvcc> {
+        let mutex = Arc::into_inner(self.mvcc)?;
+        Some(mutex.into_inner())
+    }
+
+    fn mvcc(&self) -> MutexGuard<'_, Mvcc> {
+        self.mvcc.lock()
+    }
+
+    /// Lets the conformance suite skip entries, which openraft itself never does.
+    #[cfg(test)]
+    pub(crate) fn expect_next(&mut self, index: u64) {
+        self.applied = LogIndex(log_index(index).0 - 1);
+    }
+
+    /// Applies one entry and makes it visible to readers. Watchers and waiters are notified separately, by
+    /// [`Self::publish`].
+    pub(crate) fn apply_one(&mut self, entry: Entry) -> io::Result<Vec<ProposalResult>> {
+        let at = log_index(entry.log_id.index);
+        let term = Term(entry.log_id.leader_id.term);
+        let applied = self.applied;
+        if at.0 != applied.0 + 1 {
+            return Err(io::Error::other(format!("cannot apply entry {at} after entry {applied}")));
+        }
+        let done = match entry.payload {
+            EntryPayload::Blank => self.mvcc().entry(at, term, |_| Vec::new()),
+            EntryPayload::Membership(membership) => {
+                self.extra.membership = StoredMembership::new(Some(entry.log_id), membership);
+                self.mvcc().entry(at, term, |_| Vec::new())
+            }
+            EntryPayload::Normal(proposal) => self.apply_proposal(at, term, &proposal)?,
+        };
+        self.applied = at;
+        self.record_state_hash();
+        if self.extra.term_start.term != term {
+            let revision = self.mvcc().revision();
+            self.extra.term_start = TermStart { term, revision };
+        }
+        Ok(done)
+    }
+
+    fn apply_proposal(
+        &mut self,
+        at: LogIndex,
+        term: Term,
+        proposal: &Proposal,
+    ) -> io::Result<Vec<ProposalResult>> {
+        let (level, own) = (proposal.level(), self.context.feature_level);
+        if level > own {
+            return Err(io::Error::other(format!(
+                "entry {at} requires feature level {level}, but this member supports {own}; run the same release \
+                 and feature level as the other members"
+            )));
+        }
+        self.context.feature_gate.raise(level);
+        let (written_at, envelopes) = proposal
+            .open()
+            .map_err(|error| io::Error::other(format!("failed to decode entry {at}: {error}")))?;
+        let window = &mut self.extra.window;
+        if level >= BATCHED_LEVEL {
+            window.enable_batching();
+        }
+        let boot = self.context.boot;
+        Ok(self.mvcc.lock().entry(at, term, |entry| {
+            entry.prefetch(envelopes.iter().map(|envelope| &envelope.command));
+            let caches_response = envelopes.len() <= CACHED_PROPOSALS_MAX;
+            envelopes
+                .iter()
+                .map(|envelope| {
+                    apply_envelope(entry, window, boot, at, written_at, envelope, caches_response)
+                })
+                .collect()
+        }))
+    }
+
+    /// Publishes applied entries, which readers can already see: first to watchers, then to waiters.
+    fn publish(&self, batch: Vec<Applied<E>>) {
+        self.context.hub.publish(batch.iter().flat_map(|(done, _)| done).map(|done| &done.effect));
+        for change in batch.iter().flat_map(|(done, _)| done).filter_map(|done| done.effect.lease) {
+            let (LeaseChange::Granted(StoreLease { id, .. }) | LeaseChange::Revoked(id)) = change;
+            self.context.progress.deadlines.lock().forget(id);
+        }
+        self.advance(batch.iter().map(|(done, _)| done.len() as u64).sum());
+        let (done, responders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        self.context.progress.deliver(done.into_iter().flatten().filter_map(|done| done.result));
+        for responder in responders.into_iter().flatten() {
+            responder.send(());
+        }
+    }
+
+    /// Raises the cluster feature level to match the features that the state already uses.
+    fn raise_feature_level(&self) {
+        if self.extra.window.is_batched() {
+            self.context.feature_gate.raise(BATCHED_LEVEL);
+        } else if self.mvcc().view().has_timestamps() {
+            self.context.feature_gate.raise(STAMPED_LEVEL);
+        }
+    }
+
+    /// Records the state hash for [`crate::maintenance::corruption_check`].
+    fn record_state_hash(&self) {
+        let hash = self.mvcc().state_hash();
+        self.context.progress.record_state_hash(self.applied, hash);
+    }
+
+    fn advance(&self, proposals: u64) {
+        let (applied, revision) = {
+            let mvcc = self.mvcc();
+            (mvcc.applied().0, mvcc.revision())
+        };
+        self.context.progress.advance(applied, revision, self.extra.term_start, proposals);
+    }
+}
+
+/// Applies one proposal of entry `at`, unless it is a duplicate or has expired.
+fn apply_envelope(
+    entry: &mut store_mvcc::Entry<'_>,
+    window: &mut DedupWindow,
+    boot: u64,
+    at: LogIndex,
+    written_at: Option<WrittenAt>,
+    envelope: &Envelope,
+    caches_response: bool,
+) -> ProposalResult {
+    let (id, request) = (envelope.id, envelope.author.request_id.as_str());
+    let span = tracing::debug_span!(target: PROPOSAL_TARGET, "apply", boot = id.boot, sequence = id.sequence, request, index = %at);
+    let _entered = span.enter();
+    let mut effect = Effect::default();
+    let result = match window.seen(id) {
+        Some(seen) => ApplyResult::Seen(seen),
+        None if window.is_expired(at, envelope.not_after) => ApplyResult::Expired,
+        None => {
+            // Record the author only together with a timestamp: an older release could not read a snapshot
+            // that contains authors.
+            let written = written_at.map(|at| Written { at, author: Some(&envelope.author) });
+            let applied = entry.apply(&envelope.command, envelope.fence, written.unwrap_or_default());
+            effect = applied.effect;
+            let outcome = Arc::new(applied.outcome);
+            if caches_response {
+                window.insert(at, id, outcome.clone());
+            } else {
+                window.insert_uncached(at, id);
+            }
+            ApplyResult::Seen(Seen::Cached(outcome))
+        }
+    };
+    let revision = effect.record.as_ref().map(|record| record.revision.0);
+    tracing::debug!(target: PROPOSAL_TARGET, revision, "applied");
+    ProposalResult { effect, result: (id.boot == boot).then_some((id.sequence, result)) }
+}
+
+impl<E: Env> RaftStateMachine<Config<E>> for StateMachine<E> {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Builder<E>;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<RaftLogId>, StoredMembership)> {
+        Ok((applied_log_id(self.mvcc().applied()), self.extra.membership.clone()))
+    }
+
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = io::Result<EntryResponder<Config<E>>>> + Unpin + OptionalSend,
+    {
+        let mut batches = entries.ready_chunks(BATCH_ENTRIES_MAX);
+        while let Some(batch) = batches.next().await {
+            let started = <E::Runtime as AsyncRuntime>::Instant::now();
+            let mut done = Vec::with_capacity(batch.len());
+            let mut failed = None;
+            for item in batch {
+                match item.and_then(|(entry, responder)| Ok((self.apply_one(entry)?, responder))) {
+                    Ok(applied) => done.push(applied),
+                    Err(error) => {
+                        failed = Some(error);
+                        break;
+                    }
+                }
+            }
+            self.publish(done);
+            if started.elapsed() > SLOW_APPLY {
+                self.context.progress.slow_applies.fetch_add(1, Ordering::Relaxed);
+            }
+            if let Some(error) = failed {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder<E> {
+        let view = self.mvcc().view();
+        Builder {
+            _pin: self.archive.pin(&view),
+            view,
+            archive: self.archive.clone(),
+            extra: self.extra.clone(),
+            snapshots: self.snapshots.clone(),
+            latest_snapshot: self.latest_snapshot.clone(),
+            frame_bytes: self.frame_bytes,
+        }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let SnapshotData { mut file, received_state } = snapshot;
+        let fresh = received_state.is_some();
+        let restored = match received_state {
+            Some(restored) => *restored,
+            None => self.snapshots.load_in_memory(&file.path).await?,
+        };
+        if restored.meta() != *meta {
+            return Err(io::Error::other("snapshot does not match its announced metadata"));
+        }
+        if fresh {
+            file = self.snapshots.adopt(file, restored.mvcc.view().applied()).await?;
+        }
+        self.mvcc().install(restored.mvcc);
+        let applied = self.mvcc().applied().0;
+        self.applied = applied;
+        self.extra = restored.extra;
+        self.raise_feature_level();
+        self.record_state_hash();
+        self.context.hub.reset();
+        if fresh {
+            tracing::info!(applied = applied.0, bytes = file.sum.bytes, "installed snapshot from the leader");
+        }
+        self.latest_snapshot.offer(file);
+        self.advance(0);
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<SnapshotData>>> {
+        Ok(self.latest_snapshot.get().map(|file| Snapshot {
+            meta: file.meta.clone(),
+            snapshot: SnapshotData { file, received_state: None },
+        }))
+    }
+}
+
+/// Writes a snapshot of one view while the state machine keeps applying entries.
+pub(crate) struct Builder<E: Env> {
+    /// Keeps the view's revisions from being pruned, across all retries.
+    _pin: Pin,
+    view: View,
+    archive: Arc<Archive>,
+    extra: ExtraState,
+    snapshots: SnapshotStore<E>,
+    latest_snapshot: LatestSnapshot,
+    frame_bytes: usize,
+}
+
+impl<E: Env> RaftSnapshotBuilder<Config<E>> for Builder<E> {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot<SnapshotData>> {
+        let meta = SnapshotMeta {
+            last_log_id: applied_log_id(self.view.applied()),
+            last_membership: self.extra.membership.clone(),
+        };
+        let file = self.write(&meta).await?;
+        self.latest_snapshot.offer(file.clone());
+        Ok(Snapshot { meta, snapshot: SnapshotData { file, received_state: None } })
+    }
+}
+
+impl<E: Env> Builder<E> {
+    /// Writes the file, retrying while the disk is full. The log is not purged in the meantime.
+    async fn write(&self, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
+        let mut logged = false;
+        loop {
+            let frames = self.view.snapshot(self.extra.to_bytes(), self.frame_bytes);
+            match self.snapshots.write(frames, meta.clone()).await {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.archive.is_closed() => {
+                    if !logged {
+                        tracing::error!(%error, "failed to write snapshot: disk is full; retrying");
+                    }
+                    logged = true;
+                    E::Runtime::sleep(DISK_FULL_RETRY).await;
+                }
+                written => return written,
+            }
+        }
+    }
+}
+
+/// Converts a deduplication result to the outcome returned to the proposer.
+pub(crate) fn outcome_of(seen: Seen) -> Outcome {
+    match seen {
+        Seen::Cached(outcome) => Arc::unwrap_or_clone(outcome),
+        Seen::Evicted => Err(WriteError::Unknown(
+            "write was applied, but its response was lost and is no longer cached".to_owned(),
+        )),
+    }
+}

@@ -1,0 +1,90 @@
+//! Administrative peer RPCs for callers that are not running members: fetching the member list, joining a
+//! cluster and removing a member.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use store_api::{Member, MemberId};
+use store_env::{PeerMethod, PeerNet};
+use tokio::time::Instant;
+
+use crate::encoding::rpc::{self, ClusterInfo, MembershipCall, MembershipReply};
+use crate::transport::grpc::client::{TonicNet, connect};
+use crate::transport::grpc::message::Call;
+use crate::transport::grpc::tls::PeerAuth;
+
+/// Timeout for fetching cluster information.
+const CLUSTER_INFO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Overall timeout of a membership change, and the timeout of each request within it.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before retrying after every member has been tried.
+const CHANGE_RETRY: Duration = Duration::from_millis(200);
+/// The member ID used by a caller that has no ID or does not know it.
+pub const ANONYMOUS: MemberId = MemberId(0);
+
+/// Fetches the cluster ID and member list from the member at `address`, without requiring a member ID.
+///
+/// If members authenticate with per-member certificates, `auth` must hold the certificate of [`ANONYMOUS`]
+/// and be [`PeerAuth::Ca`], because the ID of the responding member is not known either.
+pub async fn fetch_cluster_info(auth: PeerAuth, address: &str) -> Result<ClusterInfo, String> {
+    let connection = connect(auth, ANONYMOUS, address).await?;
+    let call = Call::new(ANONYMOUS, ANONYMOUS, PeerMethod::Introduce, Bytes::new());
+    let reply = tokio::time::timeout(CLUSTER_INFO_TIMEOUT, connection.call(call)).await;
+    let reply = reply.map_err(|_| format!("{address}: request timed out"))?;
+    reply.and_then(|bytes| rpc::decode_reply(&bytes)).map_err(|error| format!("{address}: {error}"))
+}
+
+/// Adds `new` as a learner, after removing `old` if given (the previous ID of a member that lost its data).
+/// `auth` and `cluster` are the argument and result of [`fetch_cluster_info`].
+pub async fn add_learner(
+    auth: PeerAuth,
+    cluster: &ClusterInfo,
+    old: Option<MemberId>,
+    new: &Member,
+) -> Result<(), String> {
+    let net = TonicNet::in_cluster(cluster.cluster_id.clone(), ANONYMOUS, auth);
+    let others: Vec<&Member> = cluster.members.iter().filter(|member| Some(member.id) != old).collect();
+    // The old member owns the address until it is removed.
+    let calls = old.map(MembershipCall::Remove).into_iter().chain([MembershipCall::AddLearner(new.clone())]);
+    for call in calls {
+        change(&net, &others, &call).await?;
+    }
+    Ok(())
+}
+
+/// Removes a member, which may be the leader. `auth` and `cluster` are the argument and result of
+/// [`fetch_cluster_info`].
+pub async fn remove_member(auth: PeerAuth, cluster: &ClusterInfo, member: MemberId) -> Result<(), String> {
+    let net = TonicNet::in_cluster(cluster.cluster_id.clone(), ANONYMOUS, auth);
+    let members: Vec<&Member> = cluster.members.iter().collect();
+    change(&net, &members, &MembershipCall::Remove(member)).await
+}
+
+/// Sends a membership change to each member in turn until the leader has applied it.
+async fn change(net: &TonicNet, members: &[&Member], call: &MembershipCall) -> Result<(), String> {
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let mut last_error = "no leader".to_owned();
+    loop {
+        for member in members {
+            let called = net.call(member, PeerMethod::Membership, rpc::encode(call), REQUEST_TIMEOUT).await;
+            match called.and_then(|bytes| rpc::decode_reply(&bytes)) {
+                Ok(MembershipReply::Done) => return Ok(()),
+                // An earlier attempt succeeded.
+                Ok(MembershipReply::MemberNotFound) if matches!(call, MembershipCall::Remove(_)) => {
+                    return Ok(());
+                }
+                Ok(MembershipReply::NotLeader) => {}
+                Ok(MembershipReply::QuorumLost(reason) | MembershipReply::Failed(reason)) => {
+                    last_error = reason
+                }
+                Ok(refused) => last_error = format!("{refused:?}"),
+                Err(error) => last_error = format!("{}: {error}", member.name),
+            }
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("failed to change the membership: {last_error}"));
+        }
+        tokio::time::sleep(CHANGE_RETRY).await;
+    }
+}

@@ -1,0 +1,210 @@
+//! The handler for incoming peer RPCs.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
+};
+use store_api::{Member, MemberId, Term};
+use store_env::{Env, PeerCallError, PeerMethod, PeerService};
+
+use crate::components::Components;
+use crate::deadline::Deadline;
+use crate::encoding::codec::CodecError;
+use crate::encoding::raft_types::{Proposal, RaftLogId};
+use crate::encoding::raft_values::{PositionWire, VoteWire, log_id_from_stored};
+use crate::encoding::rpc::{
+    self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, MembershipCall,
+    MembershipReply, StatusReply, Transfer, TransferReply, VoteCall, VoteReply, refused,
+};
+use crate::maintenance::corruption_check;
+use crate::transport::snapshot_receiver::SnapshotReceiver;
+
+/// Upper bound on the timeout of a forwarded write.
+const FORWARD_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
+/// Handles peer RPCs for the lifetime of the replica.
+pub(crate) struct PeerHandler<E: Env> {
+    /// Weak, because the replica owns the network that owns this service.
+    replica: Weak<Components<E>>,
+    snapshots: SnapshotReceiver<E>,
+}
+
+impl<E: Env> PeerHandler<E> {
+    pub(crate) fn new(replica: &Arc<Components<E>>) -> PeerHandler<E> {
+        PeerHandler { replica: Arc::downgrade(replica), snapshots: SnapshotReceiver::new() }
+    }
+}
+
+#[async_trait]
+impl<E: Env> PeerService for PeerHandler<E> {
+    async fn handle(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
+        let replica = self.replica.upgrade().ok_or_else(|| refused("replica has shut down"))?;
+        if let Some(reason) = replica.state.stop_reason() {
+            return Err(refused(format!("replica has stopped: {reason}")));
+        }
+        if matches!(method, PeerMethod::Forward | PeerMethod::ReadIndex) {
+            replica.forwarded.record_client(from, replica.state.env.now());
+        }
+        match method {
+            PeerMethod::Append => append(&replica, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a)),
+            PeerMethod::Vote => {
+                vote(&replica, rpc::decode_call(&body)?, false).await.map(|a| rpc::encode(&a))
+            }
+            PeerMethod::PreVote => {
+                vote(&replica, rpc::decode_call(&body)?, true).await.map(|a| rpc::encode(&a))
+            }
+            PeerMethod::Snapshot => self
+                .snapshots
+                .receive(&replica.state, from, rpc::decode_call(&body)?)
+                .await
+                .map(|a| rpc::encode(&a)),
+            PeerMethod::TransferLeader => {
+                transfer(&replica, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a))
+            }
+            PeerMethod::Forward => match rpc::decode_call(&body)? {
+                Forward::Propose { proposal, timeout_ms } => {
+                    let reply =
+                        propose_forwarded(&replica, from, Proposal { bytes: proposal }, timeout_ms).await;
+                    Ok(rpc::encode(&reply))
+                }
+                Forward::KeepAlive(id) => Ok(rpc::encode(&replica.leases.keep_alive_as_leader(id).await)),
+                Forward::LeaseTtl(id) => Ok(rpc::encode(&replica.leases.lease_ttl_as_leader(id).await)),
+            },
+            PeerMethod::ReadIndex => Ok(rpc::encode(&replica.reads.read_index_as_leader().await)),
+            PeerMethod::Status if !body.is_empty() => {
+                Ok(rpc::encode(&corruption_check::chain_hash(&replica.state, rpc::decode_call(&body)?)))
+            }
+            PeerMethod::Status => Ok(rpc::encode(&status(&replica))),
+            PeerMethod::StateHash => {
+                let reply = corruption_check::state_hash(&replica.state, rpc::decode_call(&body)?).await;
+                Ok(rpc::encode(&reply))
+            }
+            PeerMethod::DiskHealth => Ok(rpc::encode(&replica.disks.health())),
+            PeerMethod::Profile => Ok(rpc::encode(&replica.timeouts.handle(rpc::decode_call(&body)?))),
+            PeerMethod::Introduce => {
+                // Report the client URL that each member published, even if another is configured here.
+                let membership = replica.state.membership();
+                let known = membership.nodes().map(|(id, recorded)| {
+                    let member = replica.state.config.resolve_member(MemberId(*id), &recorded.0);
+                    Member { client_url: recorded.0.client_url.clone(), ..member }
+                });
+                let members = known.collect();
+                let cluster_id = replica.state.config.cluster_id.clone();
+                Ok(rpc::encode(&ClusterInfo { cluster_id, members }))
+            }
+            PeerMethod::Membership => {
+                let call: MembershipCall = rpc::decode_call(&body)?;
+                let reply: MembershipReply = replica.changer.spawn_change(call).await;
+                Ok(rpc::encode(&reply))
+            }
+        }
+    }
+}
+
+async fn append<E: Env>(replica: &Components<E>, call: Append) -> Result<AppendReply, PeerCallError> {
+    let entries: Result<Vec<_>, CodecError> = call.entries.into_iter().map(EntryWire::into_entry).collect();
+    let request = AppendEntriesRequest {
+        vote: call.vote.vote(),
+        prev_log_id: call.previous.map(PositionWire::log_id),
+        entries: entries.map_err(|error| refused(format!("failed to decode entry: {error}")))?,
+        leader_commit: call.committed.map(PositionWire::log_id),
+    };
+    let response =
+        replica.state.raft.append_entries(request).await.map_err(|error| refused(error.to_string()))?;
+    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        // Record the contact before replying: the leader lease's safety depends on this order.
+        replica.leadership.record_leader_append(call.vote.term, Duration::from_millis(call.lease_left_ms));
+        if call.committed.is_some_and(|committed| committed.term == call.vote.term) {
+            replica.votes.observe_commit(call.committed).await;
+        }
+    }
+    Ok(match response {
+        AppendEntriesResponse::Success => AppendReply::Success,
+        AppendEntriesResponse::PartialSuccess(last) => {
+            AppendReply::PartialSuccess(last.as_ref().map(PositionWire::of))
+        }
+        AppendEntriesResponse::Conflict => AppendReply::Conflict,
+        AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(VoteWire::of(&vote)),
+    })
+}
+
+async fn vote<E: Env>(
+    replica: &Components<E>,
+    call: VoteCall,
+    pre: bool,
+) -> Result<VoteReply, PeerCallError> {
+    let last = call.last.map(PositionWire::log_id);
+    let allowed = replica.votes.allows(last.as_ref());
+    allowed.map_err(|reason| refused(format!("member cannot vote: {reason}")))?;
+    let request =
+        VoteRequest { vote: call.vote.vote(), last_log_id: last, leadership_transfer: call.transfer };
+    let response =
+        if pre { replica.state.raft.pre_vote(request).await } else { replica.state.raft.vote(request).await };
+    let response = response.map_err(|error| refused(error.to_string()))?;
+    Ok(VoteReply {
+        vote: VoteWire::of(&response.vote),
+        granted: response.vote_granted,
+        last: response.last_log_id.as_ref().map(PositionWire::of),
+    })
+}
+
+async fn transfer<E: Env>(replica: &Components<E>, call: Transfer) -> Result<TransferReply, PeerCallError> {
+    let last = call.last.map(PositionWire::log_id);
+    let allowed = replica.votes.allows(last.as_ref());
+    if call.to == replica.state.config.member.id {
+        allowed.map_err(|reason| refused(format!("member cannot campaign: {reason}")))?;
+    }
+    let request = TransferLeaderRequest::new(call.from.vote(), call.to.0, last);
+    let response = replica
+        .state
+        .raft
+        .handle_transfer_leader(request)
+        .await
+        .map_err(|error| refused(error.to_string()))?;
+    let of = |id: Option<RaftLogId>| id.as_ref().map(PositionWire::of);
+    Ok(match response {
+        Ok(()) => TransferReply::Accepted,
+        Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+            TransferReply::VoteChanged { expected: VoteWire::of(&expected), actual: VoteWire::of(&actual) }
+        }
+        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+            TransferReply::LogNotFlushed { expected: of(expected), actual: of(actual) }
+        }
+    })
+}
+
+/// Proposes a write forwarded by a follower.
+async fn propose_forwarded<E: Env>(
+    replica: &Components<E>,
+    from: MemberId,
+    proposal: Proposal,
+    timeout_ms: u64,
+) -> ForwardReply {
+    let in_flight = replica.forwarded.register(from);
+    let wait = Duration::from_millis(timeout_ms).min(FORWARD_TIMEOUT_MAX);
+    let reply = Deadline::<E>::after(wait).limit(replica.batcher.submit(proposal)).await;
+    if let Some(ForwardReply::Applied(at)) = &reply {
+        in_flight.completed(*at);
+    }
+    reply.unwrap_or_else(|| ForwardReply::Unknown("timed out waiting for commit".to_owned()))
+}
+
+fn status<E: Env>(replica: &Components<E>) -> StatusReply {
+    let view = replica.state.storage.reader.view();
+    let log = replica.state.storage.log.state();
+    let must_catch_up = replica.votes.must_catch_up();
+    StatusReply {
+        member: replica.state.config.member.id,
+        term: log.vote.map_or(Term(0), |vote| vote.term),
+        last: log.last.map(|last| PositionWire::of(&log_id_from_stored(last))),
+        applied: view.applied().0,
+        revision: view.revision(),
+        state_hash: view.state_hash(),
+        feature_level: replica.state.config.feature_level,
+        must_catch_up,
+    }
+}

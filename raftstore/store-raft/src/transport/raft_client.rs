@@ -1,0 +1,433 @@
+//! Outgoing Raft RPCs: openraft's network traits, implemented over [`PeerNet`].
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{Either, select};
+use futures::{Stream, StreamExt, stream};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::network::{RPCOption, stream_append_sequential};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{AsyncRuntime, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use store_api::{LogIndex, Member, MemberId, Term};
+use store_env::{DiskFile, Env, PeerCallError, PeerMethod, PeerNet};
+use tokio::sync::watch;
+
+use crate::config::ReplicaConfig;
+use crate::deadline::Deadline;
+use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot, StoredMembership};
+use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
+use crate::encoding::rpc::{
+    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, Transfer, TransferReply, VoteCall,
+    VoteReply,
+};
+use crate::leadership::leader_lease::LeaseTracker;
+use crate::leadership::monitor::MembershipSender;
+use crate::storage::progress::Progress;
+use crate::storage::snapshots::{SnapshotData, SnapshotStore};
+use crate::write::batching::ProposalQueue;
+use crate::write::forwarded::ForwardedWrites;
+
+/// Maximum time that a commit index update waits to be piggybacked on entries.
+const COMMIT_WAIT: Duration = Duration::from_millis(10);
+
+/// Delay that batches entries for a follower outside the fastest quorum. This also bounds the latency added
+/// to a write when the faster follower fails.
+const SPARE_WAIT: Duration = Duration::from_millis(4);
+/// Payload size from which a message is never followed by a delay: its overhead is amortized, and the
+/// follower may be catching up.
+const FULL_MESSAGE_BYTES: usize = 128 << 10;
+
+/// The state that the Raft clients share with the rest of the replica. openraft needs the clients at startup,
+/// before the replica's other components exist.
+pub(crate) struct ClientContext<E: Env> {
+    pub(crate) env: E,
+    pub(crate) config: Arc<ReplicaConfig>,
+    pub(crate) snapshots: SnapshotStore<E>,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) membership: MembershipSender,
+    pub(crate) tracker: Arc<Mutex<LeaseTracker>>,
+    pub(crate) forwarded: Arc<ForwardedWrites>,
+    pub(crate) queue: Arc<ProposalQueue>,
+}
+
+/// Creates a [`RaftClient`] for each peer.
+pub(crate) struct RaftClients<E: Env> {
+    pub(crate) context: Arc<ClientContext<E>>,
+}
+
+/// The RPC client for one peer.
+pub(crate) struct RaftClient<E: Env> {
+    context: Arc<ClientContext<E>>,
+    to: Member,
+    membership: watch::Receiver<Arc<StoredMembership>>,
+}
+
+impl<E: Env> RaftNetworkFactory<Config<E>> for RaftClients<E> {
+    type Network = RaftClient<E>;
+
+    async fn new_client(&mut self, target: u64, node: &Peer) -> RaftClient<E> {
+        RaftClient {
+            context: self.context.clone(),
+            to: self.context.config.resolve_member(MemberId(target), &node.0),
+            membership: self.context.membership.subscribe(),
+        }
+    }
+}
+
+impl<E: Env> RaftClient<E> {
+    /// Picks up a change of the peer's address. openraft keeps a client for its whole term as leader.
+    fn refresh_address(&mut self) {
+        if !self.membership.has_changed().unwrap_or(false) {
+            return;
+        }
+        let membership = self.membership.borrow_and_update().clone();
+        if let Some(peer) = membership.membership().get_node(&self.to.id.0) {
+            self.to = self.context.config.resolve_member(self.to.id, &peer.0);
+        }
+    }
+
+    async fn call<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        method: PeerMethod,
+        message: &Q,
+        timeout: Duration,
+    ) -> Result<A, PeerCallError> {
+        let reply = self.context.env.net().call(&self.to, method, rpc::encode(message), timeout).await?;
+        rpc::decode_reply(&reply)
+    }
+
+    fn failed(&self, error: PeerCallError, action: RPCTypes, timeout: Duration) -> RPCError<Config<E>> {
+        match error {
+            PeerCallError::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
+            PeerCallError::Timeout => RPCError::Timeout(Timeout {
+                action,
+                id: self.context.config.member.id.0,
+                target: self.to.id.0,
+                timeout,
+            }),
+            PeerCallError::Refused(_) => RPCError::Network(NetworkError::new(&error)),
+        }
+    }
+
+    async fn vote_call(
+        &self,
+        method: PeerMethod,
+        rpc: VoteRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Config<E>>, RPCError<Config<E>>> {
+        let call = VoteCall {
+            vote: VoteWire::of(&rpc.vote),
+            last: rpc.last_log_id.as_ref().map(PositionWire::of),
+            transfer: rpc.leadership_transfer,
+        };
+        let timeout = option.hard_ttl();
+        let reply: VoteReply = self
+            .call(method, &call, timeout)
+            .await
+            .map_err(|error| self.failed(error, RPCTypes::Vote, timeout))?;
+        Ok(VoteResponse {
+            vote: reply.vote.vote(),
+            vote_granted: reply.granted,
+            last_log_id: reply.last.map(PositionWire::log_id),
+        })
+    }
+
+    /// Sends the snapshot file one chunk at a time, waiting for each to be acknowledged.
+    async fn send_snapshot(
+        &self,
+        vote: RaftVote,
+        snapshot: Snapshot<SnapshotData>,
+    ) -> Result<SnapshotResponse<Config<E>>, StreamingError<Config<E>>> {
+        let timings = &self.context.config.timings;
+        let disk_failed = |error: std::io::Error| {
+            // Not fatal: the next attempt starts from the latest snapshot.
+            StreamingError::Network(NetworkError::from_string(format!("failed to read snapshot: {error}")))
+        };
+        let Some(last) = snapshot.meta.last_log_id.as_ref().map(PositionWire::of) else {
+            return Err(StreamingError::Network(NetworkError::from_string("snapshot is empty")));
+        };
+        let total = snapshot.snapshot.file.sum.bytes;
+        let file = self.context.snapshots.file(&snapshot.snapshot.file.path).await.map_err(disk_failed)?;
+        let mut offset = 0;
+        let mut deadline = self.context.env.now().plus(timings.install_timeout);
+        loop {
+            let bytes_max = self.context.config.snapshots.chunk_bytes;
+            let data = file.read_at(offset, bytes_max).await.map_err(disk_failed)?;
+            let is_last = offset + data.len() as u64 >= total;
+            if data.is_empty() && offset < total {
+                return Err(disk_failed(std::io::Error::other("snapshot file is truncated")));
+            }
+            let timeout = timings.transfer_timeout;
+            let crc = crc32c::crc32c(&data);
+            let chunk = SnapshotChunk { vote: VoteWire::of(&vote), last, total, offset, crc, data };
+            let reply = match self.call(PeerMethod::Snapshot, &chunk, timeout).await {
+                // The request or reply was lost. Resending is safe, because the receiver knows what it has
+                // installed or is installing.
+                Err(PeerCallError::Timeout) if is_last && self.context.env.now() < deadline => continue,
+                reply => reply.map_err(|error| self.failed(error, RPCTypes::InstallSnapshot, timeout))?,
+            };
+            match reply {
+                SnapshotReply::Installing if self.context.env.now() < deadline => {
+                    E::Runtime::sleep(timings.heartbeat).await;
+                }
+                SnapshotReply::Installing => {
+                    let reason = "timed out waiting for the follower to install the snapshot";
+                    return Err(StreamingError::Network(NetworkError::from_string(reason)));
+                }
+                SnapshotReply::Installed(vote) => return Ok(SnapshotResponse::new(vote.vote())),
+                SnapshotReply::Next(next) if next < total => {
+                    offset = next;
+                    deadline = self.context.env.now().plus(timings.install_timeout);
+                }
+                SnapshotReply::Next(next) => {
+                    let reason = format!("follower requested offset {next} of a snapshot of {total} bytes");
+                    return Err(StreamingError::Network(NetworkError::from_string(reason)));
+                }
+            }
+        }
+    }
+}
+
+/// Drops requests that only advance the commit index if entries, which also carry it, follow shortly. Under
+/// sustained load this halves the number of messages.
+///
+/// A request is sent immediately if `awaits`, given the last commit index sent, reports that the follower is
+/// waiting for it.
+fn piggyback_commits<E: Env>(
+    requests: impl Stream<Item = AppendEntriesRequest<Config<E>>> + Send + Unpin + 'static,
+    awaits: impl Fn(LogIndex) -> bool + Send + Sync + 'static,
+) -> impl Stream<Item = AppendEntriesRequest<Config<E>>> + Send + 'static {
+    stream::unfold((requests.fuse(), awaits, LogIndex(0)), |(mut requests, awaits, sent_commit)| async move {
+        let mut request = requests.next().await?;
+        let deadline = Deadline::<E>::after(COMMIT_WAIT);
+        while request.entries.is_empty()
+            && !awaits(sent_commit)
+            && let Some(Some(next)) = deadline.limit(requests.next()).await
+        {
+            request = next;
+        }
+        let sent_commit =
+            request.leader_commit.as_ref().map_or(sent_commit, |committed| log_index(committed.index));
+        Some((request, (requests, awaits, sent_commit)))
+    })
+}
+
+/// Pauses after each small message for which `was_spare`, given its last index, reports that the commit did
+/// not depend on this follower.
+///
+/// With three members, a quorum is the leader and the faster follower. The slower follower then receives
+/// several rounds in one message with one fsync, and does not compete with the critical path (ADR 6).
+fn delay_spare_follower<E: Env>(
+    requests: impl Stream<Item = AppendEntriesRequest<Config<E>>> + Send + Unpin + 'static,
+    was_spare: impl Fn(LogIndex) -> bool + Send + Sync + 'static,
+) -> impl Stream<Item = AppendEntriesRequest<Config<E>>> + Send + 'static {
+    // The stream is polled for the next request once the previous one has been acknowledged.
+    stream::unfold((requests, was_spare, None), |(mut requests, was_spare, acked)| async move {
+        if acked.is_some_and(&was_spare) {
+            E::Runtime::sleep(SPARE_WAIT).await;
+        }
+        let request = requests.next().await?;
+        let bytes = request.entries.iter().map(|entry| match &entry.payload {
+            Payload::Normal(proposal) => proposal.bytes.len(),
+            Payload::Blank | Payload::Membership(_) => 0,
+        });
+        let last = request.entries.last().filter(|_| bytes.sum::<usize>() < FULL_MESSAGE_BYTES);
+        let last = last.map(|last| log_index(last.log_id.index));
+        Some((request, (requests, was_spare, last)))
+    })
+}
+
+/// The result of one request in an append stream.
+type Appended<E> = Result<StreamAppendResult<Config<E>>, RPCError<Config<E>>>;
+
+impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
+    type SnapshotData = SnapshotData;
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended<E>>, RPCError<Config<E>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Config<E>>> + OptionalSend + Unpin + 'static,
+    {
+        let (context, to) = (self.context.clone(), self.to.id);
+        // If more entries are about to follow, they arrive no later than a separate commit message would
+        // complete.
+        let awaits = move |sent_commit| {
+            context.forwarded.awaits(to, sent_commit) && !context.queue.next_round_is_ready()
+        };
+        let context = self.context.clone();
+        let was_spare = move |last| {
+            context.progress.applied() >= last && !context.forwarded.has_clients(to, context.env.now())
+        };
+        let requests = delay_spare_follower::<E>(Box::pin(piggyback_commits::<E>(input, awaits)), was_spare);
+        stream_append_sequential(self, Box::pin(requests), option)
+    }
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<Config<E>>, RPCError<Config<E>>> {
+        self.refresh_address();
+        let sent = self.context.env.now();
+        let term = Term(rpc.vote.leader_id.term);
+        let timeout = if rpc.entries.is_empty() {
+            option.hard_ttl()
+        } else {
+            // openraft suggests the heartbeat interval, which a slow disk or link might never meet.
+            self.context.config.timings.transfer_timeout
+        };
+        let append = Append {
+            vote: VoteWire::of(&rpc.vote),
+            previous: rpc.prev_log_id.as_ref().map(PositionWire::of),
+            entries: rpc.entries.iter().map(EntryWire::of).collect(),
+            committed: rpc.leader_commit.as_ref().map(PositionWire::of),
+            lease_left_ms: self.context.tracker.lock().remaining(sent).as_millis() as u64,
+        };
+        let reply: AppendReply = self
+            .call(PeerMethod::Append, &append, timeout)
+            .await
+            .map_err(|error| self.failed(error, RPCTypes::AppendEntries, timeout))?;
+        if !matches!(reply, AppendReply::HigherVote(_)) {
+            self.context.tracker.lock().record_ack(term, self.to.id, sent);
+        }
+        Ok(match reply {
+            AppendReply::Success => AppendEntriesResponse::Success,
+            AppendReply::PartialSuccess(last) => {
+                AppendEntriesResponse::PartialSuccess(last.map(PositionWire::log_id))
+            }
+            AppendReply::Conflict => AppendEntriesResponse::Conflict,
+            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.vote()),
+        })
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Config<E>>, RPCError<Config<E>>> {
+        self.vote_call(PeerMethod::Vote, rpc, option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Config<E>>, RPCError<Config<E>>> {
+        self.vote_call(PeerMethod::PreVote, rpc, option).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: RaftVote,
+        snapshot: Snapshot<SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<Config<E>>, StreamingError<Config<E>>> {
+        self.refresh_address();
+        let cancel = std::pin::pin!(cancel);
+        let send = std::pin::pin!(self.send_snapshot(vote, snapshot));
+        match select(cancel, send).await {
+            Either::Left((closed, _)) => Err(StreamingError::Closed(closed)),
+            Either::Right((sent, _)) => sent,
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        req: TransferLeaderRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<Config<E>>, RPCError<Config<E>>> {
+        let call = Transfer {
+            from: VoteWire::of(req.from_leader()),
+            to: MemberId(*req.to_node_id()),
+            last: req.last_log_id().map(PositionWire::of),
+        };
+        let timeout = option.hard_ttl();
+        let reply = self
+            .call(PeerMethod::TransferLeader, &call, timeout)
+            .await
+            .map_err(|error| self.failed(error, RPCTypes::TransferLeader, timeout))?;
+        let log_id = |position: Option<PositionWire>| position.map(PositionWire::log_id);
+        Ok(match reply {
+            TransferReply::Accepted => Ok(()),
+            TransferReply::VoteChanged { expected, actual } => {
+                Err(TransferLeaderError::VoteChanged { expected: expected.vote(), actual: actual.vote() })
+            }
+            TransferReply::LogNotFlushed { expected, actual } => {
+                Err(TransferLeaderError::LogNotFlushed { expected: log_id(expected), actual: log_id(actual) })
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use store_env::real::RealEnv;
+
+    use super::*;
+
+    use crate::encoding::raft_types::Entry;
+    use crate::transport::grpc::TonicNet;
+
+    type World = RealEnv<TonicNet>;
+    type Request = AppendEntriesRequest<Config<World>>;
+
+    /// Builds a request with commit index `committed` and, optionally, the next entry.
+    fn request(committed: u64, with_entry: bool) -> Request {
+        let at = |index| PositionWire { term: Term(1), index: LogIndex(index) }.log_id();
+        let entry = with_entry.then(|| Entry { log_id: at(committed + 1), payload: Payload::Blank });
+        Request {
+            vote: VoteWire { term: Term(1), member: MemberId(1), committed: true }.vote(),
+            prev_log_id: Some(at(committed)),
+            entries: entry.into_iter().collect(),
+            leader_commit: Some(at(committed)),
+        }
+    }
+
+    /// Returns the entry count of each request sent to a follower that waits for commit index `awaited`.
+    async fn sent_entry_counts(requests: &[bool], awaited: LogIndex) -> Vec<usize> {
+        let requests: Vec<Request> =
+            (1..).zip(requests).map(|(committed, with_entry)| request(committed, *with_entry)).collect();
+        let out =
+            piggyback_commits::<World>(stream::iter(requests), move |sent_commit| sent_commit < awaited);
+        out.map(|request| request.entries.len()).collect().await
+    }
+
+    #[tokio::test]
+    async fn commit_index_is_piggybacked_unless_the_follower_awaits_it() {
+        let nothing = LogIndex(0);
+        assert_eq!(sent_entry_counts(&[true, false, true, false, false, true], nothing).await, [1, 1, 1]);
+        assert_eq!(sent_entry_counts(&[true, false], nothing).await, [1, 0], "no entries follow");
+        assert_eq!(sent_entry_counts(&[false, false, false, true], LogIndex(2)).await, [0, 0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_spare_follower_is_delayed() {
+        let requests = stream::iter([request(1, true), request(2, true), request(3, true)]);
+        let started = tokio::time::Instant::now();
+        let out =
+            delay_spare_follower::<World>(requests, |last| last == LogIndex(3)).map(|_| started.elapsed());
+        assert_eq!(out.collect::<Vec<_>>().await, [Duration::ZERO, Duration::ZERO, SPARE_WAIT]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn commit_index_delay_is_bounded() {
+        let requests = stream::iter([request(1, false)]).chain(stream::pending());
+        let mut out = std::pin::pin!(piggyback_commits::<World>(requests, |_| false));
+        let started = tokio::time::Instant::now();
+        assert!(out.next().await.is_some_and(|request| request.entries.is_empty()));
+        assert!(started.elapsed() < 2 * COMMIT_WAIT);
+    }
+}
