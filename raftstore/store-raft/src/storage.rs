@@ -127,7 +127,7 @@ impl<E: Env> Storage<E> {
             log,
             log_growth: Arc::default(),
             snapshots,
-            latest_snapshot: latest_snapshot,
+            latest_snapshot,
             snapshot_requested: AtomicBool::new(false),
             reader,
             mvcc,

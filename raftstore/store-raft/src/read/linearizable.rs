@@ -40,7 +40,6 @@ impl<E: Env> ReadBarrier<E> {
     }
 
     /// Waits until the local state satisfies `consistency` and returns its revision.
-
     pub(crate) async fn wait(
         &self,
         consistency: Consistency,

@@ -163,7 +163,7 @@ fn point_in_time_restore() -> Result<()> {
     fs::copy(&running, &by_hand)?;
     let rejected =
         xebec(&["snapshot", "save", &file, "--data-dir", &backups.display().to_string()])?.rejected()?;
-    ensure!(rejected.contains("no member has ever run on it"), "{rejected}");
+    ensure!(rejected.contains("no member has run in this directory"), "{rejected}");
     let data = stores.data("m1").display().to_string();
     let mut command = Command::new(binary()?);
     command.args(["snapshot", "save", "--data-dir", &data, "--every", "1", "--keep", "2"]).arg(&backups);

@@ -36,7 +36,7 @@ fn lost_quorum() -> Result<()> {
     // Recovery is rejected while a member is running.
     rejected(&["--plan", "--data-dir", &one], "a member runs on it: stop the survivors first")?;
     stores.kill("m1")?;
-    rejected(&["--plan", "--data-dir", &one], "answers at")?;
+    rejected(&["--plan", "--data-dir", &one], "is still running at")?;
     stores.kill("m2")?;
     stores.kill("m3")?;
     // Two of three members still form a quorum, so recovery is rejected.
@@ -51,7 +51,7 @@ fn lost_quorum() -> Result<()> {
         fs::remove_dir_all(stores.data(name))?;
     }
     let (success, output) = recover(&["--plan", "--data-dir", &one])?;
-    ensure!(success && output.contains("best: m1, because it is the only one"), "{output}");
+    ensure!(success && output.contains("best: m1, because it is the only survivor"), "{output}");
     ensure!(output.contains("--lost m2 --lost m3"), "{output}");
     ensure!(output.contains(&before.to_string()), "revision {before} is missing from the plan: {output}");
     rejected(&["--execute", "--data-dir", &one, "--lost", "m2"], "m3 is not among the survivors")?;

@@ -90,7 +90,7 @@ fn data_directory_of_another_cluster() -> Result<()> {
     let dir = data(&ours).display().to_string();
     expect_output(
         &rejected,
-        &[&dir, "belongs to member 1 of cluster", "give this member a folder of its own"],
+        &[&dir, "belongs to member 1 of cluster", "give each member its own directory"],
     )?;
     // Both data directories are intact.
     fs::rename(data(&ours), data(&theirs))?;
@@ -146,7 +146,7 @@ fn peer_certificate_from_another_ca() -> Result<()> {
     eventually("the misconfigured master logs the handshake failure", TIMEOUT, || {
         expect_output(
             &fs::read_to_string(&log_path)?,
-            &["cannot be reached", "invalid peer certificate", "certificates must be of one peer CA"],
+            &["peer is unreachable", "invalid peer certificate", "issued by the same peer CA"],
         )
     })?;
     let kubectl = cluster.kubectl()?;
