@@ -56,6 +56,12 @@ impl Subnet {
     }
 }
 
+impl From<Subnet> for Ipv4Net {
+    fn from(subnet: Subnet) -> Ipv4Net {
+        subnet.0
+    }
+}
+
 impl FromStr for Subnet {
     type Err = SubnetError;
 

@@ -1,10 +1,8 @@
-//! Who changed what, and how it ended: one event for each request that changes something or goes into a
-//! container, in upstream's form (`audit.k8s.io/v1`) and at its level `Metadata`. No body of a request or an
-//! answer is ever part of it.
+//! Audit logging: one `audit.k8s.io/v1` event at level `Metadata` for every mutating, exec, attach or
+//! port-forward request. Events never include request or response bodies. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/audit`.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use apimachinery::{ApiError, time};
 use async_trait::async_trait;
@@ -15,73 +13,62 @@ use http::header::USER_AGENT;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::request_info::RequestInfo;
+use crate::request::call::AuditAnnotations;
+use crate::request::info::RequestInfo;
 
-/// Where events go.
+/// Audit policy: the resources whose error messages are omitted because they may quote a credential.
+const SENSITIVE_RESOURCES: [(&str, &str); 2] = [("", "secrets"), ("", "serviceaccounts/token")];
+
+/// A destination for audit events.
 #[async_trait]
 pub trait AuditSink: Send + Sync + 'static {
-    /// Takes one event. While it waits the answer waits too, so that nothing happens which is not told.
+    /// Records one event. The response is delayed until this returns, so no request completes unaudited.
     async fn record(&self, event: Value);
 }
 
-/// What the rooms of the chain find out about a request.
+/// Audit information that the filters collect while handling a request.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
-    /// Who asked; nobody until authentication succeeded.
+pub(crate) struct AuditContext {
+    /// Authenticated user. Empty until authentication succeeds.
     pub(crate) user: UserInfo,
-    /// Whom they acted as.
-    pub(crate) acts_as: Option<UserInfo>,
-    /// Whether they might, and why.
+    /// Impersonated user, if any.
+    pub(crate) impersonated: Option<UserInfo>,
+    /// Authorization decision (`true` if allowed) and its reason.
     pub(crate) decision: Option<(bool, String)>,
-    /// What the request failed of.
+    /// Error with which the request failed.
     pub(crate) error: Option<ApiError>,
-    /// What admission noted.
-    pub(crate) notes: Notes,
+    /// Annotations added by admission.
+    pub(crate) annotations: AuditAnnotations,
 }
 
-/// What is noted of a request on its way, as annotations of its event.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Notes(Arc<Mutex<BTreeMap<String, String>>>);
-
-impl Notes {
-    pub(crate) fn add(&self, notes: BTreeMap<String, String>) {
-        self.lock().extend(notes);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        // Each note stands for itself.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The name of the object that a request created, on its way from the handler in the answer's extensions.
+/// Response extension through which the create handler reports the name of the new object.
 #[derive(Clone, Debug)]
 pub(crate) struct CreatedName(pub(crate) String);
 
-/// What is kept of a request until it is answered.
+/// Request attributes kept for the audit event until the response is ready.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct PendingEvent {
     uri: String,
     user_agent: String,
     source: Option<IpAddr>,
     received: Timestamp,
 }
 
-impl Record {
-    /// Keeps what an event needs, if the request is of those that are told of.
-    pub(crate) fn of(
+impl PendingEvent {
+    /// Captures the attributes of `request`, or returns `None` if it is not audited.
+    pub(crate) fn capture(
         info: &RequestInfo,
         request: &Request<Body>,
         source: Option<IpAddr>,
         now: Timestamp,
-    ) -> Option<Record> {
-        let enters =
+    ) -> Option<PendingEvent> {
+        let is_connect =
             info.is_resource && matches!(info.subresource.as_str(), "exec" | "attach" | "portforward");
-        if !info.is_mutating() && !enters {
+        if !info.is_mutating() && !is_connect {
             return None;
         }
         let user_agent = request.headers().get(USER_AGENT).and_then(|value| value.to_str().ok());
-        Some(Record {
+        Some(PendingEvent {
             uri: request.uri().path_and_query().map(ToString::to_string).unwrap_or_default(),
             user_agent: user_agent.unwrap_or_default().to_owned(),
             source,
@@ -89,12 +76,12 @@ impl Record {
         })
     }
 
-    /// The event of an answered request.
+    /// Builds the audit event of a request that has been handled.
     pub(crate) fn event(
         self,
         info: &RequestInfo,
         audit_id: &str,
-        seen: &Seen,
+        context: &AuditContext,
         created: Option<&CreatedName>,
         code: u16,
         now: Timestamp,
@@ -105,16 +92,16 @@ impl Record {
             "apiVersion": "audit.k8s.io/v1",
             "level": "Metadata",
             "auditID": audit_id,
-            // A stream goes on after its answer has begun.
+            // A streaming response continues after its headers are sent.
             "stage": if info.is_long_running() { "ResponseStarted" } else { "ResponseComplete" },
             "requestURI": self.uri,
             "verb": info.verb,
-            "user": seen.user,
-            "responseStatus": status(info, seen.error.as_ref(), code),
+            "user": context.user,
+            "responseStatus": status(info, context.error.as_ref(), code),
             "requestReceivedTimestamp": stamp(self.received),
             "stageTimestamp": stamp(now),
         });
-        if let Some(user) = &seen.acts_as {
+        if let Some(user) = &context.impersonated {
             event["impersonatedUser"] = json!(user);
         }
         if let Some(source) = self.source {
@@ -126,13 +113,13 @@ impl Record {
         if info.is_resource {
             event["objectRef"] = object_reference(info, created);
         }
-        if let Some((allowed, reason)) = &seen.decision {
+        if let Some((allowed, reason)) = &context.decision {
             event["annotations"] = json!({
                 "authorization.k8s.io/decision": if *allowed { "allow" } else { "forbid" },
                 "authorization.k8s.io/reason": reason,
             });
         }
-        for (name, text) in seen.notes.lock().iter() {
+        for (name, text) in context.annotations.lock().iter() {
             event["annotations"][name] = json!(text);
         }
         event
@@ -144,8 +131,7 @@ fn status(info: &RequestInfo, error: Option<&ApiError>, code: u16) -> Value {
     let Some(error) = error else { return status };
     status["status"] = json!("Failure");
     status["reason"] = json!(error.reason.as_str());
-    // What is wrong with a secret may quote it.
-    if !matches!((info.resource.as_str(), info.subresource.as_str()), ("secrets", _) | (_, "token")) {
+    if !SENSITIVE_RESOURCES.contains(&(&info.group, &info.resource_and_subresource())) {
         status["message"] = json!(error.message);
     }
     status
@@ -161,6 +147,6 @@ fn object_reference(info: &RequestInfo, created: Option<&CreatedName>) -> Value 
         ("apiVersion", &info.version),
         ("subresource", &info.subresource),
     ];
-    let given = fields.into_iter().filter(|(_, text)| !text.is_empty());
-    given.map(|(field, text)| (field, json!(text))).collect()
+    let present = fields.into_iter().filter(|(_, text)| !text.is_empty());
+    present.map(|(field, text)| (field, json!(text))).collect()
 }

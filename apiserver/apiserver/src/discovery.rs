@@ -1,238 +1,184 @@
-//! What is served, in the documents that clients ask for first.
+//! API discovery documents, in both the legacy and the aggregated format (KEP-3352). They are built per request
+//! from the backends and a catalog snapshot. The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/discovery`.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 use apimachinery::{GroupVersion, GroupVersionKind};
 use axum::body::Body;
 use http::header::{CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, VARY};
 use http::{HeaderMap, Response, StatusCode};
-use kinds::{Catalog, Kind};
-use serde_json::{Map, Value, json};
+use kinds::Catalog;
+use serde_json::{Value, json};
 
-use crate::negotiate;
+use crate::backends::{ApiGroup, ApiResource, Backends};
+use crate::request::negotiate;
 use crate::response;
-use crate::usage;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// `/`: where there is something to see.
-pub(crate) fn paths(table: &Catalog) -> Value {
-    let mut paths = vec!["/api".to_owned(), "/api/v1".to_owned(), "/apis".to_owned()];
-    for (group, versions) in table.groups() {
-        if group.is_empty() {
-            continue;
-        }
-        paths.push(format!("/apis/{group}"));
-        paths.extend(versions.iter().map(|version| format!("/apis/{group}/{version}")));
-    }
-    paths.extend([format!("/apis/{}", usage::GROUP), format!("/apis/{}/{}", usage::GROUP, usage::VERSION)]);
-    let others = [
-        "/.well-known/openid-configuration",
-        "/healthz",
-        "/livez",
-        "/metrics",
-        "/openapi/v2",
-        "/openapi/v3",
-        "/openid/v1/jwks",
-        "/readyz",
-        "/version",
-        "/xebec/v1/leader",
-        "/xebec/v1/status",
-    ];
-    paths.extend(others.map(str::to_owned));
-    json!({ "paths": paths })
+/// Non-resource paths listed at `/`.
+const NON_RESOURCE_PATHS: [&str; 11] = [
+    "/.well-known/openid-configuration",
+    "/healthz",
+    "/livez",
+    "/metrics",
+    "/openapi/v2",
+    "/openapi/v3",
+    "/openid/v1/jwks",
+    "/readyz",
+    "/version",
+    "/xebec/v1/leader",
+    "/xebec/v1/status",
+];
+
+/// The served APIs at one point in time.
+pub(crate) struct Discovery {
+    pub(crate) backends: Arc<Backends>,
+    pub(crate) catalog: Arc<Catalog>,
 }
 
-/// `/api`.
+impl Discovery {
+    /// Returns the groups under `/apis`, which excludes the core group.
+    fn named_groups(&self) -> impl Iterator<Item = ApiGroup> {
+        self.backends.groups(&self.catalog).into_iter().filter(|group| !group.name.is_empty())
+    }
+
+    /// Returns the index of paths served at `/`.
+    pub(crate) fn paths(&self) -> Value {
+        let mut paths = vec!["/api".to_owned(), "/api/v1".to_owned(), "/apis".to_owned()];
+        for ApiGroup { name, versions } in self.named_groups() {
+            paths.push(format!("/apis/{name}"));
+            paths.extend(versions.iter().map(|version| format!("/apis/{name}/{version}")));
+        }
+        paths.extend(NON_RESOURCE_PATHS.map(str::to_owned));
+        json!({ "paths": paths })
+    }
+
+    /// Returns the `APIGroupList` served at `/apis`.
+    pub(crate) fn groups(&self) -> Value {
+        let groups: Value = self.named_groups().map(|group| legacy_group(&group)).collect();
+        json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
+    }
+
+    /// Returns the `APIGroup` served at `/apis/<group>`, or `None` if the group is not served.
+    pub(crate) fn group(&self, name: &str) -> Option<Value> {
+        let mut body = legacy_group(&self.named_groups().find(|group| group.name == name)?);
+        body["kind"] = json!("APIGroup");
+        body["apiVersion"] = json!("v1");
+        Some(body)
+    }
+
+    /// Returns the `APIResourceList` of a group-version, or `None` if it is not served.
+    pub(crate) fn resources(&self, version: &GroupVersion) -> Option<Value> {
+        let resources = self.backends.resources(&self.catalog, version);
+        if resources.is_empty() {
+            return None;
+        }
+        let entries: Value = resources.iter().flat_map(legacy_entries).collect();
+        Some(json!({
+            "kind": "APIResourceList",
+            "apiVersion": "v1",
+            "groupVersion": version.to_string(),
+            "resources": entries,
+        }))
+    }
+
+    /// Returns the aggregated discovery response for `/api` (if `core` is set) or `/apis`, or `None` if the client
+    /// did not request that format.
+    pub(crate) fn aggregated(&self, headers: &HeaderMap, core: bool) -> Option<Response<Body>> {
+        if !negotiate::wants_aggregated_discovery(headers) {
+            return None;
+        }
+        let groups = self.backends.groups(&self.catalog);
+        let groups = groups.iter().filter(|group| group.name.is_empty() == core);
+        let items: Value = groups.map(|group| self.aggregated_group(group)).collect();
+        let list = json!({
+            "kind": "APIGroupDiscoveryList",
+            "apiVersion": "apidiscovery.k8s.io/v2",
+            "metadata": {},
+            "items": items,
+        });
+        let mut response = document(headers, &list);
+        if response.status() == StatusCode::OK {
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(AGGREGATED));
+        }
+        Some(response)
+    }
+
+    fn aggregated_group(&self, group: &ApiGroup) -> Value {
+        let versions = group.versions.iter().map(|version| {
+            let resources = self.backends.resources(&self.catalog, &GroupVersion::new(&group.name, version));
+            let resources: Value = resources.iter().map(aggregated_resource).collect();
+            json!({"version": version, "resources": resources, "freshness": "Current"})
+        });
+        let mut metadata = json!({"creationTimestamp": null});
+        if !group.name.is_empty() {
+            metadata["name"] = json!(group.name);
+        }
+        json!({"metadata": metadata, "versions": versions.collect::<Value>()})
+    }
+}
+
+/// Returns the `APIVersions` served at `/api`.
 pub(crate) fn core_versions() -> Value {
-    json!({
-        "kind": "APIVersions",
-        "versions": ["v1"],
-        "serverAddressByClientCIDRs": [],
-    })
+    json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []})
 }
 
-/// `/apis`.
-pub(crate) fn groups(table: &Catalog) -> Value {
-    let table = table.groups();
-    let stored = table.iter().filter(|(group, _)| !group.is_empty());
-    let groups: Vec<Value> = stored
-        .map(|(group, versions)| Value::Object(group_body(group, versions)))
-        .chain([Value::Object(group_body(usage::GROUP, &[usage::VERSION]))])
-        .collect();
-    json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
+fn legacy_group(ApiGroup { name, versions }: &ApiGroup) -> Value {
+    let entry = |version: &String| json!({"groupVersion": format!("{name}/{version}"), "version": version});
+    let versions: Vec<Value> = versions.iter().map(entry).collect();
+    json!({"name": name, "preferredVersion": versions.first(), "versions": versions})
 }
 
-/// `/apis/<group>`.
-pub(crate) fn group(table: &Catalog, wanted: &str) -> Option<Value> {
-    let groups = table.groups();
-    let mut body = if wanted == usage::GROUP {
-        group_body(usage::GROUP, &[usage::VERSION])
-    } else {
-        let (group, versions) = groups.iter().find(|(group, _)| !group.is_empty() && *group == wanted)?;
-        group_body(group, versions)
-    };
-    body.insert("kind".into(), json!("APIGroup"));
-    body.insert("apiVersion".into(), json!("v1"));
-    Some(Value::Object(body))
-}
-
-fn group_body(group: &str, versions: &[&str]) -> Map<String, Value> {
-    let version = |version: &&str| json!({"groupVersion": format!("{group}/{version}"), "version": version});
-    let mut body = Map::new();
-    body.insert("name".into(), json!(group));
-    body.insert("versions".into(), versions.iter().map(version).collect());
-    body.insert("preferredVersion".into(), versions.first().map(version).unwrap_or_default());
-    body
-}
-
-/// `/api/v1` and `/apis/<group>/<version>`.
-pub(crate) fn resources(table: &Catalog, version: &GroupVersion) -> Option<Value> {
-    let mut resources = Vec::new();
-    for kind in table.in_group_version(version) {
-        resources.push(resource(kind));
-        for subresource in &kind.subresources {
-            let mut entry = json!({
-                "name": format!("{}/{}", kind.plural, subresource.name),
-                "singularName": "",
-                "namespaced": kind.namespaced(),
-                "kind": subresource.kind.as_ref().unwrap_or(&kind.gvk).kind,
-                "verbs": subresource.verbs,
-            });
-            if let Some(other) = &subresource.kind
-                && other.group_version() != *version
-            {
-                entry["group"] = json!(other.group);
-                entry["version"] = json!(other.version);
-            }
-            resources.push(entry);
-        }
-    }
-    if *version == GroupVersion::new(usage::GROUP, usage::VERSION) {
-        resources.extend(usage::RESOURCES.map(|(name, kind, namespaced)| {
-            json!({
-                "name": name, "singularName": "", "namespaced": namespaced, "kind": kind, "verbs": usage::VERBS,
-            })
-        }));
-    }
-    if resources.is_empty() {
-        return None;
-    }
-    Some(json!({
-        "kind": "APIResourceList",
-        "apiVersion": "v1",
-        "groupVersion": version.to_string(),
-        "resources": resources,
-    }))
-}
-
-fn resource(kind: &Kind) -> Value {
+/// Returns the legacy discovery entries of a resource and its subresources.
+fn legacy_entries(resource: &ApiResource) -> Vec<Value> {
     let mut entry = json!({
-        "name": kind.plural,
-        "singularName": kind.singular,
-        "namespaced": kind.namespaced(),
-        "kind": kind.gvk.kind,
-        "verbs": kind.verbs,
+        "name": resource.plural,
+        "singularName": resource.singular,
+        "namespaced": resource.namespaced,
+        "kind": resource.gvk.kind,
+        "verbs": resource.verbs,
     });
-    if !kind.short_names.is_empty() {
-        entry["shortNames"] = json!(kind.short_names);
+    add_aliases(&mut entry, resource);
+    if let Some(storage) = &resource.storage {
+        entry["storageVersionHash"] = json!(storage_version_hash(storage));
     }
-    if !kind.categories.is_empty() {
-        entry["categories"] = json!(kind.categories);
+    let mut entries = vec![entry];
+    for subresource in &resource.subresources {
+        let gvk = subresource.kind.as_ref().unwrap_or(&resource.gvk);
+        let mut entry = json!({
+            "name": format!("{}/{}", resource.plural, subresource.name),
+            "singularName": "",
+            "namespaced": resource.namespaced,
+            "kind": gvk.kind,
+            "verbs": subresource.verbs,
+        });
+        if gvk.group_version() != resource.gvk.group_version() {
+            entry["group"] = json!(gvk.group);
+            entry["version"] = json!(gvk.version);
+        }
+        entries.push(entry);
     }
-    if !kind.create_only() {
-        entry["storageVersionHash"] = json!(storage_version_hash(&kind.storage));
-    }
-    entry
+    entries
 }
 
-/// Changes when objects are stored in another version; clients only compare it.
-fn storage_version_hash(storage: &GroupVersionKind) -> String {
-    let mut hasher = DefaultHasher::new();
-    storage.hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
-}
-
-/// All groups with all resources in one document, if the client asks for that form. `core` is the
-/// document of `/api`, otherwise that of `/apis`.
-pub(crate) fn aggregated(table: &Catalog, headers: &HeaderMap, core: bool) -> Option<Response<Body>> {
-    if !negotiate::wants_aggregated_discovery(headers) {
-        return None;
-    }
-    let mut items: Vec<Value> = table
-        .groups()
-        .iter()
-        .filter(|(group, _)| group.is_empty() == core)
-        .map(|(group, versions)| {
-            let versions: Vec<Value> = versions
-                .iter()
-                .map(|version| {
-                    let resources: Vec<Value> = table
-                        .in_group_version(&GroupVersion::new(*group, *version))
-                        .map(|kind| aggregated_resource(kind))
-                        .collect();
-                    json!({"version": version, "resources": resources, "freshness": "Current"})
-                })
-                .collect();
-            let mut metadata = json!({"creationTimestamp": null});
-            if !group.is_empty() {
-                metadata["name"] = json!(group);
-            }
-            json!({"metadata": metadata, "versions": versions})
-        })
-        .collect();
-    if !core {
-        items.push(aggregated_usage());
-    }
-    let document = json!({
-        "kind": "APIGroupDiscoveryList",
-        "apiVersion": "apidiscovery.k8s.io/v2",
-        "metadata": {},
-        "items": items,
-    });
-    let mut response = self::document(headers, &document);
-    if response.status() == StatusCode::OK {
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(AGGREGATED));
-    }
-    Some(response)
-}
-
-/// The group whose resources are not stored.
-fn aggregated_usage() -> Value {
-    let resources = usage::RESOURCES.map(|(name, kind, namespaced)| {
-        json!({
-            "resource": name,
-            "responseKind": { "group": usage::GROUP, "version": usage::VERSION, "kind": kind },
-            "scope": if namespaced { "Namespaced" } else { "Cluster" },
-            "singularResource": "",
-            "verbs": usage::VERBS,
-        })
-    });
-    let version = json!({"version": usage::VERSION, "resources": resources, "freshness": "Current"});
-    json!({"metadata": {"creationTimestamp": null, "name": usage::GROUP}, "versions": [version]})
-}
-
-fn aggregated_resource(kind: &Kind) -> Value {
+fn aggregated_resource(resource: &ApiResource) -> Value {
     let response_kind =
         |gvk: &GroupVersionKind| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
     let mut entry = json!({
-        "resource": kind.plural,
-        "responseKind": response_kind(&kind.gvk),
-        "scope": if kind.namespaced() { "Namespaced" } else { "Cluster" },
-        "singularResource": kind.singular,
-        "verbs": kind.verbs,
+        "resource": resource.plural,
+        "responseKind": response_kind(&resource.gvk),
+        "scope": if resource.namespaced { "Namespaced" } else { "Cluster" },
+        "singularResource": resource.singular,
+        "verbs": resource.verbs,
     });
-    if !kind.short_names.is_empty() {
-        entry["shortNames"] = json!(kind.short_names);
-    }
-    if !kind.categories.is_empty() {
-        entry["categories"] = json!(kind.categories);
-    }
-    if !kind.subresources.is_empty() {
-        let subresources = kind.subresources.iter().map(|subresource| {
+    add_aliases(&mut entry, resource);
+    if !resource.subresources.is_empty() {
+        let subresources = resource.subresources.iter().map(|subresource| {
             json!({
                 "subresource": subresource.name,
-                "responseKind": response_kind(subresource.kind.as_ref().unwrap_or(&kind.gvk)),
+                "responseKind": response_kind(subresource.kind.as_ref().unwrap_or(&resource.gvk)),
                 "verbs": subresource.verbs,
             })
         });
@@ -241,14 +187,30 @@ fn aggregated_resource(kind: &Kind) -> Value {
     entry
 }
 
-/// A document that clients keep: with an ETag, and 304 if theirs is the same.
+fn add_aliases(entry: &mut Value, resource: &ApiResource) {
+    for (field, names) in [("shortNames", &resource.short_names), ("categories", &resource.categories)] {
+        if !names.is_empty() {
+            entry[field] = json!(names);
+        }
+    }
+}
+
+/// Returns an opaque hash that changes when the storage version does.
+fn storage_version_hash(storage: &GroupVersionKind) -> String {
+    let mut hasher = DefaultHasher::new();
+    storage.hash(&mut hasher);
+    format!("{:016x}", hasher.finish())
+}
+
+/// Builds a cacheable response with an ETag, or a 304 if it matches `If-None-Match`.
 pub(crate) fn document(headers: &HeaderMap, value: &Value) -> Response<Body> {
-    let body = serde_json::to_vec(value).expect("invariant: a JSON value serialises");
+    let body = serde_json::to_vec(value).expect("invariant: a JSON value serializes");
     let mut hasher = DefaultHasher::new();
     body.hash(&mut hasher);
     let etag = format!("\"{:016X}\"", hasher.finish());
-    let known = headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok()) == Some(etag.as_str());
-    let mut response = if known {
+    let is_unchanged =
+        headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok()) == Some(etag.as_str());
+    let mut response = if is_unchanged {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response

@@ -1,7 +1,8 @@
-//! `/livez`, `/readyz`, `/healthz`: whether this server works, check by check.
+//! The `/livez`, `/readyz` and `/healthz` endpoints. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/server/healthz`.
 
 use std::fmt::Write as _;
-use std::sync::Arc;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -10,27 +11,20 @@ use http::{Response, StatusCode};
 use store_api::{Consistency, StoreHandle};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-use crate::request_info::Query;
+use crate::request::query::Query;
 use crate::response;
-use crate::server::Server;
 
-/// How long a quorum may take to confirm a read before the server counts as not ready.
+/// Maximum time for a linearizable read before the server is reported as not ready.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long an answer of the quorum is believed.
+/// Time for which the result of a quorum probe is cached.
 const QUORUM_MAX_AGE: Duration = Duration::from_millis(800);
-/// How long to wait before the bootstrap is tried again.
-const BOOTSTRAP_RETRY: Duration = Duration::from_millis(250);
-/// How often is looked whether somebody deleted what no cluster can do without.
-const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What readiness depends on.
+/// State of the readiness checks.
 pub(crate) struct Readiness {
     store: StoreHandle,
     bootstrapped: AtomicBool,
-    /// The last answer of the quorum and when it came; the lock makes callers wait for one probe
-    /// instead of each starting their own.
+    /// Time and result of the last quorum probe. The lock makes concurrent callers share one probe.
     quorum: Mutex<Option<(Instant, Result<(), String>)>>,
 }
 
@@ -39,7 +33,7 @@ impl Readiness {
         Readiness { store, bootstrapped: AtomicBool::new(false), quorum: Mutex::new(None) }
     }
 
-    /// Whether a quorum confirms reads, asked at most about once a second.
+    /// Checks that a linearizable read succeeds. The result is cached for [`QUORUM_MAX_AGE`].
     async fn quorum(&self) -> Result<(), String> {
         let mut cached = self.quorum.lock().await;
         if let Some((at, result)) = cached.as_ref()
@@ -51,73 +45,48 @@ impl Readiness {
         let result = match tokio::time::timeout(QUORUM_TIMEOUT, probe).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no quorum confirmed a read in time".to_owned()),
+            Err(_) => Err("no quorum: linearizable read timed out".to_owned()),
         };
         *cached = Some((Instant::now(), result.clone()));
         result
+    }
+
+    /// Records that the bootstrap objects exist.
+    pub(crate) fn mark_bootstrapped(&self) {
+        self.bootstrapped.store(true, Ordering::Release);
     }
 
     fn bootstrap(&self) -> Result<(), String> {
         if self.bootstrapped.load(Ordering::Acquire) {
             return Ok(());
         }
-        Err("the bootstrap objects are not there yet".to_owned())
+        Err("bootstrap objects have not been created yet".to_owned())
     }
 }
 
-/// Creates what every cluster has, again and again until it is done, and then keeps what must not be missing, until the
-/// server stops.
-pub(crate) async fn bootstrap(server: Arc<Server>, stop: CancellationToken) {
-    loop {
-        let attempt = tokio::select! {
-            () = stop.cancelled() => return,
-            attempt = registry::bootstrap(
-                &server.registry, server.service_port, admission::system_priority_classes()
-            ) => attempt,
-        };
-        match attempt {
-            Ok(()) => {
-                server.readiness.bootstrapped.store(true, Ordering::Release);
-                stop.run_until_cancelled(restore(&server)).await;
-                return;
-            }
-            Err(error) if error.code == 504 => tracing::debug!(%error, "the bootstrap waits for a quorum"),
-            Err(error) => tracing::warn!(%error, "the bootstrap failed and is tried again"),
-        }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(BOOTSTRAP_RETRY) => {}
-        }
-    }
-}
-
-async fn restore(server: &Server) {
-    loop {
-        tokio::time::sleep(RESTORE_INTERVAL).await;
-        if let Err(error) = registry::bootstrap::restore(&server.registry, server.service_port).await {
-            tracing::debug!(%error, "what was deleted is not back yet");
-        }
-    }
-}
-
-/// Which question is asked.
+/// A health endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
-    /// Should this process be restarted?
+    /// `/livez`: fails if the process should be restarted.
     Live,
-    /// Should it get requests?
+    /// `/readyz`: fails if the server should not receive traffic.
     Ready,
-    /// Both, as it was asked of old.
+    /// `/healthz`: the legacy endpoint that combines both.
     Health,
 }
 
-/// Answers a probe, or with `only` one of its checks.
-pub(crate) async fn answer(server: &Server, probe: Probe, only: Option<&str>, query: &str) -> Response<Body> {
+/// Runs the checks of `probe`, or just the check named by `only`, and reports the result.
+pub(crate) async fn serve(
+    readiness: &Readiness,
+    probe: Probe,
+    only: Option<&str>,
+    query: &str,
+) -> Response<Body> {
     let query = Query::parse(query);
     let mut checks: Vec<(&str, Result<(), String>)> = vec![("ping", Ok(()))];
     if probe != Probe::Live {
-        checks.push(("store", server.readiness.quorum().await));
-        checks.push(("poststarthook/bootstrap", server.readiness.bootstrap()));
+        checks.push(("store", readiness.quorum().await));
+        checks.push(("poststarthook/bootstrap", readiness.bootstrap()));
     }
     if let Some(only) = only {
         checks.retain(|(name, _)| *name == only);
@@ -141,9 +110,9 @@ pub(crate) async fn answer(server: &Server, probe: Probe, only: Option<&str>, qu
             Ok(()) => {
                 let _ = writeln!(report, "[+]{check} ok");
             }
-            Err(why) => {
+            Err(reason) => {
                 failed = true;
-                let _ = writeln!(report, "[-]{check} failed: {why}");
+                let _ = writeln!(report, "[-]{check} failed: {reason}");
             }
         }
     }

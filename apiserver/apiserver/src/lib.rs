@@ -1,45 +1,51 @@
-//! The API server: HTTPS in, objects of the registry out. One generic path for every kind.
+//! The Kubernetes API server. The upstream counterparts are `k8s.io/apiserver` and `pkg/controlplane`.
 //!
-//! Reading order is the way of a request: [`serve`](ApiServer::start) takes connections, `chain`
-//! names every room between the socket and the handler in one function, `handlers` has one file a
-//! verb, and the registry crate does the rest. Beside that way lie discovery, health and the proxy
-//! to the kubelets.
+//! A request passes through these modules in order:
+//! 1. `listener` terminates TLS.
+//! 2. `filters` authenticates, limits, authorizes and audits it.
+//! 3. `backends` routes a resource request by group-version, and `routes` serves all other paths (discovery,
+//!    OpenAPI, health, metrics).
+//! 4. `handlers` implements each verb generically on top of the `registry` crate. `resources` holds the handlers
+//!    that are specific to one resource, such as `pods/exec`.
 //!
 //! # Invariants
-//! - Every request passes the same chain, those of components in this process too ([`InProcess`]).
-//! - TLS only. An identity comes from a verified credential or from [`ApiServer::in_process`].
-//! - One function turns an error into a `Status` and its HTTP code.
-//! - Each task belongs to the server, which waits for it when it stops.
-//! - Every queue and body has a bound: connections, running requests, bytes.
+//! - Every request passes through the same filter chain, including those from this process ([`InProcess`]).
+//! - Only TLS is served. An identity comes from a verified credential or from [`ApiServer::in_process`].
+//! - The set of kinds can change at run time. Each request resolves its kind from one catalog snapshot.
+//! - Generic code never matches on the name of a kind or resource. Special cases are properties of the kind, or
+//!   entries in the `resources` table, which is keyed by group and resource.
+//! - The server owns all its tasks and waits for them on shutdown.
+//! - Connections, in-flight requests and body sizes are bounded.
 //!
-//! # Deliberately absent
-//! Nothing here knows Raft, files or the insides of the store: it speaks to `store_api::StoreHandle`
-//! through the registry. No kind has a handler of its own; what is peculiar to a kind is a row of
-//! the table in `kinds` or a strategy in `registry`. Protobuf is read but not written:
-//! clients that prefer it accept JSON as well.
+//! # Out of scope
+//! Raft, files and store internals: the server uses only `store_api::StoreHandle`. Protobuf is accepted in requests
+//! but never returned, since clients that prefer it also accept JSON.
 
 mod audit;
-mod authorization;
-mod call;
-mod chain;
+mod authorizer_cache;
+mod backends;
+mod bootstrap;
 mod discovery;
-mod encode;
+mod extension;
+mod filters;
 mod handlers;
 mod health;
+mod keyed_mutex;
+mod listener;
 mod lookup;
 mod metrics;
-mod negotiate;
 mod node_proxy;
-mod request_info;
+mod request;
+mod resources;
 mod response;
 mod routes;
-mod serve;
 mod server;
-mod turns;
-mod usage;
+mod state;
+mod tasks;
 
 pub use audit::AuditSink;
+pub use extension::{Extension, ExtensionHandler};
+pub use listener::TlsConfig;
 pub use node_proxy::{NodeAddress, NodeDialer, NodeStream};
-pub use request_info::RequestInfo;
-pub use serve::TlsConfig;
-pub use server::{ApiServer, ApiServerConfig, Extension, ExtensionHandler, InProcess, StartError};
+pub use request::info::RequestInfo;
+pub use server::{ApiServer, ApiServerConfig, InProcess, StartError};

@@ -1,35 +1,36 @@
-//! What authentication and admission may read of the cluster.
+//! Read access to cluster objects for authentication and admission. Upstream uses informer-backed listers.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::ApiError;
 use async_trait::async_trait;
 use auth::{LookupError, ObjectLookup};
-use registry::{KindRef, ListOptions, ReadAt, Registry, StoredObject};
+use kinds::Kind;
+use parking_lot::Mutex;
+use registry::{ListOptions, ReadAt, Registry, StoredObject};
 use serde_json::Value;
 
-/// How often an object is looked for that a controller is about to make, and the pause in between: a second and a
-/// half in all, as upstream.
-const SOON_ATTEMPTS: u32 = 30;
-const SOON_PAUSE: Duration = Duration::from_millis(50);
-/// So many objects are kept decoded; one more takes the place of the oldest.
-const KNOWN_MAX: usize = 16;
+/// Number of attempts and delay between them when waiting for an object that a controller is about to create.
+/// The total of 1.5 s matches upstream.
+const WAIT_ATTEMPTS: u32 = 30;
+const WAIT_INTERVAL: Duration = Duration::from_millis(50);
+/// Capacity of the decode cache. The oldest entry is evicted first.
+const CACHE_CAPACITY: usize = 16;
 
-/// Reads objects in their stored version: what this member has, and the newest state before it says
-/// that something does not exist.
+/// Reads objects in their storage version from local state. A miss is confirmed with a linearizable read.
 pub(crate) struct RegistryLookup {
     registry: Arc<Registry>,
-    known: Known,
+    cache: DecodeCache,
 }
 
 impl RegistryLookup {
     pub(crate) fn new(registry: Arc<Registry>) -> RegistryLookup {
-        RegistryLookup { registry, known: Known::default() }
+        RegistryLookup { registry, cache: DecodeCache::default() }
     }
 
-    /// All objects of a resource in a namespace, in the state that `at` names.
+    /// Lists the objects of a resource in `namespace` with the consistency `at`.
     pub(crate) async fn list_at(
         &self,
         group: &str,
@@ -37,10 +38,15 @@ impl RegistryLookup {
         namespace: &str,
         at: ReadAt,
     ) -> Result<Vec<Arc<Value>>, ApiError> {
-        let Some(kind) = self.registry.stored_kind(group, resource) else { return Ok(Vec::new()) };
+        let catalog = self.registry.catalog().snapshot();
+        let Some(kind) = catalog.stored_kind(group, resource) else { return Ok(Vec::new()) };
         let options = ListOptions { at, ..ListOptions::default() };
         let page = self.registry.list(kind, namespace, &options).await?;
-        page.items.iter().map(|stored| self.known.decode(kind, stored)).collect()
+        let mut objects = Vec::with_capacity(page.items.len());
+        for stored in &page.items {
+            objects.push(self.cache.decode(kind, stored).await?);
+        }
+        Ok(objects)
     }
 
     async fn find(
@@ -50,10 +56,11 @@ impl RegistryLookup {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
-        let Some(kind) = self.registry.stored_kind(group, resource) else { return Ok(None) };
+        let catalog = self.registry.catalog().snapshot();
+        let Some(kind) = catalog.stored_kind(group, resource) else { return Ok(None) };
         for at in [ReadAt::Any, ReadAt::Newest] {
             match self.registry.get(kind, namespace, name, at).await {
-                Ok(stored) => return self.known.decode(kind, &stored).map(Some),
+                Ok(stored) => return self.cache.decode(kind, &stored).await.map(Some),
                 Err(error) if error.code == 404 => {}
                 Err(error) => return Err(error),
             }
@@ -62,37 +69,36 @@ impl RegistryLookup {
     }
 }
 
-/// The objects that were looked up last. Each Pod asks several times for its Namespace, and for its ServiceAccount and
-/// its Node, which hardly change.
+/// Cache of recently decoded objects. Admitting one Pod looks up its Namespace, ServiceAccount and Node
+/// several times, and these rarely change.
 #[derive(Default)]
-struct Known(Mutex<VecDeque<Decoded>>);
+struct DecodeCache(Mutex<VecDeque<CacheEntry>>);
 
-struct Decoded {
-    kind: KindRef,
+struct CacheEntry {
+    kind: Arc<Kind>,
     stored: StoredObject,
     value: Arc<Value>,
 }
 
-impl Known {
-    /// A stored object, decoded. What is kept is of the very same bytes and revision, and so never wrong.
-    fn decode(&self, kind: KindRef, stored: &StoredObject) -> Result<Arc<Value>, ApiError> {
-        let is_same = |known: &&Decoded| std::ptr::eq(known.kind, kind) && known.stored == *stored;
-        let found = self.lock().iter().find(is_same).map(|known| Arc::clone(&known.value));
+impl DecodeCache {
+    /// Decodes `stored`. A hit requires identical bytes and revision, so entries never need invalidation.
+    async fn decode(&self, kind: &Arc<Kind>, stored: &StoredObject) -> Result<Arc<Value>, ApiError> {
+        let is_same = |cache: &&CacheEntry| Arc::ptr_eq(&cache.kind, kind) && cache.stored == *stored;
+        let found = self.0.lock().iter().find(is_same).map(|cache| Arc::clone(&cache.value));
         if let Some(value) = found {
             return Ok(value);
         }
-        let value = Arc::new(registry::decode(kind, stored)?);
-        let mut all = self.lock();
-        if all.len() >= KNOWN_MAX {
+        let value = Arc::new(registry::decode(kind, stored).await?);
+        let mut all = self.0.lock();
+        if all.len() >= CACHE_CAPACITY {
             all.pop_front();
         }
-        all.push_back(Decoded { kind, stored: stored.clone(), value: Arc::clone(&value) });
+        all.push_back(CacheEntry {
+            kind: Arc::clone(kind),
+            stored: stored.clone(),
+            value: Arc::clone(&value),
+        });
         Ok(value)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Decoded>> {
-        // An entry is there or not: nothing in between can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -128,11 +134,11 @@ impl admission::View for RegistryLookup {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
-        for _ in 1..SOON_ATTEMPTS {
+        for _ in 1..WAIT_ATTEMPTS {
             if let Some(found) = self.find(group, resource, namespace, name).await? {
                 return Ok(Some(found));
             }
-            tokio::time::sleep(SOON_PAUSE).await;
+            tokio::time::sleep(WAIT_INTERVAL).await;
         }
         self.find(group, resource, namespace, name).await
     }
@@ -149,19 +155,19 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn an_object_is_decoded_once_until_it_changes() {
-        let kind = kinds::builtin_catalog().kind("", "v1", "ConfigMap").expect("a built-in kind");
+    #[tokio::test]
+    async fn object_is_decoded_once_per_revision() {
+        let kind = Arc::clone(kinds::Catalog::builtin().kind("", "v1", "ConfigMap").expect("built-in kind"));
         let stored = |revision| StoredObject::new(&json!({"metadata": {"name": "a"}}), Revision(revision));
-        let known = Known::default();
-        let decode = |revision| known.decode(kind, &stored(revision)).expect("an object");
-        let first = decode(1);
+        let cache = DecodeCache::default();
+        let decode = async |revision| cache.decode(&kind, &stored(revision)).await.expect("valid object");
+        let first = decode(1).await;
         assert_eq!(first["metadata"], json!({"name": "a", "resourceVersion": "1"}));
-        assert!(Arc::ptr_eq(&first, &decode(1)));
-        for revision in 2..=KNOWN_MAX as u64 + 1 {
-            assert_eq!(decode(revision)["metadata"]["resourceVersion"], revision.to_string());
+        assert!(Arc::ptr_eq(&first, &decode(1).await));
+        for revision in 2..=CACHE_CAPACITY as u64 + 1 {
+            assert_eq!(decode(revision).await["metadata"]["resourceVersion"], revision.to_string());
         }
-        assert!(!Arc::ptr_eq(&first, &decode(1)), "others took its place");
-        assert_eq!(known.lock().len(), KNOWN_MAX);
+        assert!(!Arc::ptr_eq(&first, &decode(1).await), "the oldest entry should have been evicted");
+        assert_eq!(cache.0.lock().len(), CACHE_CAPACITY);
     }
 }

@@ -1,21 +1,26 @@
-//! Counters in Prometheus' text form. Few and our own: a registry of metrics would cost more memory
-//! than the numbers.
+//! Prometheus metrics of the API server. `/metrics` serves one registry, which also holds the metrics of the store
+//! and the process. The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/metrics`.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The most label sets of one metric. Beyond it requests count under the label set of empty names,
-/// so that a client that makes up resources or users cannot fill the memory.
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use store_api::StoreHandle;
+
+/// Maximum number of series in `apiserver_request_total`. Requests with further label sets are counted with empty
+/// labels, so that clients cannot exhaust memory by inventing resources or users.
 const SERIES_MAX: usize = 8192;
 
-/// Upper bounds of the buckets of request durations, in seconds.
+/// Upper bounds of the request latency buckets, in seconds.
 const BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 10.0];
 
-/// What one count of `apiserver_request_total` is about.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// Labels of `apiserver_request_total`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
     pub(crate) verb: String,
     pub(crate) group: String,
@@ -26,159 +31,145 @@ pub(crate) struct RequestLabels {
     pub(crate) user: String,
 }
 
-/// All numbers of this server.
-#[derive(Debug, Default)]
-pub(crate) struct Metrics {
-    requests: Mutex<BTreeMap<RequestLabels, u64>>,
-    durations: Mutex<BTreeMap<String, Histogram>>,
-    /// Requests running now that only read, and that write.
-    pub(crate) reading: AtomicI64,
-    pub(crate) writing: AtomicI64,
-    /// Watches running now.
-    pub(crate) watches: AtomicI64,
-    /// Requests refused because too many were running.
-    pub(crate) rejected: AtomicU64,
-    /// Requests that ended in a panic.
-    pub(crate) panics: AtomicU64,
-    /// Watch events sent.
-    pub(crate) watch_events: AtomicU64,
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct DurationLabels {
+    verb: String,
 }
 
-#[derive(Clone, Debug, Default)]
-struct Histogram {
-    buckets: [u64; BUCKETS.len()],
-    count: u64,
-    sum_seconds: f64,
+/// The metrics of one API server.
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    registry: Registry,
+    requests: Family<RequestLabels, Counter>,
+    /// Number of series in `requests`.
+    request_series: AtomicUsize,
+    durations: Family<DurationLabels, Histogram>,
+    /// Read-only requests in flight.
+    pub(crate) read_only: Gauge,
+    /// Mutating requests in flight.
+    pub(crate) mutating: Gauge,
+    /// Open watches.
+    pub(crate) watches: Gauge,
+    /// Requests rejected by the max-in-flight filter.
+    pub(crate) rejected: Counter,
+    /// Requests whose handler panicked.
+    pub(crate) panics: Counter,
+    /// Watch events sent.
+    pub(crate) watch_events: Counter,
 }
 
 impl Metrics {
-    /// Counts an answered request.
-    pub(crate) fn count_request(&self, labels: RequestLabels) {
-        let mut requests = lock(&self.requests);
-        if requests.len() >= SERIES_MAX && !requests.contains_key(&labels) {
-            *requests.entry(RequestLabels { code: labels.code, ..RequestLabels::default() }).or_insert(0) +=
-                1;
-            return;
-        }
-        *requests.entry(labels).or_insert(0) += 1;
-    }
-
-    /// Notes how long a request took; the verbs are few.
-    pub(crate) fn observe_duration(&self, verb: &str, duration: Duration) {
-        let mut durations = lock(&self.durations);
-        let histogram = match durations.get_mut(verb) {
-            Some(histogram) => histogram,
-            None => durations.entry(verb.to_owned()).or_default(),
+    /// Registers the API server's own metrics.
+    pub(crate) fn new() -> Metrics {
+        let mut registry = Registry::default();
+        let requests = Family::default();
+        registry.register("apiserver_request", "Completed requests", requests.clone());
+        let durations: Family<_, _> = Family::new_with_constructor(|| Histogram::new(BUCKETS));
+        registry.register(
+            "apiserver_request_duration_seconds",
+            "Request latency, excluding long-running requests",
+            durations.clone(),
+        );
+        let in_flight = Family::<_, Gauge>::default();
+        let read_only = in_flight.get_or_create_owned(&[("request_kind", "readOnly")]);
+        let mutating = in_flight.get_or_create_owned(&[("request_kind", "mutating")]);
+        registry.register("apiserver_current_inflight_requests", "Requests in flight", in_flight);
+        let watches = Gauge::default();
+        registry.register("apiserver_longrunning_requests", "Open watches", watches.clone());
+        let mut counter = |name: &str, help: &str| {
+            let counter: Counter = Counter::default();
+            registry.register(name, help, counter.clone());
+            counter
         };
-        let seconds = duration.as_secs_f64();
-        for (bucket, bound) in histogram.buckets.iter_mut().zip(BUCKETS) {
-            if seconds <= bound {
-                *bucket += 1;
-            }
+        let rejected = counter("apiserver_rejected_requests", "Requests rejected by the max-in-flight limit");
+        let panics = counter("apiserver_request_panics", "Requests whose handler panicked");
+        let watch_events = counter("apiserver_watch_events", "Watch events sent");
+        Metrics {
+            registry,
+            requests,
+            request_series: AtomicUsize::new(0),
+            durations,
+            read_only,
+            mutating,
+            watches,
+            rejected,
+            panics,
+            watch_events,
         }
-        histogram.count += 1;
-        histogram.sum_seconds += seconds;
     }
 
-    /// Everything as text. `gauges` are further single numbers, with their help.
-    pub(crate) fn render(&self, gauges: &[(&str, &str, f64)]) -> String {
-        let mut out = String::with_capacity(16 * 1024);
-        header(&mut out, "apiserver_request_total", "counter", "Answered requests.");
-        for (labels, count) in lock(&self.requests).iter() {
-            let _ = writeln!(
-                out,
-                "apiserver_request_total{{verb={},group={},version={},resource={},subresource={},code=\"{}\",user={}}} {count}",
-                quoted(&labels.verb),
-                quoted(&labels.group),
-                quoted(&labels.version),
-                quoted(&labels.resource),
-                quoted(&labels.subresource),
-                labels.code,
-                quoted(&labels.user),
-            );
+    /// Adds the metrics of `store` and of the process, which are read at scrape time.
+    pub(crate) fn with_store(mut self, store: StoreHandle) -> Metrics {
+        store_api::metrics::register(&mut self.registry, store.clone());
+        store_api::metrics::register_collector(&mut self.registry, move |scrape| {
+            let status = store.status();
+            scrape.gauge(
+                "xebec_store_revision",
+                "Latest revision applied by this member.",
+                status.revision.0,
+            )?;
+            scrape.gauge(
+                "xebec_store_compacted_revision",
+                "Revision of the last compaction.",
+                status.compacted.0,
+            )?;
+            scrape.gauge("xebec_store_term", "Current Raft term.", status.term.0)?;
+            scrape.gauge(
+                "xebec_store_applied_index",
+                "Index of the last applied log entry.",
+                status.applied.0,
+            )
+        });
+        store_api::metrics::register_process(&mut self.registry);
+        self
+    }
+
+    /// Counts a completed request.
+    pub(crate) fn count_request(&self, mut labels: RequestLabels) {
+        if self.request_series.load(Ordering::Relaxed) >= SERIES_MAX && self.requests.get(&labels).is_none() {
+            labels = RequestLabels { code: labels.code, ..RequestLabels::default() };
         }
-        let name = "apiserver_request_duration_seconds";
-        header(&mut out, name, "histogram", "How long requests took, long-running ones apart.");
-        for (verb, histogram) in lock(&self.durations).iter() {
-            let verb = quoted(verb);
-            for (count, bound) in histogram.buckets.iter().zip(BUCKETS) {
-                let _ = writeln!(out, "{name}_bucket{{verb={verb},le=\"{bound}\"}} {count}");
-            }
-            let _ = writeln!(out, "{name}_bucket{{verb={verb},le=\"+Inf\"}} {}", histogram.count);
-            let _ = writeln!(out, "{name}_sum{{verb={verb}}} {}", histogram.sum_seconds);
-            let _ = writeln!(out, "{name}_count{{verb={verb}}} {}", histogram.count);
+        let previous = self.requests.get_or_create(&labels).inc();
+        if previous == 0 {
+            self.request_series.fetch_add(1, Ordering::Relaxed);
         }
-        let name = "apiserver_current_inflight_requests";
-        header(&mut out, name, "gauge", "Requests running now.");
-        let _ = writeln!(out, "{name}{{request_kind=\"readOnly\"}} {}", self.reading.load(Ordering::Relaxed));
-        let _ = writeln!(out, "{name}{{request_kind=\"mutating\"}} {}", self.writing.load(Ordering::Relaxed));
-        let own: [(&str, &str, &str, f64); 4] = [
-            (
-                "apiserver_longrunning_requests",
-                "gauge",
-                "Watches running now.",
-                self.watches.load(Ordering::Relaxed) as f64,
-            ),
-            (
-                "apiserver_rejected_requests_total",
-                "counter",
-                "Requests refused because too many were running.",
-                self.rejected.load(Ordering::Relaxed) as f64,
-            ),
-            (
-                "apiserver_request_panics_total",
-                "counter",
-                "Requests that ended in a panic.",
-                self.panics.load(Ordering::Relaxed) as f64,
-            ),
-            (
-                "apiserver_watch_events_total",
-                "counter",
-                "Watch events sent.",
-                self.watch_events.load(Ordering::Relaxed) as f64,
-            ),
-        ];
-        for (name, kind, help, value) in own {
-            header(&mut out, name, kind, help);
-            let _ = writeln!(out, "{name} {value}");
-        }
-        for (name, help, value) in gauges {
-            header(&mut out, name, "gauge", help);
-            let _ = writeln!(out, "{name} {value}");
-        }
-        out
+    }
+
+    /// Records the latency of a request. The caller must bound the set of verbs.
+    pub(crate) fn observe_duration(&self, verb: &str, duration: Duration) {
+        self.durations
+            .get_or_create(&DurationLabels { verb: verb.to_owned() })
+            .observe(duration.as_secs_f64());
+    }
+
+    /// Renders all metrics in the Prometheus text format.
+    pub(crate) fn encode(&self) -> String {
+        store_api::metrics::encode(&self.registry)
     }
 }
 
-/// Raises a gauge for as long as it lives.
-pub(crate) struct InFlight<'a>(&'a AtomicI64);
+/// Keeps a gauge incremented until it is dropped.
+pub(crate) struct GaugeGuard(Gauge);
 
-impl<'a> InFlight<'a> {
-    /// Enters unless `limit` are inside already.
-    pub(crate) fn enter(gauge: &'a AtomicI64, limit: i64) -> Option<InFlight<'a>> {
-        let before = gauge.fetch_add(1, Ordering::Relaxed);
-        let entered = InFlight(gauge);
-        (before < limit).then_some(entered)
+impl GaugeGuard {
+    /// Increments `gauge`.
+    pub(crate) fn new(gauge: &Gauge) -> GaugeGuard {
+        gauge.inc();
+        GaugeGuard(gauge.clone())
+    }
+
+    /// Increments `gauge`, or returns `None` if it has already reached `limit`.
+    pub(crate) fn with_limit(gauge: &Gauge, limit: i64) -> Option<GaugeGuard> {
+        let before = gauge.inc();
+        let guard = GaugeGuard(gauge.clone());
+        (before < limit).then_some(guard)
     }
 }
 
-impl Drop for InFlight<'_> {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.dec();
     }
-}
-
-fn header(out: &mut String, name: &str, kind: &str, help: &str) {
-    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-}
-
-fn quoted(label: &str) -> String {
-    format!("\"{}\"", label.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
-}
-
-/// Counters stay usable after a panic in another request.
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -187,25 +178,28 @@ mod tests {
 
     #[test]
     fn requests_are_counted_by_label() {
-        let metrics = Metrics::default();
+        let metrics = Metrics::new();
         let labels =
             RequestLabels { verb: "get".into(), user: "a\"b".into(), code: 200, ..Default::default() };
         metrics.count_request(labels.clone());
         metrics.count_request(labels);
         metrics.observe_duration("get", Duration::from_millis(3));
-        let text = metrics.render(&[("up", "Always one.", 1.0)]);
+        metrics.panics.inc();
+        let text = metrics.encode();
         assert!(text.contains(r#"code="200",user="a\"b"} 2"#), "{text}");
-        assert!(text.contains(r#"bucket{verb="get",le="0.005"} 1"#), "{text}");
-        assert!(text.contains("\nup 1\n"), "{text}");
+        let bucket = text.lines().find(|line| line.contains(r#"le="0.005""#)).unwrap_or_default();
+        assert!(bucket.starts_with("apiserver_request_duration_seconds_bucket{"), "{text}");
+        assert!(bucket.contains(r#"verb="get""#) && bucket.ends_with("} 1"), "{text}");
+        assert!(text.contains("\napiserver_request_panics_total 1\n"), "{text}");
     }
 
     #[test]
-    fn the_gauge_of_running_requests_falls_back() {
-        let gauge = AtomicI64::new(0);
-        let first = InFlight::enter(&gauge, 1);
+    fn guard_enforces_the_limit_and_decrements_on_drop() {
+        let gauge = Gauge::default();
+        let first = GaugeGuard::with_limit(&gauge, 1);
         assert!(first.is_some());
-        assert!(InFlight::enter(&gauge, 1).is_none());
+        assert!(GaugeGuard::with_limit(&gauge, 1).is_none());
         drop(first);
-        assert_eq!(gauge.load(Ordering::Relaxed), 0);
+        assert_eq!(gauge.get(), 0);
     }
 }

@@ -1,10 +1,10 @@
-//! The way to the kubelets: requests that a node answers are passed on, byte for byte once both
-//! sides have agreed to upgrade.
+//! Kubelet client and upgrade-aware reverse proxy. After a protocol upgrade, bytes are tunneled unchanged in
+//! both directions. The upstream counterparts are `pkg/kubelet/client` and `UpgradeAwareHandler`.
 
 use std::io;
 use std::time::Duration;
 
-use apimachinery::ApiError;
+use apimachinery::{ApiError, object};
 use async_trait::async_trait;
 use axum::body::Body;
 use bytes::Bytes;
@@ -14,41 +14,44 @@ use http_body_util::{BodyExt, Limited};
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::response::Answer;
-use crate::serve::Tasks;
+use crate::response::HandlerResult;
+use crate::tasks::Tasks;
 
-/// How long a node may take to accept a connection and to begin its answer. A stream that has begun
-/// is not bounded: `logs -f` and `exec` last as long as the client likes.
+/// Kubelet port used if the Node's status does not report one.
+const KUBELET_PORT: u16 = 10250;
+/// Timeouts for connecting to a node and for receiving response headers. The body has no timeout, because
+/// `logs -f` and `exec` run until the client disconnects.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connection to a node: TLS, with the node's certificate verified.
+/// A TLS connection to a kubelet whose certificate has been verified.
 pub trait NodeStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> NodeStream for T {}
 
-/// Where a kubelet listens.
+/// The address of a kubelet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// The node's name: what its certificate must say.
+    /// Node name, which the kubelet's certificate must match.
     pub node: String,
-    /// Its InternalIP.
+    /// IP address or host name of the node.
     pub host: String,
-    /// The port of its kubelet.
+    /// Kubelet port.
     pub port: u16,
 }
 
-/// Connects to kubelets with the API server's own client certificate.
+/// Opens connections to kubelets, authenticating with the API server's client certificate.
 #[async_trait]
 pub trait NodeDialer: Send + Sync + 'static {
-    /// A new connection.
+    /// Opens a new connection.
     async fn dial(&self, address: &NodeAddress) -> io::Result<Box<dyn NodeStream>>;
 }
 
-/// Headers that belong to one connection, or that name the client to us and not to the node.
-const NOT_PASSED_ON: [HeaderName; 6] = [
+/// Hop-by-hop and credential headers, which are not forwarded.
+const STRIPPED_HEADERS: [HeaderName; 6] = [
     AUTHORIZATION,
     HOST,
     HeaderName::from_static("keep-alive"),
@@ -57,24 +60,46 @@ const NOT_PASSED_ON: [HeaderName; 6] = [
     HeaderName::from_static("transfer-encoding"),
 ];
 
-/// Passes a request on to `target` (path and query) at a node.
+/// Returns the kubelet address reported in a Node's status.
+pub(crate) fn kubelet_address(node: &Value) -> Result<NodeAddress, ApiError> {
+    let name = object::name(node);
+    let addresses = node["status"]["addresses"].as_array().cloned().unwrap_or_default();
+    let host = ["InternalIP", "ExternalIP", "Hostname"]
+        .iter()
+        .find_map(|wanted| addresses.iter().find(|address| address["type"] == *wanted))
+        .and_then(|address| address["address"].as_str())
+        .ok_or_else(|| ApiError::internal(format_args!("node {name} has no address")))?
+        .to_owned();
+    let port = node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
+    let port =
+        port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0).unwrap_or(KUBELET_PORT);
+    Ok(NodeAddress { node: name.to_owned(), host, port })
+}
+
+/// Returns the query of a request with its leading `?`, or the empty string if there is none.
+pub(crate) fn raw_query(request: &Request<Body>) -> String {
+    request.uri().query().map(|query| format!("?{query}")).unwrap_or_default()
+}
+
+/// Proxies a request to `target` (path and query) on a kubelet.
 pub(crate) async fn forward(
     dialer: &dyn NodeDialer,
     tasks: &Tasks,
     address: &NodeAddress,
     target: &str,
     request: Request<Body>,
-) -> Answer {
+) -> HandlerResult {
     let dialed = tokio::time::timeout(DIAL_TIMEOUT, dialer.dial(address)).await;
     let stream = match dialed {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(dial_error(address, &error)),
-        Err(_) => return Err(dial_error(address, &"no answer in time")),
+        Err(_) => return Err(dial_error(address, &"timed out")),
     };
     forward_over(stream, tasks, &format!("{}:{}", address.host, address.port), target, request).await
 }
 
-/// What a node answers to a GET of `target`, at most `bytes_max` of it. The caller bounds the time.
+/// Sends a GET for `target` to a kubelet and reads at most `bytes_max` bytes. The caller must apply a
+/// timeout.
 pub(crate) async fn get(
     dialer: &dyn NodeDialer,
     address: &NodeAddress,
@@ -83,7 +108,7 @@ pub(crate) async fn get(
 ) -> Result<Bytes, ApiError> {
     let stream = dialer.dial(address).await.map_err(|error| dial_error(address, &error))?;
     let failed = |error: &dyn std::fmt::Display| {
-        ApiError::internal(format_args!("error asking node {}: {error}", address.node))
+        ApiError::internal(format_args!("request to node {} failed: {error}", address.node))
     };
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
@@ -97,12 +122,16 @@ pub(crate) async fn get(
         let status = response.status();
         let body = Limited::new(response.into_body(), bytes_max).collect().await;
         let body = body.map_err(|error| failed(&error))?.to_bytes();
-        if status == StatusCode::OK { Ok(body) } else { Err(failed(&format_args!("it answers {status}"))) }
+        if status == StatusCode::OK {
+            Ok(body)
+        } else {
+            Err(failed(&format_args!("unexpected status {status}")))
+        }
     };
     tokio::pin!(exchange);
     tokio::select! {
-        answer = &mut exchange => answer,
-        // The connection may end right after the whole answer came in.
+        result = &mut exchange => result,
+        // The connection may close after the full response has been buffered.
         _ = connection => exchange.await,
     }
 }
@@ -114,23 +143,23 @@ fn dial_error(address: &NodeAddress, error: &dyn std::fmt::Display) -> ApiError 
     ))
 }
 
-/// Passes a request on over a connection of its own.
+/// Proxies a request over a dedicated connection, tunneling it if the backend upgrades the protocol.
 pub(crate) async fn forward_over(
     stream: Box<dyn NodeStream>,
     tasks: &Tasks,
     host: &str,
     target: &str,
     mut request: Request<Body>,
-) -> Answer {
+) -> HandlerResult {
     let failed =
         |error: &dyn std::fmt::Display| ApiError::internal(format_args!("error proxying to {host}: {error}"));
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
     let stop = tasks.stop.clone();
     tasks.spawn(async move {
-        // Ends with the last byte of the answer, or hands its stream to the tunnel.
+        // Completes when the response ends or the stream is handed to the tunnel.
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "a connection to a node ended");
+            tracing::debug!(%error, "proxy connection failed");
         }
     });
 
@@ -139,15 +168,15 @@ pub(crate) async fn forward_over(
     let mut outgoing = Request::new(std::mem::take(request.body_mut()));
     *outgoing.method_mut() = request.method().clone();
     *outgoing.uri_mut() = uri;
-    *outgoing.headers_mut() = passed_on(request.headers());
+    *outgoing.headers_mut() = forwarded_headers(request.headers());
     if let Ok(host) = HeaderValue::from_str(host) {
         outgoing.headers_mut().insert(HOST, host);
     }
-    let answered = tokio::time::timeout(ANSWER_TIMEOUT, sender.send_request(outgoing)).await;
-    let mut response = match answered {
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(outgoing)).await;
+    let mut response = match result {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Err(failed(&error)),
-        Err(_) => return Err(failed(&"no answer in time")),
+        Err(_) => return Err(failed(&"timed out")),
     };
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let (mut parts, body) = response.into_parts();
@@ -157,7 +186,7 @@ pub(crate) async fn forward_over(
     }
     let Some(client_upgrade) = client_upgrade else {
         return Err(ApiError::bad_request(
-            "the node upgrades the connection, but this one cannot be upgraded",
+            "the backend switched protocols, but the client connection cannot be upgraded",
         ));
     };
     let node_upgrade = hyper::upgrade::on(&mut response);
@@ -171,32 +200,32 @@ pub(crate) async fn forward_over(
     Ok(Response::from_parts(parts, Body::empty()))
 }
 
-/// Copies both ways until both sides are done.
+/// Copies bytes in both directions until both sides close.
 async fn tunnel(client: OnUpgrade, node: OnUpgrade) {
     let (client, node) = match tokio::try_join!(client, node) {
         Ok(both) => both,
         Err(error) => {
-            tracing::debug!(%error, "an upgrade did not happen");
+            tracing::debug!(%error, "connection upgrade failed");
             return;
         }
     };
     let copied = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(node)).await;
     if let Err(error) = copied {
-        tracing::debug!(%error, "a tunnel to a node ended");
+        tracing::debug!(%error, "tunnel closed with an error");
     }
 }
 
-fn passed_on(headers: &HeaderMap) -> HeaderMap {
+fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     let upgrades = headers.contains_key(UPGRADE);
-    let mut passed = HeaderMap::new();
+    let mut forwarded = HeaderMap::new();
     for (name, value) in headers {
-        let skip = NOT_PASSED_ON.contains(name)
+        let skip = STRIPPED_HEADERS.contains(name)
             || name.as_str().starts_with("impersonate-")
             || name.as_str() == "xebec-fence"
             || (*name == CONNECTION && !upgrades);
         if !skip {
-            passed.append(name.clone(), value.clone());
+            forwarded.append(name.clone(), value.clone());
         }
     }
-    passed
+    forwarded
 }

@@ -1,7 +1,9 @@
-//! Answers: bytes, headers, errors as `Status`.
+//! Response construction: serialization, `Status` errors, `Warning` headers, pretty-printing and compression.
+//! The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/handlers/responsewriters`.
+
+pub(crate) mod encode;
 
 use std::convert::Infallible;
-use std::sync::{Mutex, PoisonError};
 
 use apimachinery::ApiError;
 use axum::body::Body;
@@ -10,20 +12,21 @@ use http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER,
 };
 use http::{Request, Response, StatusCode};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tower::ServiceExt;
 use tower_http::CompressionLevel;
 use tower_http::compression::Compression;
 
-use crate::negotiate::{Encoding, Format};
+use crate::request::negotiate::{Encoding, Format};
 
-/// The answer of a handler.
-pub(crate) type Answer = Result<Response<Body>, ApiError>;
+/// The result of a request handler.
+pub(crate) type HandlerResult = Result<Response<Body>, ApiError>;
 
-/// The request's id, repeated in the answer and kept with each write.
+/// Header that carries the request ID. The ID is echoed in the response and stored with each write.
 pub(crate) const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
-/// A complete body.
+/// Builds a response from a complete body.
 pub(crate) fn bytes(code: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::from(body.into()));
     *response.status_mut() = code;
@@ -33,11 +36,11 @@ pub(crate) fn bytes(code: StatusCode, content_type: &'static str, body: impl Int
     response
 }
 
-/// A JSON value as it is written for the client.
+/// Builds a response by serializing `value`.
 pub(crate) fn value(code: StatusCode, value: &Value, encoding: Encoding) -> Response<Body> {
     match encoding {
         Encoding::Json => {
-            let mut body = serde_json::to_vec(value).expect("invariant: a JSON value serialises");
+            let mut body = serde_json::to_vec(value).expect("invariant: a JSON value serializes");
             body.push(b'\n');
             bytes(code, "application/json", body)
         }
@@ -45,19 +48,19 @@ pub(crate) fn value(code: StatusCode, value: &Value, encoding: Encoding) -> Resp
     }
 }
 
-/// A value as YAML.
+/// Serializes a value as YAML.
 pub(crate) fn yaml(value: &Value) -> String {
     yaml_serde::to_string(value).expect("invariant: a JSON value is valid YAML")
 }
 
-/// Plain text.
+/// Builds a plain-text response.
 pub(crate) fn text(code: StatusCode, body: impl Into<String>) -> Response<Body> {
     let mut response = bytes(code, "text/plain; charset=utf-8", body.into());
     response.headers_mut().insert("x-content-type-options", HeaderValue::from_static("nosniff"));
     response
 }
 
-/// An error as its `Status`.
+/// Builds the `Status` response for an error.
 pub(crate) fn error(error: &ApiError, format: Format) -> Response<Body> {
     let code = StatusCode::from_u16(error.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = value(code, &error.to_status_value(), format.encoding);
@@ -68,18 +71,19 @@ pub(crate) fn error(error: &ApiError, format: Format) -> Response<Body> {
     response
 }
 
-/// Smaller answers cost more time to compress than to send; upstream draws the same line.
+/// Minimum size of a compressed response, the same as upstream's. Compressing smaller ones adds more latency
+/// than it saves.
 const COMPRESSED_BYTES_MIN: u64 = 128 * 1024;
 
-/// If all warnings together are longer, only their beginnings are said, and as many as fit: clients refuse answers
-/// with very large headers. The numbers are upstream's.
+/// Limits on warnings, the same as upstream's. If the total exceeds the byte limit, each warning is truncated
+/// and the excess is dropped, because clients reject very large headers.
 const WARNINGS_BYTES_MAX: usize = 4096;
 const WARNING_CHARS_MAX: usize = 256;
 
-/// Adds `Warning: 299 - "…"` for each text; line breaks and quotes cannot break out of it.
+/// Adds a `Warning: 299 - "…"` header for each warning, escaping quotes and removing control characters.
 pub(crate) fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
-    let is_much = warnings.iter().map(String::len).sum::<usize>() > WARNINGS_BYTES_MAX;
-    let chars_max = if is_much { WARNING_CHARS_MAX } else { usize::MAX };
+    let is_over_limit = warnings.iter().map(String::len).sum::<usize>() > WARNINGS_BYTES_MAX;
+    let chars_max = if is_over_limit { WARNING_CHARS_MAX } else { usize::MAX };
     let mut bytes = 0;
     for text in warnings {
         let clean: String =
@@ -95,12 +99,12 @@ pub(crate) fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
     }
 }
 
-/// The answer with a line for each field, if it is JSON. A watch, which has no end to wait for, stays as it is.
+/// Pretty-prints a JSON response. Streaming responses such as watches are left unchanged.
 pub(crate) async fn indented(response: Response<Body>) -> Response<Body> {
     let headers = response.headers();
     let is_json = headers.get(CONTENT_TYPE).is_some_and(|media_type| media_type == "application/json");
-    let is_whole = http_body::Body::size_hint(response.body()).exact().is_some_and(|bytes| bytes > 0);
-    if !is_json || !is_whole {
+    let is_complete = http_body::Body::size_hint(response.body()).exact().is_some_and(|bytes| bytes > 0);
+    if !is_json || !is_complete {
         return response;
     }
     let (mut parts, body) = response.into_parts();
@@ -111,7 +115,7 @@ pub(crate) async fn indented(response: Response<Body>) -> Response<Body> {
     }
 }
 
-/// Valid JSON as it was, but for white space.
+/// Indents valid, compact JSON without parsing it into a tree.
 fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
     let (mut depth, mut in_text, mut is_escaped) = (0_usize, false, false);
@@ -155,8 +159,8 @@ fn indent(json: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The answer in gzip, if it is large enough to be worth the time. A body of unknown length is a
-/// stream, and its events must not wait in a compressor.
+/// Compresses a large response with gzip. Streams of unknown length are not compressed, because buffering
+/// would delay their events.
 pub(crate) async fn compressed(response: Response<Body>) -> Response<Body> {
     let exact = http_body::Body::size_hint(response.body()).exact();
     if exact.is_none_or(|bytes| bytes < COMPRESSED_BYTES_MIN) {
@@ -165,11 +169,11 @@ pub(crate) async fn compressed(response: Response<Body>) -> Response<Body> {
     let response = Mutex::new(response);
     let mut request = Request::new(());
     request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-    let answer = tower::service_fn(move |_: Request<()>| {
-        let response = std::mem::take(&mut *response.lock().unwrap_or_else(PoisonError::into_inner));
+    let service = tower::service_fn(move |_: Request<()>| {
+        let response = std::mem::take(&mut *response.lock());
         std::future::ready(Ok::<_, Infallible>(response))
     });
-    let Ok(response) = Compression::new(answer).quality(CompressionLevel::Fastest).oneshot(request).await;
+    let Ok(response) = Compression::new(service).quality(CompressionLevel::Fastest).oneshot(request).await;
     response.map(Body::new)
 }
 
@@ -180,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn indented_json_says_the_same() {
+    fn indent_matches_serde_json_pretty_printing() {
         let object = json!({"a": {"b": [1, {"c": "x\\\" {[,: y"}], "d": {}, "e": []}, "f": null, "g": "\\"});
         let compact = object.to_string();
         let expected = serde_json::to_string_pretty(&object).expect("JSON");

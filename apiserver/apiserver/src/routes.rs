@@ -1,29 +1,60 @@
-//! The paths that are no resources, each with its handler.
+//! Routes and handlers for non-resource paths: health, version, metrics, discovery, OpenAPI, OIDC discovery
+//! and Xebec's status endpoints.
 
 use std::sync::Arc;
 
 use apimachinery::{ApiError, GroupVersion};
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use kinds::Catalog;
 use serde_json::{Value, json};
 
+use crate::backends::Backends;
+use crate::discovery::{self, Discovery};
+use crate::extension::{Extension, ExtensionHandler};
 use crate::health::{self, Probe};
-use crate::negotiate::{self, Encoding, Format};
+use crate::request::body::read_body;
+use crate::request::negotiate::{self, Encoding, Format};
 use crate::response;
-use crate::server::{Extension, ExtensionHandler, Server};
-use crate::{call, discovery};
+use crate::state::ServerState;
 
-/// The release of Kubernetes whose API this is.
+/// Major and minor version of the Kubernetes API that is served.
 pub(crate) const KUBERNETES_VERSION: (&str, &str) = ("1", "36");
 
-type Shared = State<Arc<Server>>;
+#[derive(Clone)]
+struct RouterState {
+    server: Arc<ServerState>,
+    backends: Arc<Backends>,
+}
 
-/// All of them.
-pub(crate) fn router(server: Arc<Server>, extensions: Vec<Extension>) -> Router {
+impl FromRef<RouterState> for Arc<ServerState> {
+    fn from_ref(state: &RouterState) -> Self {
+        Arc::clone(&state.server)
+    }
+}
+
+/// Takes the catalog snapshot for one discovery request.
+impl FromRef<RouterState> for Discovery {
+    fn from_ref(state: &RouterState) -> Self {
+        Discovery {
+            backends: Arc::clone(&state.backends),
+            catalog: state.server.registry.catalog().snapshot(),
+        }
+    }
+}
+
+type Shared = State<Arc<ServerState>>;
+
+/// Builds the router for all non-resource paths.
+pub(crate) fn router(
+    server: Arc<ServerState>,
+    backends: Arc<Backends>,
+    extensions: Vec<Extension>,
+) -> Router {
     let mut router = Router::new();
     for Extension { path, handler } in extensions {
         router =
@@ -60,21 +91,21 @@ pub(crate) fn router(server: Arc<Server>, extensions: Vec<Extension>) -> Router 
         .route("/xebec/v1/status", get(status))
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
-        .with_state(server)
+        .with_state(RouterState { server, backends })
 }
 
 async fn extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap, body: Body) -> Response<Body> {
-    let answer = match call::read_body(body).await {
+    let reply = match read_body(body).await {
         Ok(body) => handler.handle(&body),
         Err(error) => Err(error),
     };
-    match answer {
-        Ok(value) => json_answer(&headers, &value),
+    match reply {
+        Ok(value) => ok_response(&headers, &value),
         Err(error) => response::error(&error, Format::JSON),
     }
 }
 
-fn json_answer(headers: &HeaderMap, value: &Value) -> Response<Body> {
+fn ok_response(headers: &HeaderMap, value: &Value) -> Response<Body> {
     let format = negotiate::negotiate(headers).unwrap_or(Format::JSON);
     response::value(StatusCode::OK, value, format.encoding)
 }
@@ -88,7 +119,7 @@ async fn method_not_allowed() -> Response<Body> {
 }
 
 async fn livez(State(server): Shared, RawQuery(query): RawQuery) -> Response<Body> {
-    health::answer(&server, Probe::Live, None, &query.unwrap_or_default()).await
+    health::serve(&server.readiness, Probe::Live, None, &query.unwrap_or_default()).await
 }
 
 async fn livez_check(
@@ -96,11 +127,11 @@ async fn livez_check(
     Path(check): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response<Body> {
-    health::answer(&server, Probe::Live, Some(&check), &query.unwrap_or_default()).await
+    health::serve(&server.readiness, Probe::Live, Some(&check), &query.unwrap_or_default()).await
 }
 
 async fn readyz(State(server): Shared, RawQuery(query): RawQuery) -> Response<Body> {
-    health::answer(&server, Probe::Ready, None, &query.unwrap_or_default()).await
+    health::serve(&server.readiness, Probe::Ready, None, &query.unwrap_or_default()).await
 }
 
 async fn readyz_check(
@@ -108,11 +139,11 @@ async fn readyz_check(
     Path(check): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response<Body> {
-    health::answer(&server, Probe::Ready, Some(&check), &query.unwrap_or_default()).await
+    health::serve(&server.readiness, Probe::Ready, Some(&check), &query.unwrap_or_default()).await
 }
 
 async fn healthz(State(server): Shared, RawQuery(query): RawQuery) -> Response<Body> {
-    health::answer(&server, Probe::Health, None, &query.unwrap_or_default()).await
+    health::serve(&server.readiness, Probe::Health, None, &query.unwrap_or_default()).await
 }
 
 async fn healthz_check(
@@ -120,7 +151,7 @@ async fn healthz_check(
     Path(check): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response<Body> {
-    health::answer(&server, Probe::Health, Some(&check), &query.unwrap_or_default()).await
+    health::serve(&server.readiness, Probe::Health, Some(&check), &query.unwrap_or_default()).await
 }
 
 async fn version(headers: HeaderMap) -> Response<Body> {
@@ -140,10 +171,10 @@ async fn version(headers: HeaderMap) -> Response<Body> {
         "compiler": "rustc",
         "platform": format!("{}/{}", std::env::consts::OS, platform()),
     });
-    json_answer(&headers, &value)
+    ok_response(&headers, &value)
 }
 
-/// The architecture in Go's words, as clients expect it.
+/// Returns the CPU architecture under its Go name (`GOARCH`), as clients expect.
 fn platform() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -153,99 +184,99 @@ fn platform() -> &'static str {
 }
 
 async fn metrics(State(server): Shared) -> Response<Body> {
-    let status = server.store.status();
-    let gauges = [
-        ("xebec_store_revision", "The newest revision applied here.", status.revision.0 as f64),
-        ("xebec_store_compacted_revision", "What is compacted.", status.compacted.0 as f64),
-        ("xebec_store_term", "The Raft term.", status.term.0 as f64),
-        ("xebec_store_applied_index", "The last applied log entry.", status.applied.0 as f64),
-    ];
-    let of_store = store_api::metrics::render(&status);
-    let text = server.metrics.render(&gauges) + &of_store + &store_api::metrics::render_process();
-    response::text(StatusCode::OK, text)
+    response::text(StatusCode::OK, server.metrics.encode())
 }
 
-async fn paths(State(server): Shared, headers: HeaderMap) -> Response<Body> {
-    json_answer(&headers, &discovery::paths(server.kinds))
+async fn paths(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
+    ok_response(&headers, &apis.paths())
 }
 
-async fn core_versions(State(server): Shared, headers: HeaderMap) -> Response<Body> {
-    discovery::aggregated(server.kinds, &headers, true)
-        .unwrap_or_else(|| json_answer(&headers, &discovery::core_versions()))
+async fn core_versions(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
+    apis.aggregated(&headers, true).unwrap_or_else(|| ok_response(&headers, &discovery::core_versions()))
 }
 
-async fn groups(State(server): Shared, headers: HeaderMap) -> Response<Body> {
-    discovery::aggregated(server.kinds, &headers, false)
-        .unwrap_or_else(|| json_answer(&headers, &discovery::groups(server.kinds)))
+async fn groups(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
+    apis.aggregated(&headers, false).unwrap_or_else(|| ok_response(&headers, &apis.groups()))
 }
 
-async fn group(State(server): Shared, Path(group): Path<String>, headers: HeaderMap) -> Response<Body> {
-    match discovery::group(server.kinds, &group) {
-        Some(value) => json_answer(&headers, &value),
+async fn group(
+    State(apis): State<Discovery>,
+    Path(group): Path<String>,
+    headers: HeaderMap,
+) -> Response<Body> {
+    match apis.group(&group) {
+        Some(value) => ok_response(&headers, &value),
         None => not_found().await,
     }
 }
 
 async fn core_resources(
-    State(server): Shared,
+    State(apis): State<Discovery>,
     Path(version): Path<String>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    resources(&server, &GroupVersion::new("", version), &headers).await
+    resources(&apis, &GroupVersion::new("", version), &headers).await
 }
 
 async fn group_resources(
-    State(server): Shared,
+    State(apis): State<Discovery>,
     Path((group, version)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    resources(&server, &GroupVersion::new(group, version), &headers).await
+    resources(&apis, &GroupVersion::new(group, version), &headers).await
 }
 
-async fn resources(server: &Server, version: &GroupVersion, headers: &HeaderMap) -> Response<Body> {
-    match discovery::resources(server.kinds, version) {
-        Some(value) => json_answer(headers, &value),
+async fn resources(apis: &Discovery, version: &GroupVersion, headers: &HeaderMap) -> Response<Body> {
+    match apis.resources(version) {
+        Some(value) => ok_response(headers, &value),
         None => not_found().await,
     }
 }
 
-/// The protobuf form of an OpenAPI v2 document that describes nothing: `swagger: "2.0"` and an empty
-/// `info`. Clients that speak only this form ask it about kinds that version 3 does not know, and are
-/// rightly told that it does not know them either.
+/// An empty OpenAPI v2 document in protobuf: `swagger: "2.0"` and an empty `info`. Clients request this
+/// encoding only as a fallback for kinds missing from OpenAPI v3, so an empty document gives them the correct
+/// result.
 const OPENAPI_V2_PROTOBUF: &[u8] = b"\x0a\x032.0\x12\x00";
 const OPENAPI_V2_PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-async fn openapi_v2(headers: HeaderMap) -> Response<Body> {
+async fn openapi_v2(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if accepted.contains("proto-openapi.spec.v2") && !accepted.contains("json") {
-        let mut answer = Response::new(Body::from(OPENAPI_V2_PROTOBUF));
-        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENAPI_V2_PROTOBUF_TYPE));
-        return answer;
+        let mut reply = Response::new(Body::from(OPENAPI_V2_PROTOBUF));
+        reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENAPI_V2_PROTOBUF_TYPE));
+        return reply;
     }
-    large_json(&headers, || kinds::openapi::v2(kinds::builtin_catalog())).await
+    large_json(&headers, apis.catalog, kinds::openapi::v2).await
 }
 
-async fn openapi_v3_index(headers: HeaderMap) -> Response<Body> {
-    large_json(&headers, || kinds::openapi::v3_index(kinds::builtin_catalog())).await
+async fn openapi_v3_index(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
+    large_json(&headers, apis.catalog, kinds::openapi::v3_index).await
 }
 
-async fn openapi_v3(Path(path): Path<String>, headers: HeaderMap) -> Response<Body> {
+async fn openapi_v3(
+    State(apis): State<Discovery>,
+    Path(path): Path<String>,
+    headers: HeaderMap,
+) -> Response<Body> {
     let version = match path.split('/').collect::<Vec<_>>()[..] {
         ["api", version] => GroupVersion::new("", version),
         ["apis", group, version] => GroupVersion::new(group, version),
         _ => return not_found().await,
     };
-    let made =
-        tokio::task::spawn_blocking(move || kinds::openapi::v3(kinds::builtin_catalog(), &version)).await;
-    match made {
+    let built = tokio::task::spawn_blocking(move || kinds::openapi::v3(&apis.catalog, &version)).await;
+    match built {
         Ok(Some(document)) => discovery::document(&headers, &document),
         _ => not_found().await,
     }
 }
 
-/// A document that takes milliseconds to make is made beside the async threads.
-async fn large_json(headers: &HeaderMap, make: fn() -> Value) -> Response<Body> {
-    match tokio::task::spawn_blocking(make).await {
+/// Builds a large document on the blocking thread pool, since this takes milliseconds.
+async fn large_json(
+    headers: &HeaderMap,
+    catalog: Arc<Catalog>,
+    build: fn(&Catalog) -> Value,
+) -> Response<Body> {
+    match tokio::task::spawn_blocking(move || build(&catalog)).await {
         Ok(document) => discovery::document(headers, &document),
         Err(error) => response::error(&ApiError::internal(error), Format::JSON),
     }
@@ -260,7 +291,7 @@ async fn openid_keys(State(server): Shared) -> Response<Body> {
     response::value(StatusCode::OK, &keys, Encoding::Json)
 }
 
-/// Who holds the leader lease, for agents that look for it.
+/// Reports the leader lease holder, which agents use to choose a master.
 async fn leader(State(server): Shared) -> Response<Body> {
     let Some(lease) = server.store.leader_lease() else {
         let error = ApiError::service_unavailable("no master is known to hold the leader lease");
@@ -278,7 +309,7 @@ async fn leader(State(server): Shared) -> Response<Body> {
     response::value(StatusCode::OK, &value, Encoding::Json)
 }
 
-/// The member's view of the store, for `xebec status`.
+/// Reports this member's store status for `xebec status`.
 async fn status(State(server): Shared) -> Response<Body> {
     let status = server.store.status();
     let matched: std::collections::HashMap<u64, u64> =

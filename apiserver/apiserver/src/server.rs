@@ -1,4 +1,4 @@
-//! Configuration in, a running server out.
+//! API server configuration, startup and shutdown, and the in-process loopback client.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -12,119 +12,90 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use kinds::Catalog;
+use kinds::SharedCatalog;
 use registry::{Environment, Registry, ServiceRanges};
 use store_api::StoreHandle;
 use tokio::net::TcpListener;
 
 use crate::audit::AuditSink;
-use crate::authorization::Authorization;
-use crate::chain::{Chain, Peer};
+use crate::authorizer_cache::AuthorizerCache;
+use crate::backends::Backends;
+use crate::backends::catalog::CatalogBackend;
+use crate::backends::metrics_api::{self, MetricsBackend};
+use crate::extension::Extension;
+use crate::filters::FilterChain;
+use crate::filters::authentication::Peer;
 use crate::health::Readiness;
+use crate::keyed_mutex::KeyedMutex;
+use crate::listener::{Acceptor, TlsConfig};
 use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
 use crate::node_proxy::NodeDialer;
-use crate::serve::{Serving, Tasks, TlsConfig};
-use crate::turns::Turns;
-use crate::usage::Summaries;
+use crate::state::ServerState;
+use crate::tasks::Tasks;
+use crate::{bootstrap, resources};
 
-/// What the Service `kubernetes` sends to when the server listens nowhere.
+/// Target port of the `kubernetes` Service if the server has no listeners.
 const DEFAULT_PORT: u16 = 6443;
 
-/// Everything a server is made of.
+/// Configuration of an [`ApiServer`].
 pub struct ApiServerConfig {
-    /// Where it listens; port 0 takes a free one, see [`ApiServer::addresses`].
+    /// Addresses to listen on. Port 0 picks a free port; see [`ApiServer::addresses`].
     pub listeners: Vec<SocketAddr>,
-    /// Its certificate and the client authorities.
+    /// Serving certificate and client CAs.
     pub tls: TlsConfig,
-    /// The store of this process.
+    /// Handle to the store member in this process.
     pub store: StoreHandle,
-    /// The kinds that are served.
-    pub kinds: &'static Catalog,
-    /// Clock, uids and randomness.
+    /// Kinds to serve. Changes made through a clone of this handle take effect immediately.
+    pub kinds: SharedCatalog,
+    /// Source of time, UIDs and randomness.
     pub environment: Arc<dyn Environment>,
-    /// Signs and thereby defines ServiceAccount tokens.
+    /// Signer of ServiceAccount tokens. Its public keys also verify them.
     pub tokens: Arc<TokenSigner>,
-    /// What happens between authorization and the store.
+    /// Admission plugin chain.
     pub admission: Admission,
-    /// The addresses and ports that Services get.
+    /// Service CIDR and NodePort range.
     pub service_ranges: ServiceRanges,
-    /// Further paths, answered by whoever wires the server.
+    /// Additional non-resource endpoints.
     pub extensions: Vec<Extension>,
-    /// The way to the kubelets; `None` answers 503 to logs, exec and the like.
+    /// Kubelet client. If `None`, logs, exec and similar requests fail with 503.
     pub nodes: Option<Arc<dyn NodeDialer>>,
-    /// Where it is told who changed what; `None` tells nobody.
+    /// Audit log sink, or `None` to disable auditing.
     pub audit: Option<Arc<dyn AuditSink>>,
-    /// How long running requests may go on after [`ApiServer::shutdown`].
+    /// Grace period for in-flight requests during [`ApiServer::shutdown`].
     pub drain: Duration,
 }
 
-/// A path of its own behind the same rooms as every other: authenticated, and authorized by path.
-pub struct Extension {
-    /// The whole path; only POST is answered.
-    pub path: &'static str,
-    /// What answers it.
-    pub handler: Arc<dyn ExtensionHandler>,
-}
-
-/// Answers the requests of an [`Extension`].
-pub trait ExtensionHandler: Send + Sync + 'static {
-    /// From the body of a request to the JSON of its answer. Must not wait for anything.
-    fn handle(&self, body: &[u8]) -> Result<serde_json::Value, apimachinery::ApiError>;
-}
-
-/// Why a server did not start.
+/// An error that prevented the server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address cannot be listened on.
-    #[error("cannot listen on {address}")]
+    /// A listener could not be bound.
+    #[error("failed to listen on {address}")]
     Bind {
-        /// The address.
+        /// Address of the listener.
         address: SocketAddr,
-        /// Why.
+        /// Underlying I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// The certificate, key or client authority is of no use.
-    #[error("the TLS configuration of the API server is not usable")]
+    /// The certificate, private key or a client CA is invalid.
+    #[error("invalid TLS configuration for the API server")]
     Tls(#[source] rustls::Error),
-    /// The key of ServiceAccount tokens is of no use.
-    #[error("the ServiceAccount key of the API server is not usable")]
+    /// The ServiceAccount signing key is invalid.
+    #[error("invalid ServiceAccount signing key")]
     Tokens(#[source] auth::KeyError),
-}
-
-/// What all rooms share.
-pub(crate) struct Server {
-    pub(crate) registry: Arc<Registry>,
-    pub(crate) store: StoreHandle,
-    pub(crate) kinds: &'static Catalog,
-    pub(crate) authenticator: Authenticator,
-    pub(crate) authorization: Authorization,
-    pub(crate) admission: Admission,
-    pub(crate) tokens: Arc<TokenSigner>,
-    pub(crate) lookup: Arc<RegistryLookup>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) readiness: Readiness,
-    pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
-    pub(crate) audit: Option<Arc<dyn AuditSink>>,
-    /// Those who charge the quotas of a namespace, one at a time.
-    pub(crate) quota_turns: Turns,
-    /// What the nodes said last of what they use.
-    pub(crate) usage: Summaries,
-    /// The port that the Service `kubernetes` sends to.
-    pub(crate) service_port: u16,
 }
 
 /// A running API server. Dropping it does not stop it: call [`ApiServer::shutdown`].
 pub struct ApiServer {
-    chain: Arc<Chain>,
+    chain: Arc<FilterChain>,
     addresses: Vec<SocketAddr>,
     drain: Duration,
 }
 
 impl ApiServer {
-    /// Binds the listeners and starts to serve. Answers come at once; `/readyz` says when the store
-    /// has a quorum and the bootstrap objects are there.
+    /// Binds the listeners and starts serving immediately. `/readyz` succeeds once the store has a quorum and
+    /// the bootstrap objects exist.
     pub async fn start(config: ApiServerConfig) -> Result<ApiServer, StartError> {
         let tls = config.tls.into_rustls().map_err(StartError::Tls)?;
         let verifier = config.tokens.verifier().map_err(StartError::Tokens)?;
@@ -144,56 +115,60 @@ impl ApiServer {
         ));
         let lookup = Arc::new(RegistryLookup::new(Arc::clone(&registry)));
         let tasks = Tasks::new();
-        let server = Arc::new(Server {
+        let server = Arc::new(ServerState {
             authenticator: Authenticator::new(verifier, lookup.clone()),
-            authorization: Authorization::new(),
+            authorizer: AuthorizerCache::default(),
             admission: config.admission,
             tokens: config.tokens,
             lookup,
-            metrics: Arc::default(),
+            metrics: Arc::new(Metrics::new().with_store(config.store.clone())),
             readiness: Readiness::new(config.store.clone()),
             nodes: config.nodes,
             audit: config.audit,
-            usage: Summaries::default(),
-            quota_turns: Turns::default(),
+            tasks: tasks.clone(),
+            quota_locks: KeyedMutex::default(),
             service_port: addresses.first().map_or(DEFAULT_PORT, SocketAddr::port),
             store: config.store,
-            kinds: config.kinds,
             registry,
         });
-        server.authorization.load(&server.registry);
-        tasks.spawn(crate::authorization::follow(Arc::clone(&server), tasks.stop.clone()));
-        tasks.spawn(crate::health::bootstrap(Arc::clone(&server), tasks.stop.clone()));
-
-        let chain = Arc::new(Chain::new(server, tasks, config.extensions));
-        let serving = Serving::new(Arc::clone(&chain), tls);
+        server.authorizer.load(&server.registry);
+        tasks.spawn({
+            let server = Arc::clone(&server);
+            async move { server.authorizer.run(&server.registry, &server.tasks.stop).await }
+        });
+        tasks.spawn(bootstrap::run(Arc::clone(&server), tasks.stop.clone()));
+        let mut backends = Backends::new(CatalogBackend::new(resources::builtin()));
+        backends.register(metrics_api::group_version(), MetricsBackend::default());
+        let chain = Arc::new(FilterChain::new(server, backends, config.extensions));
+        let acceptor = Acceptor::new(Arc::clone(&chain), tls);
         for listener in listeners {
-            serving.spawn_listener(listener);
+            acceptor.spawn_listener(listener);
         }
         Ok(ApiServer { chain, addresses, drain: config.drain })
     }
 
-    /// Where it listens.
+    /// Returns the bound addresses.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// A way in for a component of this process: the same rooms, no socket. `identity` is who the
-    /// component is; this is the only place that turns a name into an identity without a credential.
+    /// Returns a client for a component in this process. Its requests pass through the filter chain as
+    /// `identity`. This is the only way to obtain an identity without a credential.
     pub fn in_process(&self, identity: UserInfo) -> InProcess {
         InProcess { chain: Arc::clone(&self.chain), peer: Arc::new(Peer::InProcess(identity)) }
     }
 
-    /// Takes no more requests, ends the watches, lets the rest finish for the configured time.
+    /// Stops accepting requests, ends all watches and waits up to the drain period for other requests to
+    /// finish.
     pub async fn shutdown(&self) {
-        self.chain.tasks.shut_down(self.drain).await;
+        self.chain.server.tasks.shut_down(self.drain).await;
     }
 }
 
-/// The API without a socket, for one component.
+/// An in-process client of the API server: a tower service that needs no socket.
 #[derive(Clone)]
 pub struct InProcess {
-    chain: Arc<Chain>,
+    chain: Arc<FilterChain>,
     peer: Arc<Peer>,
 }
 

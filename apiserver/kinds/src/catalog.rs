@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock};
 use apimachinery::schema::{OwnedSchema, Schema};
 use apimachinery::{GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource};
 use parking_lot::RwLock;
+use tokio::sync::watch;
 
 use crate::builtin;
 use crate::kind::Kind;
@@ -182,11 +183,13 @@ impl Catalog {
 #[derive(Clone, Debug)]
 pub struct SharedCatalog {
     current: Arc<RwLock<Arc<Catalog>>>,
+    /// Notified after every change.
+    changes: watch::Sender<()>,
 }
 
 impl Default for SharedCatalog {
     fn default() -> Self {
-        Self { current: Arc::new(RwLock::new(Catalog::builtin())) }
+        Self { current: Arc::new(RwLock::new(Catalog::builtin())), changes: watch::Sender::new(()) }
     }
 }
 
@@ -213,11 +216,20 @@ impl SharedCatalog {
         self.swap(std::slice::from_ref(resource), Vec::new())
     }
 
+    /// Waits until `kind` is no longer served because its resource was unregistered or replaced.
+    pub async fn removed(&self, kind: &Arc<Kind>) {
+        let mut changes = self.changes.subscribe();
+        while self.snapshot().by_kind(&kind.gvk).is_some_and(|current| Arc::ptr_eq(current, kind)) {
+            changes.changed().await.expect("invariant: `self` holds the sender");
+        }
+    }
+
     fn swap(&self, removed: &[GroupResource], added: Vec<Kind>) -> Result<Arc<Catalog>, CatalogError> {
         // An upgradable lock serializes writers without blocking readers while the snapshot is built.
         let mut current = self.current.upgradable_read();
         let next = Arc::new(current.successor(removed, added)?);
         current.with_upgraded(|current| *current = next.clone());
+        self.changes.send_replace(());
         Ok(next)
     }
 }

@@ -64,9 +64,3 @@ pub use name_rule::NameRule;
 pub use schema::add_standard_fields;
 pub use selectable_field::SelectableField;
 pub use strategy::{PlainStrategy, Strategy};
-
-/// Returns the built-in catalog by reference, for callers that do not hold a [`SharedCatalog`] yet.
-pub fn builtin_catalog() -> &'static Catalog {
-    static CATALOG: std::sync::LazyLock<std::sync::Arc<Catalog>> = std::sync::LazyLock::new(Catalog::builtin);
-    &CATALOG
-}

@@ -1,28 +1,36 @@
-//! What every cluster has from its first minute: namespaces, roles, the Services of the API itself and of DNS, the range
-//! that Services get their addresses from and the default StorageClass. Done again at each start: what exists is left as
-//! it is, except that roles and bindings get what a newer release adds to them. The StorageClass is the
-//! administrator's from then on: who deletes it is rid of it. Namespaces and the API's Service come back at once.
+//! Bootstrap objects: the system namespaces, the default RBAC policy, the `kubernetes` and `kube-dns`
+//! Services, the default ServiceCIDR and the default StorageClass. The upstream counterparts are the
+//! post-start hooks and controllers in `pkg/controlplane`.
+//!
+//! Bootstrap runs at every start. Existing objects are left unchanged, except that default roles and bindings
+//! are reconciled to gain the rules of a newer release. The StorageClass is created only once, so an
+//! administrator can delete it permanently. The system namespaces and the `kubernetes` Service are recreated
+//! when deleted.
 
 use apimachinery::{ApiError, object, time};
 use auth::bootstrap_policy::{Reconciled, reconcile};
 use futures::stream::{self, StreamExt, TryStreamExt};
+use kinds::Kind;
 use serde_json::{Value, json};
 use store_api::{Author, WriteContext};
 
+use crate::admission::NoAdmission;
 use crate::codec::StoredObject;
-use crate::gate::OpenGate;
+use crate::convert;
+use crate::keys;
 use crate::options::{DeleteOptions, ReadAt};
-use crate::registry::{KindRef, Registry, RequestContext, key_of};
+use crate::registry::{Registry, RequestContext, key_of};
 use crate::update::{Update, UpdatePart};
 
-/// Creations running at once: they share the store's group commits.
+/// Maximum number of concurrent creates. Concurrent writes share the store's group commits.
 const CONCURRENCY: usize = 64;
 
-/// Creates what is missing of the namespaces, the default policy, the Service `kubernetes` (`port` is
-/// where the API server listens) and further `objects`.
+/// Creates the missing bootstrap objects and any additional `objects`. `port` is the port the API server
+/// listens on.
 pub async fn bootstrap(registry: &Registry, port: u16, mut objects: Vec<Value>) -> Result<(), ApiError> {
     registry.barrier(ReadAt::Newest).await?;
-    // That this namespace is there tells of an earlier start, which made the class before it.
+    // `kube-system` is created after the StorageClass, so its presence means that the class was already
+    // created once.
     if !has_namespace(registry, "kube-system")? {
         create_missing(registry, vec![storage_class()]).await?;
     }
@@ -32,15 +40,16 @@ pub async fn bootstrap(registry: &Registry, port: u16, mut objects: Vec<Value>) 
     objects.extend(auth::bootstrap_policy());
     create_missing(registry, objects).await?;
     match create_missing(registry, dns_service(registry).into_iter().collect()).await {
-        // Somebody else has its address: another master that was faster, or a Service from before there was this one.
+        // The DNS address is already allocated, either by another master or to a Service that predates this
+        // one.
         Err(error) if error.code == 422 => {}
         created => created?,
     }
-    service_cidr_is_ready(registry).await
+    mark_service_cidr_ready(registry).await
 }
 
-/// Brings back what no cluster can do without, should somebody have deleted it: the system's namespaces, and the
-/// Service `kubernetes`, which `kubectl delete all --all` takes away. Where nothing is missing it costs a look at each.
+/// Recreates the system namespaces and the `kubernetes` Service (which `kubectl delete all --all` removes) if
+/// they are missing. Costs one local read per object when nothing is missing.
 pub async fn restore(registry: &Registry, port: u16) -> Result<(), ApiError> {
     let mut objects = namespaces();
     objects.push(kubernetes_service(registry, port));
@@ -48,8 +57,7 @@ pub async fn restore(registry: &Registry, port: u16) -> Result<(), ApiError> {
 }
 
 fn has_namespace(registry: &Registry, name: &str) -> Result<bool, ApiError> {
-    let Some(kind) = registry.kinds().kind("", "v1", "Namespace") else { return Ok(false) };
-    Ok(registry.read_local(&key_of(kind, "", name))?.is_some())
+    Ok(registry.read_local(&keys::namespace_key(name))?.is_some())
 }
 
 fn context(registry: &Registry, verb: &str) -> RequestContext {
@@ -81,15 +89,18 @@ async fn create_missing(registry: &Registry, objects: Vec<Value>) -> Result<(), 
 async fn create_one(registry: &Registry, context: &RequestContext, object: Value) -> Result<(), ApiError> {
     let (api_version, kind) = (object::api_version(&object), object::kind(&object));
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let Some(kind) = registry.kinds().kind(group, version, kind) else {
-        return Err(ApiError::internal(format_args!("no kind {kind} in {api_version} to bootstrap")));
+    let catalog = registry.catalog().snapshot();
+    let Some(kind) = catalog.kind(group, version, kind) else {
+        return Err(ApiError::internal(format_args!(
+            "cannot bootstrap unknown kind {kind} in {api_version}"
+        )));
     };
     let namespace = object::namespace(&object).to_owned();
     if let Some(found) = registry.read_local(&key_of(kind, &namespace, object::name(&object)))? {
         if kind.gvk.group != auth::rbac::GROUP {
             return Ok(());
         }
-        let existing = registry.decode(kind, &StoredObject::from_kv(&found))?;
+        let existing = convert::decode(kind, &StoredObject::from_kv(&found)).await?;
         match reconcile(&existing, &object) {
             Reconciled::Unchanged => return Ok(()),
             Reconciled::Update(_) => return reconcile_one(registry, context, kind, &object).await,
@@ -99,7 +110,7 @@ async fn create_one(registry: &Registry, context: &RequestContext, object: Value
                     ..DeleteOptions::default()
                 };
                 let name = object::name(&object);
-                let deleted = registry.delete(context, kind, &namespace, name, &options, &OpenGate).await;
+                let deleted = registry.delete(context, kind, &namespace, name, &options, &NoAdmission).await;
                 if let Err(error) = deleted
                     && !matches!(error.code, 404 | 409)
                 {
@@ -108,19 +119,20 @@ async fn create_one(registry: &Registry, context: &RequestContext, object: Value
             }
         }
     }
-    match registry.create(context, kind, &namespace, object, &OpenGate).await {
+    match registry.create(context, kind, &namespace, object, &NoAdmission).await {
         Ok(_) => Ok(()),
-        // Another master was faster.
+        // Another master created it first.
         Err(error) if error.code == 409 => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Adds to a role or binding what is missing; another master that starts at the same time may be faster.
+/// Adds the missing rules or subjects to a default role or binding. Safe to run on several masters
+/// concurrently.
 async fn reconcile_one(
     registry: &Registry,
     context: &RequestContext,
-    kind: KindRef,
+    kind: &Kind,
     expected: &Value,
 ) -> Result<(), ApiError> {
     let change = |current: &Value| {
@@ -136,7 +148,7 @@ async fn reconcile_one(
         part: UpdatePart::Main,
         change: &change,
     };
-    match registry.update(context, kind, &update, &OpenGate).await {
+    match registry.update(context, kind, &update, &NoAdmission).await {
         Ok(_) => Ok(()),
         Err(error) if error.code == 404 => Ok(()),
         Err(error) => Err(error),
@@ -155,8 +167,8 @@ fn namespaces() -> Vec<Value> {
         .to_vec()
 }
 
-/// The class of claims that name none: folders on the node where the first Pod goes, made by the
-/// controllers' embedded provisioner.
+/// Returns the default StorageClass. The embedded local-path provisioner backs its volumes with directories
+/// on the node of the first consuming Pod.
 fn storage_class() -> Value {
     json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
@@ -186,8 +198,8 @@ fn kubernetes_service(registry: &Registry, port: u16) -> Value {
     })
 }
 
-/// Every node answers at the address of cluster DNS by itself, without this Service and its endpoints. Others look for
-/// it: configurations of proxies in charts name it as their resolver.
+/// Returns the `kube-dns` Service. Each node serves the cluster DNS address locally and does not need it, but
+/// third-party charts refer to it by name as their resolver.
 fn dns_service(registry: &Registry) -> Option<Value> {
     let address = registry.service_ranges.dns_address()?;
     Some(json!({
@@ -208,16 +220,17 @@ fn dns_service(registry: &Registry) -> Option<Value> {
 const SERVICE_CIDR: &str = "kubernetes";
 
 fn service_cidr(registry: &Registry) -> Value {
-    let ranges = &registry.service_ranges;
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": SERVICE_CIDR},
-        "spec": {"cidrs": [format!("{}/{}", ranges.network, ranges.prefix_length)]},
+        "spec": {"cidrs": [registry.service_ranges.cidr.to_string()]},
     })
 }
 
-/// Says so in its status, which nothing can have when it is created.
-async fn service_cidr_is_ready(registry: &Registry) -> Result<(), ApiError> {
-    let Some(kind) = registry.stored_kind("networking.k8s.io", "servicecidrs") else { return Ok(()) };
+/// Sets the `Ready` condition on the default ServiceCIDR. This is a separate write because create drops the
+/// status.
+async fn mark_service_cidr_ready(registry: &Registry) -> Result<(), ApiError> {
+    let catalog = registry.catalog().snapshot();
+    let Some(kind) = catalog.stored_kind("networking.k8s.io", "servicecidrs") else { return Ok(()) };
     let since = time::format_time(registry.now().as_second());
     let change = |current: &Value| {
         let mut ready = current.clone();
@@ -236,7 +249,7 @@ async fn service_cidr_is_ready(registry: &Registry) -> Result<(), ApiError> {
         part: UpdatePart::Status,
         change: &change,
     };
-    match registry.update(&context(registry, "update"), kind, &update, &OpenGate).await {
+    match registry.update(&context(registry, "update"), kind, &update, &NoAdmission).await {
         Ok(_) => Ok(()),
         Err(error) if error.code == 404 => Ok(()),
         Err(error) => Err(error),

@@ -1,12 +1,11 @@
-//! Objects as bytes.
+//! Storage codec: the encoding of API objects in the store.
 //!
-//! A stored value is JSON without white space and with sorted keys, except that `metadata` comes
-//! first. It holds neither `apiVersion` and `kind` (the key says what it is) nor
-//! `metadata.resourceVersion` (the revision of the write, known only afterwards). Because every
-//! value begins with [`HEAD`], an object goes to a client by writing the three missing fields in
-//! front and copying the rest: nothing is decoded.
+//! A stored value is compact JSON with sorted keys, except that `metadata` comes first. It omits `apiVersion`
+//! and `kind` (implied by the key) and `metadata.resourceVersion` (the revision of the write, which is known
+//! only after the commit). Every value starts with [`HEAD`], so a response is produced by writing the three
+//! missing fields and copying the remaining bytes, without decoding.
 //!
-//! Equal objects have equal bytes, which is how an update that changes nothing is recognised.
+//! The encoding is canonical: equal objects have equal bytes, which is how no-op updates are detected.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,12 +16,12 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use serde_json::{Map, Value};
 use store_api::{KeyValue, Revision};
 
-/// What every stored object begins with; what follows is the first key of its metadata.
+/// Common prefix of all stored objects, up to and including the opening quote of the first metadata key.
 const HEAD: &[u8] = b"{\"metadata\":{\"";
-/// Where the first key of the metadata begins.
+/// Offset of the first metadata key.
 const METADATA_FIELDS: usize = HEAD.len() - 1;
 
-/// An object as it is stored, with the revision of its last change: its resourceVersion.
+/// An encoded object and the revision of its last modification, which is its resourceVersion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredObject {
     body: Bytes,
@@ -30,33 +29,32 @@ pub struct StoredObject {
 }
 
 impl StoredObject {
-    /// The stored form of `value`, which becomes part of the store at `revision`; revision 0 is an
-    /// object that was not written.
+    /// Encodes `value` at `revision`. Revision 0 marks an object that has not been persisted.
     pub fn new(value: &Value, revision: Revision) -> StoredObject {
         StoredObject { body: encode(value), revision }
     }
 
-    /// An object as the store has it.
+    /// Wraps a key-value read from the store.
     pub fn from_kv(kv: &KeyValue) -> StoredObject {
         StoredObject { body: kv.value.clone(), revision: kv.mod_revision }
     }
 
-    /// The same object under another revision, as the event of its deletion shows it.
+    /// Returns the same object at another revision, for example that of its delete event.
     pub fn at(&self, revision: Revision) -> StoredObject {
         StoredObject { body: self.body.clone(), revision }
     }
 
-    /// The revision of its last change; 0 if it was not written.
+    /// Returns the revision of the last modification, or 0 if the object has not been persisted.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The stored bytes.
+    /// Returns the encoded bytes.
     pub fn body(&self) -> &Bytes {
         &self.body
     }
 
-    /// The decoded object with its type and resourceVersion.
+    /// Decodes the object and sets its `apiVersion`, `kind` and resourceVersion.
     pub fn to_value(&self, api_version: &str, kind: &str) -> Result<Value, CodecError> {
         let mut value = decode(&self.body)?;
         object::set_type_meta(&mut value, api_version, kind);
@@ -64,7 +62,7 @@ impl StoredObject {
         Ok(value)
     }
 
-    /// The decoded object without its type.
+    /// Decodes the object and sets its resourceVersion, but not its `apiVersion` and `kind`.
     pub fn to_untyped_value(&self) -> Result<Value, CodecError> {
         let mut value = decode(&self.body)?;
         self.stamp(&mut value);
@@ -77,19 +75,19 @@ impl StoredObject {
         }
     }
 
-    /// Appends the object as JSON; without decoding it where the bytes are of the usual form.
+    /// Appends the object to `out` as JSON. Canonically encoded objects are copied without decoding.
     pub fn write_json(&self, api_version: &str, kind: &str, out: &mut Vec<u8>) {
         self.write(Some((api_version, kind)), out);
     }
 
-    /// Appends the object as an item of a list: without its type, as upstream's lists are.
+    /// Appends the object to `out` as a list item. As upstream, list items omit `apiVersion` and `kind`.
     pub fn write_item_json(&self, out: &mut Vec<u8>) {
         self.write(None, out);
     }
 
     fn write(&self, type_meta: Option<(&str, &str)>, out: &mut Vec<u8>) {
         if !self.body.starts_with(HEAD) {
-            // Only a value that something else wrote into the store comes here.
+            // Slow path for values that another client wrote directly to the store.
             let value = match type_meta {
                 Some((api_version, kind)) => self.to_value(api_version, kind),
                 None => self.to_untyped_value(),
@@ -116,12 +114,12 @@ impl StoredObject {
     }
 }
 
-/// A value in the store that is no object.
+/// A stored value that is not valid JSON.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("a stored object cannot be read: {0}")]
+#[error("failed to decode stored object: {0}")]
 pub struct CodecError(Arc<serde_json::Error>);
 
-/// The stored form of an object.
+/// Encodes an object for storage.
 pub fn encode(value: &Value) -> Bytes {
     let mut out = Vec::with_capacity(1024);
     let empty = Map::new();
@@ -146,29 +144,29 @@ fn write_fields<'a>(
             out.push(b',');
         }
         comma = true;
-        serde_json::to_writer(&mut *out, key).expect("invariant: a string serialises");
+        serde_json::to_writer(&mut *out, key).expect("invariant: a string serializes");
         out.push(b':');
-        serde_json::to_writer(&mut *out, value).expect("invariant: a JSON value serialises");
+        serde_json::to_writer(&mut *out, value).expect("invariant: a JSON value serializes");
     }
 }
 
-/// The object of a stored form, without type and resourceVersion.
+/// Decodes a stored value. The result has no `apiVersion`, `kind` or resourceVersion.
 pub fn decode(body: &[u8]) -> Result<Value, CodecError> {
     serde_json::from_slice(body).map_err(|error| CodecError(Arc::new(error)))
 }
 
-/// How far below an object its labels are: its metadata, the map, the values. No field by which objects can be
-/// selected is deeper.
+/// Nesting depth needed to evaluate selectors: object, `metadata`, `labels`.
 const OUTLINE_DEPTH: u32 = 3;
 
-/// The object of a stored form as far as selectors look into it: lists, and what is deeper than labels, are null.
+/// Decodes only the parts of a stored value that selectors can match. Arrays and objects nested deeper than
+/// the labels are replaced by null.
 pub(crate) fn decode_outline(body: &[u8]) -> Result<Value, CodecError> {
     let mut body = serde_json::Deserializer::from_slice(body);
     let outline = Outline { depth: OUTLINE_DEPTH }.deserialize(&mut body);
     outline.map_err(|error| CodecError(Arc::new(error)))
 }
 
-/// Reads a value of which this many levels of objects are wanted.
+/// Deserializer seed that keeps `depth` levels of nested objects and skips the rest.
 struct Outline {
     depth: u32,
 }
@@ -235,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn splicing_equals_decoding() {
+    fn spliced_json_equals_decoded_object() {
         let object = json!({
             "apiVersion": "v1", "kind": "ConfigMap", "data": {"a": "b\"c"},
             "metadata": {"name": "x", "labels": {"l": "m"}, "resourceVersion": "1"},
@@ -250,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outline_has_what_selectors_ask_for() {
+    fn outline_keeps_selectable_fields() {
         let check = |object: Value, outline: Value| {
             assert_eq!(decode_outline(&encode(&object)).expect("decodes"), outline);
         };
@@ -265,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_resource_version_is_not_part_of_the_bytes() {
+    fn resource_version_is_not_stored() {
         let with = json!({"metadata": {"name": "x", "resourceVersion": "1"}, "data": {}});
         let without = json!({"kind": "K", "metadata": {"name": "x"}, "data": {}});
         assert_eq!(encode(&with), encode(&without));

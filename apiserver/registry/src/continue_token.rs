@@ -1,4 +1,5 @@
-//! The token with which a client asks for the next page of a list: opaque to it, JSON in base64url.
+//! Continue tokens for paginated lists (KEP-365): base64url-encoded JSON, opaque to clients. The upstream
+//! counterpart is `k8s.io/apiserver/pkg/storage/continue.go`.
 
 use apimachinery::ApiError;
 use base64::Engine;
@@ -7,19 +8,19 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use store_api::Revision;
 
-/// For so many seconds the pages of a list are of one revision, however long the store keeps it: upstream
-/// compacts every five minutes, and its clients count on hearing so.
+/// Lifetime of a paginated list in seconds, regardless of how long the store retains its revision. Upstream
+/// compacts every five minutes, and clients expect tokens to expire accordingly.
 const LIST_SECONDS: i64 = 300;
 
-/// Where a list goes on.
+/// The position at which a paginated list resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ContinueToken {
-    /// The revision of the whole list; `None` once that is over and the client chose to go on with
-    /// whatever is there now.
+    /// Revision shared by all pages, or `None` for an inconsistent continuation from the latest revision
+    /// after the original token expired.
     pub(crate) revision: Option<Revision>,
-    /// The Unix time at which that revision is over; earlier releases did not say.
+    /// Expiry as a Unix time. Tokens issued by earlier releases have none.
     pub(crate) until: Option<i64>,
-    /// The first key that is still wanted, behind the prefix of the collection.
+    /// First key of the next page, relative to the collection prefix.
     pub(crate) start: String,
 }
 
@@ -34,33 +35,33 @@ struct Wire {
 
 const VERSION: &str = "meta.k8s.io/v1";
 
-/// When a list that begins now is over.
-pub(crate) fn end_of_list(now: Timestamp) -> i64 {
+/// Returns the expiry of a list that starts at `now`, as a Unix time.
+pub(crate) fn list_expiry(now: Timestamp) -> i64 {
     now.as_second() + LIST_SECONDS
 }
 
 impl ContinueToken {
-    /// Whether the rest of the list can only be had as it is now.
-    pub(crate) fn is_over(&self, now: Timestamp) -> bool {
+    /// Returns whether the token has expired.
+    pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
         self.until.is_some_and(|until| until <= now.as_second())
     }
 
-    /// 410, with the token that goes on from here with whatever is there now.
+    /// Returns a 410 error carrying a token that resumes at the same key from the latest revision.
     pub(crate) fn expired(&self) -> ApiError {
         let inconsistent = ContinueToken { revision: None, until: None, start: self.start.clone() };
         ApiError::expired_continue(Some(&inconsistent.encode()))
     }
 
-    /// The token as text.
+    /// Encodes the token.
     pub(crate) fn encode(&self) -> String {
         let rv = self.revision.map_or(-1, |revision| i64::try_from(revision.0).unwrap_or(i64::MAX));
         let wire = Wire { version: VERSION.to_owned(), rv, until: self.until, start: self.start.clone() };
-        URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).expect("invariant: the token serialises"))
+        URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).expect("invariant: the token serializes"))
     }
 
-    /// Reads a token that a client sent back.
+    /// Decodes a token received from a client.
     pub(crate) fn decode(text: &str) -> Result<ContinueToken, ApiError> {
-        let invalid = |why: String| ApiError::bad_request(format!("continue key is not valid: {why}"));
+        let invalid = |reason: String| ApiError::bad_request(format!("continue key is not valid: {reason}"));
         let bytes =
             URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|error| invalid(error.to_string()))?;
         let wire: Wire = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_read_back_and_rubbish_is_refused() {
+    fn tokens_round_trip_and_invalid_ones_are_rejected() {
         for (revision, until) in [(Some(Revision(12)), Some(300)), (None, None)] {
             let token = ContinueToken { revision, until, start: "ns/a\0".into() };
             assert_eq!(ContinueToken::decode(&token.encode()), Ok(token));
@@ -102,15 +103,15 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_over_after_minutes_and_goes_on_with_what_is_there() {
+    fn expired_token_yields_an_inconsistent_continue_token() {
         let at = |second| Timestamp::from_second(second).expect("a time");
         let revision = Some(Revision(12));
-        let token = ContinueToken { revision, until: Some(end_of_list(at(0))), start: "ns/a".into() };
-        assert_eq!((token.is_over(at(299)), token.is_over(at(300))), (false, true));
+        let token = ContinueToken { revision, until: Some(list_expiry(at(0))), start: "ns/a".into() };
+        assert_eq!((token.is_expired(at(299)), token.is_expired(at(300))), (false, true));
         let expired = token.expired();
         let text = expired.continue_token.as_deref().expect("a token");
         let inconsistent = ContinueToken::decode(text).expect("a token");
         assert_eq!((expired.code, inconsistent.revision), (410, None));
-        assert!(!inconsistent.is_over(at(300)));
+        assert!(!inconsistent.is_expired(at(300)));
     }
 }

@@ -1,32 +1,33 @@
-//! Creating objects.
+//! The create operation. The upstream counterparts are `Store.Create` and `rest.BeforeCreate`.
 
-use apimachinery::{ApiError, GroupResource, StatusReason, object, time};
+use apimachinery::{ApiError, StatusReason, object, time};
+use kinds::Kind;
 use serde_json::Value;
 use store_api::{Compare, CompareTarget, Op, Revision};
 
+use crate::admission::{AdmissionHook, Change};
 use crate::codec::StoredObject;
-use crate::gate::{Change, Gate};
+use crate::convert;
 use crate::keys;
 use crate::registry::{
-    ATTEMPTS_MAX, Committed, KindRef, Registry, RequestContext, key_of, namespace_of, track_fields,
+    ATTEMPTS_MAX, CommitOutcome, Registry, RequestContext, key_of, namespace_of, track_fields,
 };
-use crate::strategy;
 
-/// How often a generated name that is taken is replaced by another.
-const NAMES_MAX: u32 = 8;
-/// The longest part of `generateName` that is used: with the suffix a name is at most 63 long.
+/// Maximum number of names generated for one request before a name conflict is returned.
+const NAME_ATTEMPTS_MAX: u32 = 8;
+/// Maximum length of a `generateName` prefix, so that the generated name has at most 63 characters.
 const NAME_PREFIX_MAX: usize = 58;
 const NAME_SUFFIX: usize = 5;
 
 impl Registry {
-    /// Creates `object`, decoded and pruned, in the version of `kind`.
+    /// Creates `object`, which must already be decoded and pruned in the version of `kind`.
     pub async fn create(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         namespace: &str,
         mut object: Value,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
     ) -> Result<StoredObject, ApiError> {
         if !object::resource_version(&object).is_empty() {
             return Err(ApiError::new(
@@ -43,39 +44,40 @@ impl Registry {
         let prefix: Option<String> = (object::name(&object).is_empty() && !prefix.is_empty())
             .then(|| prefix.chars().take(NAME_PREFIX_MAX).collect());
 
-        let mut names_left = NAMES_MAX;
+        let mut names_left = NAME_ATTEMPTS_MAX;
         for _ in 0..ATTEMPTS_MAX {
             let mut object = object.clone();
             if let Some(prefix) = &prefix {
                 object::set_name(&mut object, &format!("{prefix}{}", self.random_suffix(NAME_SUFFIX)));
             }
             let name = object::name(&object).to_owned();
-            // Before admission looks at the namespace, so that it sees this state of it or a later one.
-            let home = self.read_local(&namespace_key(namespace))?.map(|kv| kv.mod_revision);
-            let change = self.prepare_create(context, kind, object, gate).await?;
-            match self.try_create(context, kind, namespace, change, home).await? {
+            // Read before admission, so that admission sees this revision of the namespace or a later one.
+            let namespace_revision =
+                self.read_local(&keys::namespace_key(namespace))?.map(|kv| kv.mod_revision);
+            let change = self.prepare_create(context, kind, object, admission).await?;
+            match self.try_create(context, kind, namespace, change, namespace_revision).await? {
                 Ok(stored) => return Ok(stored),
-                Err(Taken::Name { .. }) if prefix.is_some() && names_left > 1 => names_left -= 1,
-                Err(Taken::Name { deleting }) => {
+                Err(CreateConflict::Name { .. }) if prefix.is_some() && names_left > 1 => names_left -= 1,
+                Err(CreateConflict::Name { deleting }) => {
                     return Err(already_exists(kind, &name, prefix.is_some(), deleting));
                 }
-                Err(Taken::Grant) => {}
+                Err(CreateConflict::Concurrent) => {}
             }
         }
         Err(ApiError::modified(&kind.group_resource(), object::name(&object)))
     }
 
-    /// Everything between the client's object and what to write, allocations apart.
+    /// Runs admission, defaulting and validation. Allocation happens later, in [`Registry::try_create`].
     async fn prepare_create(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         object: Value,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
     ) -> Result<Change, ApiError> {
         let name = object::name(&object).to_owned();
         let mut change = Change { name: name.clone(), object: Some(object), ..Change::default() };
-        gate.mutate(&mut change).await?;
+        admission.mutate(&mut change).await?;
         let mut object = change.object.take().unwrap_or_default();
         kind.apply_defaults(&mut object);
         kind.prepare_for_create(&mut object);
@@ -85,43 +87,43 @@ impl Registry {
         }
         kind.validate_create(&object).aggregate(&kind.gvk.group_kind(), &name)?;
         change.object = Some(object);
-        gate.validate(&mut change).await?;
+        admission.validate(&mut change).await?;
         Ok(change)
     }
 
-    /// Creates the object, if its namespace is still in the state `home` in which admission let it in: once what a
-    /// namespace holds was deleted, nothing may come after.
+    /// Commits the object if its namespace is still at `namespace_revision`. The check prevents an object
+    /// from appearing after the namespace controller has deleted the namespace's contents.
     async fn try_create(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         namespace: &str,
         mut change: Change,
-        home: Option<Revision>,
-    ) -> Result<Result<StoredObject, Taken>, ApiError> {
+        namespace_revision: Option<Revision>,
+    ) -> Result<Result<StoredObject, CreateConflict>, ApiError> {
         let key = key_of(kind, namespace, &change.name);
         let object = change.object.take().unwrap_or_default();
-        let mut granted = object.clone();
-        let side = match strategy::of(kind).side_ops(self, None, Some(&mut granted)) {
+        let mut allocated = object.clone();
+        let side = match self.before_commit(kind, None, Some(&mut allocated)) {
             Ok(side) => side,
             Err(_) => {
-                // This member may lag behind: what is taken here may be free by now.
+                // Allocation may have failed on stale local state, so retry after a linearizable read.
                 self.barrier(crate::options::ReadAt::Newest).await?;
-                granted = object;
-                strategy::of(kind).side_ops(self, None, Some(&mut granted))?
+                allocated = object;
+                self.before_commit(kind, None, Some(&mut allocated))?
             }
         };
-        let mut side = side.with_companions(self, &change.companions)?;
-        if let Some(seen) = home {
-            let key = namespace_key(namespace).into();
+        let mut side = side.with_companions(&change.companions)?;
+        if let Some(seen) = namespace_revision {
+            let key = keys::namespace_key(namespace).into();
             side.compare.push(Compare { key, target: CompareTarget::ModRevisionIs(seen) });
         }
-        let stored = self.encode(kind, &granted, Revision(0));
+        let stored = convert::encode(kind, &allocated, Revision(0)).await?;
         if context.dry_run {
             let state = self.read_state(&key, true).await?;
             return Ok(match state.kv {
                 None => Ok(stored),
-                Some(kv) => Err(Taken::name(&StoredObject::from_kv(&kv))),
+                Some(kv) => Err(CreateConflict::name(&StoredObject::from_kv(&kv))),
             });
         }
         let op = Op::Put {
@@ -130,19 +132,19 @@ impl Registry {
             lease: self.lease_for(kind).await?,
         };
         match self.commit(context, &key, Revision(0), op, side).await? {
-            Committed::At(revision) => Ok(Ok(stored.at(revision))),
-            Committed::Not(state) => Ok(Err(match state.kv {
-                Some(kv) => Taken::name(&StoredObject::from_kv(&kv)),
-                None => Taken::Grant,
+            CommitOutcome::Applied(revision) => Ok(Ok(stored.at(revision))),
+            CommitOutcome::Conflict(state) => Ok(Err(match state.kv {
+                Some(kv) => CreateConflict::name(&StoredObject::from_kv(&kv)),
+                None => CreateConflict::Concurrent,
             })),
         }
     }
 
-    /// What only the server may say of a new object.
+    /// Sets the metadata fields that the server owns on a new object.
     fn fill_system_metadata(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         namespace: &str,
         object: &mut Value,
     ) {
@@ -155,12 +157,7 @@ impl Registry {
     }
 }
 
-/// The key of a Namespace; no object has that of the empty name, which stands for the cluster.
-fn namespace_key(name: &str) -> String {
-    keys::object_key(&GroupResource::new("", "namespaces"), "", name)
-}
-
-fn already_exists(kind: KindRef, name: &str, generated: bool, deleting: bool) -> ApiError {
+fn already_exists(kind: &Kind, name: &str, generated: bool, deleting: bool) -> ApiError {
     let resource = kind.group_resource();
     if generated {
         return ApiError::generate_name_conflict(&resource, name, 1);
@@ -172,22 +169,21 @@ fn already_exists(kind: KindRef, name: &str, generated: bool, deleting: bool) ->
     error
 }
 
-/// Why an object was not created.
-enum Taken {
-    /// There is an object of that name.
+/// The reason a create transaction failed.
+enum CreateConflict {
+    /// An object with the same name exists.
     Name {
-        /// It is being deleted.
+        /// Whether the existing object is being deleted.
         deleting: bool,
     },
-    /// Something that was to be granted with it went to somebody else meanwhile, or a companion or its namespace
-    /// changed.
-    Grant,
+    /// A concurrent write took an allocated IP or port, or modified a companion object or the namespace.
+    Concurrent,
 }
 
-impl Taken {
-    fn name(existing: &StoredObject) -> Taken {
+impl CreateConflict {
+    fn name(existing: &StoredObject) -> CreateConflict {
         let deleting =
             existing.to_untyped_value().is_ok_and(|object| object::deletion_timestamp(&object).is_some());
-        Taken::Name { deleting }
+        CreateConflict::Name { deleting }
     }
 }

@@ -1,49 +1,52 @@
-//! Deleting one object or a collection.
+//! The delete and deletecollection operations. The upstream counterparts are `Store.Delete` and
+//! `Store.DeleteCollection`.
 
 use std::sync::Arc;
 
 use apimachinery::{ApiError, object};
 use futures::stream::{self, StreamExt};
+use kinds::Kind;
 use serde_json::Value;
 use store_api::{KeyRange, Op, Revision};
 
+use crate::admission::{AdmissionHook, Change};
 use crate::codec::StoredObject;
+use crate::convert;
 use crate::deletion::{self, DeletePlan};
-use crate::gate::{Change, Gate};
+use crate::hooks::SideOps;
 use crate::options::{DeleteOptions, ListOptions};
 use crate::registry::{
-    ATTEMPTS_MAX, Committed, KindRef, Registry, RequestContext, State, key_of, namespace_of,
+    ATTEMPTS_MAX, CommitOutcome, KeyState, Registry, RequestContext, key_of, namespace_of,
 };
-use crate::strategy;
 
-/// Deletions of one collection running at once, and the objects looked at in one page.
+/// Concurrency and page size of a deletecollection request.
 const COLLECTION_CONCURRENCY: usize = 16;
 const COLLECTION_PAGE: u64 = 500;
 
-/// What a deletion did.
+/// The result of a delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deleted {
-    /// The object as it was last.
+    /// Last state of the object.
     pub object: StoredObject,
-    /// Whether it is gone; otherwise something holds it.
+    /// Whether the object was removed. If `false`, finalizers or a grace period are pending.
     pub removed: bool,
 }
 
 impl Registry {
-    /// Deletes an object, or begins to.
+    /// Deletes an object, or marks it for deletion if finalizers or a grace period apply.
     pub async fn delete(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         namespace: &str,
         name: &str,
         options: &DeleteOptions,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
     ) -> Result<Deleted, ApiError> {
         let key = key_of(kind, namespace_of(kind, namespace), name);
         let mut state = self.read_state(&key, false).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let attempt = self.attempt_delete(context, kind, name, options, gate, &key, &state).await;
+            let attempt = self.attempt_delete(context, kind, name, options, admission, &key, &state).await;
             state = match attempt {
                 Ok(Ok(deleted)) => return Ok(deleted),
                 Ok(Err(newer)) => newer,
@@ -58,62 +61,62 @@ impl Registry {
     async fn attempt_delete(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         name: &str,
         options: &DeleteOptions,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
         key: &str,
-        state: &State,
-    ) -> Result<Result<Deleted, State>, ApiError> {
+        state: &KeyState,
+    ) -> Result<Result<Deleted, KeyState>, ApiError> {
         let resource = kind.group_resource();
         let Some(kv) = &state.kv else { return Err(ApiError::not_found(&resource, name)) };
         let current = StoredObject::from_kv(kv);
-        let value = Arc::new(self.decode(kind, &current)?);
+        let value = Arc::new(convert::decode(kind, &current).await?);
         check_preconditions(kind, name, &value, options)?;
         let mut change = Change { name: name.to_owned(), old: Some(Arc::clone(&value)), ..Change::default() };
-        gate.mutate(&mut change).await?;
-        gate.validate(&mut change).await?;
+        admission.mutate(&mut change).await?;
+        admission.validate(&mut change).await?;
         let value = change.object.take().map_or(value, Arc::new);
 
-        let (removed, op, stored, side) = match deletion::plan(&resource, &value, options, context.now) {
+        let (removed, op, stored, side) = match deletion::plan(kind, &value, options, context.now) {
             DeletePlan::Pending if state.fresh => {
                 return Ok(Ok(Deleted { object: current, removed: false }));
             }
             DeletePlan::Pending => return Ok(Err(self.read_state(key, true).await?)),
             DeletePlan::Remove => {
                 let op = Op::Delete { range: KeyRange::key(key.as_bytes().to_vec()) };
-                (true, op, current.clone(), strategy::of(kind).side_ops(self, Some(&value), None)?)
+                (true, op, current.clone(), self.before_commit(kind, Some(&value), None)?)
             }
             DeletePlan::Mark(marked) => {
-                let stored = self.encode(kind, &marked, current.revision());
+                let stored = convert::encode(kind, &marked, current.revision()).await?;
                 let op = Op::Put {
                     key: key.as_bytes().to_vec().into(),
                     value: stored.body().clone(),
                     lease: self.lease_for(kind).await?,
                 };
-                (false, op, stored, strategy::SideOps::default())
+                (false, op, stored, SideOps::default())
             }
         };
         if context.dry_run {
             return Ok(Ok(Deleted { object: stored, removed }));
         }
-        let side = side.with_companions(self, &change.companions)?;
+        let side = side.with_companions(&change.companions)?;
         Ok(match self.commit(context, key, current.revision(), op, side).await? {
-            Committed::At(revision) => Ok(Deleted { object: stored.at(revision), removed }),
-            Committed::Not(newer) => Err(newer),
+            CommitOutcome::Applied(revision) => Ok(Deleted { object: stored.at(revision), removed }),
+            CommitOutcome::Conflict(newer) => Err(newer),
         })
     }
 
-    /// Deletes every selected object and answers them as they were. What somebody else deletes
-    /// meanwhile is no error.
+    /// Deletes all objects that match `list` and returns their last states. Objects deleted concurrently are
+    /// skipped.
     pub async fn delete_collection(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Arc<Kind>,
         namespace: &str,
         list: &ListOptions,
         options: &DeleteOptions,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
     ) -> Result<(Vec<StoredObject>, Revision), ApiError> {
         let mut page =
             ListOptions { limit: if list.limit == 0 { COLLECTION_PAGE } else { list.limit }, ..list.clone() };
@@ -128,7 +131,7 @@ impl Registry {
                 .collect();
             let mut results = stream::iter(names)
                 .map(|(namespace, name)| async move {
-                    self.delete(context, kind, &namespace, &name, options, gate).await
+                    self.delete(context, kind, &namespace, &name, options, admission).await
                 })
                 .buffered(COLLECTION_CONCURRENCY);
             while let Some(result) = results.next().await {
@@ -147,7 +150,7 @@ impl Registry {
 }
 
 fn check_preconditions(
-    kind: KindRef,
+    kind: &Kind,
     name: &str,
     object: &Value,
     options: &DeleteOptions,

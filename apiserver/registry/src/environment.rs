@@ -1,18 +1,19 @@
-//! What the registry takes from the world outside: the clock, uids, randomness.
+//! Injectable sources of time, UIDs and randomness.
 
 use jiff::Timestamp;
 
-/// Fixed before a write is proposed, so that the store applies the same bytes everywhere.
+/// Source of nondeterministic values. They are drawn before a write is proposed, so that all members apply
+/// the same bytes.
 pub trait Environment: Send + Sync + 'static {
-    /// The wall clock.
+    /// Returns the wall-clock time.
     fn now(&self) -> Timestamp;
-    /// A fresh UUID of version 4.
+    /// Returns a new version 4 UUID.
     fn new_uid(&self) -> String;
-    /// A random number.
+    /// Returns a random number.
     fn random(&self) -> u64;
 }
 
-/// The machine's clock and randomness.
+/// The system clock and random number generator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemEnvironment;
 
@@ -27,15 +28,15 @@ impl Environment for SystemEnvironment {
 
     fn random(&self) -> u64 {
         let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-        // The bits that mark the version and the variant are not random: fold one half on the other.
+        // The version and variant bits of a UUID are fixed, so mix the two halves.
         high.rotate_left(32) ^ low
     }
 }
 
-/// The letters of generated names: no vowels, so that no words arise, and nothing that looks alike.
+/// Alphabet of generated names. It omits vowels, to avoid forming words, and easily confused characters.
 const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// `length` random letters and digits for the end of a name; at most 12 are drawn from one number.
+/// Returns a random name suffix of `length` characters. One random number yields at most 12 characters.
 pub fn random_suffix(environment: &dyn Environment, length: usize) -> String {
     let mut suffix = String::with_capacity(length);
     let mut bits = environment.random();

@@ -1,26 +1,25 @@
-//! Where objects live in the store: `/registry/<group>/<plural>/[<namespace>/]<name>`.
+//! Key layout in the store: `/registry/<group>/<plural>/[<namespace>/]<name>`.
 //!
-//! Every prefix ends in a slash, so that the namespace `ns1` never lists `ns10`. No group, plural,
-//! namespace or name contains a slash (names are checked before they come here), so a key is read
-//! back without doubt.
+//! Every prefix ends in a slash, so listing namespace `ns1` never matches `ns10`. Keys parse unambiguously
+//! because no component contains a slash (callers validate names).
 
 use apimachinery::GroupResource;
 use store_api::KeyRange;
 
-/// The folder of the core group, which has no name of its own. No group with a dot collides, and
-/// groups without one are upstream's.
+/// Key segment of the core group, whose name is empty. It cannot collide: custom groups contain a dot, and
+/// groups without one are reserved by Kubernetes.
 const CORE: &str = "core";
 
-/// What every key of an object begins with.
+/// Prefix of all object keys.
 pub const ROOT: &str = "/registry/";
 
-/// The prefix of all objects of a resource.
+/// Returns the key prefix of all objects of a resource.
 pub fn resource_prefix(resource: &GroupResource) -> String {
     let group = if resource.group.is_empty() { CORE } else { &resource.group };
     format!("{ROOT}{group}/{}/", resource.resource)
 }
 
-/// The prefix of the objects of a resource in one namespace; in all of them if it is empty.
+/// Returns the key prefix of a resource in `namespace`, or in all namespaces if it is empty.
 pub fn collection_prefix(resource: &GroupResource, namespace: &str) -> String {
     let mut prefix = resource_prefix(resource);
     if !namespace.is_empty() {
@@ -30,25 +29,30 @@ pub fn collection_prefix(resource: &GroupResource, namespace: &str) -> String {
     prefix
 }
 
-/// The key of one object; `namespace` is empty for cluster-scoped resources.
+/// Returns the key of an object. `namespace` is empty for cluster-scoped resources.
 pub fn object_key(resource: &GroupResource, namespace: &str, name: &str) -> String {
     let mut key = collection_prefix(resource, namespace);
     key.push_str(name);
     key
 }
 
-/// The key of a granted item of a range, such as a Service address.
-pub fn grant_key(range: &str, item: &str) -> String {
+/// Returns the key of a Namespace. For cluster-scoped objects `name` is empty and the key never exists.
+pub(crate) fn namespace_key(name: &str) -> String {
+    object_key(&GroupResource::new("", "namespaces"), "", name)
+}
+
+/// Returns the key that records the allocation of `item`, such as a cluster IP, from `range`.
+pub fn allocation_key(range: &str, item: &str) -> String {
     format!("{ROOT}ranges/{range}/{item}")
 }
 
-/// All objects of a collection.
+/// Returns the key range of a collection.
 pub fn collection_range(resource: &GroupResource, namespace: &str) -> KeyRange {
     KeyRange::prefix(collection_prefix(resource, namespace))
 }
 
-/// Namespace and name of the object at `key`; the namespace is empty for cluster-scoped resources.
-/// `None` for a key that is not of this resource.
+/// Splits `key` into namespace and name, or returns `None` if it belongs to another resource. The namespace
+/// is empty for cluster-scoped resources.
 pub fn parse_object_key<'a>(resource: &GroupResource, key: &'a [u8]) -> Option<(&'a str, &'a str)> {
     let rest = key.strip_prefix(resource_prefix(resource).as_bytes())?;
     let rest = std::str::from_utf8(rest).ok()?;
@@ -60,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_is_not_the_prefix_of_another() {
+    fn namespace_prefix_does_not_match_longer_names() {
         let pods = GroupResource::new("", "pods");
         assert_eq!(object_key(&pods, "ns1", "a"), "/registry/core/pods/ns1/a");
         assert!(collection_range(&pods, "ns1").contains(b"/registry/core/pods/ns1/a"));
@@ -70,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_read_back() {
+    fn keys_round_trip() {
         let roles = GroupResource::new("rbac.authorization.k8s.io", "clusterroles");
         let key = object_key(&roles, "", "system:node");
         assert_eq!(parse_object_key(&roles, key.as_bytes()), Some(("", "system:node")));

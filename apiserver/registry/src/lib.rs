@@ -1,52 +1,57 @@
-//! One store of objects for every kind: strategies decide, [`Registry`] reads and writes.
+//! Generic storage for API objects of every kind, on top of the replicated store. The upstream counterparts are
+//! `k8s.io/apiserver/pkg/registry/generic/registry` and `k8s.io/apiserver/pkg/storage`.
+//!
+//! [`Registry`] implements get, list, watch, create, update and delete once, for all kinds. Per-kind behavior comes
+//! from the kind's strategy (in the `kinds` crate) and from the storage hooks registered in `resources`.
 //!
 //! # Invariants
-//! - A resourceVersion is the store's revision of the object's last change. It is never stored in
-//!   the object, so equal objects have equal bytes and an update that changes nothing writes nothing.
-//! - A write happens in one transaction with the condition that the object is still the one that
-//!   was looked at; whatever must change with it (a granted address, a port) is in the same
-//!   transaction.
-//! - A refusal is only answered when the newest state asks for it. A member that lags behind may
-//!   begin with what it has, never end with it.
-//! - Times, uids and random names are drawn before a write is proposed.
-//! - Every retry has a bound; behind it the client hears 409.
+//! - An object's resourceVersion is the store revision of its last modification. It is not stored in the object,
+//!   so equal objects have equal bytes and a no-op update writes nothing.
+//! - Each write is one transaction, conditional on the revision that was read. Anything that must change with the
+//!   object, such as an allocated IP or a charged quota, is part of the same transaction.
+//! - A write may start from stale local state, but it is rejected only on the basis of the latest state.
+//! - Timestamps, UIDs and generated names are chosen before a write is proposed.
+//! - Retries are bounded. When they are exhausted, the request fails with 409.
 //!
-//! # Deliberately absent
-//! No HTTP, no authorization and no admission: the last joins through [`Gate`]. No cache beside the
-//! store: the state of this member is the cache, and its event stream the watch.
+//! # Out of scope
+//! HTTP, authorization and admission plugins (called through [`AdmissionHook`]). There is no watch cache: reads and
+//! watches are served directly from the local store member.
 //!
-//! Reading order: [`keys`], [`codec`], [`registry`], then one file for each operation.
+//! Start reading at [`keys`], [`codec`] and [`registry`]. Each operation has its own module.
 
+pub mod admission;
 pub mod bootstrap;
 pub mod codec;
 mod continue_token;
+mod convert;
 mod create;
 mod delete;
 mod deletion;
 pub mod environment;
-mod event_leases;
-pub mod gate;
+
+mod history;
+mod hooks;
 pub mod keys;
 mod list;
 pub mod options;
-mod past;
 pub mod registry;
+mod resources;
 mod selection;
-mod service_grants;
 pub mod store_errors;
-mod strategy;
+mod ttl_leases;
 mod update;
 pub mod watch;
 
+pub use admission::{AdmissionHook, Change, Companion, NoAdmission};
 pub use bootstrap::bootstrap;
 pub use codec::StoredObject;
+pub use convert::{decode, decode_all};
 pub use delete::Deleted;
 pub use environment::{Environment, SystemEnvironment};
-pub use gate::{Change, Companion, Gate, OpenGate};
+pub use history::AsOf;
 pub use list::ListPage;
 pub use options::{DeleteOptions, ListOptions, Propagation, ReadAt, WatchFrom, WatchOptions};
-pub use past::AsOf;
-pub use registry::{KindRef, Registry, RequestContext, decode};
-pub use service_grants::{DNS_ADDRESS_NUMBER, ServiceRanges};
+pub use registry::{Registry, RequestContext};
+pub use resources::service_allocator::{DNS_ADDRESS_NUMBER, ServiceRanges};
 pub use update::{Update, UpdatePart};
 pub use watch::{ApiWatch, WatchEvent};

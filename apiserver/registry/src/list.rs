@@ -1,43 +1,44 @@
-//! Reading: one object, a page of a collection, and the beginning of a watch.
+//! Read operations: get, paginated list and starting a watch. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/storage/etcd3`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::ApiError;
 use bytes::Bytes;
+use kinds::Kind;
 use store_api::{KeyRange, KeyValue, Range, ReadError, Revision, WatchRequest};
 
 use crate::codec::StoredObject;
-use crate::continue_token::{ContinueToken, end_of_list};
+use crate::continue_token::{ContinueToken, list_expiry};
 use crate::keys;
 use crate::options::{ListOptions, ReadAt, WatchFrom, WatchOptions};
-use crate::registry::{KindRef, READ_TIMEOUT, Registry, key_of, namespace_of};
-use crate::selection::{LOOKED_INTO_MAX, Selection};
+use crate::registry::{READ_TIMEOUT, Registry, key_of, namespace_of};
+use crate::selection::{Selection, YIELD_INTERVAL};
 use crate::store_errors;
 use crate::watch::{ApiWatch, WatchStart};
 
-/// How many keys are read at once where a selector leaves most of them out: bounds what one step
-/// holds, not what a list answers.
+/// Number of keys read per batch when scanning. It bounds the memory of one step, not the size of the result.
 const SCAN_PAGE: u64 = 1000;
 
-/// A page of a collection.
+/// One page of a list.
 #[derive(Clone, Debug, Default)]
 pub struct ListPage {
-    /// The objects, sorted by namespace and name.
+    /// Objects, sorted by namespace and name.
     pub items: Vec<StoredObject>,
-    /// The revision that all pages are of.
+    /// Revision shared by all pages of the list.
     pub revision: Revision,
-    /// Where the next page begins, if there is one.
+    /// Token for the next page, or `None` on the last page.
     pub continue_token: Option<String>,
-    /// How many objects follow, where that is known: without selectors.
+    /// Number of objects after this page. Known only for lists without selectors.
     pub remaining: Option<u64>,
 }
 
 impl Registry {
-    /// One object.
+    /// Returns one object.
     pub async fn get(
         &self,
-        kind: KindRef,
+        kind: &Kind,
         namespace: &str,
         name: &str,
         at: ReadAt,
@@ -49,10 +50,10 @@ impl Registry {
         }
     }
 
-    /// A page of a collection; `namespace` is empty for all namespaces.
+    /// Returns one page of a collection. An empty `namespace` lists all namespaces.
     pub async fn list(
         &self,
-        kind: KindRef,
+        kind: &Arc<Kind>,
         namespace: &str,
         options: &ListOptions,
     ) -> Result<ListPage, ApiError> {
@@ -62,7 +63,7 @@ impl Registry {
             None => None,
         };
         let now = self.now();
-        if let Some(token) = token.as_ref().filter(|token| token.is_over(now)) {
+        if let Some(token) = token.as_ref().filter(|token| token.is_expired(now)) {
             return Err(token.expired());
         }
         let prefix = keys::collection_prefix(&selection.resource, &selection.namespace);
@@ -72,7 +73,8 @@ impl Registry {
             Some(token) => {
                 pinned = token.revision;
                 range.start = range.start.max(Bytes::from(format!("{prefix}{}", token.start)));
-                // The page may come from another member than the one before: wait until it is here.
+                // Another member may have served the previous page, so wait until this one has applied its
+                // revision.
                 self.barrier(pinned.map_or(ReadAt::Newest, ReadAt::Exact)).await?;
             }
             None => {
@@ -82,12 +84,8 @@ impl Registry {
                 }
             }
         }
-        let page =
-            self.scan(&selection, range, pinned, options.limit).await.map_err(|error| match &token {
-                Some(token) if matches!(error, ReadError::Compacted { .. }) => token.expired(),
-                _ => store_errors::read_error(&error),
-            })?;
-        let until = token.and_then(|token| token.until).unwrap_or_else(|| end_of_list(now));
+        let page = self.scan(&selection, range, pinned, options.limit, token.as_ref()).await?;
+        let until = token.and_then(|token| token.until).unwrap_or_else(|| list_expiry(now));
         let next = page.next.map(|key| ContinueToken {
             revision: Some(page.revision),
             until: Some(until),
@@ -101,25 +99,29 @@ impl Registry {
         })
     }
 
-    /// Reads until `limit` objects are selected, all of one revision.
+    /// Scans `range` at a single revision until `limit` objects match.
     async fn scan(
         &self,
         selection: &Selection,
         mut range: KeyRange,
         mut revision: Option<Revision>,
         limit: u64,
-    ) -> Result<Scanned, ReadError> {
+        token: Option<&ContinueToken>,
+    ) -> Result<Scanned, ApiError> {
         let whole = selection.is_whole_collection();
         let mut items = Vec::new();
         loop {
             let page_limit = if whole && limit > 0 { limit } else { SCAN_PAGE };
             let page = Range { range: range.clone(), revision, limit: page_limit, count_only: false };
-            let result = self.store.read(&page, READ_TIMEOUT).await?;
+            let result = self.store.read(&page, READ_TIMEOUT).await.map_err(|error| match token {
+                Some(token) if matches!(error, ReadError::Compacted { .. }) => token.expired(),
+                _ => store_errors::read_error(&error),
+            })?;
             let at = revision.unwrap_or(result.revision);
             revision = Some(at);
             let in_page = result.kvs.len() as u64;
             for (index, kv) in result.kvs.iter().enumerate() {
-                if selection.matches(kv) {
+                if selection.matches(kv).await? {
                     items.push(StoredObject::from_kv(kv));
                 }
                 if limit > 0 && items.len() as u64 == limit {
@@ -131,7 +133,7 @@ impl Registry {
                         remaining: (left > 0 && whole).then_some(left),
                     });
                 }
-                if !whole && (index + 1).is_multiple_of(LOOKED_INTO_MAX) {
+                if !whole && (index + 1).is_multiple_of(YIELD_INTERVAL) {
                     tokio::task::yield_now().await;
                 }
             }
@@ -142,11 +144,11 @@ impl Registry {
         }
     }
 
-    /// Begins a watch. A revision that is compacted already is no error here but the watch's first
-    /// and last event, as upstream has it.
+    /// Starts a watch. As upstream, a compacted start revision is reported as the watch's only event rather
+    /// than as an error from this call.
     pub async fn watch(
         &self,
-        kind: KindRef,
+        kind: &Arc<Kind>,
         namespace: &str,
         options: &WatchOptions,
     ) -> Result<ApiWatch, ApiError> {
@@ -185,15 +187,15 @@ impl Registry {
         }
     }
 
-    /// Half an hour to an hour, so that clients do not come back all at once.
+    /// Returns a random timeout between 30 and 60 minutes, which spreads out client reconnects.
     fn default_watch_timeout(&self) -> Duration {
         Duration::from_secs(1800 + self.environment.random() % 1800)
     }
 
-    /// The collection and what is selected of it; a field that the kind does not offer is an error.
+    /// Builds the selection for a list or watch. Fails if the kind does not support a selected field.
     fn selection(
         &self,
-        kind: KindRef,
+        kind: &Arc<Kind>,
         namespace: &str,
         options: &ListOptions,
     ) -> Result<Selection, ApiError> {
@@ -204,11 +206,11 @@ impl Registry {
             }
         }
         Ok(Selection::new(
-            kind,
+            Arc::clone(kind),
             namespace_of(kind, namespace),
             options.labels.clone(),
             options.fields.clone(),
-            Arc::clone(&self.changed),
+            Arc::clone(&self.attribute_cache),
         ))
     }
 }
@@ -220,7 +222,7 @@ struct Scanned {
     remaining: Option<u64>,
 }
 
-/// The first key that can follow this one.
+/// Returns the smallest key greater than that of `kv`.
 fn after(kv: &KeyValue) -> Bytes {
     let mut key = kv.key.to_vec();
     key.push(0);

@@ -1,4 +1,5 @@
-//! What a request may ask of a read, a watch or a delete, already checked.
+//! Validated options of get, list, watch and delete requests. The upstream counterparts are `ListOptions` and
+//! `DeleteOptions` in `meta/v1`.
 
 use std::time::Duration;
 
@@ -6,13 +7,13 @@ use apimachinery::selector::{FieldSelector, LabelSelector};
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use store_api::Revision;
 
-/// Which state a get or list shows.
+/// Consistency of a get or list, derived from `resourceVersion` and `resourceVersionMatch`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadAt {
-    /// The newest: nothing that was acknowledged before is missing. No resourceVersion.
+    /// Linearizable: reflects every acknowledged write. Used when no resourceVersion is given.
     #[default]
     Newest,
-    /// Whatever this member has. resourceVersion 0.
+    /// This member's local state, which may be stale. Used for resourceVersion 0.
     Any,
     /// This revision or a later one.
     NotOlderThan(Revision),
@@ -20,74 +21,75 @@ pub enum ReadAt {
     Exact(Revision),
 }
 
-/// A list.
+/// Options of a list.
 #[derive(Clone, Debug, Default)]
 pub struct ListOptions {
-    /// What the labels must be.
+    /// Label selector.
     pub labels: LabelSelector,
-    /// What the fields must be.
+    /// Field selector.
     pub fields: FieldSelector,
-    /// Which state it shows.
+    /// Read consistency.
     pub at: ReadAt,
-    /// At most so many objects; 0 is no limit.
+    /// Maximum number of objects, or 0 for no limit.
     pub limit: u64,
-    /// Where an earlier page ended.
+    /// Continue token from the previous page.
     pub continue_token: Option<String>,
 }
 
-/// Where a watch begins.
+/// Starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchFrom {
-    /// With the objects of this state as `ADDED`, then with what follows it.
+    /// Sends `ADDED` events for the objects in this state, followed by later changes.
     InitialEvents(ReadAt),
-    /// With what follows this revision.
+    /// Sends the changes after this revision.
     After(Revision),
-    /// With what follows the newest state.
+    /// Sends the changes after the latest revision.
     Now,
 }
 
-/// A watch.
+/// Options of a watch.
 #[derive(Clone, Debug)]
 pub struct WatchOptions {
-    /// What the labels must be.
+    /// Label selector.
     pub labels: LabelSelector,
-    /// What the fields must be.
+    /// Field selector.
     pub fields: FieldSelector,
-    /// Where it begins.
+    /// Starting point.
     pub from: WatchFrom,
-    /// Whether a bookmark says that the initial events are over.
+    /// Whether to send a bookmark after the initial events.
     pub initial_bookmark: bool,
-    /// How often bookmarks say how far a quiet watch has come; `None`: never.
+    /// Minimum interval between bookmarks, or `None` to disable them.
     pub bookmarks: Option<Duration>,
-    /// When it ends; `None` is half an hour to an hour, as upstream.
+    /// Watch duration. `None` picks 30 to 60 minutes, as upstream does.
     pub timeout: Option<Duration>,
 }
 
-/// What becomes of the objects that the deleted one owns.
+/// Deletion propagation policy for an object's dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
-    /// They are collected afterwards.
+    /// The garbage collector deletes the dependents after the owner.
     Background,
-    /// They go first.
+    /// The garbage collector deletes the dependents before the owner.
     Foreground,
-    /// They stay.
+    /// The dependents are kept and their owner references removed.
     Orphan,
 }
 
-/// A deletion.
+/// Options of a delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// How long the object may take to go; `None` is the kind's own.
+    /// Grace period, or `None` for the resource's default.
     pub grace_period_seconds: Option<i64>,
-    /// What becomes of what it owns; `None` is the kind's own.
+    /// Propagation policy, or `None` for the resource's default.
     pub propagation: Option<Propagation>,
-    /// It must be this very object.
+    /// Precondition on the object's UID.
     pub uid: Option<String>,
-    /// It must not have changed since.
+    /// Precondition on the object's resourceVersion.
     pub resource_version: Option<String>,
 }
 
-/// The raw parameters `resourceVersion` and `resourceVersionMatch`, checked together as upstream does.
+/// Validates the `resourceVersion` and `resourceVersionMatch` parameters of a list with upstream's rules and
+/// returns the consistency they request.
 pub fn read_at(version: &str, version_match: &str, limit: u64, continued: bool) -> Result<ReadAt, ApiError> {
     let mut errors = FieldErrors::new();
     let field = Path::new("resourceVersionMatch");
@@ -126,20 +128,21 @@ pub fn read_at(version: &str, version_match: &str, limit: u64, continued: bool) 
     match (parse_resource_version(version)?, version_match) {
         (Revision(0), _) => Ok(ReadAt::Any),
         (revision, "Exact") => Ok(ReadAt::Exact(revision)),
-        // A first page without a match is exact, so that the pages that follow are of one state.
+        // Without `resourceVersionMatch`, a paginated list is served at exactly this revision.
         (revision, "") if limit > 0 => Ok(ReadAt::Exact(revision)),
         (revision, _) => Ok(ReadAt::NotOlderThan(revision)),
     }
 }
 
-/// A resourceVersion that a client sent.
+/// Parses a resourceVersion received from a client.
 pub fn parse_resource_version(text: &str) -> Result<Revision, ApiError> {
-    // Beyond what others write as a signed number there is none, and each has one that follows.
+    // Revisions are signed 64-bit integers in etcd's API. The bound also keeps `Revision::next` from
+    // overflowing.
     let revision = text.parse::<u64>().ok().filter(|revision| i64::try_from(*revision).is_ok());
     revision.map(Revision).ok_or_else(|| {
         let mut errors = FieldErrors::new();
-        let why = format!("strconv.ParseUint: parsing {text:?}: invalid syntax");
-        errors.push(FieldError::invalid(&Path::new("resourceVersion"), text, why));
+        let reason = format!("strconv.ParseUint: parsing {text:?}: invalid syntax");
+        errors.push(FieldError::invalid(&Path::new("resourceVersion"), text, reason));
         ApiError::bad_request(format!("Invalid value for resourceVersion: {errors}"))
     })
 }

@@ -1,142 +1,125 @@
-//! The registry itself: what its operations share.
+//! The [`Registry`] type and the storage primitives that its operations share.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::patch::apply::Writer;
-use apimachinery::{ApiError, GroupResource, object, time};
+use apimachinery::{ApiError, time};
 use jiff::Timestamp;
-use kinds::{Catalog, Kind};
+use kinds::{Kind, SharedCatalog};
 use serde_json::Value;
 use store_api::{
-    Compare, CompareTarget, Consistency, KeyRange, KeyValue, Op, OpResult, Range, Revision, StoreHandle, Txn,
-    WriteContext,
+    Command, Compare, CompareTarget, Consistency, KeyRange, KeyValue, Op, OpResult, Revision, StoreHandle,
+    StoreLeaseId, Txn, WriteContext,
 };
 
-use crate::codec::StoredObject;
 use crate::environment::Environment;
-use crate::event_leases::EventLeases;
-use crate::keys;
+use crate::hooks::{HookContext, HookTable, SideOps};
 use crate::options::ReadAt;
-use crate::selection::Changed;
-use crate::service_grants::ServiceRanges;
-use crate::store_errors;
-use crate::strategy::SideOps;
+use crate::resources::service_allocator::ServiceRanges;
+use crate::selection::AttributeCache;
+use crate::ttl_leases::{REUSE_PERIOD, TtlLeases};
+use crate::{keys, resources, store_errors};
 
-/// A row of the table. It lives as long as the process.
-pub type KindRef = &'static Kind;
-
-/// How long a write may take to be applied: clients hear of a missing quorum within 10 s.
+/// Maximum time for a write to be applied. Chosen so that clients learn of quorum loss within 10 s.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a read may wait for a quorum or for a revision.
+/// Maximum time a read waits for a quorum or for a revision.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a write is tried again when somebody else wrote first; then the client hears 409.
+/// Maximum number of attempts of a write that conflicts with concurrent writes, after which it fails with
+/// 409.
 pub(crate) const ATTEMPTS_MAX: u32 = 24;
 
-/// All objects of the cluster, whatever their kind.
+/// Generic storage for API objects of every kind.
 pub struct Registry {
     pub(crate) store: StoreHandle,
-    pub(crate) kinds: &'static Catalog,
+    catalog: SharedCatalog,
     pub(crate) environment: Arc<dyn Environment>,
     pub(crate) service_ranges: ServiceRanges,
-    pub(crate) event_leases: EventLeases,
-    pub(crate) changed: Arc<Changed>,
-    /// The rows of the stored versions.
-    stored: HashMap<GroupResource, KindRef>,
+    pub(crate) attribute_cache: Arc<AttributeCache>,
+    hooks: HookTable,
+    ttl_leases: TtlLeases,
 }
 
-/// What an operation knows of the request that asks for it.
+/// Request attributes that a write operation needs.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
-    /// Travels with the write.
+    /// Author and fencing token proposed with the write.
     pub write: WriteContext,
-    /// The time of the request.
+    /// Time at which the request was received.
     pub now: Timestamp,
-    /// Whether everything happens but the write.
+    /// Whether to skip the final commit.
     pub dry_run: bool,
-    /// Whether the object comes with its managers recorded, as from server-side apply.
+    /// Whether `managedFields` was already updated by server-side apply.
     pub is_apply: bool,
 }
 
-/// An object as an operation found it.
+/// The state of a key as read by one attempt of an operation.
 #[derive(Clone, Debug)]
-pub(crate) struct State {
+pub(crate) struct KeyState {
     pub(crate) kv: Option<Arc<KeyValue>>,
-    /// Whether it was read after the request began; otherwise a refusal must be checked against the
-    /// newest state before it is believed.
+    /// Whether the read was linearizable. An error derived from a possibly stale state must be confirmed
+    /// against the latest state before it is returned.
     pub(crate) fresh: bool,
 }
 
-/// How a conditional write ended.
-pub(crate) enum Committed {
-    /// The object is at this revision.
-    At(Revision),
-    /// A condition did not hold; the object as it was then.
-    Not(State),
+/// The outcome of a conditional write.
+pub(crate) enum CommitOutcome {
+    /// The write was committed at this revision.
+    Applied(Revision),
+    /// A compare failed. Holds the state of the key at that point.
+    Conflict(KeyState),
 }
 
 impl Registry {
-    /// A registry over a store.
+    /// Creates a registry on top of `store`.
     pub fn new(
         store: StoreHandle,
-        kinds: &'static Catalog,
+        catalog: SharedCatalog,
         environment: Arc<dyn Environment>,
         service_ranges: ServiceRanges,
     ) -> Registry {
-        let stored = kinds
-            .kinds()
-            .iter()
-            .filter(|kind| kind.gvk == kind.storage)
-            .map(|kind| (kind.storage_resource(), &**kind))
-            .collect();
         Registry {
             store,
-            kinds,
+            catalog,
             environment,
+            hooks: resources::builtin_hooks(service_ranges.clone()),
             service_ranges,
-            event_leases: EventLeases::default(),
-            changed: Arc::default(),
-            stored,
+            attribute_cache: Arc::default(),
+            ttl_leases: TtlLeases::default(),
         }
     }
 
-    /// The store below.
+    /// Returns the underlying store.
     pub fn store(&self) -> &StoreHandle {
         &self.store
     }
 
-    /// The kinds that are served.
-    pub fn kinds(&self) -> &'static Catalog {
-        self.kinds
+    /// Returns the handle to the served kinds.
+    pub fn catalog(&self) -> &SharedCatalog {
+        &self.catalog
     }
 
-    /// The row of a resource in the version in which it is stored.
-    pub fn stored_kind(&self, group: &str, resource: &str) -> Option<KindRef> {
-        self.stored.get(&GroupResource::new(group, resource)).copied()
-    }
-
-    /// The wall clock.
+    /// Returns the wall-clock time.
     pub fn now(&self) -> Timestamp {
         self.environment.now()
     }
 
-    /// A fresh UUID.
+    /// Returns a new UID.
     pub fn new_uid(&self) -> String {
         self.environment.new_uid()
     }
 
-    /// A random number.
+    /// Returns a random number.
     pub fn random(&self) -> u64 {
         self.environment.random()
     }
 
-    /// Random letters and digits for the end of a name.
+    /// Returns a random name suffix of `length` characters.
     pub fn random_suffix(&self, length: usize) -> String {
         crate::environment::random_suffix(self.environment.as_ref(), length)
     }
 
-    /// Waits until a local read is as fresh as `at` demands.
+    /// Waits until local reads satisfy the consistency `at`.
     pub(crate) async fn barrier(&self, at: ReadAt) -> Result<(), ApiError> {
         let consistency = match at {
             ReadAt::Newest => Consistency::Linearizable,
@@ -149,22 +132,55 @@ impl Registry {
         }
     }
 
-    /// The key as this member has it.
+    /// Reads a key from this member's local state.
     pub(crate) fn read_local(&self, key: &str) -> Result<Option<Arc<KeyValue>>, ApiError> {
-        let range = Range { limit: 1, ..Range::now(KeyRange::key(key.as_bytes().to_vec())) };
-        let result = self.store.range_local(&range).map_err(|error| store_errors::read_error(&error))?;
-        Ok(result.kvs.into_iter().next())
+        self.hook_context().read_local(key)
     }
 
-    /// The state of a key: as this member has it, or the newest.
-    pub(crate) async fn read_state(&self, key: &str, fresh: bool) -> Result<State, ApiError> {
+    fn hook_context(&self) -> HookContext<'_> {
+        HookContext { store: &self.store, environment: self.environment.as_ref() }
+    }
+
+    /// Runs the storage hook of `kind`, if it has one.
+    pub(crate) fn before_commit(
+        &self,
+        kind: &Kind,
+        old: Option<&Value>,
+        new: Option<&mut Value>,
+    ) -> Result<SideOps, ApiError> {
+        match self.hooks.get(&kind.storage_resource()) {
+            Some(hook) => hook.before_commit(&self.hook_context(), old, new),
+            None => Ok(SideOps::default()),
+        }
+    }
+
+    /// Returns the store lease to attach to an object of `kind`, or lease 0 (none) if the kind has no TTL.
+    pub(crate) async fn lease_for(&self, kind: &Kind) -> Result<StoreLeaseId, ApiError> {
+        let Some(ttl) = kind.ttl else { return Ok(StoreLeaseId(0)) };
+        if let Some(id) = self.ttl_leases.get(ttl) {
+            return Ok(id);
+        }
+        // Concurrent writers may each grant a lease, which is harmless.
+        let id = StoreLeaseId(self.environment.random().max(1));
+        let ttl_seconds = (ttl + REUSE_PERIOD).as_secs();
+        self.store
+            .propose(Command::LeaseGrant { id, ttl_seconds }, WriteContext::default(), WRITE_TIMEOUT)
+            .await
+            .map_err(|error| store_errors::write_error(&error))?;
+        self.ttl_leases.insert(ttl, id);
+        Ok(id)
+    }
+
+    /// Reads a key, linearizably if `fresh` is set and locally otherwise.
+    pub(crate) async fn read_state(&self, key: &str, fresh: bool) -> Result<KeyState, ApiError> {
         if fresh {
             self.barrier(ReadAt::Newest).await?;
         }
-        Ok(State { kv: self.read_local(key)?, fresh })
+        Ok(KeyState { kv: self.read_local(key)?, fresh })
     }
 
-    /// Writes `ops` if `key` is still as `expected` says and the side conditions hold.
+    /// Commits `op` and the side operations if `key` is still at revision `expected` and the side compares
+    /// hold.
     pub(crate) async fn commit(
         &self,
         context: &RequestContext,
@@ -172,7 +188,7 @@ impl Registry {
         expected: Revision,
         op: Op,
         side: SideOps,
-    ) -> Result<Committed, ApiError> {
+    ) -> Result<CommitOutcome, ApiError> {
         let key = bytes::Bytes::copy_from_slice(key.as_bytes());
         let mut compare = vec![Compare { key: key.clone(), target: CompareTarget::ModRevisionIs(expected) }];
         compare.extend(side.compare);
@@ -185,54 +201,27 @@ impl Registry {
             .await
             .map_err(|error| store_errors::write_error(&error))?;
         if result.succeeded {
-            return Ok(Committed::At(result.revision));
+            return Ok(CommitOutcome::Applied(result.revision));
         }
         let kv = match result.results.into_iter().next() {
             Some(OpResult::Get(range)) => range.kvs.into_iter().next(),
             _ => None,
         };
-        Ok(Committed::Not(State { kv, fresh: true }))
-    }
-
-    /// The stored object in the version of `kind`, with type and resourceVersion.
-    pub fn decode(&self, kind: &Kind, stored: &StoredObject) -> Result<Value, ApiError> {
-        decode(kind, stored)
-    }
-
-    /// The stored form of an object in the version of `kind`.
-    pub(crate) fn encode(&self, kind: &Kind, value: &Value, revision: Revision) -> StoredObject {
-        if kind.gvk == kind.storage {
-            return StoredObject::new(value, revision);
-        }
-        let mut value = value.clone();
-        kind.convert_to_storage_sync(&mut value).expect("invariant: built-in conversions are infallible");
-        StoredObject::new(&value, revision)
+        Ok(CommitOutcome::Conflict(KeyState { kv, fresh: true }))
     }
 }
 
-/// The stored object in the version of `kind`, with type and resourceVersion.
-pub fn decode(kind: &Kind, stored: &StoredObject) -> Result<Value, ApiError> {
-    let mut value = stored
-        .to_value(&kind.api_version(), &kind.gvk.kind)
-        .map_err(|error| ApiError::internal(format_args!("{}: {error}", kind.plural)))?;
-    if kind.gvk != kind.storage {
-        kind.convert_from_storage_sync(&mut value).expect("invariant: built-in conversions are infallible");
-        object::set_type_meta(&mut value, &kind.api_version(), &kind.gvk.kind);
-    }
-    Ok(value)
-}
-
-/// The key of an object of `kind`; the namespace counts only where the kind has namespaces.
+/// Returns the key of an object. `namespace` is ignored for cluster-scoped kinds.
 pub(crate) fn key_of(kind: &Kind, namespace: &str, name: &str) -> String {
     keys::object_key(&kind.storage_resource(), namespace_of(kind, namespace), name)
 }
 
-/// The namespace as the kind sees it.
+/// Returns `namespace`, or the empty string for cluster-scoped kinds.
 pub(crate) fn namespace_of<'a>(kind: &Kind, namespace: &'a str) -> &'a str {
     if kind.namespaced() { namespace } else { "" }
 }
 
-/// Brings `managedFields` up to date after a write that is no apply.
+/// Updates `managedFields` for a write other than server-side apply.
 pub(crate) fn track_fields(
     kind: &Kind,
     context: &RequestContext,
@@ -251,7 +240,8 @@ pub(crate) fn track_fields(
     apimachinery::patch::apply::track_update(old, new, kind.schema(), writer);
 }
 
-/// What a write through this endpoint cannot set, so that nobody comes to own it by trying.
+/// Returns the fields that writes through this subresource cannot set, and therefore must not gain ownership
+/// of.
 pub fn reset_fields(kind: &Kind, subresource: &str) -> &'static [&'static str] {
     match subresource {
         "" if kind.has_status() => &["status"],

@@ -1,47 +1,48 @@
-//! Which objects of a collection a list or watch is about.
+//! Label and field selector evaluation for lists and watches. The upstream counterpart is `SelectionPredicate` in
+//! `k8s.io/apiserver/pkg/storage`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use apimachinery::GroupResource;
 use apimachinery::selector::{FieldSelector, LabelSelector};
+use apimachinery::{ApiError, GroupResource};
+use kinds::Kind;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use store_api::{Key, KeyRange, KeyValue, Revision};
 
-use crate::codec::{CodecError, decode_outline};
-use crate::keys;
-use crate::registry::KindRef;
+use crate::{codec, convert, keys};
 
-/// So many objects are looked into before others get their turn: a few milliseconds. Master and store share their
-/// threads, and a leader that says nothing for a third of a second is deposed.
-pub(crate) const LOOKED_INTO_MAX: usize = 64;
+/// Number of objects evaluated between yields to the runtime, which takes a few milliseconds. The API server
+/// and the store share CPU cores, and a leader that misses heartbeats for about 300 ms loses leadership.
+pub(crate) const YIELD_INTERVAL: usize = 64;
 
-/// A collection with selectors.
+/// A collection filtered by label and field selectors.
 #[derive(Clone, Debug)]
 pub(crate) struct Selection {
-    kind: KindRef,
-    /// Where the objects are stored.
+    kind: Arc<Kind>,
+    /// Resource under which the objects are stored.
     pub(crate) resource: GroupResource,
-    /// The namespace; empty for all, and for cluster-scoped resources.
+    /// Namespace, or empty for all namespaces and for cluster-scoped resources.
     pub(crate) namespace: String,
     labels: LabelSelector,
     fields: FieldSelector,
-    changed: Arc<Changed>,
+    cache: Arc<AttributeCache>,
 }
 
 impl Selection {
     pub(crate) fn new(
-        kind: KindRef,
+        kind: Arc<Kind>,
         namespace: &str,
         labels: LabelSelector,
         fields: FieldSelector,
-        changed: Arc<Changed>,
+        cache: Arc<AttributeCache>,
     ) -> Selection {
         let resource = kind.storage_resource();
-        Selection { kind, resource, namespace: namespace.to_owned(), labels, fields, changed }
+        Selection { kind, resource, namespace: namespace.to_owned(), labels, fields, cache }
     }
 
-    /// The keys to look at: one key where name and namespace are fixed.
+    /// Returns the key range to scan, which is a single key if the selectors fix both namespace and name.
     pub(crate) fn range(&self) -> KeyRange {
         let namespace = match self.fields.exact("metadata.namespace") {
             Some(namespace) if self.kind.namespaced() && self.namespace.is_empty() => namespace,
@@ -55,50 +56,53 @@ impl Selection {
         }
     }
 
-    /// Whether nothing is asked of the objects but where they are.
+    /// Returns whether there are no selectors.
     pub(crate) fn is_whole_collection(&self) -> bool {
         self.labels.is_everything() && self.fields.is_everything()
     }
 
-    /// Whether an object has to be looked into to know whether it is selected.
+    /// Returns whether matching requires decoding the object, because the key alone is not enough.
     pub(crate) fn needs_object(&self) -> bool {
         !self.labels.is_everything()
             || self.fields.requirements().iter().any(|requirement| !is_in_key(&requirement.field))
     }
 
-    /// Whether an object is selected.
-    pub(crate) fn matches(&self, kv: &KeyValue) -> bool {
-        self.selects(kv, || Traits::of(self.kind, kv).map(Arc::new))
+    /// Returns whether an object matches the selectors. Fails if the object cannot be converted.
+    pub(crate) async fn matches(&self, kv: &KeyValue) -> Result<bool, ApiError> {
+        self.evaluate(kv, SelectorAttributes::of(&self.kind, kv)).await
     }
 
-    /// The same of an object in a change. Every watch with a selector asks this of the same changes at about the same
-    /// time: what the first finds out serves all.
-    pub(crate) fn matches_change(&self, kv: &KeyValue) -> bool {
-        self.selects(kv, || self.changed.traits(self.kind, kv))
+    /// Like [`Selection::matches`], for an object in a watch event. All watches evaluate the same events at
+    /// about the same time, so the decoded attributes are cached.
+    pub(crate) async fn matches_change(&self, kv: &KeyValue) -> Result<bool, ApiError> {
+        self.evaluate(kv, self.cache.attributes(&self.kind, kv)).await
     }
 
-    fn selects(&self, kv: &KeyValue, traits: impl FnOnce() -> Result<Arc<Traits>, CodecError>) -> bool {
-        let Some((namespace, name)) = keys::parse_object_key(&self.resource, &kv.key) else { return false };
-        let in_key = self.fields.requirements().iter().all(|requirement| {
+    /// Evaluates the selectors. `attributes` is awaited only if the key alone does not decide.
+    async fn evaluate(
+        &self,
+        kv: &KeyValue,
+        attributes: impl Future<Output = Decoded>,
+    ) -> Result<bool, ApiError> {
+        let matches_key = self.matches_key(&kv.key);
+        if !matches_key || !self.needs_object() {
+            return Ok(matches_key);
+        }
+        Ok(attributes.await?.is_some_and(|attributes| {
+            self.labels.matches_labels(Some(&attributes.labels)) && self.matches_fields(&attributes.fields)
+        }))
+    }
+
+    fn matches_key(&self, key: &[u8]) -> bool {
+        let Some((namespace, name)) = keys::parse_object_key(&self.resource, key) else { return false };
+        self.fields.requirements().iter().all(|requirement| {
             let value = match requirement.field.as_str() {
                 "metadata.name" => name,
                 "metadata.namespace" => namespace,
                 _ => return true,
             };
             (value == requirement.value) == requirement.equals
-        });
-        if !in_key || !self.needs_object() {
-            return in_key;
-        }
-        match traits() {
-            Ok(traits) => {
-                self.labels.matches_labels(Some(&traits.labels)) && self.matches_fields(&traits.fields)
-            }
-            Err(error) => {
-                tracing::error!(key = %String::from_utf8_lossy(&kv.key), %error, "a stored object is damaged");
-                false
-            }
-        }
+        })
     }
 
     fn matches_fields(&self, values: &BTreeMap<String, String>) -> bool {
@@ -115,63 +119,77 @@ fn is_in_key(field: &str) -> bool {
     matches!(field, "metadata.name" | "metadata.namespace")
 }
 
-/// What selectors can ask of an object.
+/// The labels and selectable fields of an object.
 #[derive(Debug)]
-struct Traits {
+struct SelectorAttributes {
     labels: Map<String, Value>,
     fields: BTreeMap<String, String>,
 }
 
-impl Traits {
-    fn of(kind: KindRef, kv: &KeyValue) -> Result<Traits, CodecError> {
-        let mut object = decode_outline(&kv.value)?;
+/// The attributes of an object, or `None` if it is corrupt. Selectors skip corrupt objects.
+type Decoded = Result<Option<Arc<SelectorAttributes>>, ApiError>;
+
+impl SelectorAttributes {
+    async fn of(kind: &Kind, kv: &KeyValue) -> Decoded {
+        // Other kinds may select on fields at any depth, and their converters need the whole object.
+        let decoded =
+            if kind.is_builtin() { codec::decode_outline(&kv.value) } else { codec::decode(&kv.value) };
+        let mut object = match decoded {
+            Ok(object) => object,
+            Err(error) => {
+                tracing::error!(key = %String::from_utf8_lossy(&kv.key), %error, "failed to decode stored object");
+                return Ok(None);
+            }
+        };
         if kind.gvk != kind.storage {
-            kind.convert_from_storage_sync(&mut object)
-                .expect("invariant: built-in conversions are infallible");
+            convert::from_storage(kind, std::slice::from_mut(&mut object)).await?;
         }
-        let labels = object.pointer("/metadata/labels").and_then(Value::as_object);
-        Ok(Traits { labels: labels.cloned().unwrap_or_default(), fields: kind.field_set(&object) })
+        let labels =
+            object.pointer("/metadata/labels").and_then(Value::as_object).cloned().unwrap_or_default();
+        Ok(Some(Arc::new(SelectorAttributes { labels, fields: kind.field_set(&object) })))
     }
 }
 
-/// Of so many changes the traits are remembered: as many as the store has at hand for its watches.
-const CHANGES_MAX: u64 = 128;
+/// Capacity of the [`AttributeCache`]. It matches the number of recent revisions that the store buffers for
+/// watches.
+const CACHE_SLOTS: u64 = 128;
 
-/// The traits of what changed last. A key has one value in a revision, so that what is remembered is never wrong.
+/// Selector attributes of recently modified objects. A key has exactly one value per revision, so entries
+/// never need invalidation.
 #[derive(Debug, Default)]
-pub(crate) struct Changed {
-    /// By the revision, modulo [`CHANGES_MAX`]: a newer one takes the place of an older.
-    remembered: Mutex<HashMap<u64, Remembered>>,
+pub(crate) struct AttributeCache {
+    /// Direct-mapped by revision modulo [`CACHE_SLOTS`].
+    entries: Mutex<HashMap<u64, CacheEntry>>,
 }
 
 #[derive(Debug)]
-struct Remembered {
+struct CacheEntry {
     revision: Revision,
     key: Key,
-    /// Fields have other names in other versions.
-    kind: KindRef,
-    traits: Arc<Traits>,
+    /// Part of the cache key, because selectable fields differ between versions.
+    kind: Arc<Kind>,
+    attributes: Arc<SelectorAttributes>,
 }
 
-impl Changed {
-    fn traits(&self, kind: KindRef, kv: &KeyValue) -> Result<Arc<Traits>, CodecError> {
-        let place = kv.mod_revision.0 % CHANGES_MAX;
-        if let Some(found) = self.lock().get(&place)
-            && found.revision == kv.mod_revision
-            && found.key == kv.key
-            && found.kind.gvk == kind.gvk
+impl AttributeCache {
+    async fn attributes(&self, kind: &Arc<Kind>, kv: &KeyValue) -> Decoded {
+        let slot = kv.mod_revision.0 % CACHE_SLOTS;
+        if let Some(entry) = self.entries.lock().get(&slot)
+            && entry.revision == kv.mod_revision
+            && entry.key == kv.key
+            && Arc::ptr_eq(&entry.kind, kind)
         {
-            return Ok(Arc::clone(&found.traits));
+            return Ok(Some(Arc::clone(&entry.attributes)));
         }
-        let traits = Arc::new(Traits::of(kind, kv)?);
-        let (revision, key) = (kv.mod_revision, Key::copy_from_slice(&kv.key));
-        self.lock().insert(place, Remembered { revision, key, kind, traits: Arc::clone(&traits) });
-        Ok(traits)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Remembered>> {
-        // An entry is there or not: nothing in between can panic.
-        self.remembered.lock().unwrap_or_else(PoisonError::into_inner)
+        let Some(attributes) = SelectorAttributes::of(kind, kv).await? else { return Ok(None) };
+        let entry = CacheEntry {
+            revision: kv.mod_revision,
+            key: Key::copy_from_slice(&kv.key),
+            kind: Arc::clone(kind),
+            attributes: Arc::clone(&attributes),
+        };
+        self.entries.lock().insert(slot, entry);
+        Ok(Some(attributes))
     }
 }
 
@@ -181,7 +199,6 @@ mod tests {
     use store_api::StoreLeaseId;
 
     use super::*;
-    use crate::codec;
 
     fn config_map(revision: u64, label: &str) -> KeyValue {
         KeyValue {
@@ -194,22 +211,25 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_change_is_read_once_for_all_watches() {
-        let kind = kinds::builtin_catalog().kind("", "v1", "ConfigMap").expect("a built-in kind");
-        let changed = Arc::new(Changed::default());
+    #[tokio::test]
+    async fn event_is_decoded_once_for_all_watches() {
+        let kind = Arc::clone(kinds::Catalog::builtin().kind("", "v1", "ConfigMap").expect("built-in kind"));
+        let cache = Arc::new(AttributeCache::default());
         let watch = |selector: &str| {
             let labels = LabelSelector::parse(selector).expect("a selector");
-            Selection::new(kind, "default", labels, FieldSelector::default(), Arc::clone(&changed))
+            Selection::new(Arc::clone(&kind), "default", labels, FieldSelector::default(), Arc::clone(&cache))
         };
         let (one, two) = (watch("x=1"), watch("x=2"));
-        // The second and the last come to the same place.
-        for (revision, label) in [(7, "1"), (8, "2"), (9, "1"), (8 + CHANGES_MAX, "1")] {
+        // The second and last revisions map to the same slot.
+        for (revision, label) in [(7, "1"), (8, "2"), (9, "1"), (8 + CACHE_SLOTS, "1")] {
             let kv = config_map(revision, label);
-            assert_eq!((one.matches_change(&kv), two.matches_change(&kv)), (label == "1", label == "2"));
-            let known = changed.traits(kind, &kv).expect("an object");
-            assert!(Arc::ptr_eq(&known, &changed.traits(kind, &kv).expect("an object")));
+            assert_eq!(
+                (one.matches_change(&kv).await, two.matches_change(&kv).await),
+                (Ok(label == "1"), Ok(label == "2"))
+            );
+            let lookup = async || cache.attributes(&kind, &kv).await.ok().flatten().expect("valid object");
+            assert!(Arc::ptr_eq(&lookup().await, &lookup().await));
         }
-        assert_eq!(changed.lock().len(), 3);
+        assert_eq!(cache.entries.lock().len(), 3);
     }
 }

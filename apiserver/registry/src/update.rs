@@ -1,46 +1,48 @@
-//! Changing objects: read, change, write if nobody else wrote meanwhile, else again.
+//! The update operation: an optimistic read-modify-write loop. The upstream counterparts are `Store.Update`
+//! and `GuaranteedUpdate`.
 
 use std::sync::Arc;
 
 use apimachinery::{ApiError, FieldError, FieldErrors, Path, object};
+use kinds::Kind;
 use serde_json::Value;
 use store_api::{KeyRange, Op, Revision};
 
+use crate::admission::{AdmissionHook, Change};
 use crate::codec::StoredObject;
+use crate::convert;
 use crate::deletion;
-use crate::gate::{Change, Gate};
 use crate::registry::{
-    ATTEMPTS_MAX, Committed, KindRef, Registry, RequestContext, State, key_of, namespace_of, track_fields,
+    ATTEMPTS_MAX, CommitOutcome, KeyState, Registry, RequestContext, key_of, namespace_of, track_fields,
 };
-use crate::strategy;
 
-/// Which part of an object an update is about.
+/// The part of an object that an update may modify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdatePart {
-    /// Everything but the status.
+    /// Everything except the status.
     Main,
-    /// The status.
+    /// Only the status.
     Status,
-    /// Exactly what the change does: `finalize`, `approval`, `binding`.
+    /// The fields that a subresource such as `finalize`, `approval` or `binding` owns.
     Exact,
 }
 
-/// What to change, and how.
+/// The target of an update and the modification to apply.
 pub struct Update<'a> {
-    /// The namespace; empty for cluster-scoped kinds.
+    /// Namespace, or empty for cluster-scoped kinds.
     pub namespace: &'a str,
-    /// The name.
+    /// Object name.
     pub name: &'a str,
-    /// The subresource in the request, or empty.
+    /// Requested subresource, or empty for the main resource.
     pub subresource: &'a str,
-    /// Which part changes.
+    /// Part of the object that may change.
     pub part: UpdatePart,
-    /// From the present object to the wanted one, in the version of the kind; called once for each
-    /// attempt. A resourceVersion in the result must be that of the present object.
+    /// Computes the new object from the current one, both in the requested version. Called once per attempt.
+    /// If the result has a resourceVersion, it must match the current object's.
     pub change: &'a (dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync),
 }
 
-/// What an attempt decided to write.
+/// The write that an attempt resolved to.
 enum Decision {
     Write { object: Value, old: Value, change: Change },
     Remove { last: Value },
@@ -48,24 +50,24 @@ enum Decision {
 }
 
 impl Registry {
-    /// Changes an object.
+    /// Updates an object, retrying on conflicts with concurrent writes.
     pub async fn update(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         update: &Update<'_>,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
     ) -> Result<StoredObject, ApiError> {
         let namespace = namespace_of(kind, update.namespace);
         let key = key_of(kind, namespace, update.name);
         let mut state = self.read_state(&key, false).await?;
         for _ in 0..ATTEMPTS_MAX {
-            // What this member has may be old. A success is checked by the transaction; a refusal
-            // is only believed of the newest state.
-            let attempt = self.attempt_update(context, kind, update, gate, &key, &state).await;
+            // Local state may be stale. The transaction guards a success; an error is returned only after it
+            // has been reproduced on the latest state.
+            let attempt = self.attempt_update(context, kind, update, admission, &key, &state).await;
             state = match attempt {
                 Ok(Attempt::Done(stored)) => return Ok(stored),
-                Ok(Attempt::Again(newer)) => newer,
+                Ok(Attempt::Retry(newer)) => newer,
                 Err(error) if state.fresh => return Err(error),
                 Err(_) => self.read_state(&key, true).await?,
             };
@@ -76,11 +78,11 @@ impl Registry {
     async fn attempt_update(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         update: &Update<'_>,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
         key: &str,
-        state: &State,
+        state: &KeyState,
     ) -> Result<Attempt, ApiError> {
         let resource = kind.group_resource();
         let Some(kv) = &state.kv else {
@@ -88,26 +90,26 @@ impl Registry {
         };
         let current = StoredObject::from_kv(kv);
         let expected = current.revision();
-        match self.decide(context, kind, update, gate, &current).await? {
+        match self.prepare_update(context, kind, update, admission, &current).await? {
             Decision::Unchanged if state.fresh => Ok(Attempt::Done(current)),
             Decision::Unchanged => self.confirm_unchanged(key, current).await,
             Decision::Remove { last } => {
-                let stored = self.encode(kind, &last, expected);
+                let stored = convert::encode(kind, &last, expected).await?;
                 if context.dry_run {
                     return Ok(Attempt::Done(stored));
                 }
-                let side = strategy::of(kind).side_ops(self, Some(&last), None)?;
+                let side = self.before_commit(kind, Some(&last), None)?;
                 let op = Op::Delete { range: KeyRange::key(key.as_bytes().to_vec()) };
                 Ok(match self.commit(context, key, expected, op, side).await? {
-                    Committed::At(revision) => Attempt::Done(stored.at(revision)),
-                    Committed::Not(newer) => Attempt::Again(newer),
+                    CommitOutcome::Applied(revision) => Attempt::Done(stored.at(revision)),
+                    CommitOutcome::Conflict(newer) => Attempt::Retry(newer),
                 })
             }
             Decision::Write { mut object, old, change } => {
-                let side = strategy::of(kind)
-                    .side_ops(self, Some(&old), Some(&mut object))?
-                    .with_companions(self, &change.companions)?;
-                let stored = self.encode(kind, &object, expected);
+                let side = self
+                    .before_commit(kind, Some(&old), Some(&mut object))?
+                    .with_companions(&change.companions)?;
+                let stored = convert::encode(kind, &object, expected).await?;
                 if stored.body() == current.body() {
                     if state.fresh {
                         return Ok(Attempt::Done(current));
@@ -123,37 +125,36 @@ impl Registry {
                     lease: self.lease_for(kind).await?,
                 };
                 Ok(match self.commit(context, key, expected, op, side).await? {
-                    Committed::At(revision) => Attempt::Done(stored.at(revision)),
-                    Committed::Not(newer) => Attempt::Again(newer),
+                    CommitOutcome::Applied(revision) => Attempt::Done(stored.at(revision)),
+                    CommitOutcome::Conflict(newer) => Attempt::Retry(newer),
                 })
             }
         }
     }
 
-    /// An update that changes nothing writes nothing, so no transaction says whether the state it
-    /// saw is the newest: a read does.
+    /// Confirms with a linearizable read that a no-op update saw the latest state, since it has no
+    /// transaction to check this.
     async fn confirm_unchanged(&self, key: &str, seen: StoredObject) -> Result<Attempt, ApiError> {
         let newest = self.read_state(key, true).await?;
         let same = newest.kv.as_ref().is_some_and(|kv| kv.mod_revision == seen.revision());
-        Ok(if same { Attempt::Done(seen) } else { Attempt::Again(newest) })
+        Ok(if same { Attempt::Done(seen) } else { Attempt::Retry(newest) })
     }
 
-    async fn decide(
+    async fn prepare_update(
         &self,
         context: &RequestContext,
-        kind: KindRef,
+        kind: &Kind,
         update: &Update<'_>,
-        gate: &dyn Gate,
+        admission: &dyn AdmissionHook,
         current: &StoredObject,
     ) -> Result<Decision, ApiError> {
-        let resource = kind.group_resource();
-        let mut old = self.decode(kind, current)?;
-        // What an earlier release stored lacks the defaults that came later. That they are filled in now is no change
-        // that the writer makes: in a Pod or a Job it would be a forbidden one.
+        let mut old = convert::decode(kind, current).await?;
+        // Objects stored by an earlier release may lack newer defaults. Apply them to the old object too, or
+        // they would look like a client's change, which immutable Pod and Job fields reject.
         kind.apply_defaults(&mut old);
         let mut new = (update.change)(&old)?;
         check_resource_version(kind, update, &new, current.revision())?;
-        carry_metadata(kind, &old, &mut new)?;
+        preserve_system_metadata(kind, &old, &mut new)?;
         kind.apply_defaults(&mut new);
 
         let mut change = Change {
@@ -162,9 +163,9 @@ impl Registry {
             old: Some(Arc::new(old)),
             ..Change::default()
         };
-        gate.mutate(&mut change).await?;
+        admission.mutate(&mut change).await?;
         let mut new = change.object.take().unwrap_or_default();
-        let old = change.old.as_deref().expect("invariant: the gate leaves the old object alone");
+        let old = change.old.as_deref().expect("invariant: admission does not remove the old object");
         kind.apply_defaults(&mut new);
         object::set_type_meta(&mut new, &kind.api_version(), &kind.gvk.kind);
         match update.part {
@@ -182,11 +183,11 @@ impl Registry {
         };
         errors.aggregate(&kind.gvk.group_kind(), update.name)?;
         change.object = Some(new);
-        gate.validate(&mut change).await?;
+        admission.validate(&mut change).await?;
         let new = change.object.take().unwrap_or_default();
         let old = change.old.take().map(Arc::unwrap_or_clone).unwrap_or_default();
 
-        if deletion::removes_object(&resource, &old, &new) {
+        if deletion::removes_object(kind, &old, &new) {
             return Ok(Decision::Remove { last: new });
         }
         if new == old {
@@ -198,12 +199,12 @@ impl Registry {
 
 enum Attempt {
     Done(StoredObject),
-    Again(State),
+    Retry(KeyState),
 }
 
-/// Optimistic concurrency as upstream has it.
+/// Checks the resourceVersion precondition (optimistic concurrency control).
 fn check_resource_version(
-    kind: KindRef,
+    kind: &Kind,
     update: &Update<'_>,
     new: &Value,
     current: Revision,
@@ -224,8 +225,8 @@ fn check_resource_version(
     Ok(())
 }
 
-/// What no update can change. A wrong UID means that the client means another object.
-fn carry_metadata(kind: KindRef, old: &Value, new: &mut Value) -> Result<(), ApiError> {
+/// Copies server-owned metadata from `old` to `new`. Fails if `new` names a different UID.
+fn preserve_system_metadata(kind: &Kind, old: &Value, new: &mut Value) -> Result<(), ApiError> {
     let uid = object::uid(new);
     if !uid.is_empty() && uid != object::uid(old) {
         return Err(ApiError::uid_mismatch(&kind.group_resource(), object::name(old), uid, object::uid(old)));

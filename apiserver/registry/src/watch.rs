@@ -1,8 +1,9 @@
-//! Watches: the store's events as the API shows them.
+//! Translation of store events into API watch events, including bookmarks (KEP-956) and initial events
+//! (KEP-3157). It takes the place of upstream's watch cache, `k8s.io/apiserver/pkg/storage/cacher`.
 //!
-//! An event of the store becomes one event of the API or none: with selectors, what a client sees
-//! is whether an object begins to match (`ADDED`), goes on to match (`MODIFIED`) or ceases to
-//! (`DELETED`, with the object as it was). Nothing is buffered here beyond one revision.
+//! Each store event yields at most one API event. With selectors, an object that starts to match is `ADDED`,
+//! one that still matches is `MODIFIED`, and one that stops matching is `DELETED` with its previous state. At
+//! most one revision is buffered.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,54 +14,54 @@ use store_api::{Event, EventKind, KeyValue, Revision, Watch, WatchItem};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::codec::StoredObject;
-use crate::selection::{LOOKED_INTO_MAX, Selection};
+use crate::selection::{Selection, YIELD_INTERVAL};
 use crate::store_errors;
 
-/// How often a quiet watch tells how far it has come, as upstream does.
+/// Default interval between bookmarks, the same as upstream's.
 pub const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long before the end of a watch a last bookmark is sent.
+/// Time before the watch timeout at which a final bookmark is sent.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 
-/// What happened to an object, as the client sees it.
+/// A watch event as seen by the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// It came into being or began to match.
+    /// The object was created or started to match the selectors.
     Added(StoredObject),
-    /// It changed.
+    /// The object was modified.
     Modified(StoredObject),
-    /// It went or ceased to match; the object as it was, at the revision of the event.
+    /// The object was deleted or stopped matching. Holds its previous state, at the revision of the event.
     Deleted(StoredObject),
-    /// Everything up to this revision was sent.
+    /// All events up to a revision have been sent.
     Bookmark {
-        /// The revision.
+        /// Revision that the watch has reached.
         revision: Revision,
-        /// Whether with it all objects that were there at the start have been sent.
+        /// Whether this bookmark marks the end of the initial events.
         initial_events_end: bool,
     },
 }
 
 /// A running watch.
 pub struct ApiWatch {
-    /// The store's events, or why there are none.
+    /// The store watch, or the error to report if it failed to start.
     source: Result<Watch, Option<ApiError>>,
     selection: Selection,
-    /// Objects that were there at the start and are still to be sent, and the revision they are of.
+    /// Initial objects that have not been sent yet.
     initial: std::vec::IntoIter<Arc<KeyValue>>,
-    /// The bookmark that closes the initial events, if the client asked for it.
+    /// Revision of the bookmark that ends the initial events, if the client requested one.
     initial_bookmark: Option<Revision>,
     pending: VecDeque<WatchEvent>,
     bookmarks: Option<Interval>,
-    /// Up to here everything was sent.
+    /// Revision up to which all events have been queued.
     progress: Revision,
     bookmarked: Revision,
     ends_at: Instant,
     last_bookmark_sent: bool,
 }
 
-/// How a watch begins and ends.
+/// Initial state and timing of a watch.
 pub(crate) struct WatchStart {
     pub(crate) initial: Vec<Arc<KeyValue>>,
-    /// The revision that the watch begins behind.
+    /// Revision after which the watch starts.
     pub(crate) revision: Revision,
     pub(crate) initial_bookmark: bool,
     pub(crate) bookmarks: Option<Duration>,
@@ -88,7 +89,7 @@ impl ApiWatch {
         }
     }
 
-    /// A watch that only says why there is none.
+    /// Creates a watch that yields only `error`.
     pub(crate) fn failed(error: ApiError, selection: Selection) -> ApiWatch {
         ApiWatch {
             source: Err(Some(error)),
@@ -104,13 +105,15 @@ impl ApiWatch {
         }
     }
 
-    /// The next event; `None` when the time is up. After an error the watch is over. Cancel-safe.
+    /// Returns the next event, or `None` when the watch times out. An error ends the watch.
+    ///
+    /// Not cancel-safe: dropping the future while an object is being converted loses that event.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, ApiError>> {
         loop {
-            if let Some(event) = self.next_ready().await {
-                return Some(Ok(event));
+            if let Some(event) = self.next_ready().await.transpose() {
+                return Some(event);
             }
-            let warn_at = if self.bookmarks.is_some() && !self.last_bookmark_sent {
+            let wake_at = if self.bookmarks.is_some() && !self.last_bookmark_sent {
                 self.ends_at.checked_sub(LAST_BOOKMARK).unwrap_or(self.ends_at)
             } else {
                 self.ends_at
@@ -123,40 +126,41 @@ impl ApiWatch {
                 biased;
                 item = source.next() => match item {
                     Ok(WatchItem::Events { revision, events }) => {
-                        if let Err(error) = self.take_events(revision, &events) {
+                        if let Err(error) = self.take_events(revision, &events).await {
                             return Some(Err(error));
                         }
                     }
                     Ok(WatchItem::Progress(revision)) => self.progress = self.progress.max(revision),
                     Err(error) => return Some(Err(store_errors::watch_error(&error))),
                 },
-                () = tokio::time::sleep_until(warn_at) => {
-                    if warn_at >= self.ends_at {
+                () = tokio::time::sleep_until(wake_at) => {
+                    if wake_at >= self.ends_at {
                         return None;
                     }
                     self.last_bookmark_sent = true;
                     self.push_bookmark();
                 }
-                // A master has dozens of quiet watches: none wakes up only to find that there is nothing to tell.
+                // The guard keeps idle watches, of which a master has dozens, from waking up with nothing to
+                // send.
                 () = tick(&mut self.bookmarks), if self.progress > self.bookmarked => self.push_bookmark(),
             }
         }
     }
 
-    /// What there is already. Waits for nothing but others' turns, and loses nothing if it is not waited for.
-    async fn next_ready(&mut self) -> Option<WatchEvent> {
+    /// Returns the next initial or queued event without waiting for the store.
+    async fn next_ready(&mut self) -> Result<Option<WatchEvent>, ApiError> {
         while let Some(kv) = self.initial.next() {
-            if self.selection.matches(&kv) {
-                return Some(WatchEvent::Added(StoredObject::from_kv(&kv)));
+            if self.selection.matches(&kv).await? {
+                return Ok(Some(WatchEvent::Added(StoredObject::from_kv(&kv))));
             }
-            if self.initial.len().is_multiple_of(LOOKED_INTO_MAX) {
+            if self.initial.len().is_multiple_of(YIELD_INTERVAL) {
                 tokio::task::yield_now().await;
             }
         }
         if let Some(revision) = self.initial_bookmark.take() {
-            return Some(WatchEvent::Bookmark { revision, initial_events_end: true });
+            return Ok(Some(WatchEvent::Bookmark { revision, initial_events_end: true }));
         }
-        self.pending.pop_front()
+        Ok(self.pending.pop_front())
     }
 
     fn push_bookmark(&mut self) {
@@ -167,9 +171,9 @@ impl ApiWatch {
         }
     }
 
-    fn take_events(&mut self, revision: Revision, events: &[Event]) -> Result<(), ApiError> {
+    async fn take_events(&mut self, revision: Revision, events: &[Event]) -> Result<(), ApiError> {
         for event in events {
-            if let Some(event) = translate(&self.selection, revision, event)? {
+            if let Some(event) = translate(&self.selection, revision, event).await? {
                 self.pending.push_back(event);
             }
         }
@@ -187,9 +191,9 @@ async fn tick(bookmarks: &mut Option<Interval>) {
     }
 }
 
-/// What a change of the store is for a client with this selection. An earlier state that is needed
-/// but compacted ends the watch with 410: the client lists again.
-fn translate(
+/// Translates a store event for `selection`. Fails with 410, which makes the client relist, if the previous
+/// state is needed but has been compacted.
+async fn translate(
     selection: &Selection,
     revision: Revision,
     event: &Event,
@@ -198,10 +202,10 @@ fn translate(
     let gone = |before: &KeyValue| WatchEvent::Deleted(StoredObject::from_kv(before).at(revision));
     if event.kind == EventKind::Delete {
         let before = previous()?;
-        return Ok(selection.matches_change(before).then(|| gone(before)));
+        return Ok(selection.matches_change(before).await?.then(|| gone(before)));
     }
     let object = || StoredObject::from_kv(&event.kv);
-    let is_selected = selection.matches_change(&event.kv);
+    let is_selected = selection.matches_change(&event.kv).await?;
     if event.is_create() {
         return Ok(is_selected.then(|| WatchEvent::Added(object())));
     }
@@ -209,7 +213,7 @@ fn translate(
         return Ok(is_selected.then(|| WatchEvent::Modified(object())));
     }
     let before = previous()?;
-    Ok(match (selection.matches_change(before), is_selected) {
+    Ok(match (selection.matches_change(before).await?, is_selected) {
         (true, true) => Some(WatchEvent::Modified(object())),
         (false, true) => Some(WatchEvent::Added(object())),
         (true, false) => Some(gone(before)),
@@ -234,13 +238,13 @@ mod tests {
     #[async_trait]
     impl WatchSource for Source {
         async fn next(&mut self) -> Result<WatchItem, WatchError> {
-            self.0.recv().await.ok_or_else(|| WatchError::Stopped("the test is over".to_owned()))
+            self.0.recv().await.ok_or_else(|| WatchError::Stopped("sender dropped".to_owned()))
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn progress_is_told_at_once_but_not_too_often() {
-        let kind = kinds::builtin_catalog().kind("", "v1", "ConfigMap").expect("a built-in kind");
+    async fn bookmarks_are_prompt_but_rate_limited() {
+        let kind = Arc::clone(kinds::Catalog::builtin().kind("", "v1", "ConfigMap").expect("built-in kind"));
         let (labels, fields) = (LabelSelector::default(), FieldSelector::default());
         let start = WatchStart {
             initial: Vec::new(),
@@ -253,12 +257,12 @@ mod tests {
         let selection = Selection::new(kind, "", labels, fields, Arc::default());
         let mut watch = ApiWatch::new(Watch::new(Box::new(Source(items))), selection, start);
         assert!(tokio::time::timeout(EVERY * 10, watch.next()).await.is_err());
-        for (number, is_waited_for) in [(2, false), (3, true)] {
-            let began = Instant::now();
+        for (number, is_delayed) in [(2, false), (3, true)] {
+            let start_time = Instant::now();
             store.send(WatchItem::Progress(Revision(number))).await.expect("a watch");
-            let told = watch.next().await.expect("no end").expect("no error");
-            assert_eq!(told, WatchEvent::Bookmark { revision: Revision(number), initial_events_end: false });
-            assert_eq!(began.elapsed() >= EVERY / 2, is_waited_for);
+            let event = watch.next().await.expect("no end").expect("no error");
+            assert_eq!(event, WatchEvent::Bookmark { revision: Revision(number), initial_events_end: false });
+            assert_eq!(start_time.elapsed() >= EVERY / 2, is_delayed);
         }
     }
 }

@@ -298,15 +298,11 @@ async fn start_api_server(
             client_authorities: certificates(&ca)?,
         },
         store: store.clone(),
-        kinds: kinds::builtin_catalog(),
+        kinds: kinds::SharedCatalog::default(),
         environment: Arc::new(SystemEnvironment),
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
         admission: admission::Admission::new(),
-        service_ranges: ServiceRanges {
-            network: services.network(),
-            prefix_length: services.prefix(),
-            node_ports: 30000..=32767,
-        },
+        service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
         extensions: vec![
             Extension { path: JOIN_PATH, handler: Arc::new(JoinHandler::new(config, store)?) },
             Extension { path: SNAPSHOT_PATH, handler: Arc::new(SnapshotHandler { backups }) },

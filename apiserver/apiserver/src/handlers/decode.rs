@@ -1,4 +1,4 @@
-//! From a body to an object of the kind that the path names.
+//! Request body decoding, pruning and server-side field validation (KEP-2885).
 
 use apimachinery::decode::{self, FieldValidation};
 use apimachinery::{ApiError, FieldErrors, GroupVersionKind, object};
@@ -6,65 +6,71 @@ use axum::body::Body;
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::Resource;
-use crate::call;
-use crate::negotiate::{self, BodyEncoding, Encoding};
+use crate::handlers::scope::ResourceRequest;
+use crate::request::body;
+use crate::request::negotiate::{self, BodyEncoding, Encoding};
 
-/// The body of a create or update as an object of `expected`, checked against its schema and pruned.
-pub(super) async fn body(
-    resource: &Resource<'_>,
+/// Decodes the body of a create or update as `expected`, validates it against the schema and prunes unknown
+/// fields.
+pub(crate) async fn body(
+    resource: &ResourceRequest<'_>,
     expected: &GroupVersionKind,
     body: Body,
 ) -> Result<Value, ApiError> {
     let encoding = negotiate::body_encoding(&resource.call.headers)?;
-    let bytes = call::read_body(body).await?;
+    let bytes = body::read_body(body).await?;
     resource.call.check_options(FieldErrors::new())?;
     object_from(resource, expected, &bytes, encoding)
 }
 
-/// An object from bytes; see [`body`].
-pub(super) fn object_from(
-    resource: &Resource<'_>,
+/// Decodes an object from bytes. See [`body`].
+pub(crate) fn object_from(
+    resource: &ResourceRequest<'_>,
     expected: &GroupVersionKind,
     bytes: &Bytes,
     encoding: BodyEncoding,
 ) -> Result<Value, ApiError> {
     let (mut value, duplicates) = match encoding {
         BodyEncoding::Text(Encoding::Json) => decode::from_slice(bytes).map_err(|error| {
-            ApiError::bad_request(format!("the body is not valid JSON for a {}: {error}", expected.kind))
+            ApiError::bad_request(format!(
+                "the request body is not valid JSON for a {}: {error}",
+                expected.kind
+            ))
         })?,
-        BodyEncoding::Text(encoding) => (call::parse_value(bytes, encoding)?, Vec::new()),
-        BodyEncoding::Protobuf => (call::parse_protobuf(bytes, expected)?, Vec::new()),
+        BodyEncoding::Text(encoding) => (body::parse_value(bytes, encoding)?, Vec::new()),
+        BodyEncoding::Protobuf => (body::parse_protobuf(bytes, expected)?, Vec::new()),
     };
     set_type(&mut value, expected)?;
-    check(resource, expected, &mut value, &duplicates, &|_, why| decode::cannot_be_handled(expected, why))?;
+    check(resource, expected, &mut value, &duplicates, &|_, reason| {
+        decode::cannot_be_handled(expected, reason)
+    })?;
     Ok(value)
 }
 
-/// Checks an object against the schema of its kind, prunes it, and turns what is unknown into
-/// warnings or an error, as the client asked. `refuse` makes the answer from an object and what is wrong with it.
-pub(super) fn check(
-    resource: &Resource<'_>,
+/// Validates `value` against the schema of `kind` and prunes it. Unknown fields become warnings or an error,
+/// depending on `fieldValidation`. `reject` builds the error from the object and the reason.
+pub(crate) fn check(
+    resource: &ResourceRequest<'_>,
     kind: &GroupVersionKind,
     value: &mut Value,
     duplicates: &[apimachinery::schema::DecodeIssue],
     refuse: &dyn Fn(&Value, String) -> ApiError,
 ) -> Result<(), ApiError> {
     let validation = resource.call.query.get("fieldValidation").and_then(FieldValidation::parse);
-    let Some(schema) = resource.server.kinds.body_schema(kind) else {
-        return Err(ApiError::internal(format_args!("no schema of {kind}")));
+    let Some(schema) = resource.call.catalog.body_schema(kind) else {
+        return Err(ApiError::internal(format_args!("no schema found for {kind}")));
     };
     let checked = decode::check_and_prune(value, duplicates, schema, validation.unwrap_or_default());
-    for warning in checked.map_err(|why| refuse(value, why))? {
+    for warning in checked.map_err(|reason| refuse(value, reason))? {
         resource.call.warn(warning);
     }
     Ok(())
 }
 
-/// The body says its type, or that of the path is meant.
+/// Checks that `apiVersion` and `kind` match `expected`, and fills them in if they are absent.
 fn set_type(value: &mut Value, expected: &GroupVersionKind) -> Result<(), ApiError> {
     if !value.is_object() {
-        return Err(decode::cannot_be_handled(expected, "the body is not an object"));
+        return Err(decode::cannot_be_handled(expected, "the request body is not an object"));
     }
     let api_version = expected.group_version().to_string();
     let (found_version, found_kind) = (object::api_version(value), object::kind(value));
@@ -83,8 +89,8 @@ fn set_type(value: &mut Value, expected: &GroupVersionKind) -> Result<(), ApiErr
     Ok(())
 }
 
-/// The namespace in the body is that of the path, or it is left out.
-pub(super) fn check_namespace(resource: &Resource<'_>, value: &Value) -> Result<(), ApiError> {
+/// Checks that the namespace in the body, if set, matches the one in the path.
+pub(crate) fn check_namespace(resource: &ResourceRequest<'_>, value: &Value) -> Result<(), ApiError> {
     let found = object::namespace(value);
     if found.is_empty() || found == resource.namespace() {
         return Ok(());
@@ -94,8 +100,8 @@ pub(super) fn check_namespace(resource: &Resource<'_>, value: &Value) -> Result<
     ))
 }
 
-/// The name in the body is that of the path.
-pub(super) fn check_name(resource: &Resource<'_>, value: &Value) -> Result<(), ApiError> {
+/// Checks that the name in the body matches the one in the path.
+pub(crate) fn check_name(resource: &ResourceRequest<'_>, value: &Value) -> Result<(), ApiError> {
     let (found, wanted) = (object::name(value), resource.name());
     if found.is_empty() {
         return Err(ApiError::bad_request(format!(

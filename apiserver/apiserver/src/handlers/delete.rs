@@ -1,4 +1,4 @@
-//! DELETE of an object and of a collection.
+//! The `delete` and `deletecollection` verbs.
 
 use admission::Operation;
 use apimachinery::status::success_status;
@@ -9,95 +9,87 @@ use registry::options::Propagation;
 use registry::{DeleteOptions, Deleted, ListPage};
 use serde_json::{Value, json};
 
-use super::gate::AdmissionGate;
-use super::{Resource, get};
-use crate::call;
-use crate::encode::{self, Encoder};
-use crate::negotiate;
-use crate::response::Answer;
+use crate::handlers::admit::RequestAdmission;
+use crate::handlers::get;
+use crate::handlers::scope::ResourceRequest;
+use crate::request::{body, negotiate};
+use crate::response::HandlerResult;
+use crate::response::encode::{self, Encoder};
 
-/// Kinds whose deletion answers the object even when it is gone, as upstream's storage of them does.
-const ANSWERS_OBJECT: [&str; 7] = [
-    "PersistentVolume",
-    "PersistentVolumeClaim",
-    "Pod",
-    "PodTemplate",
-    "ResourceQuota",
-    "ServiceAccount",
-    "Service",
-];
-
-/// Upstream's word on a default that surprises many.
-const JOB_LEAVES_PODS: &str = "child pods are preserved by default when jobs are deleted; \
-    set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
-
-pub(super) async fn delete(resource: &Resource<'_>, body: Body) -> Answer {
+pub(crate) async fn delete(resource: &ResourceRequest<'_>, body: Body) -> HandlerResult {
     let (server, kind) = (resource.server, resource.kind);
     let encoder = Encoder::new(resource.call, kind)?;
-    let (options, wanted, dry_run) = delete_options(resource, body).await?;
+    let (options, raw_options, dry_run) = delete_options(resource, body).await?;
     let mut context = resource.context();
     context.dry_run |= dry_run;
-    // Upstream tells only those who ask for it in the old words that the object goes later.
-    let is_told = wanted["orphanDependents"] == false;
-    let gate = AdmissionGate::new(resource, Operation::Delete, Some(wanted));
+    // Upstream returns 202 for a pending deletion only if the client sent the legacy
+    // `orphanDependents=false`.
+    let wants_accepted = raw_options["orphanDependents"] == false;
+    let admission_hook = RequestAdmission::new(resource, Operation::Delete, Some(raw_options));
     let deleted = server
         .registry
-        .delete(&context, kind, resource.namespace(), resource.name(), &options, &gate)
+        .delete(&context, kind, resource.namespace(), resource.name(), &options, &admission_hook)
         .await?;
-    let code = if !deleted.removed && is_told { StatusCode::ACCEPTED } else { StatusCode::OK };
-    answer(resource, &encoder, code, &deleted)
+    let code = if !deleted.removed && wants_accepted { StatusCode::ACCEPTED } else { StatusCode::OK };
+    respond(resource, &encoder, code, &deleted).await
 }
 
-fn answer(resource: &Resource<'_>, encoder: &Encoder, code: StatusCode, deleted: &Deleted) -> Answer {
+async fn respond(
+    resource: &ResourceRequest<'_>,
+    encoder: &Encoder,
+    code: StatusCode,
+    deleted: &Deleted,
+) -> HandlerResult {
     let kind = resource.kind;
-    if !deleted.removed || ANSWERS_OBJECT.contains(&kind.gvk.kind.as_str()) {
-        return encoder.object(code, &deleted.object);
+    if !deleted.removed || resource.policy.returns_deleted_object {
+        return encoder.object(code, &deleted.object).await;
     }
-    let value = resource.server.registry.decode(kind, &deleted.object)?;
+    let value = deleted.object.to_untyped_value().map_err(ApiError::internal)?;
     let status = success_status(&kind.group_resource(), resource.name(), object::uid(&value));
     Ok(encode::plain(resource.call, code, &status))
 }
 
-pub(super) async fn delete_collection(resource: &Resource<'_>, body: Body) -> Answer {
+pub(crate) async fn delete_collection(resource: &ResourceRequest<'_>, body: Body) -> HandlerResult {
     let (server, kind) = (resource.server, resource.kind);
     let encoder = Encoder::new(resource.call, kind)?;
     let list = get::list_options(&resource.call.query)?;
-    let (options, wanted, dry_run) = delete_options(resource, body).await?;
+    let (options, raw_options, dry_run) = delete_options(resource, body).await?;
     let mut context = resource.context();
     context.dry_run |= dry_run;
-    let gate = AdmissionGate::new(resource, Operation::Delete, Some(wanted));
+    let admission_hook = RequestAdmission::new(resource, Operation::Delete, Some(raw_options));
     let (items, revision) = server
         .registry
-        .delete_collection(&context, kind, resource.namespace(), &list, &options, &gate)
+        .delete_collection(&context, kind, resource.namespace(), &list, &options, &admission_hook)
         .await?;
     encoder.list(&ListPage { items, revision, ..ListPage::default() }).await
 }
 
-/// The options in the body, or else in the query, as they are read and as they came, and whether they ask for a dry
-/// run.
+/// Reads DeleteOptions from the body, or from the query if the body is empty. Returns the parsed options,
+/// their raw JSON and whether they request a dry run.
 async fn delete_options(
-    resource: &Resource<'_>,
+    resource: &ResourceRequest<'_>,
     body: Body,
 ) -> Result<(DeleteOptions, Value, bool), ApiError> {
     let call = resource.call;
-    let bytes = call::read_body(body).await?;
+    let bytes = body::read_body(body).await?;
     call.check_options(FieldErrors::new())?;
     let in_body = if bytes.is_empty() {
         None
     } else {
-        call::parse_delete_options(&bytes, negotiate::body_encoding(&call.headers)?)?
+        body::parse_delete_options(&bytes, negotiate::body_encoding(&call.headers)?)?
     };
     let value = in_body.map_or_else(|| options_of_query(resource), Ok)?;
     let dry_run = value["dryRun"].as_array().is_some_and(|list| !list.is_empty());
     let options = parse(&value)?;
-    let gvk = &resource.kind.gvk;
-    if options.propagation.is_none() && gvk.group == "batch" && gvk.kind == "Job" {
-        call.warn(JOB_LEAVES_PODS);
+    if options.propagation.is_none()
+        && let Some(warning) = resource.kind.default_propagation_warning()
+    {
+        call.warn(warning);
     }
     Ok((options, value, dry_run))
 }
 
-fn options_of_query(resource: &Resource<'_>) -> Result<Value, ApiError> {
+fn options_of_query(resource: &ResourceRequest<'_>) -> Result<Value, ApiError> {
     let query = &resource.call.query;
     let mut value = json!({});
     if let Some(seconds) = query.get("gracePeriodSeconds").filter(|text| !text.is_empty()) {
@@ -115,18 +107,18 @@ fn options_of_query(resource: &Resource<'_>) -> Result<Value, ApiError> {
     Ok(value)
 }
 
-/// Reads DeleteOptions.
-pub(super) fn parse(value: &Value) -> Result<DeleteOptions, ApiError> {
+/// Parses and validates DeleteOptions.
+pub(crate) fn parse(value: &Value) -> Result<DeleteOptions, ApiError> {
     if !value.is_object() {
-        return Err(ApiError::bad_request("the body of a deletion is no DeleteOptions"));
+        return Err(ApiError::bad_request("the body of a delete request must be a DeleteOptions object"));
     }
     let policy = value["propagationPolicy"].as_str();
     let orphan = value["orphanDependents"].as_bool();
     let path = Path::new("propagationPolicy");
     let mut errors = FieldErrors::new();
     if let (Some(policy), Some(_)) = (policy, orphan) {
-        let why = "orphanDependents and deletionPropagation cannot be both set";
-        errors.push(FieldError::invalid(&path, policy, why));
+        let reason = "orphanDependents and deletionPropagation cannot be both set";
+        errors.push(FieldError::invalid(&path, policy, reason));
     }
     let propagation = match (policy, orphan) {
         (Some("Background"), _) | (None, Some(false)) => Some(Propagation::Background),

@@ -1,4 +1,4 @@
-//! GET of an object and of a collection.
+//! The `get` and `list` verbs.
 
 use apimachinery::selector::{FieldSelector, LabelSelector};
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
@@ -7,14 +7,15 @@ use registry::ListOptions;
 use registry::options::{ReadAt, parse_resource_version, read_at};
 use store_api::Revision;
 
-use super::{Resource, past};
-use crate::encode::Encoder;
-use crate::request_info::Query;
-use crate::response::Answer;
+use crate::handlers::history;
+use crate::handlers::scope::ResourceRequest;
+use crate::request::query::Query;
+use crate::response::HandlerResult;
+use crate::response::encode::Encoder;
 
-pub(super) async fn get(resource: &Resource<'_>) -> Answer {
-    if let Some(answer) = past::answer(resource).await {
-        return answer;
+pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
+    if let Some(response) = history::serve(resource).await {
+        return response;
     }
     let encoder = Encoder::new(resource.call, resource.kind)?;
     let at = match resource.call.query.get("resourceVersion").unwrap_or_default() {
@@ -26,20 +27,20 @@ pub(super) async fn get(resource: &Resource<'_>) -> Answer {
     };
     let registry = &resource.server.registry;
     let stored = registry.get(resource.kind, resource.namespace(), resource.name(), at).await?;
-    encoder.object(StatusCode::OK, &stored)
+    encoder.object(StatusCode::OK, &stored).await
 }
 
-pub(super) async fn list(resource: &Resource<'_>) -> Answer {
+pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?;
     let options = list_options(&resource.call.query)?;
     let page = resource.server.registry.list(resource.kind, resource.namespace(), &options).await?;
     encoder.list(&page).await
 }
 
-/// The parameters of a list.
-pub(super) fn list_options(query: &Query) -> Result<ListOptions, ApiError> {
+/// Parses the query parameters of a list.
+pub(crate) fn list_options(query: &Query) -> Result<ListOptions, ApiError> {
     let (labels, fields) = selectors(query)?;
-    let limit = number(query, "limit")?.unwrap_or(0);
+    let limit = query.number("limit")?.unwrap_or(0);
     let continue_token = query.get("continue").filter(|token| !token.is_empty()).map(str::to_owned);
     let at = read_at(
         query.get("resourceVersion").unwrap_or_default(),
@@ -49,28 +50,18 @@ pub(super) fn list_options(query: &Query) -> Result<ListOptions, ApiError> {
     )?;
     if query.get("sendInitialEvents").is_some_and(|value| !value.is_empty()) {
         let mut errors = FieldErrors::new();
-        let why = "sendInitialEvents is forbidden for list";
-        errors.push(FieldError::forbidden(&Path::new("sendInitialEvents"), why));
+        let reason = "sendInitialEvents is forbidden for list";
+        errors.push(FieldError::forbidden(&Path::new("sendInitialEvents"), reason));
         errors.aggregate(&GroupKind::new("meta.k8s.io", "ListOptions"), "")?;
     }
     Ok(ListOptions { labels, fields, at, limit, continue_token })
 }
 
-/// Both selectors.
+/// Parses the label and field selectors.
 pub(crate) fn selectors(query: &Query) -> Result<(LabelSelector, FieldSelector), ApiError> {
     let labels = LabelSelector::parse(query.get("labelSelector").unwrap_or_default())
         .map_err(|error| ApiError::bad_request(format!("unable to parse requirement: {error}")))?;
     let fields = FieldSelector::parse(query.get("fieldSelector").unwrap_or_default())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok((labels, fields))
-}
-
-/// A whole number, if it is there.
-pub(super) fn number(query: &Query, key: &str) -> Result<Option<u64>, ApiError> {
-    match query.get(key).filter(|text| !text.is_empty()) {
-        None => Ok(None),
-        Some(text) => text.parse().map(Some).map_err(|_| {
-            ApiError::bad_request(format!("{key}: Invalid value: {text:?}: must be a whole number"))
-        }),
-    }
 }

@@ -1,4 +1,4 @@
-//! PATCH in its four forms.
+//! The `patch` verb: JSON patch, JSON merge patch, strategic merge patch and server-side apply.
 
 use admission::Operation;
 use apimachinery::patch::{apply, json_patch, merge_patch, strategic};
@@ -10,20 +10,21 @@ use registry::registry::reset_fields;
 use registry::{RequestContext, Update, UpdatePart};
 use serde_json::{Value, json};
 
-use super::gate::AdmissionGate;
-use super::{Resource, decode};
-use crate::call;
-use crate::encode::Encoder;
-use crate::negotiate::{self, Encoding};
-use crate::response::Answer;
+use crate::handlers::admit::RequestAdmission;
+use crate::handlers::decode;
+use crate::handlers::scope::ResourceRequest;
+use crate::request::body;
+use crate::request::negotiate::{self, Encoding};
+use crate::response::HandlerResult;
+use crate::response::encode::Encoder;
 
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 const APPLY_YAML: &str = "application/apply-patch+yaml";
 
-/// What a patch does to an object.
-pub(super) enum Patch {
+/// A parsed patch.
+pub(crate) enum Patch {
     Json(Value),
     Merge(Value),
     Strategic(Value),
@@ -31,10 +32,10 @@ pub(super) enum Patch {
 }
 
 impl Patch {
-    /// Reads the body by its media type.
-    pub(super) async fn read(resource: &Resource<'_>, body: Body) -> Result<Patch, ApiError> {
+    /// Reads and parses the request body according to its `Content-Type`.
+    pub(crate) async fn read(resource: &ResourceRequest<'_>, body: Body) -> Result<Patch, ApiError> {
         let media_type = negotiate::content_type(&resource.call.headers);
-        let bytes = call::read_body(body).await?;
+        let bytes = body::read_body(body).await?;
         let json = |bytes: &Bytes| -> Result<Value, ApiError> {
             apimachinery::decode::from_slice(bytes)
                 .map(|(value, _)| value)
@@ -46,7 +47,7 @@ impl Patch {
             MERGE_PATCH => Ok(Patch::Merge(json(&bytes)?)),
             STRATEGIC_PATCH => Ok(Patch::Strategic(json(&bytes)?)),
             APPLY_YAML => {
-                let config = call::parse_value(&bytes, Encoding::Yaml).map_err(|error| {
+                let config = body::parse_value(&bytes, Encoding::Yaml).map_err(|error| {
                     ApiError::bad_request(format!("error decoding YAML: {}", error.message))
                 })?;
                 Patch::apply(resource, config)
@@ -57,20 +58,20 @@ impl Patch {
         }
     }
 
-    fn check_options(resource: &Resource<'_>, is_apply: bool) -> Result<(), ApiError> {
+    fn check_options(resource: &ResourceRequest<'_>, is_apply: bool) -> Result<(), ApiError> {
         let is_set = |name: &str| resource.call.query.get(name).is_some_and(|text| !text.is_empty());
         let mut errors = FieldErrors::new();
         if is_apply && !is_set("fieldManager") {
             errors.push(FieldError::required(&Path::new("fieldManager"), "is required for apply patch"));
         }
         if !is_apply && is_set("force") {
-            let why = "may not be specified for non-apply patch";
-            errors.push(FieldError::forbidden(&Path::new("force"), why));
+            let reason = "may not be specified for non-apply patch";
+            errors.push(FieldError::forbidden(&Path::new("force"), reason));
         }
         resource.call.check_options(errors)
     }
 
-    fn apply(resource: &Resource<'_>, mut config: Value) -> Result<Patch, ApiError> {
+    fn apply(resource: &ResourceRequest<'_>, mut config: Value) -> Result<Patch, ApiError> {
         if !config.is_object() {
             return Err(ApiError::bad_request("error decoding YAML: the configuration is not an object"));
         }
@@ -83,16 +84,16 @@ impl Patch {
                 kind.gvk.kind
             )));
         }
-        // What is not known cannot be owned: upstream refuses it whatever the client says of validation.
+        // Undeclared fields cannot have an owner, so upstream rejects them regardless of `fieldValidation`.
         apply::check_declared(&config, kind.schema())?;
-        decode::check(resource, &kind.gvk, &mut config, &[], &|config, why| {
-            apply::untyped(config, why).into()
+        decode::check(resource, &kind.gvk, &mut config, &[], &|config, reason| {
+            apply::untyped(config, reason).into()
         })?;
         Ok(Patch::Apply { config, force: resource.call.query.flag("force") })
     }
 
-    /// The object with the patch applied; not yet checked.
-    pub(super) fn to(&self, resource: &Resource<'_>, current: &Value) -> Result<Value, ApiError> {
+    /// Applies the patch to `current`. The result is not validated.
+    pub(crate) fn patched(&self, resource: &ResourceRequest<'_>, current: &Value) -> Result<Value, ApiError> {
         let schema = resource.kind.schema();
         Ok(match self {
             Patch::Json(operations) => json_patch::apply(current, operations)?,
@@ -114,28 +115,28 @@ impl Patch {
         })
     }
 
-    /// Reads the outcome as a body would be read. Upstream shows what it cannot read: of a strategic patch the patch,
-    /// of others the object that they lead to.
-    pub(super) fn check(
+    /// Validates and prunes the patched object like a request body. As upstream, the error quotes the patch
+    /// for a strategic merge patch and the patched object otherwise.
+    pub(crate) fn check(
         &self,
-        resource: &Resource<'_>,
+        resource: &ResourceRequest<'_>,
         kind: &GroupVersionKind,
         new: &mut Value,
     ) -> Result<(), ApiError> {
-        decode::check(resource, kind, new, &[], &|new, why| {
+        decode::check(resource, kind, new, &[], &|new, reason| {
             let shown = match self {
-                Patch::Strategic(patch) => go_text(patch),
+                Patch::Strategic(patch) => go_format(patch),
                 _ => new.to_string(),
             };
             let mut errors = FieldErrors::new();
-            errors.push(FieldError::invalid(&Path::new("patch"), shown, why));
+            errors.push(FieldError::invalid(&Path::new("patch"), shown, reason));
             ApiError::invalid(&GroupKind::new("", ""), "", &errors)
         })
     }
 
-    /// The object with the patch applied, read as a body would be.
-    fn change(&self, resource: &Resource<'_>, current: &Value) -> Result<Value, ApiError> {
-        let mut new = self.to(resource, current)?;
+    /// Applies the patch to `current` and validates the result.
+    fn change(&self, resource: &ResourceRequest<'_>, current: &Value) -> Result<Value, ApiError> {
+        let mut new = self.patched(resource, current)?;
         if object::api_version(&new) != object::api_version(current)
             || object::kind(&new) != object::kind(current)
         {
@@ -149,22 +150,22 @@ impl Patch {
     }
 }
 
-/// A value as Go prints it.
-fn go_text(value: &Value) -> String {
+/// Formats a value like Go's `%v`.
+fn go_format(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", items.iter().map(go_text).collect::<Vec<_>>().join(" ")),
+        Value::Array(items) => format!("[{}]", items.iter().map(go_format).collect::<Vec<_>>().join(" ")),
         Value::Object(fields) => {
             let fields: Vec<String> =
-                fields.iter().map(|(name, value)| format!("{name}:{}", go_text(value))).collect();
+                fields.iter().map(|(name, value)| format!("{name}:{}", go_format(value))).collect();
             format!("map[{}]", fields.join(" "))
         }
         other => other.to_string(),
     }
 }
 
-pub(super) async fn patch(resource: &Resource<'_>, part: UpdatePart, body: Body) -> Answer {
+pub(crate) async fn patch(resource: &ResourceRequest<'_>, part: UpdatePart, body: Body) -> HandlerResult {
     let (server, kind) = (resource.server, resource.kind);
     let encoder = Encoder::new(resource.call, kind)?;
     let patch = Patch::read(resource, body).await?;
@@ -178,12 +179,12 @@ pub(super) async fn patch(resource: &Resource<'_>, part: UpdatePart, body: Body)
         part,
         change: &change,
     };
-    let gate = AdmissionGate::new(resource, Operation::Update, None);
-    let error = match server.registry.update(&context, kind, &update, &gate).await {
-        Ok(stored) => return encoder.object(StatusCode::OK, &stored),
+    let admission_hook = RequestAdmission::new(resource, Operation::Update, None);
+    let error = match server.registry.update(&context, kind, &update, &admission_hook).await {
+        Ok(stored) => return encoder.object(StatusCode::OK, &stored).await,
         Err(error) => error,
     };
-    // What is applied and does not exist is created.
+    // Server-side apply creates the object if it does not exist.
     if error.code != 404 || part != UpdatePart::Main || !is_apply {
         return Err(error);
     }
@@ -191,18 +192,18 @@ pub(super) async fn patch(resource: &Resource<'_>, part: UpdatePart, body: Body)
         "apiVersion": kind.api_version(), "kind": kind.gvk.kind, "metadata": {"name": resource.name()},
     });
     object::set_namespace(&mut empty, resource.namespace());
-    let object = patch.to(resource, &empty)?;
+    let object = patch.patched(resource, &empty)?;
     decode::check_namespace(resource, &object)?;
     decode::check_name(resource, &object)?;
-    let object = resource.to_create(object)?;
-    let gate = AdmissionGate::new(resource, Operation::Create, None);
-    let created = server.registry.create(&context, kind, resource.namespace(), object, &gate).await;
+    let object = resource.create_on_update(object)?;
+    let admission_hook = RequestAdmission::new(resource, Operation::Create, None);
+    let created = server.registry.create(&context, kind, resource.namespace(), object, &admission_hook).await;
     match created {
-        Ok(stored) => encoder.object(StatusCode::CREATED, &stored),
-        // Somebody else created it meanwhile.
+        Ok(stored) => encoder.object(StatusCode::CREATED, &stored).await,
+        // The object was created concurrently, so apply to it instead.
         Err(error) if error.code == 409 => {
-            let stored = server.registry.update(&context, kind, &update, &gate).await?;
-            encoder.object(StatusCode::OK, &stored)
+            let stored = server.registry.update(&context, kind, &update, &admission_hook).await?;
+            encoder.object(StatusCode::OK, &stored).await
         }
         Err(error) => Err(error),
     }

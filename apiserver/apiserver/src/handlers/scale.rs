@@ -1,32 +1,31 @@
-//! The `scale` subresource: the replicas of whatever can be scaled.
+//! The `scale` subresource, for any kind that declares scale paths.
 
 use admission::Operation;
+use apimachinery::selector::LabelSelector;
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupVersionKind, Path, object, time};
 use axum::body::Body;
 use http::StatusCode;
 use jiff::Timestamp;
 use kinds::Kind;
-use registry::{ReadAt, Update, UpdatePart};
+use registry::{Update, UpdatePart};
 use serde_json::{Value, json};
 
-use super::gate::AdmissionGate;
-use super::patch::Patch;
-use super::{Resource, decode};
-use crate::encode;
-use crate::negotiate::View;
-use crate::response::Answer;
+use crate::handlers::admit::RequestAdmission;
+use crate::handlers::decode;
+use crate::handlers::patch::Patch;
+use crate::handlers::scope::ResourceRequest;
+use crate::request::negotiate::View;
+use crate::response::{HandlerResult, encode};
 
-pub(super) async fn get(resource: &Resource<'_>) -> Answer {
-    let registry = &resource.server.registry;
-    let stored = registry.get(resource.kind, resource.namespace(), resource.name(), ReadAt::Newest).await?;
-    let mut scale = scale_of(resource.kind, &registry.decode(resource.kind, &stored)?)?;
+pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
+    let mut scale = scale_of(resource.kind, &resource.read(resource.kind, resource.name()).await?)?;
     if resource.call.format()?.view == View::Table {
         scale = table(&scale, resource.call.now);
     }
     Ok(encode::plain(resource.call, StatusCode::OK, &scale))
 }
 
-/// What `kubectl get --subresource=scale` shows.
+/// Builds the Table that `kubectl get --subresource=scale` prints.
 fn table(scale: &Value, now: Timestamp) -> Value {
     let headings = [("Name", "string"), ("Desired", "integer"), ("Available", "integer"), ("Age", "string")];
     let definitions = headings.map(
@@ -47,24 +46,28 @@ fn table(scale: &Value, now: Timestamp) -> Value {
     })
 }
 
-pub(super) async fn update(resource: &Resource<'_>, body: Body) -> Answer {
+pub(crate) async fn update(resource: &ResourceRequest<'_>, body: Body) -> HandlerResult {
     let scale = decode::body(resource, &scale_kind(resource.kind), body).await?;
     decode::check_name(resource, &scale)?;
     decode::check_namespace(resource, &scale)?;
     set(resource, &|_| Ok(scale.clone())).await
 }
 
-pub(super) async fn patch(resource: &Resource<'_>, body: Body) -> Answer {
+pub(crate) async fn patch(resource: &ResourceRequest<'_>, body: Body) -> HandlerResult {
     let patch = Patch::read(resource, body).await?;
     let kind = scale_kind(resource.kind);
     let change = |current: &Value| -> Result<Value, ApiError> {
         let mut scale = match &patch {
-            Patch::Apply { .. } => return Err(ApiError::bad_request("apply is not served for scale")),
-            // A Scale has no lists that merge, so both merges are the same.
+            Patch::Apply { .. } => {
+                return Err(ApiError::bad_request(
+                    "server-side apply is not supported for the scale subresource",
+                ));
+            }
+            // A Scale has no lists, so a strategic merge patch is equivalent to a merge patch.
             Patch::Strategic(changes) | Patch::Merge(changes) => {
                 apimachinery::patch::merge_patch::apply(current, changes)
             }
-            Patch::Json(_) => patch.to(resource, current)?,
+            Patch::Json(_) => patch.patched(resource, current)?,
         };
         patch.check(resource, &kind, &mut scale)?;
         decode::check_name(resource, &scale).map(|()| scale)
@@ -72,12 +75,13 @@ pub(super) async fn patch(resource: &Resource<'_>, body: Body) -> Answer {
     set(resource, &change).await
 }
 
-/// Sets the replicas to what `change` makes of the present Scale.
+/// Sets the object's replicas from the Scale that `change` computes from the current one.
 async fn set(
-    resource: &Resource<'_>,
+    resource: &ResourceRequest<'_>,
     change: &(dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync),
-) -> Answer {
+) -> HandlerResult {
     let (server, kind) = (resource.server, resource.kind);
+    let paths = kind.scale.as_ref().ok_or_else(ApiError::no_such_path)?;
     let context = resource.context();
     let change_object = |current: &Value| -> Result<Value, ApiError> {
         let scale = change(&scale_of(kind, current)?)?;
@@ -89,7 +93,7 @@ async fn set(
             return Err(ApiError::invalid(&GroupKind::new("autoscaling", "Scale"), resource.name(), &errors));
         }
         let mut object = current.clone();
-        object["spec"]["replicas"] = json!(replicas);
+        set_path(&mut object, &paths.spec_replicas, json!(replicas))?;
         let version = object::resource_version(&scale);
         if !version.is_empty() {
             object::set_resource_version(&mut object, version);
@@ -107,10 +111,23 @@ async fn set(
         part: UpdatePart::Main,
         change: &change_object,
     };
-    let gate = AdmissionGate::new(resource, Operation::Update, None);
-    let stored = server.registry.update(&context, kind, &update, &gate).await?;
-    let scale = scale_of(kind, &server.registry.decode(kind, &stored)?)?;
+    let admission_hook = RequestAdmission::new(resource, Operation::Update, None);
+    let stored = server.registry.update(&context, kind, &update, &admission_hook).await?;
+    let scale = scale_of(kind, &registry::decode(kind, &stored).await?)?;
     Ok(encode::plain(resource.call, StatusCode::OK, &scale))
+}
+
+/// Sets the field at a dotted path, creating any missing parents.
+fn set_path(object: &mut Value, path: &str, value: Value) -> Result<(), ApiError> {
+    let mut field = object;
+    for name in path.split('.') {
+        if !field.is_object() && !field.is_null() {
+            return Err(ApiError::bad_request(format!("cannot set {path}: its parent is not an object")));
+        }
+        field = &mut field[name];
+    }
+    *field = value;
+    Ok(())
 }
 
 fn scale_kind(kind: &Kind) -> GroupVersionKind {
@@ -128,7 +145,7 @@ fn scale_of(kind: &Kind, object: &Value) -> Result<Value, ApiError> {
         }
     }
     let mut status = json!({"replicas": number(&paths.status_replicas)});
-    let selector = selector_text(object::get_path(object, paths.selector.as_deref().unwrap_or_default()));
+    let selector = selector_text(paths.selector.as_ref().and_then(|path| object::get_path(object, path)));
     if !selector.is_empty() {
         status["selector"] = json!(selector);
     }
@@ -141,10 +158,13 @@ fn scale_of(kind: &Kind, object: &Value) -> Result<Value, ApiError> {
     }))
 }
 
-/// A selector as text, be it an object or a bare map of labels.
+/// Returns the string form of a selector given as a `LabelSelector`, a label map or a string.
 fn selector_text(selector: Option<&Value>) -> String {
-    use apimachinery::selector::LabelSelector;
-    let Some(Value::Object(fields)) = selector else { return String::new() };
+    let fields = match selector {
+        Some(Value::Object(fields)) => fields,
+        Some(Value::String(text)) => return text.clone(),
+        _ => return String::new(),
+    };
     if fields.contains_key("matchLabels") || fields.contains_key("matchExpressions") {
         return LabelSelector::from_value(selector).map(|selector| selector.to_string()).unwrap_or_default();
     }

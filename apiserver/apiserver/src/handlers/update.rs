@@ -1,4 +1,4 @@
-//! PUT of an object or one of its subresources.
+//! The `update` verb: PUT of an object or subresource.
 
 use admission::Operation;
 use apimachinery::ApiError;
@@ -7,12 +7,13 @@ use http::StatusCode;
 use registry::{Update, UpdatePart};
 use serde_json::Value;
 
-use super::gate::AdmissionGate;
-use super::{Resource, decode};
-use crate::encode::Encoder;
-use crate::response::Answer;
+use crate::handlers::admit::RequestAdmission;
+use crate::handlers::decode;
+use crate::handlers::scope::ResourceRequest;
+use crate::response::HandlerResult;
+use crate::response::encode::Encoder;
 
-pub(super) async fn update(resource: &Resource<'_>, part: UpdatePart, body: Body) -> Answer {
+pub(crate) async fn update(resource: &ResourceRequest<'_>, part: UpdatePart, body: Body) -> HandlerResult {
     let (server, kind) = (resource.server, resource.kind);
     let encoder = Encoder::new(resource.call, kind)?;
     let context = resource.context();
@@ -27,14 +28,15 @@ pub(super) async fn update(resource: &Resource<'_>, part: UpdatePart, body: Body
         part,
         change: &change,
     };
-    let gate = AdmissionGate::new(resource, Operation::Update, None);
-    match server.registry.update(&context, kind, &update, &gate).await {
-        Ok(stored) => encoder.object(StatusCode::OK, &stored),
+    let admission_hook = RequestAdmission::new(resource, Operation::Update, None);
+    match server.registry.update(&context, kind, &update, &admission_hook).await {
+        Ok(stored) => encoder.object(StatusCode::OK, &stored).await,
         Err(error) if error.code == 404 && kind.create_on_update && part == UpdatePart::Main => {
-            let object = resource.to_create(object.clone())?;
-            let gate = AdmissionGate::new(resource, Operation::Create, None);
-            let created = server.registry.create(&context, kind, resource.namespace(), object, &gate);
-            encoder.object(StatusCode::CREATED, &created.await?)
+            let object = resource.create_on_update(object.clone())?;
+            let admission_hook = RequestAdmission::new(resource, Operation::Create, None);
+            let created =
+                server.registry.create(&context, kind, resource.namespace(), object, &admission_hook);
+            encoder.object(StatusCode::CREATED, &created.await?).await
         }
         Err(error) => Err(error),
     }

@@ -1,62 +1,104 @@
-//! GET with `watch`: events, one a line, until the client leaves, the time is up or the server stops.
+//! The `watch` verb: streams newline-delimited events until the client disconnects, the watch times out, the kind is
+//! unregistered or replaced, or the server shuts down.
 
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use apimachinery::selector::FieldSelector;
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use axum::body::Body;
 use bytes::Bytes;
-use futures::{FutureExt, Stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
+use http::Response;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
-use http::{Response, StatusCode};
 use jiff::Timestamp;
 use registry::options::{WatchFrom, WatchOptions, parse_resource_version};
 use registry::watch::BOOKMARK_INTERVAL;
 use registry::{ApiWatch, ReadAt};
 use store_api::Revision;
-use tokio_util::sync::CancellationToken;
 
-use super::{Resource, get};
-use crate::encode::{self, Encoder};
-use crate::request_info::Query;
-use crate::response::Answer;
+use crate::handlers::get;
+use crate::handlers::scope::ResourceRequest;
+use crate::metrics::{GaugeGuard, Metrics};
+use crate::request::query::Query;
+use crate::response::HandlerResult;
+use crate::response::encode::{self, Encoder};
 
-/// Asks for bookmarks as soon as the store has moved on. Agents of a master send it: a new holder of
-/// the leader lease acts only when its caches are known to be current, quiet kinds included.
+/// Request header that asks for a bookmark as soon as the store's revision advances. The scheduler and
+/// controllers send it because a new leader lease holder may act only when all its caches, including idle
+/// ones, are known to be current.
 const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmarks");
 const EAGER_BOOKMARK_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest that a watch may last, a year: no clock reaches as far as a client can ask for.
+/// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
-/// What is ready is sent together, up to about this many bytes.
+/// Approximate maximum size of a batch of events written as one chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-pub(super) async fn watch(resource: &Resource<'_>) -> Answer {
+pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?;
     let eager = resource.call.headers.contains_key(EAGER_BOOKMARKS);
-    let every = if eager { EAGER_BOOKMARK_INTERVAL } else { BOOKMARK_INTERVAL };
-    let mut options = watch_options(&resource.call.query, every)?;
+    let bookmark_interval = if eager { EAGER_BOOKMARK_INTERVAL } else { BOOKMARK_INTERVAL };
+    let mut options = watch_options(&resource.call.query, bookmark_interval)?;
     select_name(&mut options.fields, resource.name())?;
     let server = resource.server;
     let watch = server.registry.watch(resource.kind, resource.namespace(), &options).await?;
-    let lines = Lines {
-        watch,
-        encoder,
-        first: true,
-        over: false,
-        stop: resource.tasks.stop.clone(),
-        running: Running::new(Arc::clone(&server.metrics)),
-    };
-    let mut response = Response::new(Body::from_stream(stream(lines)));
-    *response.status_mut() = StatusCode::OK;
+    let (stop, catalog, kind) =
+        (server.tasks.stop.clone(), server.registry.catalog().clone(), Arc::clone(resource.kind));
+    // Ending the watch makes the client reconnect, and so pick up the kind's new definition or a 404.
+    let ended = async move { stop.run_until_cancelled(catalog.removed(&kind)).await };
+    let lines = encode_events(watch, encoder, Arc::clone(&server.metrics)).take_until(ended);
+    let mut response = Response::new(Body::from_stream(batch(lines)));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     Ok(response)
 }
 
-/// A watch for one name shows that object alone: the caller was let in for this name.
+/// Encodes each event as one line. An error is sent as an `ERROR` event and ends the stream.
+fn encode_events(watch: ApiWatch, encoder: Encoder, metrics: Arc<Metrics>) -> impl Stream<Item = Vec<u8>> {
+    struct State {
+        watch: ApiWatch,
+        encoder: Encoder,
+        is_first: bool,
+        metrics: Arc<Metrics>,
+        _running: GaugeGuard,
+    }
+    let state =
+        State { watch, encoder, is_first: true, _running: GaugeGuard::new(&metrics.watches), metrics };
+    stream::unfold(Some(state), |state| async move {
+        let mut state = state?;
+        let event = state.watch.next().await?;
+        state.metrics.watch_events.inc();
+        state.encoder.set_now(Timestamp::now());
+        let mut line = Vec::new();
+        let encoded = match event {
+            Ok(event) => state.encoder.event(&event, state.is_first, &mut line).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = encoded {
+            encode::error_event(&error, &mut line);
+            return Some((line, None));
+        }
+        state.is_first = false;
+        Some((line, Some(state)))
+    })
+}
+
+/// Joins the lines that are ready at the same time into chunks of about [`CHUNK_BYTES`].
+fn batch(lines: impl Stream<Item = Vec<u8>>) -> impl Stream<Item = Result<Bytes, Infallible>> {
+    stream::unfold(Box::pin(lines.fuse()), |mut lines| async move {
+        let mut chunk = lines.next().await?;
+        while chunk.len() < CHUNK_BYTES
+            && let Some(Some(line)) = lines.next().now_or_never()
+        {
+            chunk.extend_from_slice(&line);
+        }
+        Some((Ok(Bytes::from(chunk)), lines))
+    })
+}
+
+/// Restricts a watch on a single name to that object, because the caller was authorized only for that name.
 fn select_name(fields: &mut FieldSelector, name: &str) -> Result<(), ApiError> {
     if name.is_empty() {
         return Ok(());
@@ -69,79 +111,8 @@ fn select_name(fields: &mut FieldSelector, name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Counts a running watch.
-struct Running(Arc<crate::metrics::Metrics>);
-
-impl Running {
-    fn new(metrics: Arc<crate::metrics::Metrics>) -> Running {
-        metrics.watches.fetch_add(1, Ordering::Relaxed);
-        Running(metrics)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.watches.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-struct Lines {
-    watch: ApiWatch,
-    encoder: Encoder,
-    first: bool,
-    over: bool,
-    stop: CancellationToken,
-    running: Running,
-}
-
-fn stream(lines: Lines) -> impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Send {
-    futures::stream::unfold(lines, |mut lines| async move {
-        let chunk = lines.next_chunk().await?;
-        Some((Ok(chunk), lines))
-    })
-}
-
-impl Lines {
-    /// The next lines; `None` at the end.
-    async fn next_chunk(&mut self) -> Option<Bytes> {
-        if self.over {
-            return None;
-        }
-        let stop = self.stop.clone();
-        let mut next = tokio::select! {
-            () = stop.cancelled() => return None,
-            next = self.watch.next() => Some(next),
-        };
-        let encoder = self.encoder.at(Timestamp::now());
-        let mut out = Vec::new();
-        while let Some(event) = next.take() {
-            match event {
-                None => {
-                    self.over = true;
-                    break;
-                }
-                Some(event) => {
-                    let written = event.and_then(|event| encoder.event(&event, self.first, &mut out));
-                    self.first = false;
-                    self.running.0.watch_events.fetch_add(1, Ordering::Relaxed);
-                    if let Err(error) = written {
-                        encode::error_event(&error, &mut out);
-                        self.over = true;
-                        break;
-                    }
-                }
-            }
-            if out.len() < CHUNK_BYTES {
-                // What has not come yet is not waited for.
-                next = self.watch.next().now_or_never();
-            }
-        }
-        if out.is_empty() { None } else { Some(Bytes::from(out)) }
-    }
-}
-
-/// The parameters of a watch, checked together as upstream does.
-fn watch_options(query: &Query, every: Duration) -> Result<WatchOptions, ApiError> {
+/// Parses and validates the query parameters of a watch with upstream's rules.
+fn watch_options(query: &Query, bookmark_interval: Duration) -> Result<WatchOptions, ApiError> {
     let (labels, fields) = get::selectors(query)?;
     let version = query.get("resourceVersion").unwrap_or_default();
     let version_match = query.get("resourceVersionMatch").unwrap_or_default();
@@ -151,12 +122,12 @@ fn watch_options(query: &Query, every: Duration) -> Result<WatchOptions, ApiErro
     let path = Path::new("resourceVersionMatch");
     match send_initial {
         Some(_) if version_match != "NotOlderThan" => {
-            let why = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
-            errors.push(FieldError::forbidden(&path, why));
+            let reason = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
+            errors.push(FieldError::forbidden(&path, reason));
         }
         None if !version_match.is_empty() => {
-            let why = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
-            errors.push(FieldError::forbidden(&path, why));
+            let reason = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
+            errors.push(FieldError::forbidden(&path, reason));
         }
         _ => {}
     }
@@ -179,8 +150,9 @@ fn watch_options(query: &Query, every: Duration) -> Result<WatchOptions, ApiErro
         fields,
         from,
         initial_bookmark: wants_initial && bookmarks,
-        bookmarks: bookmarks.then_some(every),
-        timeout: get::number(query, "timeoutSeconds")?
+        bookmarks: bookmarks.then_some(bookmark_interval),
+        timeout: query
+            .number("timeoutSeconds")?
             .filter(|seconds| *seconds > 0)
             .map(|seconds| Duration::from_secs(seconds.min(SECONDS_MAX))),
     })

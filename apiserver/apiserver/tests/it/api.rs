@@ -9,6 +9,8 @@ use auth::{MASTERS, TokenSigner, UserInfo};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request};
 use http_body_util::{BodyExt, Full};
+use ipnet::Ipv4Net;
+use kinds::SharedCatalog;
 use rcgen::{CertifiedKey, KeyPair};
 use registry::{ServiceRanges, SystemEnvironment};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -22,6 +24,7 @@ use crate::store::TestStore;
 pub(crate) struct Api {
     pub(crate) server: ApiServer,
     pub(crate) store: StoreHandle,
+    pub(crate) catalog: SharedCatalog,
     /// The server's own certificate.
     pub(crate) certificate: CertificateDer<'static>,
     admin: InProcess,
@@ -75,6 +78,7 @@ impl Api {
         let CertifiedKey { cert, signing_key } =
             rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
         let token_key = KeyPair::generate().expect("a key").serialize_pem();
+        let catalog = SharedCatalog::default();
         let server = ApiServer::start(ApiServerConfig {
             listeners: vec!["127.0.0.1:0".parse().expect("an address")],
             tls: TlsConfig {
@@ -83,15 +87,14 @@ impl Api {
                 client_authorities: Vec::new(),
             },
             store: store.clone(),
-            kinds: kinds::builtin_catalog(),
+            kinds: catalog.clone(),
             environment: Arc::new(SystemEnvironment),
             tokens: Arc::new(
                 TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, Vec::new()).expect("a signer"),
             ),
             admission: admission::Admission::new(),
             service_ranges: ServiceRanges {
-                network: Ipv4Addr::new(10, 96, 0, 0),
-                prefix_length: 28,
+                cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 28),
                 node_ports: 30000..=30003,
             },
             extensions: Vec::new(),
@@ -102,7 +105,7 @@ impl Api {
         .await
         .expect("the server starts");
         let admin = server.in_process(UserInfo::new("admin", [MASTERS, auth::AUTHENTICATED]));
-        let api = Api { server, store, certificate: cert.der().clone(), admin };
+        let api = Api { server, store, catalog, certificate: cert.der().clone(), admin };
         for _ in 0..500 {
             if api.get("/readyz").await.code == 200 {
                 return api;

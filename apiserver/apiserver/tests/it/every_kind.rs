@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
 use futures::FutureExt;
 use http::Method;
-use kinds::Kind;
+use kinds::{Catalog, Kind};
 use serde_json::{Value, json};
 
 use crate::api::{Api, Lines};
@@ -19,14 +20,14 @@ const NAMESPACE: &str = "kinds";
 const MERGE: &str = "application/merge-patch+json";
 
 /// The kinds, each with the object that `kinds` checks its rules with.
-fn examples() -> Vec<(&'static Kind, Value)> {
+fn examples() -> Vec<(Arc<Kind>, Value)> {
     let objects: Vec<Value> =
         yaml_serde::from_str(include_str!("../../../kinds/tests/objects.yaml")).expect("YAML");
     let key = |object: &Value| format!("{} {}", object["apiVersion"], object["kind"]);
     let mut objects: BTreeMap<String, Value> =
         objects.into_iter().map(|object| (key(&object), object)).collect();
     let mut found = Vec::new();
-    for kind in kinds::builtin_catalog().kinds() {
+    for kind in Catalog::builtin().kinds() {
         if !(kind.has_verb("create") && kind.has_verb("list")) {
             continue;
         }
@@ -36,7 +37,7 @@ fn examples() -> Vec<(&'static Kind, Value)> {
         if object["metadata"]["name"].is_null() {
             object["metadata"]["name"] = json!("example");
         }
-        found.push((kind, object));
+        found.push((Arc::clone(kind), object));
     }
     assert!(objects.is_empty(), "not in the table: {:?}", objects.keys());
     found
@@ -45,14 +46,14 @@ fn examples() -> Vec<(&'static Kind, Value)> {
 /// One kind under test.
 struct Trial<'a> {
     api: &'a Api,
-    kind: &'static Kind,
+    kind: &'a Kind,
     object: Value,
     collection: String,
     path: String,
 }
 
 impl<'a> Trial<'a> {
-    fn new(api: &'a Api, kind: &'static Kind, object: Value) -> Trial<'a> {
+    fn new(api: &'a Api, kind: &'a Kind, object: Value) -> Trial<'a> {
         let collection = collection(kind);
         let path = format!("{collection}/{}", object["metadata"]["name"].as_str().unwrap_or_default());
         Trial { api, kind, object, collection, path }
@@ -310,7 +311,7 @@ async fn every_kind_has_all_its_verbs_and_upstreams_columns() {
     let mut failed = Vec::new();
     for (kind, object) in examples() {
         // What is wrong with one kind shall not hide what is wrong with the next.
-        match AssertUnwindSafe(Trial::new(&api, kind, object).run()).catch_unwind().await {
+        match AssertUnwindSafe(Trial::new(&api, &kind, object).run()).catch_unwind().await {
             Ok(rows) => tables.push_str(&rows),
             Err(_) => failed.push(kind.gvk.to_string()),
         }
@@ -331,8 +332,9 @@ async fn every_kind_has_all_its_verbs_and_upstreams_columns() {
 #[tokio::test]
 async fn kinds_that_are_not_created_answer_too() {
     let api = Api::start().await;
-    let others = kinds::builtin_catalog().kinds().iter();
-    for kind in others.filter(|kind| kind.has_verb("list") && !kind.has_verb("create")) {
+    for kind in
+        Catalog::builtin().kinds().iter().filter(|kind| kind.has_verb("list") && !kind.has_verb("create"))
+    {
         assert_eq!(kind.gvk.kind, "ComponentStatus");
         let list = api.get(&collection(kind)).await.expect(200);
         assert_eq!(list["kind"], "ComponentStatusList");

@@ -1,0 +1,213 @@
+//! The filter chain that every request passes through, in the order of [`FilterChain::serve`]: panic
+//! recovery, audit, authentication, max-in-flight limits, impersonation, authorization, fencing and timeout.
+//! The upstream counterparts are `DefaultBuildHandlerChain` and `k8s.io/apiserver/pkg/endpoints/filters`.
+
+pub(crate) mod authentication;
+mod authorization;
+mod fence;
+mod max_in_flight;
+mod timeout;
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use apimachinery::ApiError;
+use axum::Router;
+use axum::body::Body;
+use futures::FutureExt;
+use http::{HeaderMap, HeaderValue, Request, Response};
+use kinds::Catalog;
+use tower::ServiceExt;
+
+use self::authentication::Peer;
+use crate::audit::{AuditContext, CreatedName, PendingEvent};
+use crate::backends::Backends;
+use crate::extension::Extension;
+use crate::metrics::RequestLabels;
+use crate::request::call::ApiCall;
+use crate::request::info::RequestInfo;
+use crate::request::negotiate::{self, Format};
+use crate::request::query::Query;
+use crate::response::{self, AUDIT_ID, HandlerResult};
+use crate::routes;
+use crate::state::ServerState;
+
+/// The request pipeline between the listener and the handlers.
+pub(crate) struct FilterChain {
+    pub(crate) server: Arc<ServerState>,
+    /// Router for resource paths.
+    backends: Arc<Backends>,
+    /// Router for non-resource paths.
+    routes: Router,
+}
+
+impl FilterChain {
+    pub(crate) fn new(
+        server: Arc<ServerState>,
+        backends: Backends,
+        extensions: Vec<Extension>,
+    ) -> FilterChain {
+        let backends = Arc::new(backends);
+        let routes = routes::router(Arc::clone(&server), Arc::clone(&backends), extensions);
+        FilterChain { server, backends, routes }
+    }
+
+    /// Handles one request. Errors and panics become `Status` responses.
+    pub(crate) async fn serve(&self, peer: &Peer, request: Request<Body>) -> Response<Body> {
+        let started = tokio::time::Instant::now();
+        let query = request.uri().query().unwrap_or_default();
+        let info = RequestInfo::parse(request.method(), request.uri().path(), query);
+        let wants_pretty = negotiate::wants_pretty(request.headers(), query);
+        let format = negotiate::negotiate(request.headers()).unwrap_or(Format::JSON);
+        let audit_id = audit_id(request.headers()).unwrap_or_else(|| self.server.registry.new_uid());
+        let compress = negotiate::accepts_gzip(request.headers());
+        let audit = self.server.audit.as_ref();
+        let record =
+            audit.and_then(|_| PendingEvent::capture(&info, &request, peer.ip(), self.server.registry.now()));
+        let mut audit_context = AuditContext::default();
+        let catalog = self.server.registry.catalog().snapshot();
+
+        let outcome = AssertUnwindSafe(self.filter(
+            peer,
+            Arc::clone(&catalog),
+            &info,
+            request,
+            &audit_id,
+            &mut audit_context,
+        ))
+        .catch_unwind()
+        .await;
+        let mut response = match outcome {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => {
+                let response = response::error(&error, format);
+                audit_context.error = Some(error);
+                response
+            }
+            Err(_) => {
+                self.server.metrics.panics.inc();
+                tracing::error!(path = %info.path, verb = %info.verb, audit_id, "request handler panicked");
+                response::error(&ApiError::internal("request handler panicked"), format)
+            }
+        };
+
+        // Proxied responses are passed through unmodified.
+        if wants_pretty && info.subresource != "proxy" {
+            response = response::indented(response).await;
+        }
+        if compress {
+            response = response::compressed(response).await;
+        }
+        if let Ok(value) = HeaderValue::from_str(&audit_id) {
+            response.headers_mut().insert(AUDIT_ID, value);
+        }
+        if !info.is_long_running() {
+            self.server.metrics.observe_duration(verb_label(&info.verb), started.elapsed());
+        }
+        let code = response.status().as_u16();
+        if let (Some(audit), Some(record)) = (audit, record) {
+            let (created, now) = (response.extensions().get::<CreatedName>(), self.server.registry.now());
+            audit.record(record.event(&info, &audit_id, &audit_context, created, code, now)).await;
+        }
+        let kind = catalog.resource(&info.group, &info.version, &info.resource);
+        let is_known = kind
+            .is_some_and(|kind| info.subresource.is_empty() || kind.subresource(&info.subresource).is_some());
+        self.server.metrics.count_request(request_labels(&info, is_known, code, audit_context.user.name));
+        response
+    }
+
+    /// Runs the filters in order, then the handler.
+    async fn filter(
+        &self,
+        peer: &Peer,
+        catalog: Arc<Catalog>,
+        info: &RequestInfo,
+        request: Request<Body>,
+        audit_id: &str,
+        audit_context: &mut AuditContext,
+    ) -> HandlerResult {
+        let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
+        audit_context.user.clone_from(&caller);
+        let _slot = max_in_flight::acquire(&self.server.metrics, info, &caller)?;
+        let user = authentication::impersonate(&self.server, caller, request.headers())?;
+        audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
+        let query = Query::parse(request.uri().query().unwrap_or_default());
+        authorization::authorize(&self.server, info, &user, &query, audit_context)?;
+        let fence = fence::fencing_token(info, &user, request.headers())?;
+        let call = ApiCall {
+            info: info.clone(),
+            catalog,
+            query,
+            headers: request.headers().clone(),
+            user,
+            audit_id: audit_id.to_owned(),
+            fence,
+            now: self.server.registry.now(),
+            annotations: Arc::clone(&audit_context.annotations),
+            warnings: parking_lot::Mutex::default(),
+        };
+
+        if info.is_long_running() {
+            return self.handle(call, request).await;
+        }
+        let timeout = timeout::request_timeout(&call.query)?;
+        match tokio::time::timeout(timeout, self.handle(call, request)).await {
+            Ok(result) => result,
+            Err(_) => Err(ApiError::timeout("request did not complete within the allotted timeout", 0)),
+        }
+    }
+
+    async fn handle(&self, call: ApiCall, request: Request<Body>) -> HandlerResult {
+        if call.info.is_resource {
+            return self.backends.serve(&self.server, &call, request).await;
+        }
+        let Ok(response) = self.routes.clone().oneshot(request).await;
+        Ok(response)
+    }
+}
+
+/// Returns the client-supplied request ID if it is safe to echo in a response header.
+fn audit_id(headers: &HeaderMap) -> Option<String> {
+    let id = headers.get(AUDIT_ID)?.to_str().ok()?;
+    (!id.is_empty() && id.len() <= 64 && id.bytes().all(|b| b.is_ascii_graphic())).then(|| id.to_owned())
+}
+
+/// Returns the `verb` label of a request. Unknown methods map to `other` to bound label cardinality and size.
+fn verb_label(verb: &str) -> &str {
+    match verb {
+        "get" | "list" | "watch" | "create" | "update" | "patch" | "delete" | "deletecollection" | "post"
+        | "put" | "head" | "options" | "" => verb,
+        _ => "other",
+    }
+}
+
+fn request_labels(info: &RequestInfo, is_known: bool, code: u16, user: String) -> RequestLabels {
+    let mut request_labels =
+        RequestLabels { verb: verb_label(&info.verb).to_owned(), code, user, ..RequestLabels::default() };
+    // Resources that were not served get empty labels, to bound cardinality.
+    let was_served = code < 400 || (is_known && !matches!(code, 401 | 403 | 404));
+    if info.is_resource && was_served {
+        request_labels.group.clone_from(&info.group);
+        request_labels.version.clone_from(&info.version);
+        request_labels.resource.clone_from(&info.resource);
+        request_labels.subresource.clone_from(&info.subresource);
+    }
+    request_labels
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_verbs_and_resources_are_not_used_as_labels() {
+        let counted = |method: &[u8], path: &str| {
+            let method = http::Method::from_bytes(method).expect("a method");
+            request_labels(&RequestInfo::parse(&method, path, ""), false, 400, String::new())
+        };
+        assert_eq!(counted(b"POST", "/xebec/v1/join").verb, "post");
+        assert_eq!(counted(b"MADE-UP", "/livez").verb, "other");
+        let list = counted(b"GET", "/api/v1/made-up");
+        assert_eq!((list.verb.as_str(), list.resource.as_str()), ("list", ""));
+    }
+}

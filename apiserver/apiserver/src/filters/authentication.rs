@@ -1,0 +1,111 @@
+//! Authentication and impersonation filters.
+
+use std::net::{IpAddr, SocketAddr};
+
+use apimachinery::{ApiError, StatusReason};
+use auth::{AuthnError, ClientCertificate, Credentials, Impersonation, UserInfo};
+use http::HeaderMap;
+
+use crate::request::info::RequestInfo;
+use crate::state::ServerState;
+
+/// The origin of a request. Only the listener and [`crate::InProcess`] construct one, so handlers cannot
+/// forge an identity.
+#[derive(Debug)]
+pub(crate) enum Peer {
+    /// A TLS connection.
+    Tls {
+        /// Remote address.
+        address: SocketAddr,
+        /// Client certificate, whose chain has been verified.
+        certificate: Option<ClientCertificate>,
+    },
+    /// A component in this process, with the identity assigned to it at startup.
+    InProcess(UserInfo),
+}
+
+impl Peer {
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        match self {
+            Peer::Tls { address, .. } => Some(address.ip()),
+            Peer::InProcess(_) => None,
+        }
+    }
+}
+
+/// Authenticates the caller.
+pub(super) async fn authenticate(
+    server: &ServerState,
+    peer: &Peer,
+    info: &RequestInfo,
+    headers: &HeaderMap,
+) -> Result<UserInfo, ApiError> {
+    let (address, certificate) = match peer {
+        Peer::InProcess(user) => return Ok(user.clone()),
+        Peer::Tls { address, certificate } => (address, certificate),
+    };
+    let authorization = headers.get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let bearer_token = authorization.and_then(auth::bearer_token);
+    let credentials = Credentials { certificate: certificate.as_ref(), bearer_token, path: &info.path };
+    match server.authenticator.authenticate(&credentials, server.registry.now()).await {
+        Ok(authenticated) => Ok(authenticated.user),
+        Err(error) if error.code() == 401 => {
+            tracing::debug!(%address, path = %info.path, %error, "authentication failed");
+            // Bootstrap token errors are returned in detail so that a failed join can be diagnosed. This
+            // leaks nothing: token IDs are public, and the error reveals only that the secret is wrong.
+            match error {
+                AuthnError::Bootstrap(error) => {
+                    Err(ApiError::new(401, StatusReason::Unauthorized, error.to_string()))
+                }
+                _ => Err(ApiError::unauthorized()),
+            }
+        }
+        Err(error) => Err(ApiError::internal(error)),
+    }
+}
+
+/// Returns the effective user after applying any impersonation headers.
+pub(super) fn impersonate(
+    server: &ServerState,
+    caller: UserInfo,
+    headers: &HeaderMap,
+) -> Result<UserInfo, ApiError> {
+    let headers = impersonation_headers(headers)?;
+    let Some(impersonation) = Impersonation::from_headers(headers)? else { return Ok(caller) };
+    let authorizer = server.authorizer.read();
+    impersonation.resolve(&caller, |attributes| authorizer.authorize(attributes))
+}
+
+/// Collects the `Impersonate-*` headers. An undecodable header is an error: ignoring it would run the request
+/// with the caller's own permissions, which are broad for an impersonating proxy.
+fn impersonation_headers(headers: &HeaderMap) -> Result<Vec<(&str, &str)>, ApiError> {
+    let mut found = Vec::new();
+    for (name, value) in headers {
+        if !name.as_str().starts_with("impersonate-") {
+            continue;
+        }
+        let value = std::str::from_utf8(value.as_bytes())
+            .map_err(|_| ApiError::bad_request(format!("the header {name} is not valid UTF-8")))?;
+        found.push((name.as_str(), value));
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn undecodable_impersonation_header_is_rejected() {
+        let check = |value: &[u8], expected: Result<Vec<(&str, &str)>, u16>| {
+            let mut headers = HeaderMap::new();
+            headers.insert("accept", HeaderValue::from_static("*/*"));
+            headers.insert("impersonate-user", HeaderValue::from_bytes(value).expect("a header"));
+            assert_eq!(impersonation_headers(&headers).map_err(|error| error.code), expected);
+        };
+        check("jos\u{e9}".as_bytes(), Ok(vec![("impersonate-user", "jos\u{e9}")]));
+        check(b"jos\xe9", Err(400));
+    }
+}

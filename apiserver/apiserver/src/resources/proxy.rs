@@ -1,0 +1,307 @@
+//! The `proxy` subresource of Pods, Services and Nodes. The upstream counterparts are the `ProxyREST` types
+//! under `pkg/registry/core`.
+
+mod links;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use apimachinery::{ApiError, object};
+use axum::body::Body;
+use http::header::{LOCATION, UPGRADE};
+use http::{Method, Request, Response, StatusCode};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use crate::handlers::scope::ResourceRequest;
+use crate::node_proxy::{self, NodeStream, raw_query};
+use crate::request::info::RequestInfo;
+use crate::response::HandlerResult;
+
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The target in a proxy path: `name`, `name:port` or `scheme:name:port`.
+#[derive(Debug, PartialEq, Eq)]
+struct ProxyTarget<'a> {
+    name: &'a str,
+    /// Port number or Service port name. Empty selects the default port.
+    port: &'a str,
+    tls: bool,
+}
+
+impl ProxyTarget<'_> {
+    fn parse(text: &str) -> Option<ProxyTarget<'_>> {
+        let parts: Vec<&str> = text.split(':').collect();
+        let (scheme, name, port) = match parts[..] {
+            [name] => ("", name, ""),
+            [name, port] => ("", name, port),
+            [scheme, name, port] => (scheme, name, port),
+            _ => return None,
+        };
+        let known = matches!(scheme, "" | "http" | "https") && !name.is_empty();
+        known.then_some(ProxyTarget { name, port, tls: scheme == "https" })
+    }
+}
+
+/// Serves `pods/proxy`.
+pub(super) async fn pod(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
+    serve(&resource.call.info, request, |request| to_pod(resource, request)).await
+}
+
+/// Serves `services/proxy`.
+pub(super) async fn service(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
+    serve(&resource.call.info, request, |request| to_service(resource, request)).await
+}
+
+/// Serves `nodes/proxy`.
+pub(super) async fn node(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
+    serve(&resource.call.info, request, |request| to_node(resource, request)).await
+}
+
+/// Proxies a request with `send` and rewrites the links in the response.
+async fn serve<F: Future<Output = HandlerResult>>(
+    info: &RequestInfo,
+    request: Request<Body>,
+    send: impl FnOnce(Request<Body>) -> F,
+) -> HandlerResult {
+    if let Some(location) = trailing_slash_redirect(info, &request) {
+        let redirect = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, location);
+        return redirect.body(Body::empty()).map_err(ApiError::internal);
+    }
+    let response = send(request).await?;
+    let prefix = info.path.strip_suffix(info.rest.as_str()).unwrap_or(&info.path).trim_end_matches('/');
+    Ok(links::prefix_links(prefix.to_owned(), response))
+}
+
+/// Returns the redirect target for a GET of the proxy root without a trailing slash. Without the slash,
+/// relative links in the page would resolve outside the proxy path.
+fn trailing_slash_redirect(info: &RequestInfo, request: &Request<Body>) -> Option<String> {
+    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+    let is_root = info.rest.is_empty() && !info.path.ends_with('/');
+    let needs_redirect = reads && is_root && !request.headers().contains_key(UPGRADE);
+    needs_redirect.then(|| format!("{}/{}", info.path, raw_query(request)))
+}
+
+async fn to_pod(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
+    let destination = ProxyTarget::parse(resource.name())
+        .ok_or_else(|| ApiError::bad_request(format!("invalid pod request {:?}", resource.name())))?;
+    let pod = resource.read(resource.kind, destination.name).await?;
+    let port = match destination.port {
+        "" => first_port(&pod).unwrap_or(80),
+        port => port.parse().map_err(|_| ApiError::bad_request(format!("invalid port {port:?}")))?,
+    };
+    let ip = pod["status"]["podIP"].as_str().unwrap_or_default();
+    if ip.is_empty() {
+        return Err(ApiError::bad_request(format!("pod {} does not have an address", destination.name)));
+    }
+    forward(resource, ip, port, destination.tls, request).await
+}
+
+/// Returns the first port of the first container that declares one.
+fn first_port(pod: &Value) -> Option<u16> {
+    let mut containers = pod["spec"]["containers"].as_array()?.iter();
+    let port = containers.find_map(|container| container["ports"][0]["containerPort"].as_u64())?;
+    u16::try_from(port).ok()
+}
+
+async fn to_node(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
+    let destination = ProxyTarget::parse(resource.name())
+        .ok_or_else(|| ApiError::bad_request(format!("invalid node request {:?}", resource.name())))?;
+    let address = node_proxy::kubelet_address(&resource.read(resource.kind, destination.name).await?)?;
+    // Present the API server's client certificate only to the kubelet port. Another port could be an API
+    // server on that node, where the certificate would give the caller administrator access.
+    if !matches!(destination.port, "" | "0") && destination.port != address.port.to_string() {
+        let invalid = |_| ApiError::bad_request(format!("invalid port {:?}", destination.port));
+        let port: u16 = destination.port.parse().map_err(invalid)?;
+        return forward(resource, &address.host, port, destination.tls, request).await;
+    }
+    let target = format!("/{}{}", resource.call.info.rest, raw_query(&request));
+    node_proxy::forward(resource.server.node_dialer()?, &resource.server.tasks, &address, &target, request)
+        .await
+}
+
+async fn to_service(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
+    let destination = ProxyTarget::parse(resource.name())
+        .ok_or_else(|| ApiError::bad_request(format!("invalid service request {:?}", resource.name())))?;
+    let registry = &resource.server.registry;
+    let service = resource.read(resource.kind, destination.name).await?;
+    let port_name = port_name(&service, destination.port)?;
+    let endpoints = resource.read(resource.stored_kind("", "endpoints")?, destination.name).await?;
+    let found = addresses(&endpoints, port_name);
+    let pick = usize::try_from(registry.random() % found.len().max(1) as u64).unwrap_or_default();
+    let Some((ip, port)) = found.get(pick) else {
+        let reason = format!("no endpoints available for service {:?}", resource.name());
+        return Err(ApiError::service_unavailable(reason));
+    };
+    forward(resource, ip, *port, destination.tls, request).await
+}
+
+/// Resolves a Service port, given by name or number, to the name used in the Service's Endpoints.
+fn port_name<'a>(service: &'a Value, destination: &'a str) -> Result<&'a str, ApiError> {
+    let Ok(number) = destination.parse::<u64>() else { return Ok(destination) };
+    let mut ports = service["spec"]["ports"].as_array().into_iter().flatten();
+    match ports.find(|port| port["port"].as_u64() == Some(number)) {
+        Some(port) => Ok(port["name"].as_str().unwrap_or_default()),
+        None => {
+            let reason = format!("no service port {number} found for service {:?}", object::name(service));
+            Err(ApiError::service_unavailable(reason))
+        }
+    }
+}
+
+/// Returns the ready addresses in `endpoints` that expose the named port.
+fn addresses<'a>(endpoints: &'a Value, port_name: &str) -> Vec<(&'a str, u16)> {
+    let list = |value: &'a Value| value.as_array().map(Vec::as_slice).unwrap_or_default();
+    let mut found = Vec::new();
+    for subset in list(&endpoints["subsets"]) {
+        let named =
+            list(&subset["ports"]).iter().find(|port| port["name"].as_str().unwrap_or_default() == port_name);
+        let number = named.and_then(|port| port["port"].as_u64()).and_then(|port| u16::try_from(port).ok());
+        let ips = list(&subset["addresses"]).iter().filter_map(|address| address["ip"].as_str());
+        found.extend(ips.zip(std::iter::repeat(number)).filter_map(|(ip, port)| Some((ip, port?))));
+    }
+    found
+}
+
+/// Proxies a request to `ip:port` without presenting any credentials.
+async fn forward(
+    resource: &ResourceRequest<'_>,
+    ip: &str,
+    port: u16,
+    tls: bool,
+    request: Request<Body>,
+) -> HandlerResult {
+    // The address comes from a user-writable status. Block loopback and link-local targets to prevent SSRF.
+    if !ip.parse().is_ok_and(is_routable) {
+        return Err(ApiError::bad_request("address not allowed"));
+    }
+    let dialed = tokio::time::timeout(DIAL_TIMEOUT, dial(ip, port, tls)).await;
+    let unreachable = |reason: &dyn std::fmt::Display| {
+        ApiError::service_unavailable(format!("error trying to reach service: {ip}:{port}: {reason}"))
+    };
+    let stream = match dialed {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => return Err(unreachable(&error)),
+        Err(_) => return Err(unreachable(&"timed out")),
+    };
+    let target = format!("/{}{}", resource.call.info.rest, raw_query(&request));
+    node_proxy::forward_over(stream, &resource.server.tasks, &format!("{ip}:{port}"), &target, request).await
+}
+
+/// Returns whether `ip` is a routable unicast address.
+fn is_routable(ip: IpAddr) -> bool {
+    // Unwrap IPv4-mapped IPv6 addresses.
+    let ip = ip.to_canonical();
+    let link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !(link_local || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
+}
+
+async fn dial(ip: &str, port: u16, tls: bool) -> std::io::Result<Box<dyn NodeStream>> {
+    let stream = TcpStream::connect((ip, port)).await?;
+    if !tls {
+        return Ok(Box::new(stream));
+    }
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .map_err(std::io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
+        .with_no_client_auth();
+    let name = ServerName::try_from(ip.to_owned()).map_err(std::io::Error::other)?;
+    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+}
+
+/// Accepts any server certificate. As upstream, the proxy has no CA with which to verify Pod certificates.
+#[derive(Debug)]
+struct AnyCertificate(Arc<CryptoProvider>);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &self.0.signature_verification_algorithms;
+        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &self.0.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn target_may_include_scheme_and_port() {
+        let destination = |name, port, tls| Some(ProxyTarget { name, port, tls });
+        assert_eq!(ProxyTarget::parse("web"), destination("web", "", false));
+        assert_eq!(ProxyTarget::parse("web:http"), destination("web", "http", false));
+        assert_eq!(ProxyTarget::parse("https:web:443"), destination("web", "443", true));
+        assert_eq!(ProxyTarget::parse("https:web:"), destination("web", "", true));
+        assert_eq!(ProxyTarget::parse("ftp:web:21"), None);
+        assert_eq!(ProxyTarget::parse("a:b:c:d"), None);
+    }
+
+    #[test]
+    fn default_pod_port_is_the_first_declared() {
+        let pod = json!({"spec": {"containers": [{"name": "a"}, {"ports": [{"containerPort": 8080}]}]}});
+        assert_eq!(first_port(&pod), Some(8080));
+        assert_eq!(first_port(&json!({"spec": {"containers": [{"name": "a"}]}})), None);
+    }
+
+    #[test]
+    fn service_port_resolves_to_ready_endpoints() {
+        let service = json!({"metadata": {"name": "web"}, "spec": {"ports": [{"name": "http", "port": 80}]}});
+        assert_eq!(port_name(&service, "80"), Ok("http"));
+        assert_eq!(port_name(&service, "http"), Ok("http"));
+        assert_eq!(port_name(&service, "81").map_err(|error| error.code), Err(503));
+        let endpoints = json!({"subsets": [
+            {"addresses": [{"ip": "a"}, {"ip": "b"}], "ports": [{"name": "http", "port": 8080}]},
+            {"notReadyAddresses": [{"ip": "c"}], "ports": [{"name": "http", "port": 8080}]},
+            {"addresses": [{"ip": "d"}], "ports": [{"name": "other", "port": 1}]},
+        ]});
+        assert_eq!(addresses(&endpoints, "http"), [("a", 8080), ("b", 8080)]);
+        assert!(addresses(&endpoints, "").is_empty());
+        let reachable = |ip: &str| ip.parse().is_ok_and(is_routable);
+        assert!(reachable("10.244.0.5") && reachable("fd00::1"));
+        assert!(!["127.0.0.1", "169.254.169.254", "0.0.0.0", "::1", "fe80::1"].into_iter().any(reachable));
+        assert!(!["::ffff:127.0.0.1", "::ffff:169.254.169.254"].into_iter().any(reachable));
+    }
+}

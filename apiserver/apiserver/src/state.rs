@@ -1,0 +1,47 @@
+//! The components that the filters and handlers share.
+
+use std::sync::Arc;
+
+use admission::Admission;
+use apimachinery::ApiError;
+use auth::{Authenticator, TokenSigner};
+use registry::Registry;
+use store_api::StoreHandle;
+
+use crate::audit::AuditSink;
+use crate::authorizer_cache::AuthorizerCache;
+use crate::health::Readiness;
+use crate::keyed_mutex::KeyedMutex;
+use crate::lookup::RegistryLookup;
+use crate::metrics::Metrics;
+use crate::node_proxy::NodeDialer;
+use crate::tasks::Tasks;
+
+/// State shared by the filters and handlers.
+pub(crate) struct ServerState {
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) store: StoreHandle,
+    pub(crate) authenticator: Authenticator,
+    pub(crate) authorizer: AuthorizerCache,
+    pub(crate) admission: Admission,
+    pub(crate) tokens: Arc<TokenSigner>,
+    pub(crate) lookup: Arc<RegistryLookup>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) readiness: Readiness,
+    pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
+    pub(crate) audit: Option<Arc<dyn AuditSink>>,
+    pub(crate) tasks: Tasks,
+    /// Per-namespace locks that serialize quota charging.
+    pub(crate) quota_locks: KeyedMutex,
+    /// Target port of the `kubernetes` Service.
+    pub(crate) service_port: u16,
+}
+
+impl ServerState {
+    /// Returns the kubelet client, or fails with 503 if none is configured.
+    pub(crate) fn node_dialer(&self) -> Result<&dyn NodeDialer, ApiError> {
+        let dialer = self.nodes.as_deref();
+        dialer
+            .ok_or_else(|| ApiError::service_unavailable("this API server has no kubelet client configured"))
+    }
+}
