@@ -1,11 +1,12 @@
-//! Figures: what the product takes, and how it compares.
+//! The benchmarks behind `xebec bench`: resource footprint, pod startup latency, and store performance
+//! against etcd.
 //!
 //! # Invariants
-//! - A figure comes from the product's own binary, run as a user runs it.
-//! - A claim about speed is a ratio to a named peer in the same run.
+//! - Measurements use the product binary, run as a user would run it.
+//! - Performance claims are ratios against a named peer measured in the same run.
 //!
-//! # Deliberately absent
-//! No figures from inside the process, except of the store without its door; no timed unit tests.
+//! # Non-goals
+//! Microbenchmarks and timed unit tests. The only in-process measurement is that of the embedded store.
 
 pub mod footprint;
 pub mod pods;

@@ -1,14 +1,14 @@
-//! `xebec bench pods`: how long a pod takes from its creation to Running when its image is there, and what
-//! a node full of pods costs its worker.
+//! `xebec bench pods`: pod startup latency with a pre-pulled image, and the worker's memory usage per pod.
+//! The upstream counterpart is ClusterLoader2's `PodStartupLatency`.
 //!
-//! Times are those of a client that watches, and those of the files that the runtime writes when it starts
-//! a process: nothing is asked of the product that a user could not see.
+//! Timestamps come from a watching client and from the files that containerd writes when it starts a process,
+//! so the product needs no instrumentation.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -18,39 +18,40 @@ use client::kube::Api;
 use client::kube::api::{DeleteParams, PostParams};
 use client::{Change, ClientTls, ConnectConfig, Connection, Informers, Trust};
 use futures::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use crate::table::{Figure, percentile, print};
 use crate::up::{Cluster, resident_mib, with_cluster};
 
-/// The image that every worker brings along.
+/// The pause image built into every worker.
 const IMAGE: &str = "xebec.invalid/pause:1";
 const CONNECT_WAIT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// What is not Running, or gone, by then never will be.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// Creations under way at once, as of a controller.
-const AT_ONCE: usize = 16;
+/// Maximum wait for pods to run or to be deleted.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of concurrent requests.
+const CONCURRENCY: usize = 16;
 
-/// Starts a cluster with one worker, creates pods one after the other, then many at once.
+/// Measure pod startup latency, sequentially and in a burst, on a cluster with one worker.
 #[derive(Args, Clone, Debug)]
 pub struct Pods {
-    /// How many masters.
+    /// Number of masters.
     #[arg(long, default_value_t = 3)]
     masters: u8,
-    /// How many pods are created one after the other.
+    /// Number of pods to create sequentially.
     #[arg(long, default_value_t = 20)]
     samples: usize,
-    /// How many pods are created at once: no more than a node takes.
+    /// Number of pods to create in a burst, up to the node's pod limit.
     #[arg(long, default_value_t = 110, value_parser = clap::value_parser!(u16).range(1..=110))]
     pods: u16,
-    /// Seconds of rest before memory is read.
+    /// Idle time before memory is measured, in seconds.
     #[arg(long, default_value_t = 20)]
     rest: u64,
 }
 
-/// Measures and prints a table; `false` if a bound is passed.
+/// Runs the benchmark and prints a table. Returns `false` if a budget is exceeded.
 pub fn run(options: &Pods, out: &mut dyn Write) -> Result<bool> {
     let figures = with_cluster(options.masters, 1, |cluster| {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -62,8 +63,8 @@ pub fn run(options: &Pods, out: &mut dyn Write) -> Result<bool> {
 async fn measure(options: &Pods, cluster: &Cluster<'_>) -> Result<Vec<Figure>> {
     let connection = connect(cluster).await?;
     let observer = Observer::start(&connection, cluster)?;
-    let mut figures = one_by_one(options, &observer).await?;
-    figures.extend(all_at_once(options, &observer, cluster).await?);
+    let mut figures = sequential(options, &observer).await?;
+    figures.extend(burst(options, &observer, cluster).await?);
     observer.informers.stop().await;
     Ok(figures)
 }
@@ -87,39 +88,46 @@ async fn connect(cluster: &Cluster<'_>) -> Result<Connection> {
     Ok(client::transport::connect(config, CONNECT_WAIT).await?)
 }
 
-/// One after the other: what a user waits for who starts one pod.
-async fn one_by_one(options: &Pods, observer: &Observer) -> Result<Vec<Figure>> {
+/// Measures the startup latency of individual pods.
+async fn sequential(options: &Pods, observer: &Observer) -> Result<Vec<Figure>> {
     let mut steps: BTreeMap<usize, Vec<f64>> = BTreeMap::new();
     let mut totals = Vec::new();
-    // The first pod of a namespace waits for its ServiceAccount, and the first of a node warms it up.
+    // Discard the first sample, which waits for the default ServiceAccount and warms up the node.
     for sample in 0..=options.samples {
         let name = format!("single-{sample}");
-        let asked = observer.create(&name).await?;
+        let requested_at = observer.create(&name).await?;
         observer.until(|seen| seen.get(&name).is_some_and(|seen| seen.running.is_some())).await?;
-        let seen = observer.seen().get(&name).cloned().context("it was seen")?;
-        let started = observer.processes(&seen).with_context(|| format!("processes of {name}"))?;
+        let seen = observer.seen().get(&name).cloned().context("the pod was not observed")?;
+        let started = observer
+            .processes(&seen)
+            .with_context(|| format!("failed to inspect the processes of {name}"))?;
         observer.delete(&name).await?;
         observer.until(|seen| !seen.contains_key(&name)).await?;
         if sample == 0 {
             continue;
         }
-        let running = seen.running.context("it runs")?;
-        let times =
-            [asked, seen.scheduled.context("it was scheduled")?, started.sandbox, started.container, running];
+        let running = seen.running.context("the pod is not running")?;
+        let times = [
+            requested_at,
+            seen.scheduled.context("the pod was not scheduled")?,
+            started.sandbox,
+            started.container,
+            running,
+        ];
         for (index, pair) in times.windows(2).enumerate() {
             steps.entry(index).or_default().push(seconds(pair[0], pair[1]));
         }
-        totals.push(seconds(asked, running));
+        totals.push(seconds(requested_at, running));
     }
     let mut figures = vec![
         Figure::within("create to Running, p50", percentile(&totals, 0.5), "s", 1.0),
         Figure::plain("create to Running, p90", percentile(&totals, 0.9), "s"),
     ];
     let names = [
-        "  asked for, until seen scheduled",
-        "  until the sandbox's process",
-        "  until the container's process",
-        "  until seen Running",
+        " create to scheduled",
+        " scheduled to sandbox started",
+        " sandbox to container started",
+        " container started to Running",
     ];
     for (name, values) in names.iter().zip(steps.values()) {
         figures.push(Figure::plain(format!("{name}, p50"), percentile(values, 0.5), "s"));
@@ -127,76 +135,76 @@ async fn one_by_one(options: &Pods, observer: &Observer) -> Result<Vec<Figure>> 
     Ok(figures)
 }
 
-/// As many as a node takes.
-async fn all_at_once(options: &Pods, observer: &Observer, cluster: &Cluster<'_>) -> Result<Vec<Figure>> {
+/// Measures a burst of pods and their memory cost.
+async fn burst(options: &Pods, observer: &Observer, cluster: &Cluster<'_>) -> Result<Vec<Figure>> {
     let worker = cluster.worker_pid(1)?;
     let rest = || tokio::time::sleep(Duration::from_secs(options.rest));
     rest().await;
     let before = resident_mib(worker)?;
     let names: Vec<String> = (0..options.pods).map(|index| format!("many-{index}")).collect();
-    let asked = SystemTime::now();
+    let requested_at = SystemTime::now();
     let creations = stream::iter(&names).map(|name| observer.create(name));
-    creations.buffer_unordered(AT_ONCE).try_collect::<Vec<SystemTime>>().await?;
+    creations.buffer_unordered(CONCURRENCY).try_collect::<Vec<SystemTime>>().await?;
     let count = names.len();
     observer.until(|seen| seen.values().filter(|seen| seen.running.is_some()).count() == count).await?;
-    let all = seconds(asked, SystemTime::now());
+    let all = seconds(requested_at, SystemTime::now());
     rest().await;
     let after = resident_mib(worker)?;
     stream::iter(&names)
         .map(|name| observer.delete(name))
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(CONCURRENCY)
         .try_collect::<Vec<()>>()
         .await?;
     observer.until(BTreeMap::is_empty).await?;
     let pods = f64::from(options.pods);
     Ok(vec![
-        Figure::plain(format!("{count} pods at once, until all are Running"), all, "s"),
-        Figure::plain("the worker without pods", before, "MiB"),
-        Figure::plain(format!("the worker with {count} pods"), after, "MiB"),
-        Figure::within("  a pod", (after - before) / pods, "MiB", 0.5),
+        Figure::plain(format!("{count} pods, time until all are Running"), all, "s"),
+        Figure::plain("worker RSS without pods", before, "MiB"),
+        Figure::plain(format!("worker RSS with {count} pods"), after, "MiB"),
+        Figure::within(" per pod", (after - before) / pods, "MiB", 0.5),
     ])
 }
 
 fn seconds(from: SystemTime, to: SystemTime) -> f64 {
-    // Files carry the kernel's coarser clock: a few milliseconds before is at once.
+    // File timestamps use a coarser clock, so clamp small negative differences to zero.
     to.duration_since(from).unwrap_or_default().as_secs_f64()
 }
 
-/// When a watching client saw what of a pod.
+/// The times at which the watch observed a pod's transitions.
 #[derive(Clone, Debug, Default)]
 struct Seen {
     scheduled: Option<SystemTime>,
     running: Option<SystemTime>,
-    /// Its container, as the runtime knows it.
+    /// The container ID.
     container: Option<String>,
 }
 
-/// When the processes of a pod came to be.
+/// The start times of a pod's processes.
 struct Processes {
     sandbox: SystemTime,
     container: SystemTime,
 }
 
-/// Creates, deletes and watches pods. Holds as many as there are.
+/// Creates, deletes and watches pods, keeping one entry per existing pod.
 struct Observer {
     api: Api<Pod>,
     informers: Informers,
     seen: Arc<Mutex<BTreeMap<String, Seen>>>,
     changed: Arc<Notify>,
-    /// Where the runtime of the worker keeps a folder for each running container.
+    /// The directory in which containerd keeps a bundle for each running container.
     tasks: PathBuf,
 }
 
 impl Observer {
     fn start(connection: &Connection, cluster: &Cluster<'_>) -> Result<Observer> {
         let plan: Value = serde_json::from_slice(&fs::read(cluster.dir.join("cluster.json"))?)?;
-        let id = plan["id"].as_str().context("the cluster has an id")?;
+        let id = plan["id"].as_str().context("cluster.json has no id")?;
         let state = Path::new("/run/xebec").join(id).join("worker-1/state");
         let informers = Informers::new(connection.client());
         let (seen, changed) = (Arc::<Mutex<BTreeMap<String, Seen>>>::default(), Arc::<Notify>::default());
-        let (told, wake) = (seen.clone(), changed.clone());
+        let (observed, wake) = (seen.clone(), changed.clone());
         informers.of::<Pod>().on_change(move |change| {
-            note(&mut told.lock().unwrap_or_else(PoisonError::into_inner), change);
+            note(&mut observed.lock(), change);
             wake.notify_one();
         });
         Ok(Observer {
@@ -209,21 +217,21 @@ impl Observer {
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<String, Seen>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 
-    /// Waits for something to be seen.
-    async fn until(&self, is_so: impl Fn(&BTreeMap<String, Seen>) -> bool) -> Result<()> {
+    /// Waits until the observed pods satisfy `condition`.
+    async fn until(&self, condition: impl Fn(&BTreeMap<String, Seen>) -> bool) -> Result<()> {
         let waiting = async {
-            while !is_so(&self.seen()) {
+            while !condition(&self.seen()) {
                 self.changed.notified().await;
             }
         };
-        let waited = tokio::time::timeout(PATIENCE, waiting).await;
-        waited.map_err(|_| anyhow!("not within {PATIENCE:?}: {:?}", self.seen()))
+        let waited = tokio::time::timeout(TIMEOUT, waiting).await;
+        waited.map_err(|_| anyhow!("timed out after {TIMEOUT:?}: {:?}", self.seen()))
     }
 
-    /// Creates a pod and returns when it was asked for.
+    /// Creates a pod and returns the time of the successful request.
     async fn create(&self, name: &str) -> Result<SystemTime> {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": name},
@@ -234,11 +242,11 @@ impl Observer {
         }))?;
         let deadline = SystemTime::now() + CONNECT_WAIT;
         loop {
-            let asked = SystemTime::now();
+            let requested_at = SystemTime::now();
             match self.api.create(&PostParams::default(), &pod).await {
-                Ok(_) => return Ok(asked),
-                // The namespace's ServiceAccount is made a moment after the cluster.
-                Err(client::kube::Error::Api(status)) if status.code == 403 && asked < deadline => {
+                Ok(_) => return Ok(requested_at),
+                // The default ServiceAccount appears shortly after the cluster starts.
+                Err(client::kube::Error::Api(status)) if status.code == 403 && requested_at < deadline => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
                 Err(error) => return Err(error).with_context(|| format!("create {name}")),
@@ -251,9 +259,9 @@ impl Observer {
         Ok(())
     }
 
-    /// When the runtime started the pod's processes, by the files that it wrote then.
+    /// Returns the start times of a pod's processes, taken from their PID files.
     fn processes(&self, seen: &Seen) -> Result<Processes> {
-        let container = seen.container.as_deref().context("a running pod has a container")?;
+        let container = seen.container.as_deref().context("the running pod has no container ID")?;
         let text = fs::read(self.tasks.join(container).join("config.json"))?;
         let config: Value = serde_json::from_slice(&text)?;
         let sandbox = config["annotations"]["io.kubernetes.cri.sandbox-id"].as_str().unwrap_or_default();
@@ -290,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_seen_first_counts() {
+    fn first_observation_is_kept() {
         let pod = |spec: Value, status: Value| {
             let pod = json!({"metadata": {"name": "p"}, "spec": spec, "status": status});
             Some(Arc::new(serde_json::from_value::<Pod>(pod).expect("a Pod")))

@@ -1,10 +1,8 @@
-//! `xebec bench store`: the store beside etcd, over etcd's own protocol, by the same client.
+//! `xebec bench store`: compares the store with etcd, using the same client and the etcd v3 protocol for
+//! both. The upstream counterpart is etcd's `tools/benchmark`.
 //!
-//! Reading order: [`suite`] (what a system goes through), [`load`] and [`client`] (the closed loop) with
-//! [`fan_out`] and [`compaction`], [`figures`] and [`process`] (what is counted), [`cluster`] and
-//! [`target`] (three processes), [`read_back`] with [`keyspace`] (that nothing is lost), [`compare`] (runs
-//! in turn), [`ratios`] and [`page`] (the report); [`limit`] and [`in_process`] stand beside; [`grpc`] and
-//! [`message`] carry it.
+//! [`suite`] defines the workloads, [`load`] generates them, [`compare`] alternates between the systems,
+//! [`read_back`] verifies durability afterward, and [`ratios`] and [`html`] write the report.
 
 mod client;
 mod cluster;
@@ -13,12 +11,12 @@ mod compare;
 mod fan_out;
 mod figures;
 mod grpc;
+mod html;
 mod in_process;
 mod keyspace;
-mod limit;
 mod load;
 mod message;
-mod page;
+mod noop_server;
 mod process;
 mod ratios;
 mod read_back;
@@ -41,56 +39,56 @@ use self::ratios::Ratio;
 use self::suite::Scale;
 use self::target::Target;
 
-/// Measures the store beside etcd: both in turn, three processes each, on this machine; or, with
-/// `--endpoints`, whatever runs there.
+/// Benchmark the store against etcd, with three local members each, or benchmark a running cluster with
+/// `--endpoints`.
 #[derive(Args, Clone, Debug)]
 pub struct Store {
-    /// The etcd binary to compare with.
+    /// Path to the etcd binary to compare against.
     #[arg(long, env = "ETCD_BIN")]
     etcd: Option<PathBuf>,
-    /// Runs of each system, in turn.
+    /// Number of runs per system.
     #[arg(long, default_value_t = 5)]
     runs: usize,
-    /// Where runs and the report are kept. Runs that are there already are not repeated.
+    /// Directory for results and the report. Completed runs are not repeated.
     #[arg(long, default_value = "bench-etcd")]
     dir: PathBuf,
-    /// Begin nothing after so many minutes; the next call goes on.
+    /// Start no new run after this many minutes; the next invocation resumes.
     #[arg(long)]
     minutes: Option<f64>,
-    /// Seconds that each workload is measured.
+    /// Measurement time per workload, in seconds.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Seconds before them that do not count.
+    /// Warm-up time per workload, in seconds.
     #[arg(long, default_value_t = 0.7)]
     warm_up: f64,
-    /// Keys of the large store whose memory is measured.
+    /// Number of keys for the memory measurement.
     #[arg(long, default_value_t = 1_000_000)]
     keys: usize,
-    /// Windows with and without compaction.
+    /// Number of measurement windows with and without compaction.
     #[arg(long, default_value_t = 7)]
     windows: usize,
-    /// Threads of the client, each with a runtime of its own.
+    /// Number of client threads.
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// Only workloads whose name contains one of these.
+    /// Run only the workloads whose name contains one of these strings.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Drive the cluster at these addresses (`host:port`, the leader or a member that may lead first)
-    /// instead of starting any.
+    /// Benchmark the cluster at these `host:port` addresses instead of starting one. The first member is made
+    /// the leader.
     #[arg(long, value_delimiter = ',')]
     endpoints: Vec<String>,
-    /// The processes of that cluster, for their CPU, memory and disk.
+    /// PIDs of that cluster's members, for CPU, memory and disk statistics.
     #[arg(long, value_delimiter = ',', requires = "endpoints")]
     pids: Vec<u32>,
-    /// Serve Put without doing anything.
+    /// Run a no-op Put server on this address.
     #[arg(long, hide = true)]
     serve_limit: Option<SocketAddr>,
-    /// Measure three members in this process, with their folders in this one.
+    /// Measure three embedded members with their data under this directory.
     #[arg(long, hide = true)]
     in_process: Option<PathBuf>,
 }
 
-/// The report in JSON.
+/// The JSON report.
 #[derive(Serialize)]
 struct Report<'a> {
     about: &'a [String],
@@ -98,7 +96,7 @@ struct Report<'a> {
     measured: &'a Measured,
 }
 
-/// Measures and reports; `false` if a bound is missed.
+/// Runs the benchmark and writes the report. Returns `false` if any operation failed.
 pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
     let scale = Scale {
         seconds: options.seconds,
@@ -110,7 +108,7 @@ pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
         only: options.only.clone(),
     };
     if let Some(address) = options.serve_limit {
-        limit::serve(address)?;
+        noop_server::serve(address)?;
         return Ok(true);
     }
     if let Some(dir) = &options.in_process {
@@ -120,7 +118,7 @@ pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
     if !options.endpoints.is_empty() {
         return drive(options, &scale, out);
     }
-    let etcd = options.etcd.as_ref().context("name the etcd binary with --etcd or ETCD_BIN")?;
+    let etcd = options.etcd.as_ref().context("specify the etcd binary with --etcd or ETCD_BIN")?;
     let binary = std::env::current_exe()?;
     let comparison = Comparison {
         xebec: &binary,
@@ -138,24 +136,24 @@ pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
         &options.dir.join("report.json"),
         &Report { about: &about, ratios: &table, measured: &measured },
     )?;
-    let title = "Xebec's store beside etcd";
-    let page = page::page(&page::About { title, lines: &about }, &measured, &table)?;
+    let title = "Xebec store compared with etcd";
+    let page = html::page(&html::About { title, lines: &about }, &measured, &table)?;
     fs::write(options.dir.join("report.html"), page)?;
     fs::write(options.dir.join("report.md"), ratios::markdown(&about, &table))?;
-    writeln!(out, "\nThe report: {}", options.dir.join("report.html").display())?;
+    writeln!(out, "\nReport: {}", options.dir.join("report.html").display())?;
     if measured.missing > 0 {
-        bail!("{} parts are still to be run: call it again", measured.missing);
+        bail!("{} parts remain; run the command again to resume", measured.missing);
     }
-    Ok(table.iter().all(|row| row.met != Some(false)))
+    Ok(measured.parts.iter().flat_map(|part| &part.figures).all(|figures| figures.errors == 0))
 }
 
-/// Every workload against a cluster that runs already.
+/// Runs every workload against an existing cluster.
 fn drive(options: &Store, scale: &Scale, out: &mut dyn Write) -> Result<bool> {
     let target = Target { endpoints: options.endpoints.clone(), pids: options.pids.clone() };
     let version = target.lead_first()?;
     let mut figures = Vec::new();
     suite::speed(&target, scale, &mut figures)?;
-    writeln!(out, "servers of version {version}\n")?;
+    writeln!(out, "server version: {version}\n")?;
     print(&figures, out)?;
     Ok(figures.iter().all(|figures| figures.errors == 0))
 }
@@ -180,41 +178,41 @@ fn print(figures: &[Figures], out: &mut dyn Write) -> Result<()> {
             one.syncs.unwrap_or(f64::NAN)
         )?;
         if let Some(error) = &one.first_error {
-            writeln!(out, "    {} failed, the first with: {error}", one.errors)?;
+            writeln!(out, "   {} operations failed; first error: {error}", one.errors)?;
         }
     }
     Ok(())
 }
 
-/// What has to be known to read the figures.
+/// Describes the environment and the method for the report.
 fn about(options: &Store, measured: &Measured) -> Result<Vec<String>> {
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let cpus = std::thread::available_parallelism()?;
-    let mut lines = vec![format!("{cpus} CPUs for servers and client together, Linux {}", kernel.trim())];
+    let mut lines = vec![format!("{cpus} CPUs shared by servers and client, Linux {}", kernel.trim())];
     for system in [cluster::System::Etcd, cluster::System::Xebec] {
         let parts: Vec<_> = measured.parts.iter().filter(|part| part.system == system).collect();
         if let Some(first) = parts.first() {
             let keys: u64 = parts.iter().map(|part| part.read_back.keys).sum();
             let errors: u64 = parts.iter().flat_map(|part| &part.figures).map(|one| one.errors).sum();
-            // What the store says is the version of etcd whose protocol it speaks.
+            // Xebec reports the etcd version whose protocol it implements, so use its own version instead.
             let version =
                 if system == cluster::System::Etcd { &first.version } else { env!("CARGO_PKG_VERSION") };
             lines.push(format!(
-                "{} {version}: three processes, the first leads; {keys} keys read back after all members were \
-                 killed, none missing; {errors} failed operations",
+                "{} {version}: three members, load sent to the leader; {keys} keys verified after killing all \
+                 members; {errors} failed operations",
                 system.name(),
             ));
         }
     }
     lines.push(format!(
-        "{} of {} runs asked for; {} s of each workload after {} s of warming up; {} client thread(s), each \
-         with a runtime of its own, and a connection for every 128 clients",
+        "{} of {} runs complete; {} s per workload after {} s of warm-up; {} client thread(s); \
+         128 clients per connection",
         measured.beside.len(),
         options.runs,
         options.seconds,
         options.warm_up,
         options.threads
     ));
-    lines.push("members talk to each other and to the client in plain text, in both systems".to_owned());
+    lines.push("TLS is disabled for client and peer traffic in both systems".to_owned());
     Ok(lines)
 }

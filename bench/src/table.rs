@@ -1,26 +1,26 @@
-//! Figures and their bounds, as a table.
+//! A table of measurements and their budgets.
 
 use std::io::Write;
 
 use anyhow::Result;
 
-/// One figure.
+/// One measurement.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Figure {
     pub(crate) what: String,
     pub(crate) value: f64,
     pub(crate) unit: &'static str,
-    /// What it must not pass, if anything.
+    /// The maximum allowed value, if any.
     pub(crate) bound: Option<f64>,
 }
 
 impl Figure {
-    /// One with a bound.
+    /// Creates a measurement with a budget.
     pub(crate) fn within(what: impl Into<String>, value: f64, unit: &'static str, bound: f64) -> Figure {
         Figure { what: what.into(), value, unit, bound: Some(bound) }
     }
 
-    /// One that is only told.
+    /// Creates a measurement without a budget.
     pub(crate) fn plain(what: impl Into<String>, value: f64, unit: &'static str) -> Figure {
         Figure { what: what.into(), value, unit, bound: None }
     }
@@ -30,20 +30,20 @@ impl Figure {
     }
 }
 
-/// Prints figures; `false` if one passes its bound.
+/// Prints the table and returns `false` if any budget is exceeded.
 pub(crate) fn print(figures: &[Figure], out: &mut dyn Write) -> Result<bool> {
-    writeln!(out, "{:<44} {:>12} {:>12}", "FIGURE", "VALUE", "BOUND")?;
+    writeln!(out, "{:<44} {:>12} {:>12}", "MEASUREMENT", "VALUE", "BUDGET")?;
     for figure in figures {
         let decimals = if figure.unit == "s" || figure.value < 10.0 { 2 } else { 1 };
         let value = format!("{:.decimals$} {}", figure.value, figure.unit);
         let bound = figure.bound.map(|bound| format!("{bound} {}", figure.unit)).unwrap_or_default();
-        let verdict = if figure.passes() { "" } else { "  above the bound" };
+        let verdict = if figure.passes() { "" } else { "  over budget" };
         writeln!(out, "{:<44} {value:>12} {bound:>12}{verdict}", figure.what)?;
     }
     Ok(figures.iter().all(Figure::passes))
 }
 
-/// The value that this share of the others does not pass; 0 of none.
+/// Returns the nearest-rank quantile `share` of `values`, or 0 for an empty slice.
 pub(crate) fn percentile(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -56,19 +56,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_figure_above_its_bound_is_said() {
+    fn exceeded_budget_is_reported() {
         let mut out = Vec::new();
         let figures = [Figure::within("a", 1.5, "s", 1.0), Figure::plain("b", 12.34, "MiB")];
         assert!(!print(&figures, &mut out).expect("printed"));
         let text = String::from_utf8(out).expect("text");
         let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[1], ["a", "1.50", "s", "1", "s", "above", "the", "bound"]);
+        assert_eq!(lines[1], ["a", "1.50", "s", "1", "s", "over", "budget"]);
         assert_eq!(lines[2], ["b", "12.3", "MiB"]);
         assert!(print(&figures[1..], &mut Vec::new()).expect("printed"));
     }
 
     #[test]
-    fn percentiles_are_values_that_there_are() {
+    fn percentile_uses_nearest_rank() {
         assert_eq!(percentile(&[3.0, 1.0, 2.0], 0.5), 2.0);
         assert_eq!(percentile(&[3.0, 1.0, 2.0], 1.0), 3.0);
         assert_eq!(percentile(&[], 0.5), 0.0);

@@ -1,4 +1,4 @@
-//! A cluster of `xebec up`, for one measurement.
+//! A temporary `xebec up` cluster for one benchmark.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,19 +12,19 @@ use serde_json::Value;
 pub(crate) struct Cluster<'a> {
     binary: &'a Path,
     pub(crate) dir: PathBuf,
-    /// How long `xebec up` took.
+    /// The time that `xebec up` took.
     pub(crate) ready: Duration,
 }
 
-/// Starts a cluster of this very binary, measures it and takes it down, whatever the measurement says.
+/// Starts a cluster of the current binary, runs `measure`, and tears the cluster down even on failure.
 pub(crate) fn with_cluster<T>(
     masters: u8,
     workers: u8,
     measure: impl FnOnce(&Cluster<'_>) -> Result<T>,
 ) -> Result<T> {
     let binary = std::env::current_exe()?;
-    let folder = tempfile::Builder::new().prefix("xebec-bench-").tempdir()?;
-    let dir = folder.path().join("cluster");
+    let parent = tempfile::Builder::new().prefix("xebec-bench-").tempdir()?;
+    let dir = parent.path().join("cluster");
     let measured = start(&binary, &dir, masters, workers).and_then(|cluster| measure(&cluster));
     let down = Command::new(&binary).arg("down").arg("--purge").arg("--dir").arg(&dir).output()?;
     ensure!(down.status.success(), "xebec down: {}", String::from_utf8_lossy(&down.stderr));
@@ -43,21 +43,21 @@ fn start<'a>(binary: &'a Path, dir: &Path, masters: u8, workers: u8) -> Result<C
 }
 
 impl Cluster<'_> {
-    /// What `xebec status` tells.
+    /// Returns the output of `xebec status`.
     pub(crate) fn status(&self) -> Result<Value> {
         let status =
             Command::new(self.binary).args(["status", "-o", "json", "--dir"]).arg(&self.dir).output()?;
         serde_json::from_slice(&status.stdout).context("xebec status -o json")
     }
 
-    /// The process of a worker, counted from 1.
+    /// Returns the PID of `worker-<worker>`.
     pub(crate) fn worker_pid(&self, worker: u8) -> Result<u64> {
         let file = self.dir.join(format!("workers/worker-{worker}/pid"));
         Ok(fs::read_to_string(file)?.trim().parse()?)
     }
 }
 
-/// `VmRSS` in MiB: anonymous and file pages together, as an operator sees it in `top`.
+/// Returns `VmRSS` in MiB, which includes anonymous and file-backed pages as in `top`.
 pub(crate) fn resident_mib(pid: u64) -> Result<f64> {
     let text = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("VmRSS")?;

@@ -1,7 +1,8 @@
-//! The loop: takes Pods from the queue, decides, binds, and says why when it cannot.
+//! The scheduling loop: takes pods from the queue, selects a node, and binds the pod or reports why it is
+//! unschedulable.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Kind;
@@ -19,41 +20,40 @@ use client::{
 };
 use http::Request;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::changes::{Leading, Queue, Queued, Slot, lock, telling};
-use crate::cluster::Assumed;
-use crate::decide::{Unschedulable, schedule};
-use crate::preempt::{PREEMPTED, Preemption, Refusal, preemption};
-use crate::view::{ClusterView, NAME, nominated_node, priority};
-use crate::volumes::VolumeView;
+use crate::algorithm::{Unschedulable, schedule};
+use crate::cache::Assumed;
+use crate::event_handlers::{LeaderState, Queue, Queued, Slot, handler};
+use crate::preemption::{NoPreemption, PREEMPTED, Preemption, preemption};
+use crate::snapshot::{ClusterView, NAME, VolumeView, nominated_node, priority};
 
 const CACHE_POLL: Duration = Duration::from_millis(20);
-/// So many objects are taken in before others get their turn: a few milliseconds. The store shares its threads with the
-/// scheduler, and whoever tells of a change waits on one of them.
-const TAKEN_IN_AT_ONCE: usize = 256;
-/// An unschedulable Pod is looked at again when the cluster changes, and at least this often.
-const UNSCHEDULABLE_AGAIN: Duration = Duration::from_secs(30);
-/// How long it is left alone though the cluster changes, from its first refusal on doubling, as upstream: many that
-/// fit nowhere must not keep those waiting that do.
-const HELD_BACK_MIN: Duration = Duration::from_secs(1);
-const HELD_BACK_MAX: Duration = Duration::from_secs(10);
-/// An event says the same of a Pod again only once in this time: of hundreds that fit nowhere, each is tried again every
-/// few seconds.
-const SAID_AGAIN: Duration = Duration::from_secs(30);
-/// A Pod whose volumes are being made is looked at again when its claims change, and at least this often.
-const VOLUMES_AGAIN: Duration = Duration::from_secs(5);
+/// The number of objects loaded into the cache before yielding. A batch takes a few milliseconds and blocks
+/// the event handlers meanwhile.
+const POPULATE_BATCH: usize = 256;
+/// Maximum interval between attempts for an unschedulable pod. Cluster changes trigger earlier ones.
+const UNSCHEDULABLE_RETRY: Duration = Duration::from_secs(30);
+/// The exponential backoff for unschedulable pods, as upstream. It keeps many such pods from starving
+/// schedulable ones.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// Minimum interval between identical `FailedScheduling` events for one pod.
+const EVENT_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum interval between attempts while a pod's volumes are being provisioned.
+const PROVISIONING_RETRY: Duration = Duration::from_secs(5);
 
-/// What the scheduler needs of its master.
+/// The scheduler's dependencies.
 pub struct SchedulerConfig {
-    /// The caches, warm on every master.
+    /// The shared informers, which run on every master.
     pub informers: Arc<Informers>,
-    /// Makes a client whose writes carry the term.
+    /// Creates a client whose writes are fenced with the lease's term.
     pub client: Arc<dyn Fn(HeldLease) -> Client + Send + Sync>,
-    /// Whether the leader lease is held here.
+    /// The leader lease, while this master holds it.
     pub lease: watch::Receiver<Option<HeldLease>>,
 }
 
@@ -68,7 +68,7 @@ struct Caches {
     budgets: Informer<PodDisruptionBudget>,
 }
 
-/// Runs until the sender of the lease is gone.
+/// Runs the scheduler until the lease sender is dropped.
 pub async fn run(config: SchedulerConfig) {
     let caches = Caches {
         nodes: config.informers.of(),
@@ -80,27 +80,27 @@ pub async fn run(config: SchedulerConfig) {
         budgets: config.informers.of(),
     };
     let slot = Slot::default();
-    caches.nodes.on_change(telling(slot.clone(), Leading::node_changed));
-    caches.namespaces.on_change(telling(slot.clone(), Leading::namespace_changed));
-    caches.pods.on_change(telling(slot.clone(), Leading::pod_changed));
-    caches.claims.on_change(telling(slot.clone(), Leading::claim_changed));
-    caches.volumes.on_change(telling(slot.clone(), Leading::volume_changed));
+    caches.nodes.on_change(handler(slot.clone(), LeaderState::node_changed));
+    caches.namespaces.on_change(handler(slot.clone(), LeaderState::namespace_changed));
+    caches.pods.on_change(handler(slot.clone(), LeaderState::pod_changed));
+    caches.claims.on_change(handler(slot.clone(), LeaderState::claim_changed));
+    caches.volumes.on_change(handler(slot.clone(), LeaderState::volume_changed));
     let client = config.client;
     while_held(config.lease, move |held| lead(caches.clone(), slot.clone(), client(held), held)).await;
 }
 
 impl Caches {
-    /// Begins to keep what the scheduler has to know, with all that is there now.
-    async fn follow(&self, slot: &Slot, queue: Queue) -> Arc<Mutex<Leading>> {
-        let leading = Arc::new(Mutex::new(Leading::new(queue)));
-        *lock(slot) = Arc::downgrade(&leading);
-        take_in(&leading, &self.nodes, Leading::node_changed).await;
-        take_in(&leading, &self.namespaces, Leading::namespace_changed).await;
-        take_in(&leading, &self.pods, Leading::pod_changed).await;
-        leading
+    /// Creates the leader state and populates it from the informers.
+    async fn follow(&self, slot: &Slot, queue: Queue) -> Arc<Mutex<LeaderState>> {
+        let state = Arc::new(Mutex::new(LeaderState::new(queue)));
+        *slot.lock() = Arc::downgrade(&state);
+        populate(&state, &self.nodes, LeaderState::node_changed).await;
+        populate(&state, &self.namespaces, LeaderState::namespace_changed).await;
+        populate(&state, &self.pods, LeaderState::pod_changed).await;
+        state
     }
 
-    /// What the Pod's volumes depend on.
+    /// Returns the claims, volumes and storage classes relevant to `pod`.
     fn volumes_of(&self, pod: &Pod) -> VolumeView {
         let namespace = pod.namespace().unwrap_or_default();
         let keys = claim_names(pod).into_iter().map(|name| ObjectKey::new(&namespace, name));
@@ -117,15 +117,19 @@ impl Caches {
     }
 }
 
-/// Takes in what a cache holds, while changes of it are told already. Each object is as the cache has it when it is
-/// taken in, so that nothing newer can have been told of it.
-async fn take_in<K: Kind>(leading: &Mutex<Leading>, cache: &Informer<K>, tell: fn(&mut Leading, &Change<K>)) {
+/// Loads an informer's contents while its event handler is already active. Each object is read under the
+/// state so a newer event cannot be overwritten.
+async fn populate<K: Kind>(
+    state: &Mutex<LeaderState>,
+    cache: &Informer<K>,
+    handle: fn(&mut LeaderState, &Change<K>),
+) {
     let keys: Vec<ObjectKey> = cache.list().iter().map(|object| ObjectKey::of(object.as_ref())).collect();
-    for keys in keys.chunks(TAKEN_IN_AT_ONCE) {
+    for keys in keys.chunks(POPULATE_BATCH) {
         {
-            let mut leading = lock(leading);
+            let mut state = state.lock();
             for object in keys.iter().filter_map(|key| cache.get(key)) {
-                tell(&mut leading, &Change { old: None, new: Some(object) });
+                handle(&mut state, &Change { old: None, new: Some(object) });
             }
         }
         tokio::task::yield_now().await;
@@ -146,63 +150,63 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     while !reached(&caches) {
         tokio::time::sleep(CACHE_POLL).await;
     }
-    let queue = Arc::new(Workqueue::<Queued>::by_priority(UNSCHEDULABLE_AGAIN, |queued| queued.priority));
-    let leading = caches.follow(&slot, queue.clone()).await;
-    // Nobody waits for a node because an event about another Pod is being written.
+    let queue = Arc::new(Workqueue::<Queued>::by_priority(UNSCHEDULABLE_RETRY, |queued| queued.priority));
+    let state = caches.follow(&slot, queue.clone()).await;
+    // Write events asynchronously so that they do not delay scheduling.
     let (events, writer) = event_queue::channel(Recorder::new(client.clone(), NAME, ""));
-    let mut beside = JoinSet::new();
-    beside.spawn(writer.run());
-    let mut turn = Turn {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(writer.run());
+    let mut scheduler = Scheduler {
         caches,
-        leading,
+        state,
         queue: queue.clone(),
         client,
         events,
-        said: Said::since(Instant::now()),
+        event_limiter: EventLimiter::since(Instant::now()),
         count: 0,
     };
     loop {
         let taken = queue.take().await;
-        if catch_panic(turn.schedule_one(taken.key())).await.is_err() {
-            tracing::error!(pod = %taken.key().key, "scheduling panicked, will try again");
-            queue.back_off(taken.key(), HELD_BACK_MIN, HELD_BACK_MAX);
-            queue.add_after(taken.key().clone(), UNSCHEDULABLE_AGAIN);
+        if catch_panic(scheduler.schedule_one(taken.key())).await.is_err() {
+            tracing::error!(pod = %taken.key().key, "scheduling attempt panicked; will retry");
+            queue.back_off(taken.key(), BACKOFF_MIN, BACKOFF_MAX);
+            queue.add_after(taken.key().clone(), UNSCHEDULABLE_RETRY);
         }
         taken.finish();
     }
 }
 
-struct Turn {
+struct Scheduler {
     caches: Caches,
-    leading: Arc<Mutex<Leading>>,
+    state: Arc<Mutex<LeaderState>>,
     queue: Queue,
     client: Client,
     events: EventQueue,
-    said: Said,
+    event_limiter: EventLimiter,
     count: u64,
 }
 
-/// The Pods of which an event has lately said why they wait.
-struct Said {
+/// Rate-limits `FailedScheduling` events per pod.
+struct EventLimiter {
     since: Instant,
     pods: BTreeSet<ObjectKey>,
 }
 
-impl Said {
-    fn since(since: Instant) -> Said {
-        Said { since, pods: BTreeSet::new() }
+impl EventLimiter {
+    fn since(since: Instant) -> EventLimiter {
+        EventLimiter { since, pods: BTreeSet::new() }
     }
 
-    /// Notes a Pod; whether nothing was said of it lately.
-    fn note(&mut self, pod: &Pod, now: Instant) -> bool {
-        if now - self.since >= SAID_AGAIN {
-            *self = Said::since(now);
+    /// Returns whether an event for `pod` is allowed now, and records it.
+    fn allow(&mut self, pod: &Pod, now: Instant) -> bool {
+        if now - self.since >= EVENT_INTERVAL {
+            *self = EventLimiter::since(now);
         }
         self.pods.insert(ObjectKey::of(pod))
     }
 }
 
-impl Turn {
+impl Scheduler {
     async fn schedule_one(&mut self, queued: &Queued) {
         let key = &queued.key;
         let Some((pod, view)) = self.attempt(queued) else {
@@ -213,11 +217,12 @@ impl Turn {
         match schedule(&pod, &view, self.count) {
             Ok(node) if !view.volumes.to_bind(&pod).is_empty() => {
                 if self.choose_node(&view.volumes.to_bind(&pod), &node).await {
-                    // It can go nowhere else afterwards: without its room it would wait for ever.
-                    self.assume(&pod, Some(Assumed::Promised(node)));
+                    // The volumes tie the pod to this node, so reserve its resources or it could stay pending
+                    // forever.
+                    self.assume(&pod, Some(Assumed::Reserved(node)));
                 }
-                // The Pod is looked at again when its claims change.
-                self.queue.add_after(queued.clone(), VOLUMES_AGAIN);
+                // A change to its claims requeues the pod sooner.
+                self.queue.add_after(queued.clone(), PROVISIONING_RETRY);
             }
             Ok(node) => match self.bind(&pod, &node).await {
                 Ok(()) => {
@@ -233,40 +238,40 @@ impl Turn {
             },
             Err(why) => {
                 self.assume(&pod, None);
-                self.refuse(&pod, &view, &why).await;
-                self.queue.back_off(queued, HELD_BACK_MIN, HELD_BACK_MAX);
-                self.queue.add_after(queued.clone(), UNSCHEDULABLE_AGAIN);
+                self.handle_unschedulable(&pod, &view, &why).await;
+                self.queue.back_off(queued, BACKOFF_MIN, BACKOFF_MAX);
+                self.queue.add_after(queued.clone(), UNSCHEDULABLE_RETRY);
             }
         }
     }
 
-    /// Makes room for a Pod that fits nowhere, if others may be evicted for it, and says why it waits.
-    async fn refuse(&mut self, pod: &Pod, view: &ClusterView, why: &Unschedulable) {
+    /// Handles an unschedulable pod: tries preemption and reports the reason.
+    async fn handle_unschedulable(&mut self, pod: &Pod, view: &ClusterView, why: &Unschedulable) {
         let mut message = why.to_string();
         let nominated = match preemption(pod, view, why, &self.caches.budgets.list()) {
             Ok(preemption) => {
                 self.preempt(pod, &preemption).await;
                 Some(preemption.node)
             }
-            Err(refusal) => {
-                if !why.misfits.is_empty() {
-                    message += &format!(" preemption: {refusal}");
+            Err(reason) => {
+                if !why.failures.is_empty() {
+                    message += &format!(" preemption: {reason}");
                 }
-                // Room that is still being made for the Pod stays its own.
-                let kept = nominated_node(pod).filter(|_| matches!(refusal, Refusal::NotEligible(_)));
+                // Keep the nomination while the victims terminate.
+                let kept = nominated_node(pod).filter(|_| matches!(reason, NoPreemption::NotEligible(_)));
                 kept.map(str::to_owned)
             }
         };
         self.mark_unschedulable(pod, &message, nominated.as_deref()).await;
-        if self.said.note(pod, Instant::now()) || !says(pod, &message) {
+        if self.event_limiter.allow(pod, Instant::now()) || !has_message(pod, &message) {
             self.events.warning(reference(pod), "FailedScheduling", message);
         }
     }
 
-    /// The Pod that is queued, and the cluster as it finds it; `None` if it needs no node any more.
+    /// Starts a scheduling attempt; returns `None` if the pod is no longer pending.
     fn attempt(&self, queued: &Queued) -> Option<(Arc<Pod>, ClusterView)> {
-        let (pod, mut view) = lock(&self.leading).cluster.attempt(&queued.key)?;
-        // With another priority, it is in the queue once more.
+        let (pod, mut view) = self.state.lock().cluster.attempt(&queued.key)?;
+        // If the priority changed, the pod has a separate queue entry.
         if priority(&pod) != queued.priority {
             return None;
         }
@@ -274,12 +279,12 @@ impl Turn {
         Some((pod, view))
     }
 
-    /// Says where a Pod goes, until the cache shows it.
+    /// Sets or clears the pod's assumed placement in the cache.
     fn assume(&self, pod: &Pod, assumed: Option<Assumed>) {
-        lock(&self.leading).cluster.assume(pod, assumed);
+        self.state.lock().cluster.assume(pod, assumed);
     }
 
-    /// Says on claims which node their volumes have to be on. Answers whether all of them say so now.
+    /// Annotates the claims with the selected node, and returns whether all were annotated.
     async fn choose_node(&self, claims: &[Arc<PersistentVolumeClaim>], node: &str) -> bool {
         let mut is_chosen = true;
         for claim in claims.iter().filter(|claim| annotation(claim, SELECTED_NODE) != Some(node)) {
@@ -290,7 +295,7 @@ impl Turn {
                 "annotations": {SELECTED_NODE: node},
             }});
             if let Err(error) = api.patch(&name, &PatchParams::default(), &Patch::Merge(chosen)).await {
-                tracing::debug!(claim = name, node, %error, "the node was not chosen for the claim");
+                tracing::debug!(claim = name, node, %error, "failed to set the selected node on the claim");
                 is_chosen = false;
             }
         }
@@ -319,16 +324,16 @@ impl Turn {
         for victim in victims.filter(|victim| victim.metadata.deletion_timestamp.is_none()) {
             match self.evict(victim).await {
                 Ok(()) => self.events.normal(reference(victim), "Preempted", message.as_str()),
-                Err(kube::Error::Api(answer)) if answer.code == 404 => {}
+                Err(kube::Error::Api(status)) if status.code == 404 => {}
                 Err(error) => {
-                    tracing::warn!(victim = victim.name_any(), %error, "preempting failed");
+                    tracing::warn!(victim = victim.name_any(), %error, "failed to preempt pod");
                     self.queue.retry(Queued::of(pod));
                 }
             }
         }
         for other in &preemption.displaced {
             if let Err(error) = self.patch_status(other, json!({"nominatedNodeName": null})).await {
-                tracing::debug!(pod = other.name_any(), %error, "the nomination was not taken back");
+                tracing::debug!(pod = other.name_any(), %error, "failed to clear the nominated node");
             }
             self.queue.add(Queued::of(other));
         }
@@ -351,41 +356,41 @@ impl Turn {
         api.patch_status(&pod.name_any(), &PatchParams::default(), &patch).await
     }
 
-    /// Notes in the Pod's status why it waits, and where room is made for it, if that is news.
+    /// Updates the pod's `PodScheduled` condition and nominated node if they changed.
     async fn mark_unschedulable(&self, pod: &Pod, message: &str, nominated: Option<&str>) {
-        let mut news = json!({});
-        if !says(pod, message) {
-            news["conditions"] = json!([{
+        let mut patch = json!({});
+        if !has_message(pod, message) {
+            patch["conditions"] = json!([{
                 "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
                 "message": message, "lastTransitionTime": now_seconds(),
             }]);
         }
         if nominated != nominated_node(pod) {
-            news["nominatedNodeName"] = json!(nominated);
+            patch["nominatedNodeName"] = json!(nominated);
         }
-        if news == json!({}) {
+        if patch == json!({}) {
             return;
         }
-        match self.patch_status(pod, news).await {
-            // The next Pod must not take the room: the cache has to show first whose it is.
+        match self.patch_status(pod, patch).await {
+            // Wait for the cache to observe the nomination, or the next pod could take the freed capacity.
             Ok(written) if nominated.is_some() => {
                 let version = written.resource_version().and_then(|version| version.parse().ok());
                 self.caches.pods.wait_for_version(version.unwrap_or(0)).await;
             }
             Ok(_) => {}
-            Err(error) => tracing::debug!(pod = pod.name_any(), %error, "the reason was not noted"),
+            Err(error) => tracing::debug!(pod = pod.name_any(), %error, "failed to update the pod status"),
         }
     }
 }
 
-/// Whether a Pod's status gives this reason for why it waits.
-fn says(pod: &Pod, why: &str) -> bool {
+/// Returns whether the pod's `PodScheduled` condition already has this message.
+fn has_message(pod: &Pod, why: &str) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
     let there = conditions.into_iter().flatten().find(|condition| condition.type_ == "PodScheduled");
     there.is_some_and(|there| there.message.as_deref() == Some(why))
 }
 
-/// What an event about a Pod refers to.
+/// Returns the object reference for events about `pod`.
 fn reference(pod: &Pod) -> ObjectReference {
     ObjectReference {
         api_version: Some("v1".to_owned()),
@@ -398,7 +403,7 @@ fn reference(pod: &Pod) -> ObjectReference {
     }
 }
 
-/// The time as the API writes it, to the second.
+/// Returns the current time in RFC 3339 with second precision.
 fn now_seconds() -> String {
     Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
@@ -408,17 +413,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn why_a_pod_waits_is_said_once_in_a_while() {
+    fn events_are_rate_limited_per_pod() {
         let [one, other] = ["one", "other"].map(|name| {
             let mut pod = Pod::default();
             pod.metadata.name = Some(name.to_owned());
             pod
         });
         let begun = Instant::now();
-        let mut said = Said::since(begun);
-        assert!(said.note(&one, begun));
-        assert!(!said.note(&one, begun + SAID_AGAIN / 2));
-        assert!(said.note(&other, begun + SAID_AGAIN / 2));
-        assert!(said.note(&one, begun + SAID_AGAIN));
+        let mut event_limiter = EventLimiter::since(begun);
+        assert!(event_limiter.allow(&one, begun));
+        assert!(!event_limiter.allow(&one, begun + EVENT_INTERVAL / 2));
+        assert!(event_limiter.allow(&other, begun + EVENT_INTERVAL / 2));
+        assert!(event_limiter.allow(&one, begun + EVENT_INTERVAL));
     }
 }

@@ -1,4 +1,4 @@
-//! One client: what it does, one operation after the other.
+//! A closed-loop client that performs one operation at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 
-use super::grpc::{Connection, Listen, Talk};
+use super::grpc::{Connection, StreamReceiver, StreamSender};
 use super::keyspace::{Keyspace, next_random};
 use super::message::{
     Compare, HeaderOnly, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
@@ -14,35 +14,34 @@ use super::message::{
     WatchCreateRequest, WatchRequest, WatchResponse, path,
 };
 
-/// Store leases of the driver live long enough never to expire under it.
+/// A lease TTL long enough never to expire during a workload.
 const LEASE_SECONDS: i64 = 600;
-/// How many objects a page of a list has, as `kubectl` asks for them.
+/// The page size of a list, the same as kubectl's.
 const PAGE: i64 = 500;
-/// Of so many clients of the mixed traffic, one watches as well.
+/// In the mixed workload, one in this many clients also runs a watch.
 const WATCHING: usize = 4;
 
-/// What all clients of a load do.
+/// The operation that every client of a workload repeats.
 #[derive(Clone)]
 pub(crate) enum Operation {
-    /// Writes keys at random.
+    /// Writes random keys.
     Put(Arc<Keyspace>),
     /// Writes every key once, in order.
     Fill(Arc<Keyspace>, Arc<AtomicUsize>),
-    /// Reads keys at random.
+    /// Reads random keys.
     Get { keys: Arc<Keyspace>, serializable: bool },
-    /// Reads and writes a key of the client's own, if nobody else did in between: nobody does.
+    /// Updates the client's own key with a compare-and-swap.
     CompareAndPut(Arc<Keyspace>),
-    /// Reads all keys of a keyspace in one answer.
+    /// Reads a whole keyspace in one response.
     List(Arc<Keyspace>),
-    /// Keeps a store lease alive.
+    /// Renews a store lease.
     KeepAlive,
-    /// What API servers do: reads of an object, updates with a compare, pages of lists, new objects, and
-    /// watches of them all.
+    /// Approximates API server traffic: gets, compare-and-swap updates, puts, paginated lists and watches.
     Mixed(Arc<Keyspace>),
 }
 
 impl Operation {
-    /// Bytes of key and value that an operation writes; 0 if it need not write.
+    /// Returns the key and value bytes written per operation, or 0 for workloads that include reads.
     pub(crate) fn pair_bytes(&self) -> usize {
         match self {
             Operation::Put(keys) | Operation::Fill(keys, _) | Operation::CompareAndPut(keys) => {
@@ -53,15 +52,15 @@ impl Operation {
     }
 }
 
-/// A client with a connection that it may share.
+/// A client on a possibly shared connection.
 pub(crate) struct Client {
     number: usize,
     connection: Connection,
     operation: Operation,
     random: u64,
     count: u64,
-    keep_alive: Option<(Talk, Listen)>,
-    watch: Option<(Talk, tokio::task::JoinHandle<()>)>,
+    keep_alive: Option<(StreamSender, StreamReceiver)>,
+    watch: Option<(StreamSender, tokio::task::JoinHandle<()>)>,
 }
 
 impl Drop for Client {
@@ -78,12 +77,12 @@ impl Client {
         Client { number, connection, operation, random, count: 0, keep_alive: None, watch: None }
     }
 
-    /// What comes before the first operation and is not counted.
+    /// Performs the unmeasured set-up.
     pub(crate) async fn prepare(&mut self) -> Result<()> {
         match self.operation.clone() {
             Operation::KeepAlive => {
                 let request = LeaseGrantRequest { ttl: LEASE_SECONDS, id: self.lease() };
-                // Granted by an earlier run against the same servers, it is as good.
+                // Reuse the lease if an earlier workload already granted it.
                 let granted: Result<HeaderOnly> = self.connection.unary(path::LEASE_GRANT, &request).await;
                 granted.or_else(|error| {
                     let exists = error.to_string().contains("already exists");
@@ -92,21 +91,21 @@ impl Client {
                 self.keep_alive = Some(self.connection.stream(path::LEASE_KEEP_ALIVE).await?);
             }
             Operation::Mixed(keys) if self.number.is_multiple_of(WATCHING) => {
-                let (mut talk, mut listen) = self.connection.stream(path::WATCH).await?;
-                talk.say(&WatchRequest { create: Some(watch_all(&keys)) })?;
-                let first = listen.hear::<WatchResponse>().await?;
-                ensure!(first.is_some_and(|first| first.created), "a watch was not created");
+                let (mut sender, mut receiver) = self.connection.stream(path::WATCH).await?;
+                sender.send(&WatchRequest { create: Some(watch_all(&keys)) })?;
+                let first = receiver.receive::<WatchResponse>().await?;
+                ensure!(first.is_some_and(|first| first.created), "failed to create a watch");
                 let task = tokio::task::spawn_local(async move {
-                    while let Ok(Some(WatchResponse { canceled: false, .. })) = listen.hear().await {}
+                    while let Ok(Some(WatchResponse { canceled: false, .. })) = receiver.receive().await {}
                 });
-                self.watch = Some((talk, task));
+                self.watch = Some((sender, task));
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// One operation; whether there are more.
+    /// Performs one operation and returns whether more remain.
     pub(crate) async fn step(&mut self) -> Result<bool> {
         match self.operation.clone() {
             Operation::Put(keys) => {
@@ -130,15 +129,16 @@ impl Client {
             }
             Operation::List(keys) => {
                 let request = RangeRequest { serializable: false, ..all(&keys) };
-                let answer: RangeCount = self.connection.unary(path::RANGE, &request).await?;
-                ensure!(answer.count as usize == keys.len(), "a list of {} keys", answer.count);
+                let response: RangeCount = self.connection.unary(path::RANGE, &request).await?;
+                ensure!(response.count as usize == keys.len(), "the list returned {} keys", response.count);
             }
             Operation::KeepAlive => {
                 let id = self.lease();
-                let (talk, listen) = self.keep_alive.as_mut().context("a stream of keep-alives")?;
-                talk.say(&LeaseKeepAliveRequest { id })?;
-                let answer: Option<LeaseKeepAliveResponse> = listen.hear().await?;
-                ensure!(answer.context("the stream of keep-alives ended")?.ttl > 0, "the lease is gone");
+                let (sender, receiver) =
+                    self.keep_alive.as_mut().context("the keep-alive stream is not open")?;
+                sender.send(&LeaseKeepAliveRequest { id })?;
+                let response: Option<LeaseKeepAliveResponse> = receiver.receive().await?;
+                ensure!(response.context("the keep-alive stream closed")?.ttl > 0, "the lease expired");
             }
             Operation::Mixed(keys) => self.mixed(&keys).await?,
         }
@@ -159,8 +159,8 @@ impl Client {
             }
             _ => {
                 let request = RangeRequest { limit: PAGE, ..all(keys) };
-                let answer: RangeCount = self.connection.unary(path::RANGE, &request).await?;
-                ensure!(answer.count > 0, "an empty list");
+                let response: RangeCount = self.connection.unary(path::RANGE, &request).await?;
+                ensure!(response.count > 0, "the list is empty");
                 Ok(())
             }
         }
@@ -168,18 +168,21 @@ impl Client {
 
     async fn put(&mut self, keys: &Keyspace, number: usize) -> Result<()> {
         let request = PutRequest { key: keys.key(number), value: keys.value(number, self.count) };
-        let answer: HeaderOnly = self.connection.unary(path::PUT, &request).await?;
-        keys.acknowledge(number, revision(answer.header)?);
+        let response: HeaderOnly = self.connection.unary(path::PUT, &request).await?;
+        keys.acknowledge(number, revision(response.header)?);
         Ok(())
     }
 
     async fn get(&mut self, keys: &Keyspace, number: usize, serializable: bool) -> Result<()> {
         let request = RangeRequest { key: keys.key(number), serializable, ..RangeRequest::default() };
         let acknowledged = keys.acknowledged(number);
-        let answer: RangeResponse = self.connection.unary(path::RANGE, &request).await?;
-        let read = answer.kvs.first().map_or(0, |kv| kv.mod_revision);
+        let response: RangeResponse = self.connection.unary(path::RANGE, &request).await?;
+        let read = response.kvs.first().map_or(0, |kv| kv.mod_revision);
         // A linearizable read must see whatever was acknowledged before it began.
-        ensure!(serializable || read >= acknowledged, "a stale read: {read} after {acknowledged}");
+        ensure!(
+            serializable || read >= acknowledged,
+            "stale read: revision {read} after {acknowledged} was acknowledged"
+        );
         Ok(())
     }
 
@@ -197,12 +200,12 @@ impl Client {
             success: vec![RequestOp { request: Some(Request::Put(PutRequest { key, value })) }],
             failure: vec![RequestOp { request: Some(Request::Range(read)) }],
         };
-        let answer: TxnResponse = self.connection.unary(path::TXN, &request).await?;
-        if answer.succeeded {
-            keys.acknowledge(number, revision(answer.header)?);
+        let response: TxnResponse = self.connection.unary(path::TXN, &request).await?;
+        if response.succeeded {
+            keys.acknowledge(number, revision(response.header)?);
         } else {
-            // In mixed traffic somebody else may have written the key: the next attempt reads it anew, as
-            // a client that lost a compare does. It counts, since the store did what it was asked.
+            // In the mixed workload another client may have written the key, so reread it as a real client
+            // would. The operation still counts, because the store executed it.
             self.refresh(keys, number).await?;
         }
         Ok(())
@@ -210,8 +213,8 @@ impl Client {
 
     async fn refresh(&mut self, keys: &Keyspace, number: usize) -> Result<()> {
         let request = RangeRequest { key: keys.key(number), ..RangeRequest::default() };
-        let answer: RangeResponse = self.connection.unary(path::RANGE, &request).await?;
-        if let Some(kv) = answer.kvs.first() {
+        let response: RangeResponse = self.connection.unary(path::RANGE, &request).await?;
+        if let Some(kv) = response.kvs.first() {
             keys.acknowledge(number, kv.mod_revision);
         }
         Ok(())
@@ -227,7 +230,7 @@ impl Client {
 }
 
 pub(crate) fn revision(header: Option<super::message::ResponseHeader>) -> Result<i64> {
-    header.map(|header| header.revision).context("an answer without a header")
+    header.map(|header| header.revision).context("the response has no header")
 }
 
 fn watch_all(keys: &Keyspace) -> WatchCreateRequest {
@@ -235,11 +238,11 @@ fn watch_all(keys: &Keyspace) -> WatchCreateRequest {
     WatchCreateRequest { key, range_end }
 }
 
-/// A request for all keys of a keyspace.
+/// Returns a range request for a whole keyspace.
 pub(crate) fn all(keys: &Keyspace) -> RangeRequest {
     let start = keys.prefix().as_bytes();
     let mut end = start.to_vec();
-    // A prefix ends in a slash, after which comes a zero.
+    // The prefix ends in `/`, so incrementing the last byte cannot overflow.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }

@@ -1,4 +1,4 @@
-//! Three members as processes of this machine: started, killed, started again.
+//! A local three-member cluster of either system.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -12,17 +12,17 @@ use serde::{Deserialize, Serialize};
 use super::target::{Target, http_get};
 
 const MEMBERS: usize = 3;
-/// How long a member may take until it answers. Reading back a million keys from its disk is part of it.
+/// Maximum wait for a member to become healthy, including the recovery of a million keys from disk.
 const START_WAIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Which store.
+/// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum System {
-    /// etcd, from a binary of its own.
+    /// An etcd binary.
     Etcd,
-    /// This very binary, as `xebec store`.
+    /// This binary, run as `xebec store`.
     Xebec,
 }
 
@@ -35,7 +35,7 @@ impl System {
     }
 }
 
-/// Three members; they are killed when this is dropped.
+/// Three member processes, killed on drop.
 pub(crate) struct Cluster {
     system: System,
     binary: PathBuf,
@@ -52,7 +52,8 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// A new cluster in an empty folder, with a leader: the first member.
+    /// Starts a new cluster in an empty directory, with the first member as leader. Also returns the server
+    /// version.
     pub(crate) fn start(system: System, binary: &Path, dir: &Path) -> Result<(Cluster, String)> {
         if dir.exists() {
             fs::remove_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
@@ -72,9 +73,9 @@ impl Cluster {
         Ok((cluster, version))
     }
 
-    /// Starts all members on the folders that they have, and lets the first one lead.
+    /// Starts all members on their existing data directories and makes the first one the leader.
     pub(crate) fn run(&mut self) -> Result<String> {
-        ensure!(self.running.is_empty(), "the members run already");
+        ensure!(self.running.is_empty(), "the members are already running");
         for member in 0..MEMBERS {
             let log = self.dir.join(format!("member-{}.log", member + 1));
             let log = File::options().create(true).append(true).open(&log)?;
@@ -90,11 +91,10 @@ impl Cluster {
         target.lead_first().with_context(|| self.logs())
     }
 
-    /// Kills all members at once, as a power cut of the rack would, except that what the kernel has still
-    /// reaches the disk.
+    /// Kills all members with SIGKILL. Unlike a power loss, this preserves the page cache.
     pub(crate) fn kill(&mut self) {
         for child in &mut self.running {
-            // One that has ended already is as dead.
+            // The process may already have exited.
             child.kill().ok();
         }
         for mut child in self.running.drain(..) {
@@ -109,14 +109,14 @@ impl Cluster {
         }
     }
 
-    /// Bytes of all data folders.
+    /// Returns the disk usage of all data directories in bytes.
     pub(crate) fn disk_bytes(&self) -> Result<u64> {
-        folder_bytes(&self.dir)
+        dir_bytes(&self.dir)
     }
 
-    /// Where the members' own messages are.
+    /// Returns an error context that points to the members' logs.
     pub(crate) fn logs(&self) -> String {
-        format!("the members of {} (their messages are in {})", self.system.name(), self.dir.display())
+        format!("{} cluster (logs in {})", self.system.name(), self.dir.display())
     }
 
     fn wait_until_healthy(&mut self, member: usize, endpoint: &str) -> Result<()> {
@@ -128,7 +128,12 @@ impl Cluster {
             if let Some(child) = self.running.get_mut(member)
                 && let Some(status) = child.try_wait()?
             {
-                bail!("member {} of {} ended with {status}: {}", member + 1, self.system.name(), self.logs());
+                bail!(
+                    "member {} of {} exited with {status}: {}",
+                    member + 1,
+                    self.system.name(),
+                    self.logs()
+                );
             }
             if Instant::now() > until {
                 bail!("member {} was not healthy within {START_WAIT:?}: {}", member + 1, self.logs());
@@ -141,7 +146,7 @@ impl Cluster {
         self.dir.join(format!("member-{}", member + 1))
     }
 
-    /// The flags are etcd's, which `xebec store` understands.
+    /// Builds a member's command line. Both systems accept etcd's flags.
     fn command(&self, member: usize) -> Command {
         let url = |port: &u16| format!("http://127.0.0.1:{port}");
         let (client, peer) = (url(&self.client_ports[member]), url(&self.peer_ports[member]));
@@ -160,9 +165,9 @@ impl Cluster {
             ("--initial-advertise-peer-urls", peer.as_str()),
             ("--initial-cluster", all.join(",").as_str()),
             ("--initial-cluster-state", "new"),
-            // Only what the driver compacts is compacted.
+            // Only the benchmark triggers compaction.
             ("--auto-compaction-retention", "0"),
-            // Room for every workload; nothing else differs from the defaults.
+            // Large enough for every workload. All other settings are defaults.
             ("--quota-backend-bytes", "8589934592"),
         ] {
             command.arg(name).arg(value);
@@ -171,24 +176,24 @@ impl Cluster {
     }
 }
 
-/// Ports that nobody listens at now.
+/// Returns ports that are currently unused.
 fn free_ports(count: usize) -> Result<Vec<u16>> {
     let listeners: Result<Vec<TcpListener>, _> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
     listeners?.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-fn folder_bytes(dir: &Path) -> Result<u64> {
+fn dir_bytes(dir: &Path) -> Result<u64> {
     let mut total = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
-        total += if metadata.is_dir() { folder_bytes(&entry.path())? } else { allocated(&metadata) };
+        total += if metadata.is_dir() { dir_bytes(&entry.path())? } else { allocated(&metadata) };
     }
     Ok(total)
 }
 
-/// What a file occupies: both systems make files longer than what they have written.
+/// Returns a file's allocated size, because both systems use sparse files.
 fn allocated(metadata: &fs::Metadata) -> u64 {
     use std::os::unix::fs::MetadataExt;
     metadata.blocks() * 512

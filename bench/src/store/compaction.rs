@@ -1,5 +1,5 @@
-//! Writes while old revisions are compacted away, against writes without: in alternating windows, so that
-//! what else goes on in the machine falls on both alike.
+//! Measures write latency with and without concurrent compaction. The windows alternate so that host noise
+//! affects both equally.
 
 use std::time::Duration;
 
@@ -13,23 +13,21 @@ use super::load::Load;
 use super::message::{CompactionRequest, HeaderOnly, RangeRequest, path};
 use super::target::Target;
 
-/// What came of the windows.
+/// The result of the compaction workload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Compaction {
-    /// Windows of each kind.
+    /// The number of windows of each kind.
     pub(crate) windows: usize,
-    /// Revisions compacted in all of them together.
+    /// The total number of revisions compacted.
     pub(crate) revisions: i64,
-    /// Medians of the windows' 99th percentiles.
+    /// The median p99 latency of the windows with compaction, and below, without.
     pub(crate) p99_us_with: f64,
     pub(crate) p99_us_without: f64,
-    /// How long the longest compaction took to be answered, the removal of the old revisions included
-    /// where the server waits for it.
+    /// The duration of the slowest physical compaction.
     pub(crate) longest: Duration,
 }
 
-/// Compacts everything older than now, in as many equal steps as there are windows, each at the beginning
-/// of a window of `load`. `compacted` is the revision that is compacted already.
+/// Compacts the existing history in `windows` equal steps, each at the start of a window of `load`.
 pub(crate) fn compact_under_load(
     load: &Load,
     windows: usize,
@@ -37,8 +35,8 @@ pub(crate) fn compact_under_load(
 ) -> Result<(Compaction, Vec<Figures>)> {
     let now = call(target.first(), |connection| async move {
         let request = RangeRequest { key: "/".into(), ..RangeRequest::default() };
-        let answer: HeaderOnly = connection.unary(path::RANGE, &request).await?;
-        revision(answer.header)
+        let response: HeaderOnly = connection.unary(path::RANGE, &request).await?;
+        revision(response.header)
     })?;
     let mut figures = Vec::new();
     let (mut with, mut without) = (Vec::new(), Vec::new());
@@ -50,8 +48,8 @@ pub(crate) fn compact_under_load(
         figures.push(plain);
 
         let up_to = now / windows as i64 * window as i64;
-        let beside = Load { name: format!("{}-with", load.name), ..load.clone() };
-        let (figure, compacting) = beside.run_beside(target, || {
+        let concurrent = Load { name: format!("{}-with", load.name), ..load.clone() };
+        let (figure, compacting) = concurrent.run_with(target, || {
             let first = target.first().to_owned();
             Ok(std::thread::spawn(move || {
                 let begun = std::time::Instant::now();
@@ -63,7 +61,7 @@ pub(crate) fn compact_under_load(
                 anyhow::Ok(begun.elapsed())
             }))
         })?;
-        let took = compacting.join().map_err(|_| anyhow!("the thread that compacts panicked"))??;
+        let took = compacting.join().map_err(|_| anyhow!("the compaction thread panicked"))??;
         longest = longest.max(took);
         with.push(figure.p99_us);
         figures.push(figure);
@@ -78,7 +76,7 @@ pub(crate) fn compact_under_load(
     Ok((compaction, figures))
 }
 
-/// The middle one of some figures, or the mean of the two in the middle; 0 of none.
+/// Returns the median, or 0 for an empty slice.
 pub(crate) fn median(figures: &[f64]) -> f64 {
     let mut sorted = figures.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -97,7 +95,7 @@ fn call<T, F: Future<Output = Result<T>>>(endpoint: &str, make: impl FnOnce(Conn
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_median_is_in_the_middle() {
+    fn median_of_odd_even_and_empty() {
         assert_eq!(super::median(&[3.0, 1.0, 2.0]), 2.0);
         assert_eq!(super::median(&[4.0, 1.0, 2.0, 3.0]), 2.5);
         assert_eq!(super::median(&[]), 0.0);

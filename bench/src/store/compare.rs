@@ -1,4 +1,5 @@
-//! Runs of both systems in turn, each part in a file of its own: what is done is not done again.
+//! Runs both systems alternately. Each part is saved to its own file, so an interrupted comparison can
+//! resume.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,53 +12,54 @@ use serde::{Deserialize, Serialize};
 use super::cluster::System;
 use super::figures::Figures;
 use super::suite::{Part, PartOutcome, Scale, build, run_part};
-use super::{in_process, limit};
+use super::{in_process, noop_server};
 
-/// What is compared, and where it is kept.
+/// The systems to compare and the directory for results.
 pub(crate) struct Comparison<'a> {
     pub(crate) xebec: &'a Path,
     pub(crate) etcd: &'a Path,
     pub(crate) dir: &'a Path,
     pub(crate) runs: usize,
     pub(crate) scale: &'a Scale,
-    /// No part is begun later.
+    /// The deadline for starting new parts.
     pub(crate) until: Option<Instant>,
 }
 
-/// What our own process reached beside the systems: the limit, and the store without a door.
+/// Reference measurements: the no-op server and the embedded store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Beside {
+pub(crate) struct Reference {
     pub(crate) build: String,
     pub(crate) scale: Scale,
-    /// The server that does nothing.
+    /// The results of the no-op server.
     pub(crate) limit: Vec<Figures>,
     pub(crate) in_process: Option<Figures>,
 }
 
-/// Everything that was measured.
+/// All results of a comparison.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Measured {
     pub(crate) parts: Vec<PartOutcome>,
-    pub(crate) beside: Vec<Beside>,
-    /// Parts that are still to be run.
+    pub(crate) beside: Vec<Reference>,
+    /// The number of parts not yet run.
     pub(crate) missing: usize,
 }
 
 impl Comparison<'_> {
-    /// Runs what is missing, as far as time allows, and answers all there is.
+    /// Runs the missing parts until the deadline and returns all results.
     pub(crate) fn run(&self) -> Result<Measured> {
         let runs = self.dir.join("runs");
         fs::create_dir_all(&runs).with_context(|| format!("{}", runs.display()))?;
         let mut measured = Measured::default();
         for run in 1..=self.runs {
-            // Who goes first changes from run to run, so that neither always finds the disk warm.
+            // Alternate the order so that neither system always benefits from a warm disk.
             let order =
                 if run % 2 == 1 { [System::Etcd, System::Xebec] } else { [System::Xebec, System::Etcd] };
             for (part, system) in
                 [Part::Speed, Part::Size].into_iter().flat_map(|part| order.map(|one| (part, one)))
             {
                 let file = runs.join(format!("{run:02}-{}-{part:?}.json", system.name()).to_lowercase());
-                // Compaction is measured against a system itself. etcd's takes minutes, and has no bound: once will do.
+                // Compaction is compared only against the same system, and takes etcd minutes, so measure
+                // etcd's once.
                 let windows = if system == System::Etcd && run > 1 { 0 } else { self.scale.windows };
                 match self.part(&file, part, system, &Scale { windows, ..self.scale.clone() })? {
                     Some(outcome) => measured.parts.push(outcome),
@@ -77,34 +79,35 @@ impl Comparison<'_> {
         let build = build(binary)?;
         let fits = |kept: &PartOutcome| kept.scale == *scale && kept.build == build;
         self.once(file, fits, || {
-            tracing::info!(file = %file.display(), system = system.name(), ?part, "runs");
+            tracing::info!(file = %file.display(), system = system.name(), ?part, "starting part");
             run_part(system, binary, part, scale, &self.dir.join("cluster"))
         })
     }
 
-    fn beside(&self, file: &Path) -> Result<Option<Beside>> {
+    fn beside(&self, file: &Path) -> Result<Option<Reference>> {
         let build = build(self.xebec)?;
-        let fits = |kept: &Beside| kept.scale == *self.scale && kept.build == build;
+        let fits = |kept: &Reference| kept.scale == *self.scale && kept.build == build;
         self.once(file, fits, || {
-            tracing::info!(file = %file.display(), "runs the limit and the store in one process");
-            let mut beside = Beside {
+            tracing::info!(file = %file.display(), "measuring the no-op server and the embedded store");
+            let mut beside = Reference {
                 build: build.clone(),
                 scale: self.scale.clone(),
                 limit: Vec::new(),
                 in_process: None,
             };
             if self.scale.wants("limit") {
-                beside.limit = limit::measure(self.xebec, self.scale)?;
+                beside.limit = noop_server::measure(self.xebec, self.scale)?;
             }
             if self.scale.wants("in-process") {
-                let folder = self.dir.join("in-process");
-                beside.in_process = Some(in_process::measure(self.xebec, self.scale, &folder)?);
+                let dir = self.dir.join("in-process");
+                beside.in_process = Some(in_process::measure(self.xebec, self.scale, &dir)?);
             }
             Ok(beside)
         })
     }
 
-    /// What a file holds, if it is of this comparison; else what `run` answers, which is then kept there.
+    /// Returns the result cached in `file` if it matches this comparison; otherwise calls `run` and caches
+    /// its result.
     fn once<T: Serialize + DeserializeOwned>(
         &self,
         file: &Path,
@@ -124,14 +127,14 @@ impl Comparison<'_> {
     }
 }
 
-/// Writes a file whole or not at all.
+/// Writes a JSON file atomically.
 pub(crate) fn write_json<T: Serialize>(file: &Path, value: &T) -> Result<()> {
     let temporary: PathBuf = file.with_extension("temporary");
     fs::write(&temporary, serde_json::to_vec_pretty(value)?)?;
     fs::rename(&temporary, file).with_context(|| format!("{}", file.display()))
 }
 
-/// The moment after which nothing is begun.
+/// Converts a time limit in minutes to a deadline.
 pub(crate) fn until(minutes: Option<f64>) -> Option<Instant> {
     minutes.map(|minutes| Instant::now() + Duration::from_secs_f64(minutes * 60.0))
 }

@@ -1,8 +1,7 @@
-//! One key, many watchers: how fast each change reaches all of them.
+//! The watch fan-out workload: one key with many watchers.
 //!
-//! So many changes are under way that the servers are never idle, but no more: the next one is made when
-//! all watchers together have received what lies further back. A delivery's latency is counted from the
-//! sending of the change.
+//! A sliding window keeps enough writes in flight to saturate the servers without building a backlog.
+//! Delivery latency is measured from the time the write was sent.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,22 +13,22 @@ use tokio::sync::Notify;
 use tokio::task::{JoinSet, LocalSet};
 
 use super::figures::{Counted, Figures, Recorder};
-use super::grpc::{Connection, Listen, Talk};
+use super::grpc::{Connection, StreamReceiver, StreamSender};
 use super::message::{HeaderOnly, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse, path};
 use super::target::Target;
 
 const KEY: &[u8] = b"/bench/fan-out/key";
-/// Streams share so many connections; beyond so many watchers, a stream has several.
+/// The number of connections that the watch streams share, and below, the maximum number of streams.
 const CONNECTIONS: usize = 8;
 const STREAMS_MAX: usize = 100;
-/// Deliveries that are under way at once, about: whole changes, and at least two of them.
-const UNDER_WAY: usize = 20_000;
+/// The approximate number of in-flight deliveries. At least two writes are always in flight.
+const IN_FLIGHT: usize = 20_000;
 const CHANGES_MAX: usize = 16;
 const READY_WAIT: Duration = Duration::from_secs(60);
-/// How long the last deliveries may take.
+/// Maximum wait for the remaining deliveries at the end.
 const DRAIN_WAIT: Duration = Duration::from_secs(30);
 
-/// The fan-out of one key's changes.
+/// The parameters of the fan-out workload.
 #[derive(Clone, Debug)]
 pub(crate) struct FanOut {
     pub(crate) name: String,
@@ -39,8 +38,8 @@ pub(crate) struct FanOut {
     pub(crate) time: Duration,
 }
 
-/// What the tasks of the fan-out share; they are all on one thread.
-struct Floor {
+/// State shared by the workload's tasks, which all run on one thread.
+struct Shared {
     origin: Instant,
     measuring: Cell<bool>,
     ended: Cell<bool>,
@@ -51,14 +50,14 @@ struct Floor {
 }
 
 impl FanOut {
-    /// Runs and measures it.
+    /// Runs the workload.
     pub(crate) fn run(&self, target: &Target) -> Result<Figures> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         LocalSet::new().block_on(&runtime, self.watch_and_write(target))
     }
 
     async fn watch_and_write(&self, target: &Target) -> Result<Figures> {
-        let floor = Rc::new(Floor {
+        let shared = Rc::new(Shared {
             origin: Instant::now(),
             measuring: Cell::new(false),
             ended: Cell::new(false),
@@ -73,23 +72,23 @@ impl FanOut {
             connections.push(Connection::open(target.first()).await?);
         }
         let mut tasks = JoinSet::new();
-        // Kept: a watch ends when its client stops talking.
-        let mut talks = Vec::new();
+        // Keep the senders alive, because closing one ends its watch stream.
+        let mut senders = Vec::new();
         for stream in 0..streams {
             let connection = &connections[stream % connections.len()];
             let share = self.watchers / streams + usize::from(stream < self.watchers % streams);
             let watching = tokio::time::timeout(READY_WAIT, watch(connection, share)).await;
-            let (talk, listen) = watching.context("the watches were not created in time")??;
-            talks.push(talk);
-            tasks.spawn_local(hear(listen, floor.clone()));
+            let (sender, receiver) = watching.context("timed out creating the watches")??;
+            senders.push(sender);
+            tasks.spawn_local(receive(receiver, shared.clone()));
         }
-        // A connection of its own: a change does not wait behind the deliveries of the one before.
+        // Write on a separate connection to avoid head-of-line blocking behind events.
         let writer = Connection::open(target.first()).await?;
-        for _ in 0..self.changes_under_way() {
-            tasks.spawn_local(write(writer.clone(), self.clone(), floor.clone()));
+        for _ in 0..self.writes_in_flight() {
+            tasks.spawn_local(write(writer.clone(), self.clone(), shared.clone()));
         }
-        let measured = self.measure(target, &floor, &mut tasks).await;
-        drop(talks);
+        let measured = self.measure(target, &shared, &mut tasks).await;
+        drop(senders);
         tasks.shutdown().await;
         measured
     }
@@ -97,22 +96,22 @@ impl FanOut {
     async fn measure(
         &self,
         target: &Target,
-        floor: &Floor,
+        shared: &Shared,
         tasks: &mut JoinSet<Result<()>>,
     ) -> Result<Figures> {
         or_failure(tasks, tokio::time::sleep(self.warm_up)).await?;
         let before = target.used(false)?;
         let begun = Instant::now();
-        floor.measuring.set(true);
+        shared.measuring.set(true);
         or_failure(tasks, tokio::time::sleep(self.time)).await?;
-        floor.measuring.set(false);
+        shared.measuring.set(false);
         let span = begun.elapsed();
         let after = target.used(true)?;
-        floor.ended.set(true);
-        // Whatever was written must reach every watcher, once.
+        shared.ended.set(true);
+        // Every write must reach every watcher exactly once.
         let whole = or_failure(tasks, async {
             let until = Instant::now() + DRAIN_WAIT;
-            while floor.delivered.get() < floor.changed.get() * self.watchers as u64 {
+            while shared.delivered.get() < shared.changed.get() * self.watchers as u64 {
                 if Instant::now() > until {
                     return false;
                 }
@@ -121,11 +120,11 @@ impl FanOut {
             true
         });
         ensure!(
-            whole.await? && floor.delivered.get() == floor.changed.get() * self.watchers as u64,
-            "{} changes reached {} watchers {} times",
-            floor.changed.get(),
+            whole.await? && shared.delivered.get() == shared.changed.get() * self.watchers as u64,
+            "{} writes to {} watchers produced {} events",
+            shared.changed.get(),
             self.watchers,
-            floor.delivered.get()
+            shared.delivered.get()
         );
         let counted = Counted {
             workload: &self.name,
@@ -133,67 +132,68 @@ impl FanOut {
             connections: CONNECTIONS.min(self.watchers) + 1,
             pair_bytes: 0,
         };
-        Figures::of(&counted, &floor.recorder.borrow(), span, (&before, &after), target)
+        Figures::of(&counted, &shared.recorder.borrow(), span, (&before, &after), target)
     }
 
-    fn changes_under_way(&self) -> usize {
-        (UNDER_WAY / self.watchers.max(1)).clamp(2, CHANGES_MAX)
+    fn writes_in_flight(&self) -> usize {
+        (IN_FLIGHT / self.watchers.max(1)).clamp(2, CHANGES_MAX)
     }
 }
 
-/// The future's output, unless a task fails before.
+/// Awaits `future`, but returns early if a task fails.
 async fn or_failure<T>(tasks: &mut JoinSet<Result<()>>, future: impl Future<Output = T>) -> Result<T> {
     let mut future = std::pin::pin!(future);
     loop {
         tokio::select! {
             output = &mut future => return Ok(output),
-            Some(ended) = tasks.join_next() => ended.context("a task of the fan-out")??,
+            Some(ended) = tasks.join_next() => ended.context("fan-out task failed")??,
         }
     }
 }
 
-async fn watch(connection: &Connection, watchers: usize) -> Result<(Talk, Listen)> {
-    let (mut talk, mut listen) = connection.stream(path::WATCH).await?;
+async fn watch(connection: &Connection, watchers: usize) -> Result<(StreamSender, StreamReceiver)> {
+    let (mut sender, mut receiver) = connection.stream(path::WATCH).await?;
     for _ in 0..watchers {
         let create = WatchCreateRequest { key: Bytes::from_static(KEY), range_end: Bytes::new() };
-        talk.say(&WatchRequest { create: Some(create) })?;
-        let answer: WatchResponse = listen.hear().await?.context("the stream of watches ended")?;
-        ensure!(answer.created && !answer.canceled, "a watch was not created");
+        sender.send(&WatchRequest { create: Some(create) })?;
+        let response: WatchResponse = receiver.receive().await?.context("the watch stream closed")?;
+        ensure!(response.created && !response.canceled, "failed to create a watch");
     }
-    Ok((talk, listen))
+    Ok((sender, receiver))
 }
 
-async fn hear(mut listen: Listen, floor: Rc<Floor>) -> Result<()> {
-    while let Some(answer) = listen.hear::<WatchResponse>().await? {
-        ensure!(!answer.canceled, "a watch was cancelled");
-        let now = floor.origin.elapsed();
-        for event in &answer.events {
+async fn receive(mut receiver: StreamReceiver, shared: Rc<Shared>) -> Result<()> {
+    while let Some(response) = receiver.receive::<WatchResponse>().await? {
+        ensure!(!response.canceled, "a watch was canceled");
+        let now = shared.origin.elapsed();
+        for event in &response.events {
             let value = event.kv.as_ref().map(|kv| &kv.value);
-            let stamp = value.and_then(|value| value.first_chunk::<8>()).context("a change has a stamp")?;
+            let stamp =
+                value.and_then(|value| value.first_chunk::<8>()).context("the event has no timestamp")?;
             let sent = Duration::from_nanos(u64::from_be_bytes(*stamp));
-            if floor.measuring.get() {
-                floor.recorder.borrow_mut().record(now.saturating_sub(sent));
+            if shared.measuring.get() {
+                shared.recorder.borrow_mut().record(now.saturating_sub(sent));
             }
         }
-        floor.delivered.set(floor.delivered.get() + answer.events.len() as u64);
-        floor.moved.notify_waiters();
+        shared.delivered.set(shared.delivered.get() + response.events.len() as u64);
+        shared.moved.notify_waiters();
     }
-    bail!("a stream of watches ended")
+    bail!("the watch stream closed")
 }
 
-async fn write(connection: Connection, fan_out: FanOut, floor: Rc<Floor>) -> Result<()> {
-    let window = fan_out.changes_under_way() as u64;
+async fn write(connection: Connection, fan_out: FanOut, shared: Rc<Shared>) -> Result<()> {
+    let window = fan_out.writes_in_flight() as u64;
     let watchers = fan_out.watchers as u64;
     loop {
-        while floor.delivered.get() + window * watchers <= floor.changed.get() * watchers {
-            floor.moved.notified().await;
+        while shared.delivered.get() + window * watchers <= shared.changed.get() * watchers {
+            shared.moved.notified().await;
         }
-        if floor.ended.get() {
+        if shared.ended.get() {
             return Ok(());
         }
-        floor.changed.set(floor.changed.get() + 1);
+        shared.changed.set(shared.changed.get() + 1);
         let mut value = BytesMut::with_capacity(fan_out.value_bytes);
-        value.put_u64(floor.origin.elapsed().as_nanos() as u64);
+        value.put_u64(shared.origin.elapsed().as_nanos() as u64);
         value.resize(fan_out.value_bytes.max(8), b'x');
         let request = PutRequest { key: Bytes::from_static(KEY), value: value.freeze() };
         let _: HeaderOnly = connection.unary(path::PUT, &request).await?;

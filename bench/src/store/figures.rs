@@ -1,4 +1,4 @@
-//! What came of one workload, and how it is counted.
+//! Latency recording and the results of one workload.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::process::Resident;
 use super::target::{Target, Used};
 
-/// Latencies up to here are told apart, in nanoseconds: one minute.
+/// The upper bound of the latency histogram in nanoseconds: one minute.
 const LATENCY_MAX_NS: u64 = 60_000_000_000;
 
-/// Latencies of what succeeded, and what failed.
+/// Records the latencies of successful operations and counts failures.
 pub(crate) struct Recorder {
     latencies: Histogram<u64>,
     errors: u64,
@@ -22,12 +22,12 @@ pub(crate) struct Recorder {
 impl Recorder {
     pub(crate) fn new() -> Result<Recorder> {
         let latencies = Histogram::new_with_bounds(1_000, LATENCY_MAX_NS, 3)
-            .map_err(|error| anyhow!("a histogram of latencies: {error}"))?;
+            .map_err(|error| anyhow!("failed to create the latency histogram: {error}"))?;
         Ok(Recorder { latencies, errors: 0, first_error: None })
     }
 
     pub(crate) fn record(&mut self, latency: Duration) {
-        // Nanoseconds of less than centuries fit; longer than the bound counts as the bound.
+        // The cast cannot overflow in practice, and larger values saturate at the histogram's bound.
         self.latencies.saturating_record(latency.as_nanos() as u64);
     }
 
@@ -37,7 +37,7 @@ impl Recorder {
     }
 
     pub(crate) fn merge(&mut self, other: Recorder) -> Result<()> {
-        self.latencies.add(other.latencies).map_err(|error| anyhow!("latencies: {error}"))?;
+        self.latencies.add(other.latencies).map_err(|error| anyhow!("failed to merge latencies: {error}"))?;
         self.errors += other.errors;
         self.first_error = self.first_error.take().or(other.first_error);
         Ok(())
@@ -47,51 +47,52 @@ impl Recorder {
         self.latencies.len()
     }
 
-    /// A percentile in microseconds.
+    /// Returns a latency percentile in microseconds.
     pub(crate) fn percentile_us(&self, percentile: f64) -> f64 {
         self.latencies.value_at_percentile(percentile) as f64 / 1_000.0
     }
 }
 
-/// The figures of one workload in one run of one system.
+/// The results of one workload in one run of one system.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Figures {
     pub(crate) workload: String,
-    /// Clients at once, and the connections that they share.
+    /// The number of concurrent clients.
     pub(crate) clients: usize,
     pub(crate) connections: usize,
-    /// What was counted: operations, or delivered events.
+    /// The number of operations, or of delivered events for watch workloads.
     pub(crate) operations: u64,
     pub(crate) seconds: f64,
     pub(crate) per_second: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     pub(crate) p999_us: f64,
-    /// What all servers together used for each operation, and each member's part.
+    /// CPU time per operation, summed over all members.
     pub(crate) server_cpu_us: f64,
     pub(crate) member_cpu_us: Vec<f64>,
     pub(crate) client_cpu_us: f64,
-    /// What all servers sent to the disk for each byte of key and value; `None` where nothing is written.
+    /// Write amplification: bytes written to disk by all members per byte of key and value. `None` for read
+    /// workloads.
     pub(crate) written_per_byte: Option<f64>,
-    /// Syncs of all servers for each operation; `None` where they are not counted.
+    /// Fsyncs per operation, summed over all members. `None` if the servers do not report them.
     pub(crate) syncs: Option<f64>,
-    /// Of each member, when the workload ended.
+    /// Each member's resident memory at the end of the workload.
     pub(crate) resident: Vec<Resident>,
     pub(crate) errors: u64,
     pub(crate) first_error: Option<String>,
 }
 
-/// How a workload is named and counted.
+/// The description of a workload.
 pub(crate) struct Counted<'a> {
     pub(crate) workload: &'a str,
     pub(crate) clients: usize,
     pub(crate) connections: usize,
-    /// Bytes of key and value that an operation writes; 0 if it writes none.
+    /// Key and value bytes written per operation; 0 for read workloads.
     pub(crate) pair_bytes: usize,
 }
 
 impl Figures {
-    /// The figures of a span, from what was recorded in it and what was used at both of its ends.
+    /// Computes the results of an interval from its latencies and the resource usage at its start and end.
     pub(crate) fn of(
         counted: &Counted<'_>,
         recorder: &Recorder,
@@ -133,7 +134,7 @@ impl Figures {
         })
     }
 
-    /// The memory of the largest member, anonymous and file pages together.
+    /// Returns the largest member RSS in bytes.
     pub(crate) fn largest_resident(&self) -> u64 {
         self.resident.iter().map(|resident| resident.total()).max().unwrap_or(0)
     }

@@ -1,7 +1,7 @@
-//! A gRPC client as light as can be: HTTP/2 streams, five bytes before each message, and nothing between.
+//! A minimal gRPC client directly on HTTP/2.
 //!
-//! The client shares the machine with the servers that it measures, so that what it takes lowers every
-//! figure. One connection carries the calls of many clients.
+//! The client shares its CPUs with the servers, so any overhead would lower every result. Many clients
+//! multiplex one connection.
 
 use std::time::Duration;
 
@@ -16,14 +16,13 @@ use tokio::task::AbortHandle;
 
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-/// How long a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A message's header: whether it is compressed, and its length.
+/// The size of the gRPC message prefix: a compression flag and a length.
 const HEADER_BYTES: usize = 5;
-/// The largest answer taken: a list of 10,000 objects and more.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+/// Maximum response size; ample for a list of 10,000 objects.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// An open connection. Clones share it; it closes when the last one is dropped.
+/// A connection shared by its clones and closed when the last one is dropped.
 #[derive(Clone)]
 pub(crate) struct Connection {
     send: SendRequest<Bytes>,
@@ -56,17 +55,17 @@ impl Connection {
             .await
             .map_err(|_| anyhow!("{address}: no connection within {CONNECT_TIMEOUT:?}"))?
             .with_context(|| address.to_owned())?;
-        // Ends with the connection, or is aborted with the last handle on it.
+        // The task ends with the connection or is aborted with the last handle.
         let driver = tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection of the driver ended");
+                tracing::debug!(%error, "client connection closed");
             }
         });
         let driver = std::sync::Arc::new(Driver(driver.abort_handle()));
         Ok(Connection { send, authority: address.to_owned(), _driver: driver })
     }
 
-    /// One call with one answer.
+    /// Performs a unary call.
     pub(crate) async fn unary<A: Message + Default>(
         &self,
         path: &'static str,
@@ -74,24 +73,27 @@ impl Connection {
     ) -> Result<A> {
         let (response, mut body) = self.start(path, false).await?;
         body.send_data(frame(request), true)?;
-        let (head, mut answers) = response.await?.into_parts();
+        let (head, mut responses) = response.await?.into_parts();
         check(head.status, &head.headers)?;
-        let answer = next_message(&mut answers, &mut Incoming::default()).await?;
-        let answer = match answer {
+        let response = next_message(&mut responses, &mut Incoming::default()).await?;
+        let response = match response {
             Some(bytes) => A::decode(bytes)?,
             None => {
-                finish(&mut answers, &head.headers).await?;
-                bail!("{path}: an answer without a message");
+                finish(&mut responses, &head.headers).await?;
+                bail!("{path}: the response has no message");
             }
         };
-        finish(&mut answers, &head.headers).await?;
-        Ok(answer)
+        finish(&mut responses, &head.headers).await?;
+        Ok(response)
     }
 
-    /// A call in which both sides may go on talking.
-    pub(crate) async fn stream(&self, path: &'static str) -> Result<(Talk, Listen)> {
+    /// Opens a bidirectional stream.
+    pub(crate) async fn stream(&self, path: &'static str) -> Result<(StreamSender, StreamReceiver)> {
         let (response, body) = self.start(path, false).await?;
-        Ok((Talk { body }, Listen { state: Listening::Waiting(response), incoming: Incoming::default() }))
+        Ok((
+            StreamSender { body },
+            StreamReceiver { state: ReceiverState::Waiting(response), incoming: Incoming::default() },
+        ))
     }
 
     async fn start(
@@ -113,37 +115,37 @@ impl Connection {
     }
 }
 
-/// The sending side of a stream. Dropping it ends the call.
-pub(crate) struct Talk {
+/// The sending half of a stream. Dropping it ends the call.
+pub(crate) struct StreamSender {
     body: SendStream<Bytes>,
 }
 
-impl Talk {
-    pub(crate) fn say(&mut self, message: &impl Message) -> Result<()> {
+impl StreamSender {
+    pub(crate) fn send(&mut self, message: &impl Message) -> Result<()> {
         Ok(self.body.send_data(frame(message), false)?)
     }
 }
 
-/// The receiving side of a stream.
-pub(crate) struct Listen {
-    state: Listening,
+/// The receiving half of a stream.
+pub(crate) struct StreamReceiver {
+    state: ReceiverState,
     incoming: Incoming,
 }
 
-enum Listening {
+enum ReceiverState {
     Waiting(h2::client::ResponseFuture),
     Open(RecvStream),
 }
 
-impl Listen {
-    /// The next message; `None` at the end.
-    pub(crate) async fn hear<A: Message + Default>(&mut self) -> Result<Option<A>> {
-        if let Listening::Waiting(response) = &mut self.state {
+impl StreamReceiver {
+    /// Returns the next message, or `None` at the end of the stream.
+    pub(crate) async fn receive<A: Message + Default>(&mut self) -> Result<Option<A>> {
+        if let ReceiverState::Waiting(response) = &mut self.state {
             let (head, body) = response.await?.into_parts();
             check(head.status, &head.headers)?;
-            self.state = Listening::Open(body);
+            self.state = ReceiverState::Open(body);
         }
-        let Listening::Open(body) = &mut self.state else { return Ok(None) };
+        let ReceiverState::Open(body) = &mut self.state else { return Ok(None) };
         match next_message(body, &mut self.incoming).await? {
             Some(bytes) => Ok(Some(A::decode(bytes)?)),
             None => finish(body, &HeaderMap::new()).await.map(|()| None),
@@ -155,18 +157,18 @@ fn frame(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut framed = BytesMut::with_capacity(HEADER_BYTES + len);
     framed.put_u8(0);
-    // No request of the driver comes near 4 GiB.
+    // Requests are far smaller than 4 GiB.
     framed.put_u32(len as u32);
     message.encode_raw(&mut framed);
     framed.freeze()
 }
 
-/// What of a stream has arrived and was not taken yet.
+/// Received bytes that have not been consumed yet.
 #[derive(Default)]
 struct Incoming {
-    /// Whole pieces as they came: most messages lie in one, and are not copied.
+    /// The current data frame. Most messages fit in one and need no copy.
     piece: Bytes,
-    /// The beginning of a message that lies in several.
+    /// The start of a message that spans several frames.
     partial: BytesMut,
 }
 
@@ -208,13 +210,13 @@ impl Incoming {
 
 fn message_len(bytes: &[u8]) -> Result<Option<usize>> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    ensure!(header[0] == 0, "a compressed answer that was not asked for");
+    ensure!(header[0] == 0, "unexpected compressed response");
     let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
-    ensure!(len <= ANSWER_BYTES_MAX, "an answer of {len} bytes");
+    ensure!(len <= RESPONSE_BYTES_MAX, "response too large: {len} bytes");
     Ok(Some(len))
 }
 
-/// The next whole message; `None` at the end of the stream.
+/// Returns the next complete message, or `None` at the end of the stream.
 async fn next_message(body: &mut RecvStream, incoming: &mut Incoming) -> Result<Option<Bytes>> {
     loop {
         if let Some(message) = incoming.take()? {
@@ -227,23 +229,23 @@ async fn next_message(body: &mut RecvStream, incoming: &mut Incoming) -> Result<
                 incoming.push(piece);
             }
             None => {
-                ensure!(incoming.is_empty(), "the stream ended within a message");
+                ensure!(incoming.is_empty(), "the stream ended in the middle of a message");
                 return Ok(None);
             }
         }
     }
 }
 
-/// Reads the trailers, in which the server says how the call went.
+/// Reads the trailers and checks the gRPC status.
 async fn finish(body: &mut RecvStream, head: &HeaderMap) -> Result<()> {
     while let Some(piece) = body.data().await {
         let piece = piece?;
         body.flow_control().release_capacity(piece.len())?;
-        ensure!(piece.is_empty(), "a second answer");
+        ensure!(piece.is_empty(), "unexpected second response message");
     }
     match body.trailers().await? {
         Some(trailers) => status(&trailers),
-        // A call that failed at once has its status in the head.
+        // A trailers-only response carries its status in the headers.
         None => status(head),
     }
 }
@@ -258,7 +260,7 @@ fn status(headers: &HeaderMap) -> Result<()> {
     match text("grpc-status") {
         None | Some("0") => Ok(()),
         Some(code) => {
-            // Servers differ in what of the text they percent-encode.
+            // Decode with tonic, because servers differ in which characters they percent-encode.
             let status = tonic::Status::from_header_map(headers);
             bail!("gRPC status {code}: {}", status.as_ref().map_or("", tonic::Status::message))
         }

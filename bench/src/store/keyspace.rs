@@ -1,4 +1,4 @@
-//! Which keys there are, what their values must be, and what was acknowledged of them.
+//! The keys of a workload, their self-verifying values, and their acknowledged revisions.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -7,25 +7,25 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::message::KeyValue;
 
-/// A value begins with its key's number and the writer's count.
+/// The size of a value's header: the key number and the writer's counter.
 const HEAD_BYTES: usize = 16;
-/// The pattern that fills a value; where it begins depends on the head.
+/// The size of the pattern that fills values, starting at an offset derived from the header.
 const PATTERN_BYTES: usize = 64 << 10;
 
-/// A set of numbered keys with the newest revision that was acknowledged for each.
+/// A set of numbered keys and the latest acknowledged revision of each.
 ///
-/// Example: the keys of `Keyspace::new("put", 10_000, 256)` are `/bench/put/00000000` and on.
+/// The keys of `Keyspace::new("put", 10_000, 256)` start at `/bench/put/00000000`.
 pub(crate) struct Keyspace {
     prefix: String,
     value_bytes: usize,
-    /// By key; 0 where nothing was acknowledged.
+    /// Indexed by key number; 0 if no write was acknowledged.
     acknowledged: Vec<AtomicI64>,
     pattern: Bytes,
 }
 
 impl Keyspace {
     pub(crate) fn new(name: &str, keys: usize, value_bytes: usize) -> Keyspace {
-        // Bytes that do not compress well, the same in every run.
+        // Deterministic, incompressible bytes.
         let mut state = 0x2545_f491_4f6c_dd1d_u64;
         let mut pattern = BytesMut::with_capacity(PATTERN_BYTES);
         while pattern.len() < PATTERN_BYTES {
@@ -39,7 +39,7 @@ impl Keyspace {
         }
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub(crate) fn len(&self) -> usize {
         self.acknowledged.len()
     }
@@ -48,7 +48,7 @@ impl Keyspace {
         &self.prefix
     }
 
-    /// Bytes of a key and its value.
+    /// Returns the combined size of a key and its value.
     pub(crate) fn pair_bytes(&self) -> usize {
         self.prefix.len() + 8 + self.value_bytes
     }
@@ -66,7 +66,7 @@ impl Keyspace {
         key.freeze()
     }
 
-    /// The value of a key that a writer writes as its `count`th.
+    /// Returns the value for a writer's `count`th write to key `number`.
     pub(crate) fn value(&self, number: usize, count: u64) -> Bytes {
         let mut value = BytesMut::with_capacity(self.value_bytes);
         value.put_u64(number as u64);
@@ -85,32 +85,31 @@ impl Keyspace {
         }
     }
 
-    /// Records that a write of a key was acknowledged under a revision.
+    /// Records that a write was acknowledged at `revision`.
     pub(crate) fn acknowledge(&self, number: usize, revision: i64) {
         if let Some(newest) = self.acknowledged.get(number) {
             newest.fetch_max(revision, Ordering::Relaxed);
         }
     }
 
-    /// The newest acknowledged revision of a key; 0 if there is none.
+    /// Returns a key's latest acknowledged revision, or 0 if there is none.
     pub(crate) fn acknowledged(&self, number: usize) -> i64 {
         self.acknowledged.get(number).map_or(0, |revision| revision.load(Ordering::Relaxed))
     }
 
-    /// How many keys have an acknowledged value.
+    /// Returns the number of keys with an acknowledged write.
     pub(crate) fn written(&self) -> usize {
         self.acknowledged.iter().filter(|revision| revision.load(Ordering::Relaxed) > 0).count()
     }
 
-    /// Checks a key-value that was read when nothing was being written: it must be what was acknowledged
-    /// last, or something newer that was never answered, and its bytes must be those of its head. Answers
-    /// the number of the key.
+    /// Verifies a key-value pair read after all writers stopped, and returns its key number. The revision
+    /// must be at least the last acknowledged one, and the value must match its header.
     pub(crate) fn check(&self, kv: &KeyValue) -> Result<usize> {
         let shown = String::from_utf8_lossy(&kv.key);
         let number = std::str::from_utf8(&kv.key).ok().and_then(|key| key.strip_prefix(&self.prefix));
         let number = number.and_then(|digits| digits.parse::<usize>().ok());
         let number = number.filter(|number| *number < self.len());
-        let Some(number) = number else { anyhow::bail!("{shown} is none of the keys") };
+        let Some(number) = number else { anyhow::bail!("unexpected key {shown}") };
         let acknowledged = self.acknowledged(number);
         ensure!(
             kv.mod_revision >= acknowledged,
@@ -128,7 +127,7 @@ impl Keyspace {
     }
 }
 
-/// The next of a series of numbers that is the same in every run (xorshift64*).
+/// Returns the next xorshift64* pseudorandom number.
 pub(crate) fn next_random(state: &mut u64) -> u64 {
     *state ^= *state >> 12;
     *state ^= *state << 25;
@@ -141,14 +140,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_acknowledged_must_be_read_back() {
+    fn lost_or_corrupted_values_are_detected() {
         let keys = Keyspace::new("test", 10, 256);
         assert_eq!(&keys.key(7)[..], b"/bench/test/00000007");
         keys.acknowledge(7, 40);
         let read = |mod_revision, value| KeyValue { key: keys.key(7), mod_revision, value };
         assert_eq!(keys.check(&read(40, keys.value(7, 3))).ok(), Some(7));
-        assert!(keys.check(&read(41, keys.value(7, 4))).is_ok(), "a write without an answer may be there");
-        assert!(keys.check(&read(39, keys.value(7, 2))).is_err(), "an acknowledged write is gone");
+        assert!(
+            keys.check(&read(41, keys.value(7, 4))).is_ok(),
+            "an unacknowledged write may have committed"
+        );
+        assert!(keys.check(&read(39, keys.value(7, 2))).is_err(), "an acknowledged write was lost");
         assert!(keys.check(&read(40, keys.value(8, 3))).is_err(), "another key's value");
         let mut damaged = keys.value(7, 3).to_vec();
         damaged[200] ^= 1;

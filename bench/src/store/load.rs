@@ -1,7 +1,7 @@
-//! The closed loop: clients that each have one operation under way, on few connections and threads.
+//! The closed-loop load generator: each client has one operation in flight.
 //!
-//! A client thread is a runtime of its own with a share of the clients, so that no lock and no other
-//! thread's wake-up is part of what the client costs.
+//! Each thread runs its share of the clients on its own runtime, which keeps locks and cross-thread wakeups
+//! out of the client's cost.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,77 +18,76 @@ use super::figures::{Counted, Figures, Recorder};
 use super::grpc::Connection;
 use super::target::{Target, Used};
 
-/// So many clients share a connection.
 const CLIENTS_PER_CONNECTION: usize = 128;
-/// How long all clients may take to get ready.
+/// Maximum wait for all clients to finish their set-up.
 const READY_WAIT: Duration = Duration::from_secs(60);
-/// A load that was asked for a count ends after this time even if the count was not reached.
+/// Timeout of a workload with a fixed operation count.
 const COUNT_WAIT: Duration = Duration::from_secs(1_800);
-/// A client that failed waits before it tries again.
+/// Backoff after a failed operation.
 const ERROR_DELAY: Duration = Duration::from_millis(20);
 const POLL: Duration = Duration::from_millis(2);
 
-/// How many clients do what, and for how long.
+/// A workload definition.
 #[derive(Clone)]
 pub(crate) struct Load {
     pub(crate) name: String,
     pub(crate) clients: usize,
     pub(crate) threads: usize,
     pub(crate) operation: Operation,
-    /// What is not counted at the beginning.
+    /// The unmeasured initial period.
     pub(crate) warm_up: Duration,
     pub(crate) extent: Extent,
 }
 
-/// When a load ends.
+/// The stop condition of a workload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Extent {
-    /// After a time.
+    /// Stop after a duration.
     Time(Duration),
-    /// When so many operations are done.
+    /// Stop after a number of operations.
     Count(u64),
 }
 
-/// What the clients do with what they measure.
+/// The phases of a workload.
 const WARM_UP: u8 = 0;
 const MEASURE: u8 = 1;
 const END: u8 = 2;
 
-/// What the threads share.
-struct Stage {
+/// State shared by the client threads.
+struct Progress {
     phase: AtomicU8,
     ready: AtomicUsize,
     done: AtomicU64,
     failed: AtomicBool,
 }
 
-/// The span that was measured.
+/// The measured interval.
 struct Measured<T> {
     span: Duration,
     before: Used,
     after: Used,
-    beside: T,
+    concurrent: T,
 }
 
 impl Load {
-    /// Connections for so many clients.
+    /// Returns the number of connections needed.
     pub(crate) fn connections(&self) -> usize {
         self.clients.div_ceil(CLIENTS_PER_CONNECTION).max(self.threads.min(self.clients))
     }
 
-    /// Runs the load against the first member and measures it.
+    /// Runs the workload against the first member.
     pub(crate) fn run(&self, target: &Target) -> Result<Figures> {
-        let (figures, _) = self.run_beside(target, || Ok(()))?;
+        let (figures, _) = self.run_with(target, || Ok(()))?;
         Ok(figures)
     }
 
-    /// Like [`Load::run`]; `beside` is called once, when measuring begins, on this thread.
-    pub(crate) fn run_beside<T>(
+    /// Like [`Load::run`], but also calls `concurrent` on this thread when measurement starts.
+    pub(crate) fn run_with<T>(
         &self,
         target: &Target,
-        beside: impl FnOnce() -> Result<T>,
+        concurrent: impl FnOnce() -> Result<T>,
     ) -> Result<(Figures, T)> {
-        let stage = Arc::new(Stage {
+        let progress = Arc::new(Progress {
             phase: AtomicU8::new(WARM_UP),
             ready: AtomicUsize::new(0),
             done: AtomicU64::new(0),
@@ -97,66 +96,66 @@ impl Load {
         thread::scope(|scope| {
             let threads: Vec<_> = (0..self.threads.max(1))
                 .map(|thread| {
-                    let stage = stage.clone();
+                    let progress = progress.clone();
                     scope.spawn(move || {
-                        let outcome = self.run_thread(thread, target.first(), &stage);
+                        let outcome = self.run_thread(thread, target.first(), &progress);
                         if outcome.is_err() {
-                            stage.failed.store(true, Ordering::Relaxed);
+                            progress.failed.store(true, Ordering::Relaxed);
                         }
                         outcome
                     })
                 })
                 .collect();
-            let measured = self.measure(target, &stage, beside);
-            stage.phase.store(END, Ordering::Relaxed);
+            let measured = self.measure(target, &progress, concurrent);
+            progress.phase.store(END, Ordering::Relaxed);
             let mut recorder = Recorder::new()?;
             for thread in threads {
-                // A thread's own error says more than that measuring was given up for it.
+                // Report a thread's error first, since it is the root cause of an aborted measurement.
                 recorder.merge(thread.join().map_err(|_| anyhow!("a client thread panicked"))??)?;
             }
-            let Measured { span, before, after, beside } = measured?;
+            let Measured { span, before, after, concurrent } = measured?;
             let counted = Counted {
                 workload: &self.name,
                 clients: self.clients,
                 connections: self.connections(),
                 pair_bytes: self.operation.pair_bytes(),
             };
-            Ok((Figures::of(&counted, &recorder, span, (&before, &after), target)?, beside))
+            Ok((Figures::of(&counted, &recorder, span, (&before, &after), target)?, concurrent))
         })
     }
 
     fn measure<T>(
         &self,
         target: &Target,
-        stage: &Stage,
-        beside: impl FnOnce() -> Result<T>,
+        progress: &Progress,
+        concurrent: impl FnOnce() -> Result<T>,
     ) -> Result<Measured<T>> {
-        let ready = wait(READY_WAIT, stage, || stage.ready.load(Ordering::Relaxed) == self.clients)?;
+        let ready = wait(READY_WAIT, progress, || progress.ready.load(Ordering::Relaxed) == self.clients)?;
         if !ready {
             bail!("the clients were not ready within {READY_WAIT:?}");
         }
         thread::sleep(self.warm_up);
         let before = target.used(false)?;
         let begun = Instant::now();
-        stage.phase.store(MEASURE, Ordering::Relaxed);
-        let beside = beside()?;
+        progress.phase.store(MEASURE, Ordering::Relaxed);
+        let concurrent = concurrent()?;
         match self.extent {
             Extent::Time(time) => {
-                wait(time.saturating_sub(begun.elapsed()), stage, || false)?;
+                wait(time.saturating_sub(begun.elapsed()), progress, || false)?;
             }
             Extent::Count(count) => {
-                let reached = wait(COUNT_WAIT, stage, || stage.done.load(Ordering::Relaxed) >= count)?;
+                let reached = wait(COUNT_WAIT, progress, || progress.done.load(Ordering::Relaxed) >= count)?;
                 if !reached {
-                    bail!("{count} operations were not done within {COUNT_WAIT:?}");
+                    bail!("{count} operations did not complete within {COUNT_WAIT:?}");
                 }
             }
         }
-        stage.phase.store(END, Ordering::Relaxed);
+        progress.phase.store(END, Ordering::Relaxed);
         let span = begun.elapsed();
-        Ok(Measured { span, before, after: target.used(true)?, beside })
+        Ok(Measured { span, before, after: target.used(true)?, concurrent })
     }
 
-    fn run_thread(&self, thread: usize, endpoint: &str, stage: &Arc<Stage>) -> Result<Recorder> {
+    fn run_thread(&self, thread: usize, endpoint: &str, progress: &Arc<Progress>) -> Result<Recorder> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let recorder = Rc::new(RefCell::new(Recorder::new()?));
         LocalSet::new().block_on(&runtime, async {
@@ -169,10 +168,10 @@ impl Load {
             for number in (thread..self.clients).step_by(self.threads.max(1)) {
                 let connection = connections[(number / self.threads.max(1)) % share].clone();
                 let client = Client::new(number, connection, self.operation.clone());
-                tasks.spawn_local(run_client(client, self.extent, stage.clone(), recorder.clone()));
+                tasks.spawn_local(run_client(client, self.extent, progress.clone(), recorder.clone()));
             }
             while let Some(ended) = tasks.join_next().await {
-                ended.context("a client's task")??;
+                ended.context("client task failed")??;
             }
             anyhow::Ok(())
         })?;
@@ -184,28 +183,28 @@ impl Load {
 async fn run_client(
     mut client: Client,
     extent: Extent,
-    stage: Arc<Stage>,
+    progress: Arc<Progress>,
     recorder: Rc<RefCell<Recorder>>,
 ) -> Result<()> {
     client.prepare().await?;
-    stage.ready.fetch_add(1, Ordering::Relaxed);
-    // Where operations are counted out, none is done before the measuring begins.
-    while matches!(extent, Extent::Count(_)) && stage.phase.load(Ordering::Relaxed) == WARM_UP {
+    progress.ready.fetch_add(1, Ordering::Relaxed);
+    // With a fixed operation count, every operation must fall inside the measurement.
+    while matches!(extent, Extent::Count(_)) && progress.phase.load(Ordering::Relaxed) == WARM_UP {
         tokio::time::sleep(POLL).await;
     }
-    while stage.phase.load(Ordering::Relaxed) != END {
+    while progress.phase.load(Ordering::Relaxed) != END {
         let begun = Instant::now();
-        let phase = stage.phase.load(Ordering::Relaxed);
+        let phase = progress.phase.load(Ordering::Relaxed);
         let outcome = client.step().await;
         let latency = begun.elapsed();
         let ended = match outcome {
             Ok(more) => {
-                if phase == MEASURE && stage.phase.load(Ordering::Relaxed) == MEASURE
+                if phase == MEASURE && progress.phase.load(Ordering::Relaxed) == MEASURE
                     || matches!(extent, Extent::Count(_))
                 {
                     recorder.borrow_mut().record(latency);
                 }
-                stage.done.fetch_add(1, Ordering::Relaxed);
+                progress.done.fetch_add(1, Ordering::Relaxed);
                 !more
             }
             Err(error) => {
@@ -221,14 +220,14 @@ async fn run_client(
     Ok(())
 }
 
-/// Waits on a thread until something holds, a time has passed, or a client thread has failed.
-fn wait(time: Duration, stage: &Stage, holds: impl Fn() -> bool) -> Result<bool> {
+/// Blocks until `holds` returns true, `time` elapses, or a client thread fails.
+fn wait(time: Duration, progress: &Progress, holds: impl Fn() -> bool) -> Result<bool> {
     let until = Instant::now() + time;
     loop {
         if holds() {
             return Ok(true);
         }
-        if stage.failed.load(Ordering::Relaxed) {
+        if progress.failed.load(Ordering::Relaxed) {
             bail!("a client thread failed");
         }
         let left = until.saturating_duration_since(Instant::now());

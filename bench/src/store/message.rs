@@ -1,11 +1,11 @@
-//! The few of etcd's messages that the driver sends, as etcd's `rpc.proto` numbers their fields.
+//! The subset of etcd's `rpc.proto` that the benchmark uses.
 //!
-//! They are written here once more, and not taken from the store's own crates: what judges shares no code
-//! with what it judges. Byte strings are slices of what was received, which keeps the client light.
+//! The messages are defined here rather than imported, so that the benchmark shares no code with the store.
+//! Byte fields borrow from the receive buffer to keep the client cheap.
 
 use bytes::Bytes;
 
-/// The paths of the methods.
+/// The gRPC method paths.
 pub(crate) mod path {
     pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
     pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -44,7 +44,7 @@ pub(crate) struct PutRequest {
     pub(crate) value: Bytes,
 }
 
-/// The answer to whatever is read for its header only: a put, a compaction, a lease's grant.
+/// A response of which only the header is decoded, as for Put, Compact and LeaseGrant.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct HeaderOnly {
     #[prost(message, optional, tag = "1")]
@@ -75,8 +75,7 @@ pub(crate) struct RangeResponse {
     pub(crate) count: i64,
 }
 
-/// A range's answer without its keys, which are skipped: for lists whose reading would cost the client
-/// more than the server.
+/// A range response without its key-value pairs, whose decoding would cost the client more than the server.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct RangeCount {
     #[prost(int64, tag = "4")]
@@ -97,7 +96,7 @@ pub(crate) enum Request {
     Put(PutRequest),
 }
 
-/// Equal (result 0) to the modification revision (target 2): the only comparison that the driver makes.
+/// A transaction compare. The benchmark only tests the mod revision for equality.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Compare {
     #[prost(int32, tag = "1")]

@@ -1,4 +1,4 @@
-//! What the kernel knows of a process: CPU time, resident memory, bytes sent to the disk.
+//! Process statistics from `/proc`: CPU time, resident memory and disk writes.
 
 use std::fs;
 
@@ -6,24 +6,24 @@ use anyhow::{Context, Result};
 use nix::unistd::{SysconfVar, sysconf};
 use serde::{Deserialize, Serialize};
 
-/// User and system time that a process has used, in seconds, from `/proc/PID/stat`.
+/// Returns a process's user and system CPU time in seconds.
 pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     let path = format!("/proc/{pid}/stat");
     let text = fs::read_to_string(&path).with_context(|| path.clone())?;
-    // The name stands in parentheses and may hold anything; fields 14 and 15 of the whole follow it.
+    // The command name is parenthesized and may contain spaces; `utime` and `stime` are fields 14 and 15.
     let fields: Vec<&str> = text.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<f64>().ok());
-    let (user, system) = ticks(11).zip(ticks(12)).with_context(|| format!("{path} has no times"))?;
-    let per_second = sysconf(SysconfVar::CLK_TCK)?.context("the clock has no ticks")?;
+    let (user, system) = ticks(11).zip(ticks(12)).with_context(|| format!("{path} has no CPU times"))?;
+    let per_second = sysconf(SysconfVar::CLK_TCK)?.context("CLK_TCK is unavailable")?;
     Ok((user + system) / per_second as f64)
 }
 
 /// Resident memory of a process, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Resident {
-    /// Pages of the process alone.
+    /// Anonymous pages.
     pub(crate) anonymous: u64,
-    /// Pages of mapped files, the binary among them.
+    /// File-backed pages, including the binary.
     pub(crate) file: u64,
 }
 
@@ -33,7 +33,7 @@ impl Resident {
     }
 }
 
-/// `RssAnon`, and `RssFile` with `RssShmem`, from `/proc/PID/status`.
+/// Returns a process's resident memory. Shared memory counts as file-backed.
 pub(crate) fn resident(pid: u32) -> Result<Resident> {
     let path = format!("/proc/{pid}/status");
     let text = fs::read_to_string(&path).with_context(|| path.clone())?;
@@ -44,7 +44,7 @@ pub(crate) fn resident(pid: u32) -> Result<Resident> {
     Ok(Resident { anonymous: kib("RssAnon") * 1024, file: (kib("RssFile") + kib("RssShmem")) * 1024 })
 }
 
-/// Bytes that a process caused to be sent to the disk, from `/proc/PID/io`.
+/// Returns the number of bytes that a process has written to storage.
 pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/io");
     let text = fs::read_to_string(&path).with_context(|| path.clone())?;
@@ -61,7 +61,7 @@ mod tests {
         let me = std::process::id();
         let before = cpu_seconds(me).expect("times");
         let mut sum = 0u64;
-        // Longer than the clock's tick, whatever the machine.
+        // Spin for longer than one clock tick.
         while cpu_seconds(me).expect("times") < before + 0.05 {
             sum = sum.wrapping_add(std::hint::black_box(sum) ^ 0x9e37);
         }

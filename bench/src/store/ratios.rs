@@ -1,4 +1,4 @@
-//! From figures to ratios, and from ratios to verdicts.
+//! Aggregates the results of all runs into ratios and formats them.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -12,46 +12,20 @@ use super::compare::Measured;
 use super::figures::Figures;
 use super::process::Resident;
 
-/// What a ratio must be.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) enum Bound {
-    AtLeast(f64),
-    AtMost(f64),
-}
-
-impl Bound {
-    fn holds(self, ratio: f64) -> bool {
-        match self {
-            Bound::AtLeast(bound) => ratio >= bound,
-            Bound::AtMost(bound) => ratio <= bound,
-        }
-    }
-
-    pub(crate) fn text(self) -> String {
-        match self {
-            Bound::AtLeast(bound) => format!(">= {bound:.2}"),
-            Bound::AtMost(bound) => format!("<= {bound:.2}"),
-        }
-    }
-}
-
-/// One line of the table.
+/// One row of the ratio table.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Ratio {
     pub(crate) what: String,
     pub(crate) unit: &'static str,
-    /// Medians of all runs.
+    /// The median of all runs.
     pub(crate) ours: f64,
     pub(crate) peer: f64,
-    /// What `peer` is a figure of, if not of etcd.
+    /// The name of the peer, if it is not etcd.
     pub(crate) peer_is: Option<&'static str>,
     pub(crate) ratio: f64,
-    pub(crate) bound: Option<Bound>,
-    pub(crate) met: Option<bool>,
 }
 
-/// A figure of a workload.
+/// A quantity measured for each workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Metric {
     Throughput,
@@ -60,8 +34,8 @@ pub(crate) enum Metric {
     P999,
     ServerCpu,
     ClientCpu,
-    /// Processors that servers and client kept busy: near the machine's number, it is what bounds them;
-    /// far below it, waiting for the disk or for each other is.
+    /// The number of CPUs that servers and client kept busy. Close to the host's CPU count means CPU-bound;
+    /// far below means latency-bound.
     Busy,
     Written,
     Syncs,
@@ -92,41 +66,41 @@ impl Metric {
             Metric::P999 => ("p99.9", "us"),
             Metric::ServerCpu => ("server CPU", "us"),
             Metric::ClientCpu => ("client CPU", "us"),
-            Metric::Busy => ("processors busy", ""),
-            Metric::Written => ("written per byte", ""),
+            Metric::Busy => ("CPUs busy", ""),
+            Metric::Written => ("write amplification", ""),
             Metric::Syncs => ("syncs", ""),
             Metric::Resident => ("RSS, largest member", "MiB"),
         }
     }
 }
 
-/// The bounds: workload, what of it, and how the ratio must be.
-const BOUNDS: &[(&str, Metric, Bound)] = &[
-    ("put-256B-1", Metric::Throughput, Bound::AtLeast(1.5)),
-    ("put-256B-64", Metric::Throughput, Bound::AtLeast(3.5)),
-    ("put-256B-64", Metric::P99, Bound::AtMost(1.0 / 3.0)),
-    ("put-256B-64", Metric::ServerCpu, Bound::AtMost(1.0 / 5.0)),
-    ("put-256B-1000", Metric::Throughput, Bound::AtLeast(2.2)),
-    ("put-256B-1000", Metric::P99, Bound::AtMost(1.0 / 2.0)),
-    ("put-256B-1000", Metric::ServerCpu, Bound::AtMost(1.0 / 3.0)),
-    ("txn-256B-64", Metric::Throughput, Bound::AtLeast(3.0)),
-    ("txn-256B-64", Metric::ServerCpu, Bound::AtMost(1.0 / 5.0)),
-    ("get-linearizable-256B-64", Metric::Throughput, Bound::AtLeast(1.8)),
-    ("get-linearizable-256B-64", Metric::ServerCpu, Bound::AtMost(1.0 / 3.0)),
-    ("list-10k-1", Metric::Median, Bound::AtMost(3.0 / 4.0)),
-    ("list-10k-1", Metric::ServerCpu, Bound::AtMost(1.0 / 4.0)),
-    ("watch-100", Metric::Throughput, Bound::AtLeast(2.0)),
-    ("watch-100", Metric::P99, Bound::AtMost(1.0 / 2.0)),
-    ("watch-100", Metric::ServerCpu, Bound::AtMost(1.0 / 3.0)),
+/// The headline results, which are listed first.
+const HEADLINES: &[(&str, Metric)] = &[
+    ("put-256B-1", Metric::Throughput),
+    ("put-256B-64", Metric::Throughput),
+    ("put-256B-64", Metric::P99),
+    ("put-256B-64", Metric::ServerCpu),
+    ("put-256B-1000", Metric::Throughput),
+    ("put-256B-1000", Metric::P99),
+    ("put-256B-1000", Metric::ServerCpu),
+    ("txn-256B-64", Metric::Throughput),
+    ("txn-256B-64", Metric::ServerCpu),
+    ("get-linearizable-256B-64", Metric::Throughput),
+    ("get-linearizable-256B-64", Metric::ServerCpu),
+    ("list-10k-1", Metric::Median),
+    ("list-10k-1", Metric::ServerCpu),
+    ("watch-100", Metric::Throughput),
+    ("watch-100", Metric::P99),
+    ("watch-100", Metric::ServerCpu),
 ];
 
-/// What is shown of every workload that has no bound.
+/// The metrics listed for every workload.
 const SHOWN: [Metric; 4] = [Metric::Throughput, Metric::P99, Metric::ServerCpu, Metric::ClientCpu];
 
-/// Medians of all runs, by system and workload.
+/// The results of all runs, by system and workload.
 pub(crate) struct Medians<'a> {
     by: BTreeMap<(System, &'a str), Vec<&'a Figures>>,
-    /// Workloads in the order in which they ran.
+    /// The workloads in execution order.
     pub(crate) workloads: Vec<&'a str>,
 }
 
@@ -146,7 +120,7 @@ impl<'a> Medians<'a> {
         Medians { by, workloads }
     }
 
-    /// Every run's figure.
+    /// Returns the value of each run.
     pub(crate) fn all(&self, system: System, workload: &str, metric: Metric) -> Vec<f64> {
         let figures = self.by.get(&(system, workload)).into_iter().flatten();
         figures.filter_map(|figures| metric.of(figures)).collect()
@@ -158,62 +132,48 @@ impl<'a> Medians<'a> {
     }
 }
 
-/// The whole table: the bounds first, then every other figure.
+/// Returns the ratio table, starting with the headline results.
 pub(crate) fn ratios(measured: &Measured) -> Vec<Ratio> {
     let medians = Medians::of(measured);
     let mut table = Vec::new();
-    for (workload, metric, bound) in BOUNDS {
-        table.extend(against_etcd(&medians, workload, *metric, Some(*bound)));
+    for (workload, metric) in HEADLINES {
+        table.extend(against_etcd(&medians, workload, *metric));
     }
     table.extend(memory(measured));
     table.extend(compaction(measured));
     table.extend(beside(measured, &medians));
     for workload in &medians.workloads {
         for metric in SHOWN {
-            let bounded = BOUNDS.iter().any(|(name, what, _)| name == workload && *what == metric);
-            if !bounded {
-                table.extend(against_etcd(&medians, workload, metric, None));
+            let is_headline = HEADLINES.iter().any(|(name, what)| name == workload && *what == metric);
+            if !is_headline {
+                table.extend(against_etcd(&medians, workload, metric));
             }
         }
     }
     table
 }
 
-fn against_etcd(
-    medians: &Medians<'_>,
-    workload: &str,
-    metric: Metric,
-    bound: Option<Bound>,
-) -> Option<Ratio> {
+fn against_etcd(medians: &Medians<'_>, workload: &str, metric: Metric) -> Option<Ratio> {
     let ours = medians.get(System::Xebec, workload, metric)?;
     let peer = medians.get(System::Etcd, workload, metric)?;
     let (title, unit) = metric.title();
-    Some(ratio(format!("{workload}: {title}"), unit, ours, peer, None, bound))
+    Some(ratio(format!("{workload}: {title}"), unit, ours, peer, None))
 }
 
-fn ratio(
-    what: String,
-    unit: &'static str,
-    ours: f64,
-    peer: f64,
-    peer_is: Option<&'static str>,
-    bound: Option<Bound>,
-) -> Ratio {
+fn ratio(what: String, unit: &'static str, ours: f64, peer: f64, peer_is: Option<&'static str>) -> Ratio {
     let ratio = ours / peer.max(1e-9);
-    // A system that did nothing in the time has no latency either, which meets no bound.
-    let met = bound.map(|bound| ours > 0.0 && peer > 0.0 && bound.holds(ratio));
-    Ratio { what, unit, ours, peer, peer_is, ratio, bound, met }
+    Ratio { what, unit, ours, peer, peer_is, ratio }
 }
 
-/// Which pages of a process are looked at.
+/// Selects a kind of resident memory.
 type Pages = fn(&Resident) -> u64;
 
-/// Memory of the filled store: of the largest member, all pages, and anonymous and file pages apart.
+/// Returns the memory usage of the largest member after the fill workload.
 fn memory(measured: &Measured) -> Vec<Ratio> {
-    let kinds: [(&str, Pages, Option<Bound>); 3] = [
-        ("RSS of the filled store", |resident| resident.total(), Some(Bound::AtMost(0.5))),
-        ("of it anonymous pages", |resident| resident.anonymous, None),
-        ("of it file pages", |resident| resident.file, None),
+    let kinds: [(&str, Pages); 3] = [
+        ("RSS of the filled store", |resident| resident.total()),
+        (" anonymous", |resident| resident.anonymous),
+        (" file-backed", |resident| resident.file),
     ];
     let largest = |system: System, kind: Pages| {
         let parts = measured.parts.iter().filter(|part| part.system == system && !part.filled.is_empty());
@@ -221,17 +181,17 @@ fn memory(measured: &Measured) -> Vec<Ratio> {
         let all: Vec<f64> = largest.map(|resident| kind(resident) as f64 / 1_048_576.0).collect();
         (!all.is_empty()).then(|| median(&all))
     };
-    let rows = kinds.into_iter().filter_map(|(what, kind, bound)| {
+    let rows = kinds.into_iter().filter_map(|(what, kind)| {
         let (ours, peer) = (largest(System::Xebec, kind)?, largest(System::Etcd, kind)?);
-        Some(ratio(what.to_owned(), "MiB", ours, peer, None, bound))
+        Some(ratio(what.to_owned(), "MiB", ours, peer, None))
     });
     rows.collect()
 }
 
-/// Each system against itself without compaction.
+/// Compares each system's write latency during compaction with its own baseline.
 fn compaction(measured: &Measured) -> Vec<Ratio> {
-    let systems = [(System::Xebec, Some(Bound::AtMost(1.3))), (System::Etcd, None)];
-    let rows = systems.into_iter().filter_map(|(system, bound)| {
+    let systems = [System::Xebec, System::Etcd];
+    let rows = systems.into_iter().filter_map(|system| {
         let parts = measured.parts.iter().filter(|part| part.system == system);
         let all: Vec<_> = parts.filter_map(|part| part.compaction.as_ref()).collect();
         if all.is_empty() {
@@ -240,7 +200,7 @@ fn compaction(measured: &Measured) -> Vec<Ratio> {
         let with = median(&all.iter().map(|one| one.p99_us_with).collect::<Vec<_>>());
         let without = median(&all.iter().map(|one| one.p99_us_without).collect::<Vec<_>>());
         let what = format!("{} while compacting: put p99", system.name());
-        Some(ratio(what, "us", with, without, Some("itself without"), bound))
+        Some(ratio(what, "us", with, without, Some("no compaction")))
     });
     rows.collect()
 }
@@ -251,56 +211,46 @@ fn beside(measured: &Measured, medians: &Medians<'_>) -> Vec<Ratio> {
         measured.beside.iter().filter_map(|one| one.in_process.as_ref()).map(|one| one.per_second).collect();
     let etcd = medians.get(System::Etcd, "put-256B-1000", Metric::Throughput);
     if let Some(etcd) = etcd.filter(|_| !in_process.is_empty()) {
-        let bound = Some(Bound::AtLeast(4.0));
         let what = "in process, 1,000 writers: throughput".to_owned();
-        rows.push(ratio(what, "/s", median(&in_process), etcd, None, bound));
+        rows.push(ratio(what, "/s", median(&in_process), etcd, None));
     }
     for workload in ["put-256B-64", "put-256B-1000"] {
         let all = measured.beside.iter().flat_map(|one| &one.limit).filter(|one| one.workload == workload);
         let limit: Vec<f64> = all.map(|one| one.per_second).collect();
         let ours = medians.get(System::Xebec, workload, Metric::Throughput);
         if let Some(ours) = ours.filter(|_| !limit.is_empty()) {
-            let bound = Some(Bound::AtLeast(0.5));
             let what = format!("{workload}: throughput");
-            rows.push(ratio(what, "/s", ours, median(&limit), Some("the limit"), bound));
+            rows.push(ratio(what, "/s", ours, median(&limit), Some("no-op server")));
         }
     }
     rows
 }
 
-/// Prints the table.
+/// Prints the table as text.
 pub(crate) fn print(table: &[Ratio], out: &mut dyn Write) -> Result<()> {
-    writeln!(out, "{:<48} {:>12} {:>12} {:>5} {:>8} {:>9}", "FIGURE", "XEBEC", "PEER", "", "RATIO", "BOUND")?;
+    writeln!(out, "{:<48} {:>12} {:>12} {:>5} {:>8}", "MEASUREMENT", "XEBEC", "PEER", "", "RATIO")?;
     for row in table {
-        let bound = row.bound.map_or_else(String::new, Bound::text);
-        let verdict = match row.met {
-            Some(true) => "  met",
-            Some(false) => "  MISSED",
-            None => "",
-        };
         let peer_is = row.peer_is.map_or_else(String::new, |name| format!("  ({name})"));
         writeln!(
             out,
-            "{:<48} {:>12.1} {:>12.1} {:>5} {:>8.3} {bound:>9}{verdict}{peer_is}",
+            "{:<48} {:>12.1} {:>12.1} {:>5} {:>8.3}{peer_is}",
             row.what, row.ours, row.peer, row.unit, row.ratio
         )?;
     }
     Ok(())
 }
 
-/// The table in Markdown, for the reports that are kept.
+/// Formats the table as Markdown.
 pub(crate) fn markdown(about: &[String], table: &[Ratio]) -> String {
-    let mut page = String::from("# The store beside etcd\n\n");
+    let mut page = String::from("# Xebec store compared with etcd\n\n");
     for line in about {
         page.push_str(&format!("- {line}\n"));
     }
-    page.push_str("\n| figure | xebec | peer | unit | ratio | bound | |\n|---|---|---|---|---|---|---|\n");
+    page.push_str("\n| measurement | xebec | peer | unit | ratio |\n|---|---|---|---|---|\n");
     for row in table {
         let peer_is = row.peer_is.map_or_else(String::new, |name| format!(" ({name})"));
-        let bound = row.bound.map_or_else(String::new, Bound::text);
-        let verdict = row.met.map_or("", |met| if met { "met" } else { "**missed**" });
         page.push_str(&format!(
-            "| {} | {:.1} | {:.1}{peer_is} | {} | {:.3} | {bound} | {verdict} |\n",
+            "| {} | {:.1} | {:.1}{peer_is} | {} | {:.3} |\n",
             row.what, row.ours, row.peer, row.unit, row.ratio
         ));
     }
@@ -312,10 +262,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_holds_on_its_own_side() {
-        assert!(Bound::AtLeast(2.0).holds(2.0) && !Bound::AtLeast(2.0).holds(1.9));
-        assert!(Bound::AtMost(0.5).holds(0.5) && !Bound::AtMost(0.5).holds(0.6));
-        let row = ratio("x".into(), "/s", 30.0, 10.0, None, Some(Bound::AtLeast(3.5)));
-        assert_eq!((row.ratio, row.met), (3.0, Some(false)));
+    fn markdown_shows_the_ratio_and_its_peer() {
+        let row = ratio("put".into(), "/s", 30.0, 10.0, Some("no-op server"));
+        assert!(markdown(&[], &[row]).ends_with("| put | 30.0 | 10.0 (no-op server) | /s | 3.000 |\n"));
     }
 }

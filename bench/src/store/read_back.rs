@@ -1,4 +1,4 @@
-//! After all members were killed and started again: is everything there that was acknowledged?
+//! Verifies that every acknowledged write survives killing and restarting all members.
 
 use anyhow::{Result, ensure};
 use bytes::BytesMut;
@@ -9,11 +9,10 @@ use super::keyspace::Keyspace;
 use super::message::{RangeRequest, RangeResponse, path};
 use super::target::Target;
 
-/// About how many bytes a page of keys may have.
+/// The approximate size of one page of results.
 const PAGE_BYTES: usize = 2 << 20;
 
-/// Reads every key of the keyspaces from the first member, and checks its value and revision. Answers how
-/// many there are.
+/// Reads and verifies every key of `keyspaces` through the first member, and returns the number of keys.
 pub(crate) fn read_back(target: &Target, keyspaces: &[&Keyspace]) -> Result<u64> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -40,7 +39,7 @@ async fn read_keyspace(connection: &Connection, keys: &Keyspace) -> Result<u64> 
         read += page.kvs.len() as u64;
         match page.kvs.last() {
             Some(last) if page.more => {
-                // The key right behind the last one.
+                // Continue from the immediate successor of the last key.
                 let mut next = BytesMut::from(&last.key[..]);
                 next.extend_from_slice(&[0]);
                 request.key = next.freeze();
@@ -51,7 +50,7 @@ async fn read_keyspace(connection: &Connection, keys: &Keyspace) -> Result<u64> 
     let written = keys.written();
     ensure!(
         acknowledged == written,
-        "{acknowledged} of {written} acknowledged keys of {} are there",
+        "found {acknowledged} of {written} acknowledged keys under {}",
         keys.prefix()
     );
     Ok(read)

@@ -1,4 +1,4 @@
-//! What one system goes through in one run.
+//! The workloads that one system runs in one run.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,67 +19,67 @@ use super::process::Resident;
 use super::read_back::read_back;
 use super::target::Target;
 
-/// The keys that single reads and writes go to.
+/// The number of keys for point reads and writes.
 const KEYS: usize = 10_000;
-/// Memory is read when the servers have had so long to come to rest.
+/// Idle time before memory is measured.
 const REST: Duration = Duration::from_secs(2);
-/// The numbers of clients and the sizes of values that most workloads come in.
+/// The client counts and value sizes that most workloads are run with.
 const CLIENTS: [usize; 3] = [1, 64, 1_000];
 const SIZES: [(usize, &str); 2] = [(256, "256B"), (4_096, "4KiB")];
 const OBJECT_BYTES: usize = 1_024;
 const FILL_CLIENTS: usize = 1_000;
 
-/// How long and how large.
+/// The durations and sizes of the workloads.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Scale {
-    /// Seconds of each workload that are measured, and before them, that are not.
+    /// The measurement time per workload.
     pub(crate) seconds: f64,
     pub(crate) warm_up_seconds: f64,
-    /// Keys of the large store whose memory is measured.
+    /// The number of keys for the memory measurement.
     pub(crate) keys: usize,
-    /// Keys of the long list.
+    /// The number of keys in the list workload.
     pub(crate) list_keys: usize,
-    /// Windows with and without compaction.
+    /// The number of windows with and without compaction.
     pub(crate) windows: usize,
-    /// Threads of the client.
+    /// The number of client threads.
     pub(crate) threads: usize,
-    /// Only workloads whose name contains one of these; all, if there is none.
+    /// Substring filters on workload names; empty selects all.
     pub(crate) only: Vec<String>,
 }
 
-/// One half of a run.
+/// One of the two parts of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Part {
-    /// The workloads, one after the other, on a store of moderate size.
+    /// Throughput and latency workloads on a store of moderate size.
     Speed,
-    /// A large store: what it takes to fill it, its memory, and compaction.
+    /// Fill rate, memory usage and compaction on a large store.
     Size,
 }
 
-/// What came of one part.
+/// The results of one part.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PartOutcome {
     pub(crate) system: System,
     pub(crate) part: Part,
     pub(crate) version: String,
-    /// Which build of the servers it was.
+    /// Identifies the server binary.
     pub(crate) build: String,
     pub(crate) scale: Scale,
     pub(crate) figures: Vec<Figures>,
-    /// After the large store was filled, once, and the servers rested.
+    /// Each member's memory after the fill workload and an idle period.
     pub(crate) filled: Vec<Resident>,
     pub(crate) compaction: Option<Compaction>,
-    /// Of all members, at the end.
+    /// The final disk usage of all members.
     pub(crate) disk_bytes: u64,
     pub(crate) read_back: ReadBack,
 }
 
-/// That everything acknowledged was there after all members had been killed.
+/// The result of the durability check after all members were killed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ReadBack {
     pub(crate) keys: u64,
-    /// Until the restarted members served, and until all was read.
+    /// The time until the restarted members served requests.
     pub(crate) served_after_seconds: f64,
     pub(crate) read_after_seconds: f64,
 }
@@ -105,7 +105,7 @@ impl Scale {
     }
 }
 
-/// Starts a cluster, runs the part on it, kills it, starts it again and reads everything back.
+/// Starts a cluster, runs `part` on it, then kills and restarts it and verifies its data.
 pub(crate) fn run_part(
     system: System,
     binary: &Path,
@@ -134,7 +134,7 @@ pub(crate) fn run_part(
     let keyspaces = keyspaces.with_context(|| cluster.logs())?;
     outcome.disk_bytes = cluster.disk_bytes()?;
 
-    tracing::info!(system = system.name(), "kills all members and reads everything back");
+    tracing::info!(system = system.name(), "killing all members and verifying the data");
     cluster.kill();
     let begun = Instant::now();
     cluster.run()?;
@@ -143,19 +143,19 @@ pub(crate) fn run_part(
     outcome.read_back.keys = read_back(&cluster.target(), &keyspaces).with_context(|| cluster.logs())?;
     outcome.read_back.read_after_seconds = begun.elapsed().as_secs_f64();
     cluster.kill();
-    // Kept after a failure only, for whoever looks into it.
+    // After a failure the directory is kept for debugging.
     std::fs::remove_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
     Ok(outcome)
 }
 
-/// Tells one build of a binary from another: what was measured with an older one does not count.
+/// Returns a fingerprint of a binary, so that results of an older build are not reused.
 pub(crate) fn build(binary: &Path) -> Result<String> {
     let metadata = std::fs::metadata(binary).with_context(|| format!("{}", binary.display()))?;
     let written = metadata.modified()?.duration_since(std::time::UNIX_EPOCH)?;
     Ok(format!("{} bytes of {}", metadata.len(), written.as_secs()))
 }
 
-/// Runs every workload of [`Part::Speed`] against a cluster. Answers what must be read back.
+/// Runs every workload of [`Part::Speed`] and returns the keyspaces to verify.
 pub(crate) fn speed(
     target: &Target,
     scale: &Scale,
@@ -167,8 +167,8 @@ pub(crate) fn speed(
         keyspaces.push(made.clone());
         made
     };
-    // What writes little comes first. Nothing is compacted, so that whatever followed the large puts would be measured
-    // on gigabytes of history, and on the more of it the faster a system has put.
+    // Run the light writers first. Nothing is compacted, so a workload after the large puts would run on
+    // gigabytes of history, penalizing the faster system.
     for watchers in [100, 10_000] {
         let fan_out = FanOut {
             name: format!("watch-{watchers}"),
@@ -185,7 +185,7 @@ pub(crate) fn speed(
         if !scale.wants(&load.name) {
             return Ok(());
         }
-        // What is read must be there first.
+        // Populate the keys that the workload reads.
         if let Operation::Get { keys, .. } | Operation::List(keys) | Operation::Mixed(keys) = &load.operation
             && keys.written() < keys.len()
         {
@@ -230,7 +230,7 @@ fn size(target: &Target, scale: &Scale, outcome: &mut PartOutcome) -> Result<Vec
     std::thread::sleep(REST);
     outcome.filled = target.resident()?;
     if scale.wants("compaction") && scale.windows > 0 {
-        // Every key is written once more, so that there is a revision of each to forget.
+        // Overwrite every key so that each has a revision to compact.
         outcome.figures.push(report(fill("overwrite", &keys, scale).run(target)?));
         let load = scale.load("compaction".to_owned(), 64, Operation::Put(keys.clone()));
         let load = Load { warm_up: Duration::from_millis(200), ..load };

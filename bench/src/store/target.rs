@@ -1,4 +1,4 @@
-//! The cluster under load: where it is reached, and which processes it consists of.
+//! The cluster under test: its endpoints, its processes and their resource usage.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,42 +10,41 @@ use super::grpc::Connection;
 use super::message::{HeaderOnly, MoveLeaderRequest, StatusRequest, StatusResponse, path};
 use super::process::{self, Resident};
 
-/// Counters of calls that send data to the disk, by the names under which etcd has them: the log's syncs
-/// and the commits of its database, each of which is one more.
+/// etcd's counters of WAL fsyncs and backend commits. Each commit also syncs.
 const SYNC_COUNTERS: [&str; 2] =
     ["etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backend_commit_duration_seconds_count"];
-/// How long a leader, or its move, is waited for.
+/// Maximum wait for a leader election or transfer.
 const LEADER_WAIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cluster that runs.
+/// A running cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    /// `host:port` of each member; the load goes to the first.
+    /// The `host:port` of each member. Load is sent to the first.
     pub(crate) endpoints: Vec<String>,
-    /// The members' processes, where they are on this machine and known.
+    /// The members' PIDs, if they are local and known.
     pub(crate) pids: Vec<u32>,
 }
 
-/// What was used up to a moment.
+/// Cumulative resource usage at one point in time.
 #[derive(Clone, Debug)]
 pub(crate) struct Used {
     pub(crate) server_cpu_seconds: Vec<f64>,
     pub(crate) client_cpu_seconds: f64,
     pub(crate) written_bytes: Vec<u64>,
-    /// `None` where no member counts them.
+    /// `None` if no member reports fsyncs.
     pub(crate) syncs: Option<u64>,
 }
 
 impl Target {
-    /// Where the load goes.
+    /// Returns the endpoint that receives the load.
     pub(crate) fn first(&self) -> &str {
         self.endpoints.first().map_or("", String::as_str)
     }
 
-    /// Reads all counters. The metrics are asked for first, so that answering them falls outside of the
-    /// span that begins here, and last where it ends: pass `end` accordingly.
+    /// Samples all counters. Metrics are scraped first at the start of an interval and last at its `end`,
+    /// which keeps the cost of the scrape outside the interval.
     pub(crate) fn used(&self, end: bool) -> Result<Used> {
         let before = if end { None } else { self.syncs() };
         let servers: Result<Vec<f64>> = self.pids.iter().map(|pid| process::cpu_seconds(*pid)).collect();
@@ -59,12 +58,12 @@ impl Target {
         })
     }
 
-    /// Resident memory of each member.
+    /// Returns each member's resident memory.
     pub(crate) fn resident(&self) -> Result<Vec<Resident>> {
         self.pids.iter().map(|pid| process::resident(*pid)).collect()
     }
 
-    /// Syncs of all members together. Members that have no metrics are not an error: then it is unknown.
+    /// Returns the total fsync count of all members, or `None` if they expose no such metric.
     fn syncs(&self) -> Option<u64> {
         let mut total = 0.0;
         let mut found = false;
@@ -81,8 +80,7 @@ impl Target {
         found.then_some(total as u64)
     }
 
-    /// Waits until every member knows a leader, and makes the first member lead. Answers the version that
-    /// the servers say they have.
+    /// Waits for a leader and transfers leadership to the first member. Returns the server version.
     pub(crate) fn lead_first(&self) -> Result<String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -95,7 +93,7 @@ impl Target {
                 };
                 if Instant::now() > until {
                     let error = error.map_or_else(String::new, |error| format!(": {error:#}"));
-                    bail!("{} did not come to lead within {LEADER_WAIT:?}{error}", self.first());
+                    bail!("{} did not become leader within {LEADER_WAIT:?}{error}", self.first());
                 }
                 tokio::time::sleep(POLL).await;
             }
@@ -107,8 +105,11 @@ impl Target {
         for endpoint in &self.endpoints {
             let connection = Connection::open(endpoint).await?;
             let status: StatusResponse = connection.unary(path::STATUS, &StatusRequest {}).await?;
-            let id =
-                status.header.as_ref().map(|header| header.member_id).context("a status has a header")?;
+            let id = status
+                .header
+                .as_ref()
+                .map(|header| header.member_id)
+                .context("the status response has no header")?;
             members.push((id, status, connection));
         }
         let Some((first, status, _)) = members.first() else { bail!("no endpoints") };
@@ -120,22 +121,22 @@ impl Target {
             return Ok(Some(status.version.clone()));
         }
         let leading = members.iter().find(|(id, ..)| *id == leader);
-        let (_, _, connection) = leading.with_context(|| format!("no endpoint of the leader {leader:x}"))?;
+        let (_, _, connection) = leading.with_context(|| format!("no endpoint for leader {leader:x}"))?;
         let _: HeaderOnly =
             connection.unary(path::MOVE_LEADER, &MoveLeaderRequest { target_id: *first }).await?;
-        // The next look finds out whether it moved.
+        // The next poll confirms the transfer.
         Ok(None)
     }
 }
 
-/// A page over plain HTTP/1.1 from `host:port`.
+/// Performs a plain HTTP/1.1 GET against `host:port`.
 pub(crate) fn http_get(address: &str, page: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
     write!(stream, "GET {page} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("an HTTP answer has a head")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("malformed HTTP response")?;
     let ok = head.split_whitespace().nth(1) == Some("200");
     if !ok {
         bail!("{page}: {}", head.lines().next().unwrap_or_default());

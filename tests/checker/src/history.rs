@@ -1,79 +1,79 @@
-//! What is recorded, in plain types. Times are nanoseconds of one clock that all recorders share.
+//! The recorded history and its JSON format. Times are nanoseconds on one clock shared by all recorders.
 
 use serde::{Deserialize, Serialize};
 
 /// Everything recorded in one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// Requests and answers, in any order.
+    /// Completed and indeterminate operations, in any order.
     #[serde(default)]
     pub operations: Vec<Operation>,
-    /// Requests of which only values are known to be right, since their answers tell no revision. Those of
-    /// `operations` belong here, too, for the search needs all.
+    /// Operations checked by value only, because their responses carry no revision. It must also include
+    /// everything in `operations`, since the search needs the complete history.
     #[serde(default)]
     pub by_value: Vec<Operation>,
-    /// What watches delivered. The run needs at least one of everything from the first revision on,
-    /// made of as many pieces as it likes: they are the record of what happened.
+    /// The events delivered by watches. Watches on the whole keyspace must together cover every revision,
+    /// because they define the ground truth.
     #[serde(default)]
     pub watches: Vec<WatchLog>,
-    /// What members told of the past of keys.
+    /// Responses to key history queries.
     #[serde(default)]
-    pub pasts: Vec<KeyPast>,
-    /// What members said about their state.
+    pub pasts: Vec<KeyHistoryLog>,
+    /// State samples reported by members.
     #[serde(default)]
     pub replicas: Vec<ReplicaSample>,
-    /// When members said that they held the leader lease.
+    /// Intervals during which members claimed the leader lease.
     #[serde(default)]
     pub lease_claims: Vec<LeaseClaim>,
-    /// The store's revision when the run was over and everybody agreed; `None` if that was not asked.
+    /// The store revision after the run, once all members had converged; `None` if it was not queried.
     #[serde(default)]
     pub final_revision: Option<u64>,
 }
 
-/// A request and its answer.
+/// A request and its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Who asked.
+    /// The client ID.
     pub client: u64,
-    /// When it was asked.
+    /// The invocation time.
     pub called: u64,
-    /// When the answer came; `None` if none came.
+    /// The completion time, or `None` if no response arrived.
     pub returned: Option<u64>,
-    /// What was asked.
+    /// The request.
     pub action: Action,
-    /// What was answered.
+    /// The response.
     pub outcome: Outcome,
 }
 
-/// What a client can ask.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Do all writes in one revision if all conditions hold, else nothing.
+    /// Applies all writes in one revision if all conditions hold, and nothing otherwise.
     Txn {
-        /// All must hold.
+        /// The conditions, all of which must hold.
         conditions: Vec<Condition>,
-        /// At most one a key.
+        /// The writes, at most one per key.
         writes: Vec<Write>,
     },
-    /// Read a span of keys.
+    /// Reads a key range.
     Read {
-        /// The keys.
+        /// The key range.
         span: Span,
-        /// As of this revision; `None` is now.
+        /// The revision to read at, or `None` for the current one.
         at: Option<u64>,
-        /// Whether it must see everything acknowledged before it was asked.
+        /// Whether the read must observe every write acknowledged before its invocation.
         linearizable: bool,
     },
 }
 
-/// The key must have been written last in this revision; 0: it must not exist.
+/// A comparison of a key's mod revision. Revision 0 requires the key to be absent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
     /// The key.
     pub key: String,
-    /// Its last revision.
+    /// The expected mod revision.
     pub mod_revision: u64,
-    /// The value it has in that revision, which the client knows from an earlier read.
+    /// The key's value at that revision, as known from an earlier read.
     pub value: Option<String>,
 }
 
@@ -82,116 +82,116 @@ pub struct Condition {
 pub struct Write {
     /// The key.
     pub key: String,
-    /// Its new value; `None` deletes it. Values of different writes should differ.
+    /// The new value, or `None` for a delete. Values should be unique across writes.
     pub value: Option<String>,
 }
 
-/// Keys from `start` up to, not including, `end`.
+/// The half-open key range `start..end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     /// The first key.
     pub start: String,
-    /// The end; `None` is no end.
+    /// The exclusive end, or `None` for an unbounded range.
     pub end: Option<String>,
 }
 
 impl Span {
-    /// Every key.
+    /// Returns the whole keyspace.
     pub fn all() -> Span {
         Span { start: String::new(), end: None }
     }
 
-    /// One key.
+    /// Returns the range that contains only `key`.
     pub fn key(key: &str) -> Span {
         Span { start: key.to_owned(), end: Some(format!("{key}\0")) }
     }
 
-    /// Whether it is exactly one key.
+    /// Returns whether the range contains exactly one key.
     pub fn is_key(&self) -> bool {
         self.end.as_deref().and_then(|end| end.strip_suffix('\0')) == Some(&self.start)
     }
 
-    /// Whether `key` lies in it.
+    /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &str) -> bool {
         self.start.as_str() <= key && self.end.as_deref().is_none_or(|end| key < end)
     }
 }
 
-/// What a client was answered.
+/// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// To a transaction: whether the conditions held, and the store's revision after it.
+    /// A transaction response.
     Txn {
         /// Whether the conditions held.
         succeeded: bool,
-        /// Whether it changed anything: a delete of nothing does not.
+        /// Whether the transaction modified the store. Deleting an absent key does not.
         changed: bool,
-        /// Its own revision if it changed something.
+        /// The store revision after the transaction.
         revision: u64,
     },
-    /// To a read: what was there at `revision`.
+    /// A read response.
     Read {
         /// The revision of the state that was read.
         revision: u64,
-        /// In key order.
+        /// The key-value pairs, in key order.
         kvs: Vec<Kv>,
     },
-    /// Refused: it certainly did not happen.
+    /// A definite failure: the operation did not take effect.
     Refused,
-    /// No answer, or one that leaves it open whether it happened or still will.
+    /// An indeterminate result: the operation may have taken effect, or may still do so.
     Open,
 }
 
-/// A key with its value.
+/// A key-value pair with its MVCC metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kv {
     /// The key.
     pub key: String,
-    /// Its value.
+    /// The value.
     pub value: String,
-    /// The revision in which it came into being.
+    /// The revision at which the key was created.
     pub create_revision: u64,
-    /// The revision of its last write.
+    /// The revision of the last write.
     pub mod_revision: u64,
-    /// How often it was written since it came into being.
+    /// The number of writes since the key was created.
     pub version: u64,
 }
 
-/// What one watch delivered, from its start to its end; a watch that resumes is a new one.
+/// Everything that one watch delivered. A resumed watch is recorded separately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchLog {
-    /// Who watched.
+    /// The client ID.
     pub client: u64,
-    /// The keys.
+    /// The watched key range.
     pub span: Span,
-    /// The first revision wanted.
+    /// The start revision.
     pub start: u64,
-    /// In the order of delivery.
+    /// The responses, in delivery order.
     pub items: Vec<WatchItem>,
-    /// Whether its events tell the key before the change.
+    /// Whether events include the previous key-value pair.
     pub with_prev: bool,
-    /// It was open when the run was over and all had agreed on the final revision: so it must have
-    /// delivered everything.
+    /// Whether the watch was still open after the members converged, in which case it must have delivered
+    /// every event.
     pub complete: bool,
 }
 
-/// What a watch delivers.
+/// A watch response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WatchItem {
     /// All events of one revision.
     Events {
         /// The revision.
         revision: u64,
-        /// Its events.
+        /// The events.
         events: Vec<WatchEvent>,
     },
-    /// Everything up to this revision was delivered.
+    /// A progress notification: all events up to this revision have been delivered.
     Progress(u64),
-    /// The end: what comes next is compacted.
+    /// The watch was canceled because its next revision has been compacted.
     Compacted {
-        /// The revision that would have been next.
+        /// The next revision that the watch needed.
         requested: u64,
-        /// What is compacted.
+        /// The compaction revision.
         compacted: u64,
     },
 }
@@ -201,71 +201,71 @@ pub enum WatchItem {
 pub struct WatchEvent {
     /// The key.
     pub key: String,
-    /// The key after the change; `None` if it was deleted.
+    /// The key-value pair after the change, or `None` for a delete.
     pub kv: Option<Kv>,
-    /// Whether the event says that the key came into being.
+    /// Whether the event reports a create.
     pub is_create: bool,
-    /// The key before the change; `None` if there was none, or if it is not told.
+    /// The key-value pair before the change; `None` if there was none or it was not requested.
     pub prev: Option<Kv>,
 }
 
-/// What a member said about its state.
+/// A member's state at one applied index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaSample {
-    /// The member.
+    /// The member ID.
     pub member: u64,
-    /// The last log index it had applied.
+    /// The applied index.
     pub applied: u64,
-    /// Its revision there.
+    /// The revision at that index.
     pub revision: u64,
-    /// The hash of its state there.
+    /// The state hash at that index.
     pub hash: u64,
 }
 
-/// A time in which a member said that it held the leader lease.
+/// An interval during which a member claimed to hold the leader lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseClaim {
-    /// The member.
+    /// The member ID.
     pub member: u64,
-    /// The term it claimed it in.
+    /// The Raft term of the claim.
     pub term: u64,
-    /// The first moment.
+    /// The start of the interval.
     pub from: u64,
-    /// The last moment, included.
+    /// The inclusive end of the interval.
     pub until: u64,
 }
 
-/// What a member told of the past of a key.
+/// A member's response to a key history query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyPast {
+pub struct KeyHistoryLog {
     /// The key.
     pub key: String,
-    /// The oldest revision that it could read.
+    /// The member's oldest readable revision.
     pub oldest: u64,
-    /// The newest that it had.
+    /// The member's current revision.
     pub revision: u64,
-    /// What became of the key, oldest first.
-    pub versions: Vec<PastVersion>,
+    /// The changes to the key, oldest first.
+    pub versions: Vec<KeyChange>,
 }
 
-/// What became of a key in one revision.
+/// One change in a key's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PastVersion {
+pub struct KeyChange {
     /// The revision.
     pub revision: u64,
     /// Whether the key was deleted.
     pub deleted: bool,
-    /// The client that is said to have made it, if that is told.
+    /// The client reported as the author, if any.
     pub author: Option<u64>,
 }
 
 impl History {
-    /// Reads the JSON form.
+    /// Parses a history from JSON.
     pub fn from_json(json: &[u8]) -> Result<History, serde_json::Error> {
         serde_json::from_slice(json)
     }
 
-    /// Writes the JSON form.
+    /// Serializes the history as JSON.
     pub fn to_json(&self) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(self)
     }

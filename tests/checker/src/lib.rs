@@ -1,26 +1,23 @@
-//! Histories of what clients of a store saw, and verdicts on them.
+//! A consistency checker for store histories, comparable to Porcupine and etcd's `tests/robustness/validate`.
 //!
-//! A [`History`] is what clients asked and were answered, and when; what watches delivered; what
-//! members said about their state and about the leader lease. [`check`] says whether a correct store
-//! could have answered so. Three independent looks are taken at writes and reads: by the revisions in
-//! the answers ([`witness`]: fast, any number of operations), by search over each key ([`wgl`]: trusts
-//! no revision order), and against the event stream that watches saw ([`watches`]).
+//! A [`History`] records client operations with their timing, watch events, member state and leader lease
+//! claims. [`check`] decides whether a correct store could have produced it. Reads and writes are checked in
+//! three independent ways:
+//! - [`witness`] verifies the order implied by the returned revisions, which is fast for any history size.
+//! - [`registers`] searches for a linearization of each key with [`wgl`], without trusting revisions.
+//! - [`watches`] compares the delivered events with the ground truth in [`replay`].
 //!
 //! # Invariants
-//! - Nothing of the store is used or linked: strings and numbers come in, and the rules are written
-//!   from what the store promises. A bug shared with the store would agree with itself.
-//! - A verdict is the same for the same history. [`Verdict::Unknown`] is not a pass.
+//! - The checker links no store code and derives its rules from the store's guarantees, so that it cannot
+//!   share a bug with the store.
+//! - Verdicts are deterministic. [`Verdict::Unknown`] is not a pass.
 //!
-//! # Deliberately absent
-//! No running of anything: drivers that record histories live elsewhere. No multi-revision
-//! transactions: a write takes effect in one revision or not at all.
-//!
-//! Reading order: [`history`], [`verdict`], [`replay`], [`witness`], [`wgl`], [`registers`], [`watches`],
-//! [`pasts`], [`members`].
+//! # Non-goals
+//! Running workloads (see the `sim` and `drill` crates), and transactions that span several revisions.
 
 pub mod history;
+pub mod key_history;
 pub mod members;
-pub mod pasts;
 pub mod registers;
 pub mod replay;
 pub mod verdict;
@@ -29,16 +26,16 @@ pub mod wgl;
 pub mod witness;
 
 pub use history::{
-    Action, Condition, History, KeyPast, Kv, LeaseClaim, Operation, Outcome, PastVersion, ReplicaSample,
+    Action, Condition, History, KeyChange, KeyHistoryLog, Kv, LeaseClaim, Operation, Outcome, ReplicaSample,
     Span, WatchEvent, WatchItem, WatchLog, Write,
 };
 pub use replay::Replay;
 pub use verdict::Verdict;
 
-/// Steps that the search over one key may take before its verdict is unknown.
+/// The search budget per key, in steps. Exceeding it yields an unknown verdict.
 pub const STEPS_MAX: u64 = 2_000_000;
 
-/// Every rule, on a whole history.
+/// Checks a history against all rules.
 pub fn check(history: &History) -> Verdict {
     let replay = match Replay::build(history) {
         Ok(replay) => replay,
@@ -48,7 +45,7 @@ pub fn check(history: &History) -> Verdict {
         .and(|| members::check_replicas(&history.replicas))
         .and(|| witness::check(history, &replay))
         .and(|| watches::check(&history.watches, &replay))
-        .and(|| pasts::check(history, &replay))
+        .and(|| key_history::check(history, &replay))
         .and(|| registers::check(&history.operations, Some(&replay), STEPS_MAX))
         .and(|| registers::check(&history.by_value, Some(&replay), STEPS_MAX))
 }

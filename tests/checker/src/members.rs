@@ -1,19 +1,18 @@
-//! What members say about themselves: equal state where they applied the same, one holder of the
-//! leader lease at a time.
+//! Checks on member state: state machine safety and mutual exclusion of the leader lease.
 
 use std::collections::BTreeMap;
 
 use crate::history::{LeaseClaim, ReplicaSample};
 use crate::verdict::Verdict;
 
-/// Members that applied the same index have the same revision and the same hash.
+/// Checks that members at the same applied index have the same revision and hash.
 pub fn check_replicas(samples: &[ReplicaSample]) -> Verdict {
     let mut by_index: BTreeMap<u64, &ReplicaSample> = BTreeMap::new();
     for sample in samples {
         let known = by_index.entry(sample.applied).or_insert(sample);
         if (known.hash, known.revision) != (sample.hash, sample.revision) {
             return Verdict::violation(
-                format!("two states after log index {}", sample.applied),
+                format!("members diverge at applied index {}", sample.applied),
                 format!("{known:?}\n{sample:?}"),
             );
         }
@@ -21,13 +20,12 @@ pub fn check_replicas(samples: &[ReplicaSample]) -> Verdict {
     Verdict::Pass
 }
 
-/// No two members claim the leader lease at the same moment, and none claims it in a term that
-/// another has.
+/// Checks that no two members claim the leader lease at the same time or in the same term.
 pub fn check_leases(claims: &[LeaseClaim]) -> Verdict {
     let mut sorted: Vec<&LeaseClaim> = claims.iter().collect();
     sorted.sort_by_key(|claim| (claim.from, claim.until, claim.member));
     let mut holder_of_term: BTreeMap<u64, &LeaseClaim> = BTreeMap::new();
-    // The claim of each member that lasts longest so far.
+    // For each member, the claim with the latest end so far.
     let mut longest: BTreeMap<u64, &LeaseClaim> = BTreeMap::new();
     for claim in sorted {
         let first = holder_of_term.entry(claim.term).or_insert(claim);

@@ -1,7 +1,7 @@
-//! Linearizability of each key by itself, searched: a history is linearizable if each key's part is.
+//! Per-key linearizability. By the locality property, a history is linearizable if each key's subhistory is.
 //!
-//! Only the order of values is trusted, not the order of revisions: where the [`crate::witness`] takes the
-//! revisions' word for the order, this finds one, or shows that there is none.
+//! [`crate::witness`] trusts the returned revisions to give the order. This check uses only values, and
+//! either finds an order or proves that none exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,10 @@ use crate::verdict::Verdict;
 use crate::wgl::{Call, Model, Search, search};
 use crate::witness::show;
 
-/// Checks the part of each key, each in at most `steps_max` steps.
+/// Checks the subhistory of each key with a budget of `steps_max` steps.
 ///
-/// With a replay, open writes whose values it has nowhere are known not to have happened; without
-/// one, each of them doubles the work.
+/// Given a replay, indeterminate writes whose values never appear in it are discarded. Without one, each
+/// indeterminate write can double the search space.
 pub fn check(operations: &[Operation], replay: Option<&Replay>, steps_max: u64) -> Verdict {
     let values: Option<BTreeSet<&str>> = replay.map(|replay| replay.values().collect());
     let happened = |operation: &Operation| match (&operation.action, &operation.outcome, &values) {
@@ -32,14 +32,14 @@ pub fn check(operations: &[Operation], replay: Option<&Replay>, steps_max: u64) 
     verdict
 }
 
-/// What an operation means for one key.
+/// The projection of an operation onto one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum RegisterOp {
-    /// The value was this when it was set; `certain` if it was answered.
+    /// A write or compare-and-set. `certain` is false if its outcome is indeterminate.
     Write { expected: Option<Option<String>>, value: Option<String>, certain: bool },
-    /// The value was another than this.
+    /// A failed compare-and-set: the value differed from `expected`.
     Differs { expected: Option<String> },
-    /// The value was this.
+    /// A read that returned `value`.
     Read { value: Option<String> },
 }
 
@@ -106,12 +106,14 @@ fn txn(
     outcome: &Outcome,
     part: &mut impl FnMut(&str, RegisterOp),
 ) {
-    // A condition says which revision; for the search it says which value. Without one it says nothing.
-    let said = |condition: &Condition| match (&condition.value, condition.mod_revision) {
+    // Translate the revision comparison into a value comparison. A condition with an unknown value is
+    // ignored.
+    let expected_value = |condition: &Condition| match (&condition.value, condition.mod_revision) {
         (None, 1..) => None,
         (value, _) => Some(value.clone()),
     };
-    let expected = |key: &str| conditions.iter().find(|condition| condition.key == key).and_then(said);
+    let expected =
+        |key: &str| conditions.iter().find(|condition| condition.key == key).and_then(expected_value);
     match outcome {
         Outcome::Txn { succeeded: true, .. } | Outcome::Open => {
             let certain = *outcome != Outcome::Open;
@@ -120,16 +122,16 @@ fn txn(
             }
             if certain {
                 for condition in conditions.iter().filter(|c| writes.iter().all(|write| write.key != c.key)) {
-                    if let Some(value) = said(condition) {
+                    if let Some(value) = expected_value(condition) {
                         part(&condition.key, RegisterOp::Read { value });
                     }
                 }
             }
         }
-        // Of several conditions it is not known which one failed.
+        // With several conditions, the response does not identify the one that failed.
         Outcome::Txn { succeeded: false, .. } => {
             if let [condition] = conditions
-                && let Some(expected) = said(condition)
+                && let Some(expected) = expected_value(condition)
             {
                 part(&condition.key, RegisterOp::Differs { expected });
             }
@@ -144,14 +146,14 @@ fn check_key(key: &str, parts: &Parts, operations: &[&Operation], steps_max: u64
     match search(&Register, &calls, steps_max) {
         Search::Linearizable(_) => Verdict::Pass,
         Search::OutOfSteps => {
-            Verdict::unknown(format!("the search over key {key} took more than {steps_max} steps"))
+            Verdict::unknown(format!("the search for key {key} exceeded {steps_max} steps"))
         }
         Search::Impossible { longest, stuck } => {
             let tail: Vec<String> = longest.iter().rev().take(6).rev().map(|call| shown(*call)).collect();
             Verdict::violation(
                 format!("key {key} is not linearizable"),
                 format!(
-                    "after {} operations in order, of which the last are\n{}\nthis one has no place:\n{}",
+                    "linearized {} operations, ending with\n{}\nbut could not linearize:\n{}",
                     longest.len(),
                     tail.join("\n"),
                     shown(stuck)

@@ -1,22 +1,22 @@
-//! What happened, pieced together from watches of all keys: the events of each revision.
+//! The ground truth of a run: the writes of each revision, reconstructed from watches on the whole keyspace.
 
 use std::collections::BTreeMap;
 
 use crate::history::{History, Kv, Span, WatchItem, Write};
 use crate::verdict::Verdict;
 
-/// The writes of each revision, from revision 2 on, without a gap.
+/// The writes of every revision from 2 onward, without gaps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
     revisions: BTreeMap<u64, Vec<Write>>,
 }
 
-/// The keys and values after some revision.
+/// The keyspace at one revision.
 pub type State = BTreeMap<String, Kv>;
 
 impl Replay {
-    /// Takes every watch of all keys into account. They must agree with each other, and together
-    /// cover everything.
+    /// Merges all watches on the whole keyspace. They must agree with each other and together cover every
+    /// revision.
     pub fn build(history: &History) -> Result<Replay, Verdict> {
         let mut revisions: BTreeMap<u64, Vec<Write>> = BTreeMap::new();
         for watch in history.watches.iter().filter(|watch| watch.span == Span::all()) {
@@ -45,37 +45,37 @@ impl Replay {
         }
         let last = revisions.keys().next_back().copied().unwrap_or(1);
         if let Some(missing) = (2..=last).find(|revision| !revisions.contains_key(revision)) {
-            return Err(Verdict::unknown(format!("no watch of all keys saw revision {missing}")));
+            return Err(Verdict::unknown(format!("no full-keyspace watch delivered revision {missing}")));
         }
         match history.final_revision {
             Some(end) if end > last => Err(Verdict::unknown(format!(
-                "the run ended at revision {end}, but the watches of all keys got only to {last}"
+                "the run ended at revision {end}, but full-keyspace watches reached only {last}"
             ))),
             Some(end) if end < last => Err(Verdict::violation(
-                format!("revision {last} was watched, but the store ended at revision {end}"),
+                format!("a watch delivered revision {last}, but the store ended at revision {end}"),
                 format!("{:?}", revisions[&last]),
             )),
             _ => Ok(Replay { revisions }),
         }
     }
 
-    /// The last revision.
+    /// Returns the last revision.
     pub fn last(&self) -> u64 {
         self.revisions.keys().next_back().copied().unwrap_or(1)
     }
 
-    /// Every value ever written.
+    /// Iterates over every value written.
     pub fn values(&self) -> impl Iterator<Item = &str> {
         self.revisions.values().flatten().filter_map(|write| write.value.as_deref())
     }
 
-    /// The writes of a revision.
+    /// Returns the writes of a revision.
     pub fn writes(&self, revision: u64) -> &[Write] {
         self.revisions.get(&revision).map_or(&[], Vec::as_slice)
     }
 }
 
-/// Takes `state` to the next revision.
+/// Applies the writes of `revision` to `state`.
 pub fn apply(state: &mut State, revision: u64, writes: &[Write]) {
     for Write { key, value } in writes {
         let Some(value) = value else {

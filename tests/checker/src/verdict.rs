@@ -1,45 +1,45 @@
-//! What a check found.
+//! The result type of all checks.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a check found.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// Everything is as a correct store would have it.
+    /// The history is consistent with a correct store.
     Pass,
-    /// No correct store answers so.
+    /// No correct store could have produced the history.
     Violation {
-        /// The rule broken.
+        /// The violated rule.
         what: String,
-        /// The part of the history that shows it.
+        /// The relevant part of the history.
         counterexample: String,
     },
-    /// The history or the budget does not suffice to tell. Counts as failure.
+    /// The history or the search budget is insufficient for a decision. Counts as a failure.
     Unknown {
-        /// What was missing.
+        /// The reason.
         why: String,
     },
 }
 
 impl Verdict {
-    /// A violation.
+    /// Creates a violation.
     pub fn violation(what: impl Into<String>, counterexample: impl Into<String>) -> Verdict {
         Verdict::Violation { what: what.into(), counterexample: counterexample.into() }
     }
 
-    /// An unknown.
+    /// Creates an unknown verdict.
     pub fn unknown(why: impl Into<String>) -> Verdict {
         Verdict::Unknown { why: why.into() }
     }
 
-    /// Whether it is a pass.
+    /// Returns whether the verdict is a pass.
     pub fn is_pass(&self) -> bool {
         *self == Verdict::Pass
     }
 
-    /// The worse of this and `next`; a violation ends the checking.
+    /// Returns the worse of this verdict and `next`. After a violation, `next` is not evaluated.
     #[must_use]
     pub fn and(self, next: impl FnOnce() -> Verdict) -> Verdict {
         match self {
@@ -52,7 +52,7 @@ impl Verdict {
         }
     }
 
-    /// The exit code of a command that ends with this verdict.
+    /// Returns the process exit code for this verdict.
     pub fn exit_code(&self) -> u8 {
         match self {
             Verdict::Pass => 0,

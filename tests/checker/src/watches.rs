@@ -1,5 +1,5 @@
-//! What a watch may deliver: every event of its keys from its start on, in order, once, whole
-//! revisions, each with the right key before and after; and nothing else.
+//! Checks the watch guarantees: a watch delivers exactly the events in its range from its start revision, in
+//! order, without duplicates, atomically per revision, and with correct current and previous values.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ fn wanted(events: &[WatchEvent], span: &Span, with_prev: bool) -> Vec<WatchEvent
 }
 
 fn check_one(watch: &WatchLog, expected: &Expected, last: u64) -> Result<(), (String, String)> {
-    // Everything up to here was delivered.
+    // All events up to this revision have been delivered.
     let mut cursor = watch.start.saturating_sub(1);
     let first_missing = |after: u64, up_to: u64| {
         expected
@@ -59,7 +59,7 @@ fn check_one(watch: &WatchLog, expected: &Expected, last: u64) -> Result<(), (St
     let nothing_missing =
         |after: u64, up_to: u64, item: &dyn std::fmt::Debug| match first_missing(after, up_to) {
             Some((revision, events)) => {
-                Err((format!("a watch left out revision {revision}"), format!("{events:?}\nbefore {item:?}")))
+                Err((format!("a watch skipped revision {revision}"), format!("{events:?}\nbefore {item:?}")))
             }
             None => Ok(()),
         };
@@ -76,8 +76,8 @@ fn check_one(watch: &WatchLog, expected: &Expected, last: u64) -> Result<(), (St
                 let right = expected.get(revision).map(|all| wanted(all, &watch.span, watch.with_prev));
                 if right.as_ref() != Some(events) {
                     return Err((
-                        format!("a watch delivered other events than revision {revision} has"),
-                        format!("delivered {events:?}\nshould be {right:?}"),
+                        format!("a watch delivered wrong events for revision {revision}"),
+                        format!("delivered {events:?}\nexpected {right:?}"),
                     ));
                 }
                 cursor = *revision;
@@ -97,7 +97,7 @@ fn check_one(watch: &WatchLog, expected: &Expected, last: u64) -> Result<(), (St
             WatchItem::Compacted { requested, compacted } => {
                 if requested >= compacted || position + 1 != watch.items.len() {
                     return Err((
-                        "a watch ended as compacted, but was not".into(),
+                        "a watch reported an invalid compaction".into(),
                         format!("{item:?}, item {position} of {}", watch.items.len()),
                     ));
                 }

@@ -1,51 +1,51 @@
-//! The search for a linearization, after Wing and Gong with Lowe's memory of dead ends.
+//! The linearizability search of Wing and Gong (1993) with Lowe's memoization (2017), as used by Porcupine.
 //!
-//! Calls and returns lie in a list by time. The search takes, from the front, a call that may come
-//! next (no return stands before it), if the model allows its answer in the present state; call and
-//! return leave the list. If a return comes up first, the last choice was wrong: it is put back, and
-//! the search goes on behind it. A set of operations done together with the state they led to is
-//! searched once.
+//! Call and return events form a list in time order. The search picks a call that precedes every remaining
+//! return and that the model accepts in the current state, and removes that operation from the list. Reaching
+//! a return means that the last choice was wrong, so the search backtracks. Each combination of linearized
+//! operations and resulting state is explored only once.
 
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// What operations may do to a state.
+/// A sequential specification.
 pub trait Model {
-    /// A state.
+    /// The state of the modeled object.
     type State: Clone + Eq + Hash;
-    /// An operation with its answer.
+    /// An operation together with its response.
     type Op;
-    /// The state before everything.
+    /// Returns the initial state.
     fn initial(&self) -> Self::State;
-    /// The state after `op` in `state`; `None` if `op` cannot have been answered so there.
+    /// Returns the state after applying `op` to `state`, or `None` if the response is impossible in `state`.
     fn step(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 }
 
-/// An operation in time.
+/// An operation with its timing.
 #[derive(Clone, Debug)]
 pub struct Call<O> {
-    /// When it was called.
+    /// The invocation time.
     pub called: u64,
-    /// When it returned; `None` if it is open: then it may take its place at any time from `called` on, and the
-    /// model must allow it in every state, because it may also never have happened.
+    /// The completion time, or `None` for an indeterminate operation. Such an operation may be linearized at
+    /// any time after `called`, and the model must accept it in every state, because it may never have taken
+    /// effect.
     pub returned: Option<u64>,
     /// The operation.
     pub op: O,
 }
 
-/// How a search ended.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Search {
-    /// In this order (indexes of the calls).
+    /// A linearization, as indexes into the calls.
     Linearizable(Vec<usize>),
-    /// There is no order. The longest that could be found, and the call that could not be placed.
+    /// No linearization exists.
     Impossible {
-        /// The longest order.
+        /// The longest partial linearization found.
         longest: Vec<usize>,
-        /// A call that returned and fits nowhere after it.
+        /// A completed call that could not extend it.
         stuck: usize,
     },
-    /// The budget is used up.
+    /// The step budget was exhausted.
     OutOfSteps,
 }
 
@@ -62,7 +62,7 @@ struct Timeline {
 impl Timeline {
     fn new<O>(calls: &[Call<O>]) -> Timeline {
         let mut order: Vec<usize> = (0..calls.len() * 2).collect();
-        // At the same moment calls come before returns: such operations are concurrent.
+        // On equal timestamps, order calls before returns so that the operations count as concurrent.
         order.sort_by_key(|node| {
             let Call { called, returned, .. } = &calls[node / 2];
             if node % 2 == 0 { (*called, 0, *node) } else { (returned.unwrap_or(u64::MAX), 1, *node) }
@@ -105,7 +105,7 @@ impl Timeline {
     }
 }
 
-/// Searches, in at most `steps_max` steps.
+/// Searches for a linearization of `calls` in at most `steps_max` steps.
 pub fn search<M: Model>(model: &M, calls: &[Call<M::Op>], steps_max: u64) -> Search {
     let mut timeline = Timeline::new(calls);
     let mut done = vec![0_u64; calls.len().div_ceil(64)];
@@ -133,7 +133,7 @@ pub fn search<M: Model>(model: &M, calls: &[Call<M::Op>], steps_max: u64) -> Sea
             }
             node = timeline.next[node];
         } else {
-            // This call returned before anything behind it was called, and could not be placed.
+            // This operation returned before any later call and could not be linearized, so backtrack.
             if stack.len() >= longest.len() {
                 longest = stack.iter().map(|(call, _)| *call).collect();
                 stuck = call;

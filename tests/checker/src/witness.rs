@@ -1,9 +1,9 @@
-//! Linearizability with the revisions in the answers as witness: they tell the order, so it need not
-//! be searched, only verified.
+//! A linearizability check that uses the returned revisions as a witness, so the order is verified rather
+//! than searched for.
 //!
-//! The order is: revision 2, reads and fruitless writes that saw 2, revision 3, and so on. It is a
-//! linearization if each answer is what that place in the order gives, and if nothing comes before
-//! what had returned when it was called.
+//! The order is: the write of revision 2, the reads and no-op transactions that observed revision 2, the
+//! write of revision 3, and so on. It is a linearization if every response matches the state at its position,
+//! and if no operation precedes one that completed before it was invoked.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,23 +12,23 @@ use crate::history::{Action, Condition, History, Operation, Outcome, Write};
 use crate::replay::{self, Replay, State};
 use crate::verdict::Verdict;
 
-/// Checks every answer against the replay, and the order against real time.
+/// Checks every response against the replay, and the order against real time.
 pub fn check(history: &History, replay: &Replay) -> Verdict {
-    match answers(history, replay) {
+    match check_responses(history, replay) {
         Ok(placed) => real_time(placed),
         Err(violation) => violation,
     }
 }
 
-/// An operation with its place in the order.
+/// An operation and its position in the order.
 struct Placed<'a> {
     operation: &'a Operation,
     revision: u64,
-    /// Whether it made its revision, or only saw it.
+    /// Whether the operation created its revision rather than observing it.
     made: bool,
 }
 
-fn answers<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>, Verdict> {
+fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>, Verdict> {
     let mut by_revision: BTreeMap<u64, Vec<&Operation>> = BTreeMap::new();
     let mut open: Vec<(&Operation, &[Condition], &[Write])> = Vec::new();
     for operation in &history.operations {
@@ -42,11 +42,12 @@ fn answers<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>,
     }
     if let Some((revision, operations)) = by_revision.range(replay.last() + 1..).next() {
         return Err(Verdict::violation(
-            format!("revision {revision} was answered, but the store ended at revision {}", replay.last()),
+            format!("a response has revision {revision}, but the store ended at revision {}", replay.last()),
             show(operations[0]),
         ));
     }
-    // Open writes by a value of theirs (values differ), those that only delete apart.
+    // Index indeterminate writes by one of their unique values. Pure deletes have none and are listed
+    // separately.
     let mut open_puts: BTreeMap<&str, usize> = BTreeMap::new();
     let mut open_deletes: Vec<usize> = Vec::new();
     for (index, (_, _, writes)) in open.iter().enumerate() {
@@ -57,12 +58,12 @@ fn answers<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>,
             None => open_deletes.push(index),
         }
     }
-    // Where several fit, the one asked first can have the place if any can.
+    // If several deletes match a revision, the earliest invocation is the least constrained choice.
     open_deletes.sort_by_key(|index| open[*index].0.called);
     let mut placed = Vec::new();
     let mut state = State::new();
     for revision in 0..=replay.last() {
-        let mut makers: Vec<&Operation> = Vec::new();
+        let mut authors: Vec<&Operation> = Vec::new();
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
         for operation in by_revision.remove(&revision).unwrap_or_default() {
             match &operation.action {
@@ -70,35 +71,35 @@ fn answers<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>,
                 Action::Read { .. } => readers.push(operation),
             }
         }
-        // Who could have made this revision, from the state before it?
+        // Find the operations that could have created this revision from the previous state.
         let made = replay.writes(revision);
         let mut others = Vec::new();
         for (operation, conditions, writes) in writers {
             let claims = matches!(operation.outcome, Outcome::Txn { succeeded: true, changed: true, .. });
             if claims && !made.is_empty() && hold(&state, conditions) && effect(&state, writes) == made {
-                makers.push(operation);
+                authors.push(operation);
             } else {
                 others.push((operation, conditions, writes));
             }
         }
         let before = state.clone_if(!others.is_empty());
         if !made.is_empty() {
-            if makers.is_empty() {
+            if authors.is_empty() {
                 let fits = |index: &usize| {
                     let (_, conditions, writes) = open[*index];
                     hold(&state, conditions) && effect(&state, writes) == made
                 };
-                // Taken, not looked up: one request makes at most one revision.
+                // Remove the match, because one request creates at most one revision.
                 let by_value = made.iter().find_map(|write| open_puts.remove(write.value.as_deref()?));
                 let found = match by_value {
                     Some(index) => Some(index).filter(fits),
                     None => open_deletes.iter().position(fits).map(|at| open_deletes.remove(at)),
                 };
                 match found {
-                    Some(index) => makers.push(open[index].0),
+                    Some(index) => authors.push(open[index].0),
                     None => {
                         return Err(Verdict::violation(
-                            format!("revision {revision} is no whole write of any client"),
+                            format!("revision {revision} does not match any complete client write"),
                             format!(
                                 "{made:?}\n{}",
                                 show_all(others.iter().map(|(operation, ..)| *operation))
@@ -107,15 +108,15 @@ fn answers<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>,
                     }
                 }
             }
-            if makers.len() > 1 {
+            if authors.len() > 1 {
                 return Err(Verdict::violation(
-                    format!("revision {revision} was answered to more than one writer"),
-                    show_all(makers.iter().copied()),
+                    format!("revision {revision} was acknowledged to more than one writer"),
+                    show_all(authors.iter().copied()),
                 ));
             }
         }
         replay::apply(&mut state, revision, made);
-        placed.extend(makers.into_iter().map(|operation| Placed { operation, revision, made: true }));
+        placed.extend(authors.into_iter().map(|operation| Placed { operation, revision, made: true }));
         for (operation, conditions, writes) in others {
             let right = match operation.outcome {
                 Outcome::Txn { changed: true, .. } => false,
@@ -126,9 +127,7 @@ fn answers<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>,
             };
             if !right {
                 return Err(Verdict::violation(
-                    format!(
-                        "a write was answered with revision {revision}, which has not what it wrote or contradicts it"
-                    ),
+                    format!("a transaction response contradicts the contents of revision {revision}"),
                     format!("{}\nrevision {revision}: {made:?}\nbefore: {before:?}", show(operation)),
                 ));
             }
@@ -142,7 +141,7 @@ fn answers<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Placed<'a>>,
     Ok(placed)
 }
 
-/// The state, only where a counterexample could need it: cloning it each time would cost too much.
+/// Clones the state only if a counterexample may need it, since cloning at every revision is too expensive.
 trait CloneIf {
     fn clone_if(&self, wanted: bool) -> Option<State>;
 }
@@ -159,7 +158,7 @@ fn hold(state: &State, conditions: &[Condition]) -> bool {
         .all(|condition| state.get(&condition.key).map_or(0, |kv| kv.mod_revision) == condition.mod_revision)
 }
 
-/// What of the writes changes anything: a delete of nothing does not.
+/// Returns the writes that modify the state, which excludes deletes of absent keys.
 fn effect(state: &State, writes: &[Write]) -> Vec<Write> {
     writes.iter().filter(|write| write.value.is_some() || state.contains_key(&write.key)).cloned().collect()
 }
@@ -179,8 +178,8 @@ fn read(state: &State, operation: &Operation) -> Result<(), Verdict> {
         .collect();
     if kvs.iter().ne(there.iter().copied()) {
         return Err(Verdict::violation(
-            format!("a read at revision {revision} is not what the store held then"),
-            format!("{}\nthe store held {there:?}", show(operation)),
+            format!("a read does not match the state at revision {revision}"),
+            format!("{}\nexpected {there:?}", show(operation)),
         ));
     }
     Ok(())
@@ -193,7 +192,7 @@ fn real_time(mut placed: Vec<Placed<'_>>) -> Verdict {
             Action::Read { linearizable: false, .. } | Action::Read { at: Some(_), .. }
         )
     });
-    // An open write may have taken its place after somebody stopped waiting for it.
+    // An indeterminate write may take effect after its client has timed out.
     let mut returns: Vec<(u64, u64, &Operation)> = placed
         .iter()
         .filter(|p| p.operation.outcome != Outcome::Open)
@@ -202,7 +201,7 @@ fn real_time(mut placed: Vec<Placed<'_>>) -> Verdict {
     returns.sort_by_key(|(returned, revision, _)| (*returned, *revision));
     placed.sort_by_key(|p| p.operation.called);
     let mut returns = returns.into_iter().peekable();
-    // The highest place among those that had returned, and who has it.
+    // The highest revision among the operations completed so far, and its operation.
     let mut newest: Option<(u64, &Operation)> = None;
     for p in placed {
         while let Some((_, revision, operation)) = returns.next_if(|(at, ..)| *at < p.operation.called) {
@@ -212,10 +211,10 @@ fn real_time(mut placed: Vec<Placed<'_>>) -> Verdict {
         }
         let Some((known, operation)) = newest else { continue };
         if p.revision < known || (p.made && p.revision == known) {
-            let what = if p.made { "a write got its place before" } else { "an answer was older than" };
+            let what = if p.made { "a write was ordered before" } else { "a response was older than" };
             return Verdict::violation(
                 format!(
-                    "{what} what had been answered before it was asked: revision {} after {known}",
+                    "{what} an operation that completed before it was invoked: revision {} after {known}",
                     p.revision
                 ),
                 format!("{}\n{}", show(operation), show(p.operation)),
@@ -225,7 +224,7 @@ fn real_time(mut placed: Vec<Placed<'_>>) -> Verdict {
     Verdict::Pass
 }
 
-/// An operation on one line, for counterexamples.
+/// Formats an operation on one line, for counterexamples.
 pub(crate) fn show(operation: &Operation) -> String {
     let Operation { client, called, returned, action, outcome } = operation;
     let returned = returned.map_or("…".to_owned(), |at| at.to_string());

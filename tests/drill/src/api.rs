@@ -1,4 +1,4 @@
-//! Requests to one master, over a connection that is kept.
+//! An API client pinned to one master over a persistent connection.
 
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ const LEADER_WAIT: Duration = Duration::from_millis(300);
 const GET_WAIT: Duration = Duration::from_secs(30);
 const PROBE_WAIT: Duration = Duration::from_secs(1);
 
-/// Where the ConfigMaps are.
+/// The path of the ConfigMaps that drills use as keys.
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// One master's API.
+/// A client for one master.
 pub struct Api {
     connection: Connection,
 }
 
 impl Api {
-    /// Connects to the master at `url`, and to no other.
+    /// Connects to the master at `url`, without failover.
     pub async fn connect(url: &Uri, tls: &ClientTls) -> Result<Api> {
         let config = ConnectConfig {
             servers: vec![url.clone()],
@@ -38,8 +38,9 @@ impl Api {
         Ok(Api { connection: client::transport::connect(config, CONNECT_WAIT).await? })
     }
 
-    /// Asks and waits so long for the whole answer; `None` if none came.
-    pub async fn ask(
+    /// Sends a request and returns the status and body, or `None` if no complete response arrives within
+    /// `wait`.
+    pub async fn request(
         &self,
         method: Method,
         path: &str,
@@ -54,59 +55,59 @@ impl Api {
             .header("content-type", kind)
             .body(Body::from(bytes))
             .ok()?;
-        let answer = async {
-            let answer = self.connection.client().send(request).await.ok()?;
-            let status = answer.status().as_u16();
-            let body = answer.into_body().collect().await.ok()?.to_bytes();
+        let response = async {
+            let response = self.connection.client().send(request).await.ok()?;
+            let status = response.status().as_u16();
+            let body = response.into_body().collect().await.ok()?.to_bytes();
             Some((status, String::from_utf8_lossy(&body).into_owned()))
         };
-        tokio::time::timeout(wait, answer).await.ok()?
+        tokio::time::timeout(wait, response).await.ok()?
     }
 
-    /// The object or list at `path`, which must be there.
+    /// Returns the object or list at `path`, which must exist.
     pub async fn get(&self, path: &str) -> Result<Value> {
         Ok(serde_json::from_str(&self.get_text(path).await?)?)
     }
 
-    /// What is at `path`, which must be there. A master that has no quorum at the moment, or none on a
-    /// busy machine, is asked again for a while: this is for what a drill must know, not what it judges.
+    /// Returns the body at `path`, which must exist. Retries while the master has no quorum, so it is for
+    /// set-up and inspection only, not for recorded operations.
     pub async fn get_text(&self, path: &str) -> Result<String> {
         let started = std::time::Instant::now();
         loop {
-            let answer = self.ask(Method::GET, path, None, Duration::from_secs(10)).await;
-            match answer {
+            let response = self.request(Method::GET, path, None, Duration::from_secs(10)).await;
+            match response {
                 Some((200, body)) => return Ok(body),
                 Some((status, body)) if status < 500 => bail!("GET {path}: {status} {body}"),
                 other if started.elapsed() > GET_WAIT => match other {
                     Some((status, body)) => bail!("GET {path}: {status} {body}"),
-                    None => bail!("no answer to GET {path}"),
+                    None => bail!("no response to GET {path}"),
                 },
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
     }
 
-    /// What it says of the leader lease; `None` if nothing.
+    /// Returns the master's view of the leader lease, if it has one.
     pub async fn leader(&self) -> Option<Leader> {
-        let (status, body) = self.ask(Method::GET, LEADER_PATH, None, LEADER_WAIT).await?;
+        let (status, body) = self.request(Method::GET, LEADER_PATH, None, LEADER_WAIT).await?;
         if status == 200 { serde_json::from_str(&body).ok() } else { None }
     }
 
-    /// Whether it acknowledges a write and a linearizable read now.
+    /// Returns whether the master currently serves a write and a linearizable read.
     async fn serves(&self, name: &str) -> bool {
         let body = config_map(name, "probe", None);
         let path = format!("{CONFIG_MAPS}/{name}");
-        let mut wrote = self.ask(Method::PUT, &path, Some(&body), PROBE_WAIT).await;
+        let mut wrote = self.request(Method::PUT, &path, Some(&body), PROBE_WAIT).await;
         if matches!(wrote, Some((404, _))) {
-            wrote = self.ask(Method::POST, CONFIG_MAPS, Some(&body), PROBE_WAIT).await;
+            wrote = self.request(Method::POST, CONFIG_MAPS, Some(&body), PROBE_WAIT).await;
         }
-        // 409: another probe's write was faster than this one's retries; that is an answer too.
+        // A 409 means that a concurrent probe won, which also shows that the master serves.
         let wrote = matches!(wrote, Some((200 | 201 | 409, _)));
-        wrote && matches!(self.ask(Method::GET, &path, None, PROBE_WAIT).await, Some((200, _)))
+        wrote && matches!(self.request(Method::GET, &path, None, PROBE_WAIT).await, Some((200, _)))
     }
 }
 
-/// A ConfigMap with one value.
+/// Returns a ConfigMap that holds one value.
 pub fn config_map(name: &str, value: &str, resource_version: Option<u64>) -> Value {
     let mut body = json!({
         "apiVersion": "v1",
@@ -120,8 +121,8 @@ pub fn config_map(name: &str, value: &str, resource_version: Option<u64>) -> Val
     body
 }
 
-/// Waits until every master acknowledges a write and a read and all name the same holder. Says how
-/// long it took; `None` if it took longer than `within`.
+/// Waits until every master serves writes and reads and all report the same term. Returns the elapsed time,
+/// or `None` after `within`.
 pub async fn converged<A: AsRef<Api>>(apis: &[A], within: Duration) -> Option<Duration> {
     let started = std::time::Instant::now();
     let all = async {
@@ -142,26 +143,26 @@ pub async fn converged<A: AsRef<Api>>(apis: &[A], within: Duration) -> Option<Du
     tokio::time::timeout(within, all).await.ok().map(|()| started.elapsed())
 }
 
-/// The index of the master that holds the leader lease, and what it says of it.
+/// Waits for a lease holder other than master `except`, and returns its index and lease.
 pub async fn holder<A: AsRef<Api>>(
     apis: &[A],
     within: Duration,
-    but: Option<usize>,
+    except: Option<usize>,
 ) -> Result<(usize, Leader)> {
     let found = async {
         loop {
-            let asked = apis.iter().enumerate().filter(|(index, _)| Some(*index) != but);
-            let answers =
-                join_all(asked.map(|(index, api)| async move { (index, api.as_ref().leader().await) }));
+            let candidates = apis.iter().enumerate().filter(|(index, _)| Some(*index) != except);
+            let leaders =
+                join_all(candidates.map(|(index, api)| async move { (index, api.as_ref().leader().await) }));
             let holding = |(index, leader): (usize, Option<Leader>)| {
                 let leader = leader.filter(|leader| leader.is_self && leader.expires_in_milliseconds > 0)?;
                 Some((index, leader))
             };
-            if let Some(found) = answers.await.into_iter().find_map(holding) {
+            if let Some(found) = leaders.await.into_iter().find_map(holding) {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(within, found).await.context("nobody holds the leader lease")
+    tokio::time::timeout(within, found).await.context("no master holds the leader lease")
 }

@@ -1,4 +1,4 @@
-//! The cluster that is drilled: its processes, and the ways between its masters.
+//! The cluster under test, and fault injection through signals and nftables partitions.
 
 use std::fs;
 use std::io::Write;
@@ -20,45 +20,45 @@ use rcgen::{
 };
 use serde_json::Value;
 
-/// How long a master may take to stop running.
+/// Maximum wait for a master to stop after SIGSTOP.
 const PAUSE_WAIT: Duration = Duration::from_secs(10);
-/// Whose writes must carry a fence.
+/// An identity whose writes must carry a fence.
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
-/// The table that holds the cuts.
+/// The nftables table that holds the partition rules.
 const TABLE: &str = "xebec_drill";
 
 /// One master.
 pub struct Master {
-    /// Its name.
+    /// The master's name.
     pub name: String,
-    /// Where its API server is reached.
+    /// The URL of its API server.
     pub url: Uri,
     address: Ipv4Addr,
     namespace: Namespace,
     pid_file: PathBuf,
 }
 
-/// Three masters in network namespaces of their own; gone when dropped.
+/// Three masters, each in its own network namespace. Torn down on drop.
 pub struct Cluster {
-    /// In the order of their names.
+    /// The masters, ordered by name.
     pub masters: Vec<Master>,
-    /// The administrator's.
+    /// The admin TLS configuration.
     pub tls: ClientTls,
     binary: PathBuf,
     dir: PathBuf,
-    // Held for its Drop, which deletes the folder's parent.
+    // Deletes the temporary directory on drop.
     _parent: tempfile::TempDir,
 }
 
-/// A way from one master to another, by their indexes.
-pub type Way = (usize, usize);
+/// A directed link between two masters, as a pair of indexes.
+pub type Link = (usize, usize);
 
 impl Cluster {
-    /// Starts one with this binary.
+    /// Starts a cluster using `binary`.
     pub fn up(binary: &Path) -> Result<Cluster> {
         let parent = tempfile::Builder::new().prefix("xebec-drill-").tempdir()?;
         let dir = parent.path().join("cluster");
-        // Made before anything runs, so that whatever goes wrong next, its Drop cleans up.
+        // Construct the value first so that its `Drop` cleans up after any failure below.
         let mut cluster = Cluster {
             masters: Vec::new(),
             tls: ClientTls { trust: Trust::Ca(String::new()), identity: None },
@@ -74,7 +74,7 @@ impl Cluster {
     fn read(&mut self) -> Result<()> {
         let pem = |name: &str| {
             let path = self.dir.join("pki").join(name);
-            fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))
+            fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))
         };
         self.tls = ClientTls {
             trust: Trust::Ca(pem("ca.crt")?),
@@ -82,9 +82,10 @@ impl Cluster {
         };
         let plan: Value = serde_json::from_slice(&fs::read(self.dir.join("cluster.json"))?)?;
         for master in plan["masters"].as_array().into_iter().flatten() {
-            let name = master["name"].as_str().context("a master has a name")?.to_owned();
-            let address: Ipv4Addr = master["address"].as_str().context("a master has an address")?.parse()?;
-            let netns = master["netns"].as_str().context("a master has a namespace")?;
+            let name = master["name"].as_str().context("cluster.json: missing master name")?.to_owned();
+            let address: Ipv4Addr =
+                master["address"].as_str().context("cluster.json: missing master address")?.parse()?;
+            let netns = master["netns"].as_str().context("cluster.json: missing master netns")?;
             self.masters.push(Master {
                 url: format!("https://{address}:6443").parse()?,
                 address,
@@ -104,19 +105,18 @@ impl Cluster {
             .arg(&self.dir)
             .stdin(Stdio::null())
             .output()
-            .with_context(|| format!("{} cannot be started", self.binary.display()))?;
-        let said = || String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.success(), "xebec {} failed: {}", args[0], said());
+            .with_context(|| format!("failed to start {}", self.binary.display()))?;
+        let text = || String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(output.status.success(), "xebec {} failed: {}", args[0], text());
         Ok(())
     }
 
-    /// A new identity of the controller manager, signed by the cluster's authority: one of the few
-    /// from whom a fence is accepted.
+    /// Issues a controller manager certificate from the cluster CA. Only such identities may send a fence.
     pub fn controller_tls(&self) -> Result<ClientTls> {
         let pki = self.dir.join("pki");
         let read = |name: &str| {
             let path = pki.join(name);
-            fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))
+            fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))
         };
         let issuer = Issuer::from_ca_cert_pem(&read("ca.crt")?, KeyPair::from_pem(&read("ca.key")?)?)?;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
@@ -136,12 +136,12 @@ impl Cluster {
 
     fn pid(&self, master: usize) -> Result<Pid> {
         let path = &self.masters[master].pid_file;
-        let text = fs::read_to_string(path).with_context(|| format!("{} cannot be read", path.display()))?;
-        Ok(Pid::from_raw(text.trim().parse().context("a pid file holds a pid")?))
+        let text = fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+        Ok(Pid::from_raw(text.trim().parse().context("invalid PID file")?))
     }
 
-    /// Pauses a master, and returns when none of its threads runs any more: the signal reaches them one
-    /// after the other, and on a busy machine some go on for a while.
+    /// Sends SIGSTOP to a master and waits until every thread has stopped. Threads stop one at a time, so on
+    /// a loaded host some keep running briefly.
     pub fn pause(&self, master: usize) -> Result<()> {
         self.signal(master, Signal::SIGSTOP)?;
         let tasks = format!("/proc/{}/task", self.pid(master)?);
@@ -154,14 +154,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Cuts exactly these ways: what a master sends along one is dropped where it arrives. None heals
-    /// everything.
-    pub fn cut(&self, ways: &[Way]) -> Result<()> {
+    /// Blocks exactly the given links by dropping their packets at the receiver. An empty list heals all
+    /// partitions.
+    pub fn partition(&self, links: &[Link]) -> Result<()> {
         for (to, master) in self.masters.iter().enumerate() {
-            // Deleting what may not be there takes making it first. All of it is one transaction.
+            // Create the table first, because deleting a missing table fails. nft applies the script
+            // atomically.
             let mut rules = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
             let sources: Vec<Ipv4Addr> =
-                ways.iter().filter(|way| way.1 == to).map(|way| self.masters[way.0].address).collect();
+                links.iter().filter(|link| link.1 == to).map(|link| self.masters[link.0].address).collect();
             if !sources.is_empty() {
                 rules += &format!("add table inet {TABLE}\n");
                 rules += &format!(
@@ -174,17 +175,17 @@ impl Cluster {
             master
                 .namespace
                 .run(|| nft(&rules))?
-                .with_context(|| format!("the ways to {} could not be cut or healed", master.name))?;
+                .with_context(|| format!("failed to update the partition rules of {}", master.name))?;
         }
         Ok(())
     }
 }
 
-/// Whether every thread in a folder of `/proc` is stopped.
+/// Returns whether every thread in a `/proc/<pid>/task` directory is stopped.
 fn all_stopped(tasks: &str) -> Result<bool> {
-    for task in fs::read_dir(tasks).with_context(|| format!("{tasks} cannot be read"))? {
+    for task in fs::read_dir(tasks).with_context(|| format!("failed to read {tasks}"))? {
         let stat = fs::read_to_string(task?.path().join("stat"))?;
-        // The state comes behind the name, which may hold anything but ends with the last parenthesis.
+        // The state field follows the command name, which ends at the last parenthesis.
         if !stat.rsplit(')').next().is_some_and(|rest| rest.trim_start().starts_with('T')) {
             return Ok(false);
         }
@@ -199,8 +200,8 @@ fn nft(rules: &str) -> Result<()> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .context("nft cannot be started: install the package nftables")?;
-    child.stdin.take().context("invariant: its input is piped")?.write_all(rules.as_bytes())?;
+        .context("failed to start nft: install the nftables package")?;
+    child.stdin.take().context("invariant: stdin is piped")?.write_all(rules.as_bytes())?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
@@ -209,8 +210,7 @@ fn nft(rules: &str) -> Result<()> {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if self.dir.exists() {
-            // What is left then is found by the next `xebec down` of the folder; nothing else can be
-            // done about it here.
+            // `Drop` cannot report an error; a later `xebec down` cleans up any leftovers.
             let _ = self.xebec(&["down", "--purge"]);
         }
     }

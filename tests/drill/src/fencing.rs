@@ -1,11 +1,11 @@
-//! The holder of the leader lease is paused while its controllers are at work, until another holds
-//! it and has done the work; then it is woken.
+//! The fencing drill: pauses the leader lease holder while its controllers are busy, lets a new holder take
+//! over, and then resumes the old one.
 //!
-//! Two kinds of writes are looked at. Those of a controller that the drill plays arrive for certain
-//! when their term is over, and must be refused ([`late`](crate::late)). Those of the product's own
-//! controllers do so by chance, and who wrote an object cannot be seen in it. But when the new holder
-//! has nothing left to do and nobody asks for anything, what changes then was written by the woken one,
-//! or by the new holder in answer: so there may be no more changes than writes that the new holder
+//! Two kinds of writes are checked. A simulated controller sends writes that are guaranteed to arrive after
+//! their term has ended, and these must be rejected ([`stale_writes`](crate::stale_writes)). The real
+//! controllers produce such writes only by chance, and an object does not record which master wrote it.
+//! However, once the cluster is idle, any change must come from the resumed master or from the new holder
+//! reacting to it. The number of changes must therefore not exceed the number of writes that the new holder
 //! counts.
 
 use std::collections::BTreeMap;
@@ -24,185 +24,186 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Api, CONFIG_MAPS, converged, holder};
-use crate::late::{self, Line, Names, Refused, Way};
+use crate::clock::p50_and_max;
+use crate::harness::Harness;
 use crate::leases::LeaseWatch;
+use crate::record;
+use crate::stale_writes::{self, Delivery, FencedCounts, Names, RawConnection};
 use crate::traffic::{Traffic, resource_version};
-use crate::{Stage, p50_and_max, record};
 
-/// The Deployment that is scaled.
+/// The name of the Deployment that is scaled.
 const NAME: &str = "fencing";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-/// What controllers write while a Deployment is scaled.
+/// The resources that controllers write while a Deployment is scaled.
 const WRITTEN: [&str; 3] =
     [DEPLOYMENTS, "/apis/apps/v1/namespaces/default/replicasets", "/api/v1/namespaces/default/pods"];
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const HOLDER_WAIT: Duration = Duration::from_secs(30);
-/// Nothing changed for so long: the new holder has nothing left to do.
+/// The cluster counts as idle after this long without a change.
 const QUIET: Duration = Duration::from_millis(1200);
 const QUIET_WAIT: Duration = Duration::from_secs(30);
-/// What a woken holder still had in hand, it has sent by then.
-const WOKEN: Duration = Duration::from_secs(2);
+/// Time for a resumed holder to send its pending writes.
+const RESUME_SETTLE: Duration = Duration::from_secs(2);
 
-/// So many runs more, if those asked for have not met the fence on every way.
+/// Maximum number of extra runs if some delivery path has not been fenced yet.
 const FURTHER_RUNS: u32 = 3;
-/// How often another holder is looked for when the lease moves by itself before the pause.
+/// Maximum attempts to find a holder, in case the lease moves before the pause.
 const HOLDERS_MAX: u32 = 5;
 
-/// What all runs together showed.
+/// Totals across all runs.
 #[derive(Default)]
-struct Shown {
+struct Totals {
     takeovers: Vec<Duration>,
-    /// Writes of the product's own controllers that were refused.
+    /// Fenced writes of the real controllers.
     by_controllers: u64,
-    /// Writes of the controller that the drill plays.
-    refused: Refused,
+    /// Fenced writes of the simulated controller.
+    fenced: FencedCounts,
 }
 
-pub(crate) async fn run(stage: &mut Stage<'_>) -> Result<Verdict> {
-    let mut random = StdRng::seed_from_u64(stage.options.seed);
-    let controller = stage.cluster.controller_tls()?;
-    create(&stage.apis[0], NAME).await?;
-    let mut shown = Shown::default();
+pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
+    let mut random = StdRng::seed_from_u64(harness.options.seed);
+    let controller = harness.cluster.controller_tls()?;
+    create(&harness.apis[0], NAME).await?;
+    let mut totals = Totals::default();
     let mut verdict = Verdict::Pass;
-    let runs = stage.options.runs;
+    let runs = harness.options.runs;
     for run in 0..runs + FURTHER_RUNS {
-        // On a machine that stalls the late writes of a run may all stay without an answer.
-        if run >= runs && shown.refused.judge().is_pass() {
+        // On a stalling host, all stale writes of a run may time out.
+        if run >= runs && totals.fenced.judge().is_pass() {
             break;
         }
-        let judged = pause_and_wake(stage, run, &mut random, &controller, &mut shown).await?;
+        let judged = pause_and_resume(harness, run, &mut random, &controller, &mut totals).await?;
         verdict = verdict.and(|| judged);
         if !verdict.is_pass() {
             break;
         }
     }
-    let Shown { takeovers, by_controllers, refused } = shown;
-    writeln!(stage.out, "the lease moved: {}", p50_and_max(&takeovers))?;
-    writeln!(stage.out, "refused as fenced: {refused}; {by_controllers} of the product's own controllers")?;
-    Ok(verdict.and(|| refused.judge()))
+    let Totals { takeovers, by_controllers, fenced } = totals;
+    writeln!(harness.out, "lease takeover: {}", p50_and_max(&takeovers))?;
+    writeln!(harness.out, "fenced writes: {fenced}; {by_controllers} from the real controllers")?;
+    Ok(verdict.and(|| fenced.judge()))
 }
 
-/// A holder with everything that a run needs before it is paused.
-struct Decided {
+/// The state of a run just before the holder is paused.
+struct Prepared {
     paused: usize,
     old: Leader,
-    /// What is sent on it while the holder is paused waits there.
-    in_flight: Line,
-    /// For what is sent when the holder has been woken.
-    later: Line,
+    /// A connection whose requests queue up while the holder is paused.
+    in_flight: RawConnection,
+    /// A connection for requests sent after the holder resumes.
+    later: RawConnection,
     others: Vec<Arc<Api>>,
     scaling: Scaling,
 }
 
-/// Finds the holder, gives its controllers work, and makes a decision of the played controller land in
-/// its term.
-async fn decide(
-    stage: &Stage<'_>,
+/// Finds the holder, puts its controllers under load, and commits one write of the simulated controller in
+/// the holder's term.
+async fn prepare(
+    harness: &Harness<'_>,
     random: &mut StdRng,
     controller: &ClientTls,
     names: &Names,
-) -> Result<Decided> {
+) -> Result<Prepared> {
     for _ in 0..HOLDERS_MAX {
-        let (paused, old) = holder(&stage.apis, HOLDER_WAIT, None).await?;
-        let others = stage.apis.iter().enumerate().filter(|(index, _)| *index != paused);
+        let (paused, old) = holder(&harness.apis, HOLDER_WAIT, None).await?;
+        let others = harness.apis.iter().enumerate().filter(|(index, _)| *index != paused);
         let others: Vec<Arc<Api>> = others.map(|(_, api)| api.clone()).collect();
-        // Not through the one to be paused: what waited there would be scaled when it wakes.
+        // Avoid the holder: requests queued there would scale the Deployment after it resumes.
         let scaling = Scaling::start(others.clone(), NAME, random.random());
         tokio::time::sleep(Duration::from_millis(random.random_range(800..1500))).await;
-        let url = &stage.cluster.masters[paused].url;
-        let in_flight = Line::connect(url, controller).await?;
-        let later = Line::connect(url, controller).await?;
-        if in_flight.keep(old.term, names).await? {
-            return Ok(Decided { paused, old, in_flight, later, others, scaling });
+        let url = &harness.cluster.masters[paused].url;
+        let in_flight = RawConnection::connect(url, controller).await?;
+        let later = RawConnection::connect(url, controller).await?;
+        if in_flight.create_sentinel(old.term, names).await? {
+            return Ok(Prepared { paused, old, in_flight, later, others, scaling });
         }
         scaling.stop().await?;
     }
     bail!("the leader lease moved {HOLDERS_MAX} times before its holder could be paused")
 }
 
-async fn pause_and_wake(
-    stage: &mut Stage<'_>,
+async fn pause_and_resume(
+    harness: &mut Harness<'_>,
     run: u32,
     random: &mut StdRng,
     controller: &ClientTls,
-    shown: &mut Shown,
+    totals: &mut Totals,
 ) -> Result<Verdict> {
     let (prefix, names) = (format!("fencing-{run}-"), Names::of(run));
-    let since = record::now(&stage.apis[0]).await?;
-    let claims = LeaseWatch::start(&stage.apis, stage.clock);
-    let traffic = Traffic::start(&stage.apis, stage.clock, random.random(), &prefix);
-    let decided = decide(stage, random, controller, &names).await?;
-    let Decided { paused, old, in_flight, later, others, scaling } = decided;
-    let kept_version = names.version(&others[0].get(CONFIG_MAPS).await?)?;
+    let since = record::now(&harness.apis[0]).await?;
+    let claims = LeaseWatch::start(&harness.apis, harness.clock);
+    let traffic = Traffic::start(&harness.apis, harness.clock, random.random(), &prefix);
+    let prepared = prepare(harness, random, controller, &names).await?;
+    let Prepared { paused, old, in_flight, later, others, scaling } = prepared;
+    let sentinel_version = names.version(&others[0].get(CONFIG_MAPS).await?)?;
 
-    let before = Writes::of(&stage.apis[paused]).await?;
-    stage.cluster.pause(paused)?;
-    let at = stage.clock.now();
-    let waiting = in_flight.send_late(Way::InFlight, old.term, &names);
-    let story = async {
-        let (taken, new) = holder(&stage.apis, HOLDER_WAIT, Some(paused)).await?;
-        shown.takeovers.push(Duration::from_nanos(stage.clock.now() - at));
+    let before = Writes::of(&harness.apis[paused]).await?;
+    harness.cluster.pause(paused)?;
+    let at = harness.clock.now();
+    let waiting = in_flight.send_stale(Delivery::InFlight, old.term, &names);
+    let takeover = async {
+        let (taken, new) = holder(&harness.apis, HOLDER_WAIT, Some(paused)).await?;
+        totals.takeovers.push(Duration::from_nanos(harness.clock.now() - at));
         ensure!(new.term > old.term, "the lease moved from term {} to term {}", old.term, new.term);
-        let line = Line::connect(&stage.cluster.masters[taken].url, controller).await?;
-        let to_the_new = line.send_late(Way::ToTheNew, old.term, &names).await;
+        let line = RawConnection::connect(&harness.cluster.masters[taken].url, controller).await?;
+        let to_new_holder = line.send_stale(Delivery::ToNewHolder, old.term, &names).await;
         tokio::time::sleep(Duration::from_millis(random.random_range(300..800))).await;
         scaling.stop().await?;
 
         let quiet = quiet(&others[0]).await?;
-        let new_before = Writes::of(&stage.apis[taken]).await?;
-        stage.cluster.signal(paused, Signal::SIGCONT)?;
-        let to_the_woken = later.send_late(Way::ToTheWoken, old.term, &names).await;
-        tokio::time::sleep(WOKEN).await;
+        let new_before = Writes::of(&harness.apis[taken]).await?;
+        harness.cluster.signal(paused, Signal::SIGCONT)?;
+        let to_resumed_holder = later.send_stale(Delivery::ToResumedHolder, old.term, &names).await;
+        tokio::time::sleep(RESUME_SETTLE).await;
         let changed = difference(&quiet, &versions(&others[0]).await?);
-        let by_new = Writes::of(&stage.apis[taken]).await?.acknowledged;
+        let by_new = Writes::of(&harness.apis[taken]).await?.acknowledged;
         let by_new = by_new.saturating_sub(new_before.acknowledged);
-        anyhow::Ok((taken, new, changed, by_new, [to_the_new, to_the_woken].concat()))
+        anyhow::Ok((taken, new, changed, by_new, [to_new_holder, to_resumed_holder].concat()))
     };
-    let (mut late, story) = tokio::join!(waiting, story);
-    let (taken, new, changed, by_new, more) = story?;
-    late.extend(more);
-    let after = Writes::of(&stage.apis[paused]).await?;
-    let rejoined = converged(&stage.apis, stage.options.converge()).await;
+    let (mut stale, takeover) = tokio::join!(waiting, takeover);
+    let (taken, new, changed, by_new, more) = takeover?;
+    stale.extend(more);
+    let after = Writes::of(&harness.apis[paused]).await?;
+    let rejoined = converged(&harness.apis, harness.options.converge()).await;
     let requests = traffic.stop().await?;
     let claims = claims.stop().await?;
     let present = names.present(&others[0].get(CONFIG_MAPS).await?);
 
     let by_controllers = after.fenced.saturating_sub(before.fenced);
-    shown.by_controllers += by_controllers;
-    let mut refused = Refused::default();
-    refused.count(&late);
-    shown.refused.count(&late);
-    let name = |index: usize| stage.cluster.masters[index].name.as_str();
+    totals.by_controllers += by_controllers;
+    let mut fenced = FencedCounts::default();
+    fenced.count(&stale);
+    totals.fenced.count(&stale);
+    let name = |index: usize| harness.cluster.masters[index].name.as_str();
     writeln!(
-        stage.out,
-        "run {run}: {} paused in term {}, {} took over in term {}; of {} late writes refused as fenced: \
-         {refused}; of its own controllers' {by_controllers}; {} objects changed ({by_new} writes of the new \
-         holder); {}",
+        harness.out,
+        "run {run}: {} paused in term {}, {} took over in term {}; {} stale writes, fenced: {fenced}; \
+         {by_controllers} controller writes fenced; {} objects changed ({by_new} writes by the new holder); {}",
         name(paused),
         old.term,
         name(taken),
         new.term,
-        late.len(),
+        stale.len(),
         changed.len(),
         record::summary(&requests)
     )?;
-    let verdict = late::judge(&late, &names, &kept_version, &present);
+    let verdict = stale_writes::judge(&stale, &names, &sentinel_version, &present);
     if !verdict.is_pass() {
         return Ok(verdict);
     }
     if changed.len() as u64 > by_new {
-        let what = format!("a write of {} landed after its term had ended", name(paused));
+        let what = format!("a write from {} took effect after its term had ended", name(paused));
         return Ok(Verdict::violation(what, changed.join("\n")));
     }
     if rejoined.is_none() {
-        let late = format!("not converged {:?} after waking", stage.options.converge());
-        return Ok(Verdict::violation(late, name(paused)));
+        let stale = format!("not converged {:?} after resuming", harness.options.converge());
+        return Ok(Verdict::violation(stale, name(paused)));
     }
-    let watches = record::changes(&stage.apis, since, &prefix).await?;
-    stage.judge(&watches, &requests, claims)
+    let watches = record::changes(&harness.apis, since, &prefix).await?;
+    harness.judge(&watches, &requests, claims)
 }
 
-/// A Deployment whose pods no node will run.
+/// Creates a Deployment whose pods are never scheduled.
 async fn create(api: &Api, name: &str) -> Result<()> {
     let labels = json!({"app": name});
     let body = json!({
@@ -218,13 +219,13 @@ async fn create(api: &Api, name: &str) -> Result<()> {
             },
         },
     });
-    let answer = api.ask(Method::POST, DEPLOYMENTS, Some(&body), ANSWER_WAIT).await;
-    let (status, said) = answer.context("no answer to creating a Deployment")?;
-    ensure!(status == 201, "creating a Deployment: {status} {said}");
+    let response = api.request(Method::POST, DEPLOYMENTS, Some(&body), REQUEST_TIMEOUT).await;
+    let (status, text) = response.context("timed out creating the Deployment")?;
+    ensure!(status == 201, "failed to create the Deployment: {status} {text}");
     Ok(())
 }
 
-/// Scales the Deployment up and down, so that controllers are always in the middle of something.
+/// Continuously scales the Deployment to keep the controllers busy.
 struct Scaling {
     task: JoinHandle<()>,
     stop: CancellationToken,
@@ -240,9 +241,9 @@ impl Scaling {
             while stopped.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
                 let api = &apis[random.random_range(0..apis.len())];
                 let patch = json!({"spec": {"replicas": random.random_range(1..12)}});
-                // One that fails while nobody leads is followed by the next.
+                // Failures during an election are expected and ignored.
                 let path = format!("{DEPLOYMENTS}/{name}");
-                api.ask(Method::PATCH, &path, Some(&patch), ANSWER_WAIT).await;
+                api.request(Method::PATCH, &path, Some(&patch), REQUEST_TIMEOUT).await;
             }
         });
         Scaling { task, stop }
@@ -256,21 +257,21 @@ impl Scaling {
 
 type Versions = BTreeMap<String, u64>;
 
-/// What controllers write, by UID, with resourceVersions.
+/// Returns the resourceVersion of every controller-written object, keyed by resource and UID.
 async fn versions(api: &Api) -> Result<Versions> {
     let mut versions = Versions::new();
     for path in WRITTEN {
         let list = api.get(path).await?;
         for item in list["items"].as_array().into_iter().flatten() {
-            let uid = item["metadata"]["uid"].as_str().context("an object has a UID")?;
-            let version = resource_version(item).context("an object has a resourceVersion")?;
+            let uid = item["metadata"]["uid"].as_str().context("missing UID")?;
+            let version = resource_version(item).context("missing resourceVersion")?;
             versions.insert(format!("{} {uid}", path.rsplit('/').next().unwrap_or_default()), version);
         }
     }
     Ok(versions)
 }
 
-/// Waits until nothing changes any more.
+/// Waits until the controller-written objects stop changing.
 async fn quiet(api: &Api) -> Result<Versions> {
     let settled = async {
         let mut known = versions(api).await?;
@@ -285,7 +286,7 @@ async fn quiet(api: &Api) -> Result<Versions> {
     };
     tokio::time::timeout(QUIET_WAIT, settled)
         .await
-        .context("the new holder's controllers do not come to rest")?
+        .context("the new holder's controllers did not become idle")?
 }
 
 fn difference(before: &Versions, after: &Versions) -> Vec<String> {
@@ -293,12 +294,12 @@ fn difference(before: &Versions, after: &Versions) -> Vec<String> {
     let gone = before.iter().filter(|(key, _)| !after.contains_key(*key));
     changed
         .map(|(key, version)| format!("{key} changed in {version}"))
-        .chain(gone.map(|(key, _)| format!("{key} is gone")))
+        .chain(gone.map(|(key, _)| format!("{key} was deleted")))
         .collect()
 }
 
-/// What a master counts of the writes of its own scheduler and controllers to what they write while
-/// a Deployment is scaled. The controller that the drill plays writes other things.
+/// A master's counts of scheduler and controller writes to the [`WRITTEN`] resources. The simulated
+/// controller writes only ConfigMaps and is therefore excluded.
 struct Writes {
     acknowledged: u64,
     fenced: u64,

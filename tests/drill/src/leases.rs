@@ -1,4 +1,4 @@
-//! When masters said that they held the leader lease.
+//! Records the intervals during which each master claims the leader lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,19 +8,19 @@ use checker::LeaseClaim;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::Clock;
 use crate::api::Api;
+use crate::clock::Clock;
 
 const PERIOD: Duration = Duration::from_millis(15);
 
-/// Asks every master, again and again.
+/// Polls the leader endpoint of every master.
 pub struct LeaseWatch {
     tasks: JoinSet<Vec<LeaseClaim>>,
     stop: CancellationToken,
 }
 
 impl LeaseWatch {
-    /// Starts to ask.
+    /// Starts polling.
     pub fn start(apis: &[Arc<Api>], clock: Clock) -> LeaseWatch {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
@@ -30,7 +30,7 @@ impl LeaseWatch {
         LeaseWatch { tasks, stop }
     }
 
-    /// Ends it: all claims.
+    /// Stops polling and returns all claims.
     pub async fn stop(mut self) -> Result<Vec<LeaseClaim>> {
         self.stop.cancel();
         let mut claims = Vec::new();
@@ -44,13 +44,13 @@ impl LeaseWatch {
 async fn watch(api: Arc<Api>, member: u64, clock: Clock, stop: CancellationToken) -> Vec<LeaseClaim> {
     let mut claims: Vec<LeaseClaim> = Vec::new();
     while stop.run_until_cancelled(tokio::time::sleep(PERIOD)).await.is_some() {
-        let asked = clock.now();
+        let sent_at = clock.now();
         let leader = api.leader().await;
-        let answered = clock.now();
+        let received_at = clock.now();
         let Some(leader) = leader.filter(|leader| leader.is_self) else { continue };
-        // The answer was true at some moment between question and answer: the claim certainly covers
-        // what is left of it if that moment was the earliest, seen from when it was the latest.
-        let (from, until) = (answered, asked + leader.expires_in_milliseconds * 1_000_000);
+        // The response was computed at some point between request and response. Record only the interval that
+        // the claim covers in every case.
+        let (from, until) = (received_at, sent_at + leader.expires_in_milliseconds * 1_000_000);
         if from > until {
             continue;
         }

@@ -1,4 +1,4 @@
-//! Seeded clients of the API, a few for each master, and what they saw.
+//! Seeded API clients, several per master, that record every request and response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,31 +12,31 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::Clock;
 use crate::api::{Api, CONFIG_MAPS, config_map};
+use crate::clock::Clock;
 
-/// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_millis(1500);
+/// The client request timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 const CLIENTS_PER_MASTER: u64 = 3;
 const KEYS: u32 = 5;
 
-/// What a client asked.
+/// A client operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Asked {
-    /// A PUT; with the value and resourceVersion it expects, or with none.
+pub enum Op {
+    /// A PUT, optionally conditional on a resourceVersion.
     Put {
         /// The object's name.
         key: String,
-        /// Its new value.
+        /// The new value.
         value: String,
-        /// What it must be now.
+        /// The expected current version, or `None` for an unconditional update.
         expected: Option<Object>,
     },
     /// A POST.
     Create {
         /// The object's name.
         key: String,
-        /// Its value.
+        /// The initial value.
         value: String,
     },
     /// A GET without a resourceVersion: linearizable.
@@ -48,69 +48,69 @@ pub enum Asked {
     List,
 }
 
-/// An object as it is told.
+/// One version of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// Its value.
+    /// The value.
     pub value: String,
-    /// Its resourceVersion.
+    /// The resourceVersion.
     pub resource_version: u64,
 }
 
-/// What it was answered.
+/// The response to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answered {
-    /// 200 or 201 to a write, with the object's new resourceVersion.
+pub enum Response {
+    /// A successful write, with the new resourceVersion.
     Wrote(u64),
-    /// 409: the object is not as expected.
+    /// 409: the precondition failed.
     Conflict,
-    /// To a GET.
+    /// The result of a GET.
     Object(Option<Object>),
-    /// To a LIST: its own resourceVersion, and the objects by name.
+    /// The result of a LIST: its resourceVersion and the objects by name.
     Objects(u64, BTreeMap<String, Object>),
-    /// Certainly nothing happened.
-    Refused,
-    /// No answer, or one that leaves it open.
-    Open,
+    /// A definite failure.
+    Rejected,
+    /// An indeterminate result.
+    Indeterminate,
 }
 
-/// One request.
+/// A recorded request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Who asked.
+    /// The client ID.
     pub client: u64,
-    /// Which master, by its index.
+    /// The index of the master that received the request.
     pub master: usize,
-    /// When.
+    /// The invocation time.
     pub called: u64,
-    /// When the answer came, or the client stopped waiting.
+    /// The time of the response or the timeout.
     pub returned: u64,
-    /// What.
-    pub asked: Asked,
-    /// The answer.
-    pub answered: Answered,
+    /// The operation.
+    pub op: Op,
+    /// The response.
+    pub response: Response,
 }
 
 impl Request {
-    /// Whether it is an acknowledged write.
+    /// Returns whether this is an acknowledged write.
     pub fn is_acknowledged_write(&self) -> bool {
-        matches!(self.answered, Answered::Wrote(_))
+        matches!(self.response, Response::Wrote(_))
     }
 
-    /// Whether it is an acknowledged write or an answered read.
+    /// Returns whether this is an acknowledged write or a successful read.
     pub fn is_acknowledged(&self) -> bool {
-        matches!(self.answered, Answered::Wrote(_) | Answered::Object(_) | Answered::Objects(..))
+        matches!(self.response, Response::Wrote(_) | Response::Object(_) | Response::Objects(..))
     }
 }
 
-/// Clients at work.
+/// A handle to the running clients.
 pub struct Traffic {
     tasks: JoinSet<Vec<Request>>,
     stop: CancellationToken,
 }
 
 impl Traffic {
-    /// Starts them. All names of objects begin with `prefix`.
+    /// Starts the clients. All object names start with `prefix`.
     pub fn start(apis: &[Arc<Api>], clock: Clock, seed: u64, prefix: &str) -> Traffic {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
@@ -133,7 +133,7 @@ impl Traffic {
         Traffic { tasks, stop }
     }
 
-    /// Ends them: everything they asked.
+    /// Stops the clients and returns their requests.
     pub async fn stop(mut self) -> Result<Vec<Request>> {
         self.stop.cancel();
         let mut requests = Vec::new();
@@ -151,7 +151,7 @@ struct Client {
     clock: Clock,
     random: StdRng,
     prefix: String,
-    /// What it saw last of each object.
+    /// The last observed version of each object.
     known: BTreeMap<String, Object>,
     written: u64,
 }
@@ -164,99 +164,92 @@ impl Client {
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return requests;
             }
-            let asked = self.choose();
+            let op = self.choose();
             let called = self.clock.now();
-            let answered = self.carry_out(&asked).await;
+            let response = self.execute(&op).await;
             let returned = self.clock.now();
-            self.learn(&asked, &answered);
-            requests.push(Request {
-                client: self.id,
-                master: self.master,
-                called,
-                returned,
-                asked,
-                answered,
-            });
+            self.learn(&op, &response);
+            requests.push(Request { client: self.id, master: self.master, called, returned, op, response });
         }
     }
 
-    fn choose(&mut self) -> Asked {
+    fn choose(&mut self) -> Op {
         let mut key = format!("{}k{}", self.prefix, self.random.random_range(0..KEYS));
         self.written += 1;
         let value = format!("{}-{}", self.id, self.written);
         match self.random.random_range(0..100) {
-            0..20 => Asked::List,
-            20..45 => Asked::Get { key },
+            0..20 => Op::List,
+            20..45 => Op::Get { key },
             45..50 => {
-                // Clients of all masters race for the same new names, a few each second.
+                // Derive the name from the clock so that clients of all masters race to create it.
                 let second = self.clock.now() / 1_000_000_000;
                 key = format!("{}new{second}", self.prefix);
-                Asked::Create { key, value }
+                Op::Create { key, value }
             }
-            50..60 => Asked::Put { key, value, expected: None },
+            50..60 => Op::Put { key, value, expected: None },
             _ => match self.known.get(&key).cloned() {
-                Some(expected) => Asked::Put { key, value, expected: Some(expected) },
-                None => Asked::Create { key, value },
+                Some(expected) => Op::Put { key, value, expected: Some(expected) },
+                None => Op::Create { key, value },
             },
         }
     }
 
-    async fn carry_out(&self, asked: &Asked) -> Answered {
-        let (method, path, body) = match asked {
-            Asked::Put { key, value, expected } => {
+    async fn execute(&self, op: &Op) -> Response {
+        let (method, path, body) = match op {
+            Op::Put { key, value, expected } => {
                 let version = expected.as_ref().map(|object| object.resource_version);
                 (Method::PUT, format!("{CONFIG_MAPS}/{key}"), Some(config_map(key, value, version)))
             }
-            Asked::Create { key, value } => {
+            Op::Create { key, value } => {
                 (Method::POST, CONFIG_MAPS.to_owned(), Some(config_map(key, value, None)))
             }
-            Asked::Get { key } => (Method::GET, format!("{CONFIG_MAPS}/{key}"), None),
-            Asked::List => (Method::GET, CONFIG_MAPS.to_owned(), None),
+            Op::Get { key } => (Method::GET, format!("{CONFIG_MAPS}/{key}"), None),
+            Op::List => (Method::GET, CONFIG_MAPS.to_owned(), None),
         };
-        let answer = self.api.ask(method, &path, body.as_ref(), PATIENCE).await;
-        let Some((status, body)) = answer else { return Answered::Open };
+        let response = self.api.request(method, &path, body.as_ref(), REQUEST_TIMEOUT).await;
+        let Some((status, body)) = response else { return Response::Indeterminate };
         let body: Value = serde_json::from_str(&body).unwrap_or_default();
-        understand(asked, status, &body, &self.prefix).unwrap_or(Answered::Open)
+        classify(op, status, &body, &self.prefix).unwrap_or(Response::Indeterminate)
     }
 
-    fn learn(&mut self, asked: &Asked, answered: &Answered) {
-        match (asked, answered) {
-            (Asked::Put { key, value, .. } | Asked::Create { key, value }, Answered::Wrote(version)) => {
+    fn learn(&mut self, op: &Op, response: &Response) {
+        match (op, response) {
+            (Op::Put { key, value, .. } | Op::Create { key, value }, Response::Wrote(version)) => {
                 let object = Object { value: value.clone(), resource_version: *version };
                 self.known.insert(key.clone(), object);
             }
-            (Asked::Get { key }, Answered::Object(Some(object))) => {
+            (Op::Get { key }, Response::Object(Some(object))) => {
                 self.known.insert(key.clone(), object.clone());
             }
-            (Asked::List, Answered::Objects(_, objects)) => self.known.clone_from(objects),
+            (Op::List, Response::Objects(_, objects)) => self.known.clone_from(objects),
             _ => {}
         }
     }
 }
 
-/// `None`: the answer leaves it open what happened.
-fn understand(asked: &Asked, status: u16, body: &Value, prefix: &str) -> Option<Answered> {
-    let write = matches!(asked, Asked::Put { .. } | Asked::Create { .. });
-    Some(match (asked, status) {
-        (_, 200 | 201) if write => Answered::Wrote(resource_version(body)?),
-        // Without an expectation a 409 says only that others were faster than the server's retries.
-        (Asked::Put { expected: None, .. }, 409) => Answered::Refused,
-        (_, 409) if write => Answered::Conflict,
-        (Asked::Get { .. }, 200) => Answered::Object(Some(object(body)?)),
-        (Asked::Get { .. }, 404) => Answered::Object(None),
-        (Asked::List, 200) => {
+/// Classifies a response, or returns `None` if it is indeterminate.
+fn classify(op: &Op, status: u16, body: &Value, prefix: &str) -> Option<Response> {
+    let write = matches!(op, Op::Put { .. } | Op::Create { .. });
+    Some(match (op, status) {
+        (_, 200 | 201) if write => Response::Wrote(resource_version(body)?),
+        // For an unconditional update, 409 means only that the server ran out of retries.
+        (Op::Put { expected: None, .. }, 409) => Response::Rejected,
+        (_, 409) if write => Response::Conflict,
+        (Op::Get { .. }, 200) => Response::Object(Some(object(body)?)),
+        (Op::Get { .. }, 404) => Response::Object(None),
+        (Op::List, 200) => {
             let items = body["items"].as_array()?.iter();
             let ours = items.filter_map(|item| Some((item["metadata"]["name"].as_str()?, item)));
             let ours = ours.filter(|(name, _)| name.starts_with(prefix));
             let objects = ours.map(|(name, item)| Some((name.to_owned(), object(item)?)));
-            Answered::Objects(resource_version(body)?, objects.collect::<Option<_>>()?)
+            Response::Objects(resource_version(body)?, objects.collect::<Option<_>>()?)
         }
-        (_, 400..500) => Answered::Refused,
+        (_, 400..500) => Response::Rejected,
         _ => return None,
     })
 }
 
-/// An object as it stands in an answer.
+/// Extracts the value and resourceVersion of a ConfigMap.
 pub(crate) fn object(body: &Value) -> Option<Object> {
     let value = body["data"]["value"].as_str()?.to_owned();
     Some(Object { value, resource_version: resource_version(body)? })

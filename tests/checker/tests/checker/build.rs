@@ -1,10 +1,10 @@
-//! Short names for the parts of a history.
+//! Builders for test histories.
 
 use checker::{
     Action, Condition, History, Kv, Operation, Outcome, Span, Verdict, WatchEvent, WatchItem, WatchLog, Write,
 };
 
-/// An operation called and returned at these times.
+/// Returns an operation with the given invocation and completion times.
 pub(crate) fn operation(times: (u64, u64), action: Action, outcome: Outcome) -> Operation {
     Operation { client: times.0, called: times.0, returned: Some(times.1), action, outcome }
 }
@@ -13,7 +13,7 @@ pub(crate) fn set(key: &str, value: &str) -> Write {
     Write { key: key.into(), value: Some(value.into()) }
 }
 
-pub(crate) fn gone(key: &str) -> Write {
+pub(crate) fn delete_write(key: &str) -> Write {
     Write { key: key.into(), value: None }
 }
 
@@ -77,13 +77,13 @@ pub(crate) fn four_revisions() -> Vec<WatchItem> {
     ]
 }
 
-/// The four revisions as their writers were answered, one after the other.
+/// Returns the sequential writes that produce [`four_revisions`].
 pub(crate) fn four_writes() -> Vec<Operation> {
     let two = Action::Txn { conditions: vec![], writes: vec![set("b", "b1"), set("a", "a2")] };
     vec![
         put((10, 20), "a", "a1", done(2)),
         operation((30, 40), two, done(3)),
-        cas((50, 60), (3, Some("a2")), gone("a"), done(4)),
+        cas((50, 60), (3, Some("a2")), delete_write("a"), done(4)),
         put((70, 80), "a", "a3", done(5)),
     ]
 }
@@ -92,7 +92,7 @@ pub(crate) fn history(operations: Vec<Operation>, watches: Vec<WatchLog>) -> His
     History { operations, watches, final_revision: Some(5), ..History::default() }
 }
 
-/// The sample history with something added to it.
+/// Returns the sample history with additional operations and watches.
 pub(crate) fn sample(more: Vec<Operation>, watches: Vec<WatchLog>) -> History {
     let operations = [four_writes(), more].concat();
     history(operations, [vec![watch(Span::all(), 1, four_revisions())], watches].concat())
@@ -104,9 +104,9 @@ pub(crate) fn check_pass(history: &History) {
     assert_eq!(verdict, Verdict::Pass, "{verdict}");
 }
 
-pub(crate) fn check_violation(history: &History, says: &str) {
+pub(crate) fn check_violation(history: &History, expected: &str) {
     match checker::check(history) {
-        Verdict::Violation { what, .. } if what.contains(says) => {}
-        other => panic!("not the violation {says:?}: {other}"),
+        Verdict::Violation { what, .. } if what.contains(expected) => {}
+        other => panic!("expected violation {expected:?}, got {other}"),
     }
 }

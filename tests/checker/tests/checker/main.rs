@@ -1,5 +1,5 @@
-//! Known good and known bad histories.
+//! Tests the checker on known valid and invalid histories.
 
 mod build;
-mod good_and_bad;
 mod random;
+mod rules;

@@ -1,4 +1,4 @@
-//! Histories of a small correct store, and the same with one answer falsified.
+//! Random histories of a correct model store, with and without one corrupted response.
 
 use checker::{
     Action, Condition, History, Kv, Operation, Outcome, Span, Verdict, WatchEvent, WatchItem, WatchLog,
@@ -7,9 +7,10 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
-use crate::build::{gone, set};
+use crate::build::{delete_write, set};
 
-/// Runs `count` random operations of eight clients; each takes effect somewhere within its time.
+/// Generates `count` random operations by eight clients, each taking effect between its invocation and
+/// completion.
 fn run(seed: u64, count: u64) -> History {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut history = History::default();
@@ -31,7 +32,8 @@ fn run(seed: u64, count: u64) -> History {
                 value: seen.as_ref().map(|kv| kv.value.clone()),
             });
             let succeeded = conditions.is_none() || seen == before;
-            let write = if rng.random_bool(0.2) { gone(&key) } else { set(&key, &format!("v{index}")) };
+            let write =
+                if rng.random_bool(0.2) { delete_write(&key) } else { set(&key, &format!("v{index}")) };
             let changed = succeeded && (write.value.is_some() || before.is_some());
             if changed {
                 revision += 1;
@@ -83,21 +85,21 @@ fn histories_of_a_correct_store_pass() {
 }
 
 #[test]
-fn a_falsified_answer_never_passes() {
+fn corrupted_response_never_passes() {
     for seed in 0..30 {
         let mut history = run(seed, 300);
         let mut rng = SmallRng::seed_from_u64(seed);
-        let answered: Vec<usize> = (0..300)
+        let acknowledged: Vec<usize> = (0..300)
             .filter(|index| {
                 !matches!(&history.operations[*index].outcome, Outcome::Open | Outcome::Read { .. })
             })
             .collect();
-        let at = answered[rng.random_range(0..answered.len())];
+        let at = acknowledged[rng.random_range(0..acknowledged.len())];
         if let Outcome::Txn { revision, .. } = &mut history.operations[at].outcome {
             *revision += 7;
         }
         let verdict = checker::check(&history);
-        assert!(!verdict.is_pass(), "seed {seed}: operation {at} was falsified");
+        assert!(!verdict.is_pass(), "seed {seed}: the corruption of operation {at} went undetected");
     }
 }
 

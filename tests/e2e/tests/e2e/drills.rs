@@ -66,7 +66,7 @@ fn drill(args: &[&str]) -> Result<()> {
     for line in output
         .out
         .lines()
-        .filter(|line| line.contains("p50") || line.starts_with("verdict") || line.starts_with("refused"))
+        .filter(|line| line.contains("p50") || line.starts_with("verdict") || line.starts_with("fenced"))
     {
         note(line.to_owned());
     }

@@ -1,21 +1,22 @@
-//! What a change means for the scheduler while it leads: what it knows of the cluster, and which Pods it is to look
-//! at. Where the leader lease is not held nothing is kept, and a change costs nothing.
+//! Informer event handlers that update the scheduler cache and requeue pods. They do nothing on a master that
+//! does not hold the leader lease. The upstream counterpart is `pkg/scheduler/eventhandlers.go`.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use client::kube::ResourceExt;
 use client::pod_resources::effective_requests;
 use client::{Change, ObjectKey, Workqueue};
+use parking_lot::Mutex;
 
-use crate::cluster::Cluster;
-use crate::view::{is_finished, is_waiting, node_name, priority};
+use crate::cache::SchedulerCache;
+use crate::snapshot::{is_finished, is_waiting, node_name, priority};
 
-/// Changes come in bursts: Pods that waited are looked at again this long after the first of them.
-const CHANGE_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before unschedulable pods are retried after a cluster change, which coalesces bursts of events.
+const REQUEUE_DELAY: Duration = Duration::from_millis(100);
 
-/// A Pod in the queue.
+/// An entry in the scheduling queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Queued {
     pub(crate) key: ObjectKey,
@@ -30,37 +31,32 @@ impl Queued {
 
 pub(crate) type Queue = Arc<Workqueue<Queued>>;
 
-/// What the scheduler keeps for as long as it leads.
-pub(crate) struct Leading {
-    pub(crate) cluster: Cluster,
+/// The scheduler state that exists only while this master holds the leader lease.
+pub(crate) struct LeaderState {
+    pub(crate) cluster: SchedulerCache,
     queue: Queue,
 }
 
-/// Where those that hear of changes find it, unless it is gone with the leader lease.
-pub(crate) type Slot = Arc<Mutex<Weak<Mutex<Leading>>>>;
+/// The event handlers' reference to that state, which dangles while the lease is not held.
+pub(crate) type Slot = Arc<Mutex<Weak<Mutex<LeaderState>>>>;
 
-/// Locks what the scheduler and those that hear of changes share. Nothing panics half-way through a change.
-pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Tells whoever leads, if it is here, of a change.
-pub(crate) fn telling<K: 'static>(
+/// Returns an event handler that calls `handle` if this master holds the lease.
+pub(crate) fn handler<K: 'static>(
     slot: Slot,
-    tell: fn(&mut Leading, &Change<K>),
+    handle: fn(&mut LeaderState, &Change<K>),
 ) -> impl Fn(&Change<K>) + Send + Sync + 'static {
     move |change: &Change<K>| {
-        let leading = lock(&slot).upgrade();
-        if let Some(leading) = leading {
-            tell(&mut lock(&leading), change);
+        let state = slot.lock().upgrade();
+        if let Some(state) = state {
+            handle(&mut state.lock(), change);
         }
     }
 }
 
-impl Leading {
-    /// Nothing is known yet, and nothing queued.
-    pub(crate) fn new(queue: Queue) -> Leading {
-        Leading { cluster: Cluster::default(), queue }
+impl LeaderState {
+    /// Creates the state with an empty cache.
+    pub(crate) fn new(queue: Queue) -> LeaderState {
+        LeaderState { cluster: SchedulerCache::default(), queue }
     }
 
     pub(crate) fn pod_changed(&mut self, change: &Change<Pod>) {
@@ -68,21 +64,21 @@ impl Leading {
         if let (Some(old), Some(new)) = (&change.old, &change.new)
             && old.metadata.uid != new.metadata.uid
         {
-            // One went, and another came under its name, while nobody looked.
-            self.queue_concerned(&Change { old: change.old.clone(), new: None });
-            self.queue_concerned(&Change { old: None, new: change.new.clone() });
+            // A relist revealed that the pod was deleted and recreated under the same name.
+            self.requeue_affected(&Change { old: change.old.clone(), new: None });
+            self.requeue_affected(&Change { old: None, new: change.new.clone() });
         } else {
-            self.queue_concerned(change);
+            self.requeue_affected(change);
         }
     }
 
-    /// New Pods are queued; a change that may let others fit queues those that wait.
-    fn queue_concerned(&self, change: &Change<Pod>) {
-        match concerned(change) {
-            Concerned::Itself => change.new.iter().for_each(|pod| self.queue.add(Queued::of(pod))),
-            Concerned::AllWaiting => self.retry(|_| true),
-            Concerned::MindingOthers => self.retry(minds_others),
-            Concerned::Nobody => {}
+    /// Queues a new pod, or the unschedulable pods that this change may help.
+    fn requeue_affected(&self, change: &Change<Pod>) {
+        match affected(change) {
+            Requeue::Itself => change.new.iter().for_each(|pod| self.queue.add(Queued::of(pod))),
+            Requeue::AllWaiting => self.retry(|_| true),
+            Requeue::DependentPods => self.retry(depends_on_other_pods),
+            Requeue::None => {}
         }
     }
 
@@ -106,59 +102,59 @@ impl Leading {
     }
 
     pub(crate) fn volume_changed(&mut self, change: &Change<PersistentVolume>) {
-        // That it was bound is seen at the claim.
+        // Binding shows up as a change to the claim, so only new volumes matter.
         if change.old.is_none() {
             self.retry(|_| true);
         }
     }
 
-    /// Queues the Pods that wait though a node was looked for: all others that wait are in the queue.
+    /// Requeues the unschedulable pods selected by `may_fit_now`. All other pending pods are already queued.
     fn retry(&self, may_fit_now: fn(&Pod) -> bool) {
         for pod in self.cluster.tried().filter(|pod| may_fit_now(pod)) {
-            self.queue.add_after(Queued::of(pod), CHANGE_PAUSE);
+            self.queue.add_after(Queued::of(pod), REQUEUE_DELAY);
         }
     }
 }
 
-/// Which Pods that wait for a node are to be looked at when a Pod changes.
+/// The pending pods to queue after a pod changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Concerned {
-    /// The Pod itself: it is new, or asks for something else.
+enum Requeue {
+    /// The pod itself, because it is new or its spec changed.
     Itself,
-    /// All: a Pod ended, went away or takes less.
+    /// All unschedulable pods, because a pod finished, was deleted or shrank.
     AllWaiting,
-    /// Those that want to be near others, far from them or evenly spread: a Pod came to its node, or has other
-    /// labels there.
-    MindingOthers,
-    /// None.
-    Nobody,
+    /// Unschedulable pods with inter-pod affinity or spread constraints, because a pod was bound or its
+    /// labels changed.
+    DependentPods,
+    /// No pod.
+    None,
 }
 
-fn concerned(change: &Change<Pod>) -> Concerned {
-    let Some(pod) = &change.new else { return Concerned::AllWaiting };
+fn affected(change: &Change<Pod>) -> Requeue {
+    let Some(pod) = &change.new else { return Requeue::AllWaiting };
     let old = change.old.as_deref();
     if is_waiting(pod) && old.is_none_or(|old| old.spec != pod.spec) {
-        Concerned::Itself
+        Requeue::Itself
     } else if is_finished(pod) || old.is_some_and(|old| shrank(old, pod)) {
-        Concerned::AllWaiting
+        Requeue::AllWaiting
     } else if node_name(pod).is_some()
         && old.is_some_and(|old| node_name(old).is_none() || old.labels() != pod.labels())
     {
-        Concerned::MindingOthers
+        Requeue::DependentPods
     } else {
-        Concerned::Nobody
+        Requeue::None
     }
 }
 
-/// Whether it depends on other Pods where a Pod may go.
-fn minds_others(pod: &Pod) -> bool {
+/// Returns whether a pod's placement depends on other pods.
+fn depends_on_other_pods(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let affinity = spec.affinity.as_ref();
     affinity.is_some_and(|affinity| affinity.pod_affinity.is_some() || affinity.pod_anti_affinity.is_some())
         || spec.topology_spread_constraints.is_some()
 }
 
-/// Whether a Pod takes less than before, as after a resize.
+/// Returns whether a pod requests less of any resource than before, as after a resize.
 fn shrank(old: &Pod, new: &Pod) -> bool {
     let now = effective_requests(new);
     effective_requests(old).iter().any(|(name, before)| now.get(name).is_none_or(|now| now < before))
@@ -179,27 +175,27 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_a_pod_concerns_those_whom_it_may_help() {
-        let check = |old: Option<Arc<Pod>>, new: Option<Arc<Pod>>, expected: Concerned| {
+    fn pod_events_requeue_the_pods_they_may_help() {
+        let check = |old: Option<Arc<Pod>>, new: Option<Arc<Pod>>, expected: Requeue| {
             let change = Change { old, new };
-            assert_eq!(concerned(&change), expected, "{change:?}");
+            assert_eq!(affected(&change), expected, "{change:?}");
         };
         let (waits, runs) = (pod("", "a", "Pending"), pod("n", "a", "Running"));
-        check(None, Some(waits.clone()), Concerned::Itself);
-        check(Some(waits.clone()), Some(waits.clone()), Concerned::Nobody);
-        check(Some(waits), Some(pod("n", "a", "Pending")), Concerned::MindingOthers);
-        check(Some(pod("n", "a", "Pending")), Some(runs.clone()), Concerned::Nobody);
-        check(Some(runs.clone()), Some(pod("n", "b", "Running")), Concerned::MindingOthers);
-        check(Some(runs.clone()), Some(pod("n", "a", "Succeeded")), Concerned::AllWaiting);
-        check(Some(runs), None, Concerned::AllWaiting);
+        check(None, Some(waits.clone()), Requeue::Itself);
+        check(Some(waits.clone()), Some(waits.clone()), Requeue::None);
+        check(Some(waits), Some(pod("n", "a", "Pending")), Requeue::DependentPods);
+        check(Some(pod("n", "a", "Pending")), Some(runs.clone()), Requeue::None);
+        check(Some(runs.clone()), Some(pod("n", "b", "Running")), Requeue::DependentPods);
+        check(Some(runs.clone()), Some(pod("n", "a", "Succeeded")), Requeue::AllWaiting);
+        check(Some(runs), None, Requeue::AllWaiting);
     }
 
     #[test]
-    fn who_minds_others_says_so() {
+    fn affinity_and_spread_depend_on_other_pods() {
         let check = |spec: Value, expected: bool| {
             let pod = json!({"spec": spec});
             let pod: Pod = serde_json::from_value(pod).expect("a Pod");
-            assert_eq!(minds_others(&pod), expected, "{pod:?}");
+            assert_eq!(depends_on_other_pods(&pod), expected, "{pod:?}");
         };
         check(json!({"containers": []}), false);
         check(json!({"containers": [], "affinity": {"nodeAffinity": {}}}), false);
@@ -208,7 +204,7 @@ mod tests {
         check(json!({"containers": [], "topologySpreadConstraints": spread}), true);
     }
 
-    /// A Pod that waits if it has no node.
+    /// Returns a pod, which is pending if `node` is empty.
     fn named(name: &str, uid: &str, node: &str) -> Option<Arc<Pod>> {
         let pod = json!({
             "metadata": {"name": name, "namespace": "ns", "uid": uid}, "spec": {"nodeName": node, "containers": []},
@@ -217,31 +213,31 @@ mod tests {
     }
 
     #[test]
-    fn where_nobody_leads_a_change_is_of_no_consequence() {
+    fn events_are_ignored_without_the_lease() {
         let (slot, queue) = (Slot::default(), Queue::default());
-        let tell = telling(slot.clone(), Leading::pod_changed);
+        let handle = handler(slot.clone(), LeaderState::pod_changed);
         let check = |name: &str, expected: usize| {
-            tell(&Change { old: None, new: named(name, name, "") });
+            handle(&Change { old: None, new: named(name, name, "") });
             assert_eq!(queue.ready_len(), expected, "{name}");
         };
         check("before", 0);
-        let leading = Arc::new(Mutex::new(Leading::new(queue.clone())));
-        *lock(&slot) = Arc::downgrade(&leading);
+        let state = Arc::new(Mutex::new(LeaderState::new(queue.clone())));
+        *slot.lock() = Arc::downgrade(&state);
         check("meanwhile", 1);
-        drop(leading);
+        drop(state);
         check("afterwards", 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_that_came_under_the_name_of_another_is_queued_and_who_waited_for_its_room() {
+    async fn recreated_pod_requeues_itself_and_unschedulable_pods() {
         let queue = Queue::default();
-        let mut leading = Leading::new(queue.clone());
+        let mut state = LeaderState::new(queue.clone());
         for pod in [named("there", "1", "n"), named("waits", "2", "")] {
-            leading.pod_changed(&Change { old: None, new: pod });
+            state.pod_changed(&Change { old: None, new: pod });
         }
         queue.take().await.finish();
-        assert!(leading.cluster.attempt(&ObjectKey::new("ns", "waits")).is_some());
-        leading.pod_changed(&Change { old: named("there", "1", "n"), new: named("there", "3", "") });
+        assert!(state.cluster.attempt(&ObjectKey::new("ns", "waits")).is_some());
+        state.pod_changed(&Change { old: named("there", "1", "n"), new: named("there", "3", "") });
         for expected in ["there", "waits"] {
             let taken = queue.take().await;
             assert_eq!(taken.key().key.name, expected);

@@ -1,4 +1,5 @@
-//! The decision: filter, score, choose.
+//! The scheduling algorithm: filter the nodes, score them, and pick the best. The upstream counterpart is
+//! `pkg/scheduler/schedule_one.go`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,144 +7,144 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::Pod;
 
-use crate::affinity::Affinity;
-use crate::fit::Misfit;
-use crate::spread::Spread;
-use crate::view::{ClusterView, NodeView, Resources, nominated_node, priority, requests};
-use crate::{fit, score, spread, volumes};
+use crate::plugins::inter_pod_affinity::Affinity;
+use crate::plugins::node_fit::FilterFailure;
+use crate::plugins::topology_spread::Spread;
+use crate::plugins::{node_fit, score, topology_spread, volume_binding};
+use crate::snapshot::{ClusterView, NodeView, Resources, nominated_node, priority, requests};
 
-/// Why no node takes the Pod: the reasons of each node.
+/// The reasons why a pod fits no node (upstream's `FitError`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unschedulable {
-    /// By node.
-    pub misfits: BTreeMap<String, Vec<Misfit>>,
-    /// What is the matter with the Pod itself, if no node was looked at because of it.
+    /// The filter failures, by node name.
+    pub failures: BTreeMap<String, Vec<FilterFailure>>,
+    /// A reason that rules out every node, such as a missing claim.
     pub unready: Option<String>,
 }
 
 impl fmt::Display for Unschedulable {
-    /// As upstream: `0/3 nodes are available: 1 node(s) were unschedulable, 2 Insufficient cpu.`
+    /// Uses upstream's format: `0/3 nodes are available: 1 node(s) were unschedulable, 2 Insufficient cpu.`
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.misfits.is_empty() {
+        if self.failures.is_empty() {
             return f.write_str("no nodes available to schedule pods");
         }
         if let Some(why) = &self.unready {
-            return write!(f, "0/{} nodes are available: {why}.", self.misfits.len());
+            return write!(f, "0/{} nodes are available: {why}.", self.failures.len());
         }
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        for misfit in self.misfits.values().flatten() {
-            *counts.entry(&misfit.reason).or_insert(0) += 1;
+        for failure in self.failures.values().flatten() {
+            *counts.entry(&failure.reason).or_insert(0) += 1;
         }
         let mut reasons: Vec<String> =
             counts.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
         reasons.sort();
-        write!(f, "0/{} nodes are available: {}.", self.misfits.len(), reasons.join(", "))
+        write!(f, "0/{} nodes are available: {}.", self.failures.len(), reasons.join(", "))
     }
 }
 
-/// The filters for one Pod. What they ask of the whole cluster is found out once, and not for each node.
+/// The filters for one pod. Cluster-wide state is computed once, not per node.
 pub struct Filters<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) view: &'a ClusterView,
     requests: Resources,
-    others: Others<'a>,
+    others: PreFilterState<'a>,
 }
 
-/// What the filters have to know of the Pods on all nodes.
-struct Others<'a> {
-    /// The Pod's claims that nobody else may have, and somebody has.
+/// The cluster-wide state that the filters need.
+struct PreFilterState<'a> {
+    /// The pod's `ReadWriteOncePod` claims that another pod already uses.
     claims_held: Vec<String>,
     spread: Vec<Spread<'a>>,
     affinity: Affinity<'a>,
 }
 
-impl<'a> Others<'a> {
-    /// With `changed` in place of the node of its name.
-    fn new(pod: &'a Pod, view: &'a ClusterView, changed: Option<&'a NodeView>) -> Others<'a> {
+impl<'a> PreFilterState<'a> {
+    /// Computes the state, substituting `changed` for the node with the same name.
+    fn new(pod: &'a Pod, view: &'a ClusterView, changed: Option<&'a NodeView>) -> PreFilterState<'a> {
         let nodes = view.nodes_with(changed);
-        Others {
-            claims_held: volumes::held_alone(pod, &nodes, view),
-            spread: spread::constraints(pod, "DoNotSchedule", &nodes),
+        PreFilterState {
+            claims_held: volume_binding::conflicting_claims(pod, &nodes, view),
+            spread: topology_spread::constraints(pod, "DoNotSchedule", &nodes),
             affinity: Affinity::new(pod, &nodes, view),
         }
     }
 }
 
 impl<'a> Filters<'a> {
-    /// The filters for a Pod in this cluster.
+    /// Prepares the filters for `pod`.
     pub fn new(pod: &'a Pod, view: &'a ClusterView) -> Filters<'a> {
-        Filters { pod, view, requests: requests(pod), others: Others::new(pod, view, None) }
+        Filters { pod, view, requests: requests(pod), others: PreFilterState::new(pod, view, None) }
     }
 
-    /// Why a node of the cluster does not take the Pod; empty if it does.
+    /// Returns why the pod does not fit `node`; empty if it fits.
     ///
-    /// Others for which room was made on the node, and that matter as much or more, count as if they ran
-    /// there. The Pod has to fit without them too: it may want to be near them, and they may yet go elsewhere.
-    pub fn misfits(&self, node: &NodeView) -> Vec<Misfit> {
+    /// Nominated pods of equal or higher priority count as running on the node. The pod must also fit without
+    /// them, because they may end up elsewhere and so cannot satisfy its affinity.
+    pub fn failures(&self, node: &NodeView) -> Vec<FilterFailure> {
         self.with_nominated(node, false)
     }
 
-    /// The same, if the node of that name were as `changed`.
-    pub fn misfits_if(&self, changed: &NodeView) -> Vec<Misfit> {
+    /// Like [`Filters::failures`], but for a hypothetical state of a node.
+    pub fn failures_if(&self, changed: &NodeView) -> Vec<FilterFailure> {
         self.with_nominated(changed, true)
     }
 
-    fn with_nominated(&self, node: &NodeView, is_changed: bool) -> Vec<Misfit> {
+    fn with_nominated(&self, node: &NodeView, is_changed: bool) -> Vec<FilterFailure> {
         let goes_first = |other: &&Arc<Pod>| {
             priority(other) >= priority(self.pod) && other.metadata.uid != self.pod.metadata.uid
         };
         let first: Vec<Arc<Pod>> = node.nominated.iter().filter(goes_first).cloned().collect();
         if !first.is_empty() {
-            let misfits = self.filter(&node.with(first), true);
-            if !misfits.is_empty() {
-                return misfits;
+            let failures = self.filter(&node.with(first), true);
+            if !failures.is_empty() {
+                return failures;
             }
         }
         self.filter(node, is_changed)
     }
 
-    fn filter(&self, node: &NodeView, is_changed: bool) -> Vec<Misfit> {
-        let alone = fit::misfits(self.pod, &self.requests, node);
+    fn filter(&self, node: &NodeView, is_changed: bool) -> Vec<FilterFailure> {
+        let alone = node_fit::failures(self.pod, &self.requests, node);
         if !alone.is_empty() {
             return alone;
         }
-        let changed = is_changed.then(|| Others::new(self.pod, self.view, Some(node)));
+        let changed = is_changed.then(|| PreFilterState::new(self.pod, self.view, Some(node)));
         let others = changed.as_ref().unwrap_or(&self.others);
-        volumes::misfit(self.pod, node, self.view, &others.claims_held)
-            .or_else(|| spread::misfit(&others.spread, node))
-            .or_else(|| others.affinity.misfit(node))
+        volume_binding::failure(self.pod, node, self.view, &others.claims_held)
+            .or_else(|| topology_spread::failure(&others.spread, node))
+            .or_else(|| others.affinity.failure(node))
             .into_iter()
             .collect()
     }
 }
 
-/// The node for a Pod: the one on which room was made for it, or else the best. Of nodes that score
-/// alike, `tie_break` chooses, so that Pods without preferences spread.
+/// Selects a node for `pod`: its nominated node if that fits, otherwise the highest-scoring one. `tie_break`
+/// picks among equal scores.
 pub fn schedule(pod: &Pod, view: &ClusterView, tie_break: u64) -> Result<String, Unschedulable> {
     if let Some(why) = view.volumes.unready(pod) {
-        let lasting = |name: &String| (name.clone(), vec![Misfit::lasting(why.clone())]);
-        let misfits = view.nodes.keys().map(lasting).collect();
-        return Err(Unschedulable { misfits, unready: Some(why) });
+        let unresolvable = |name: &String| (name.clone(), vec![FilterFailure::unresolvable(why.clone())]);
+        let failures = view.nodes.keys().map(unresolvable).collect();
+        return Err(Unschedulable { failures, unready: Some(why) });
     }
     let filters = Filters::new(pod, view);
     let nominated = nominated_node(pod).and_then(|name| view.nodes.get_key_value(name));
-    if let Some((name, _)) = nominated.filter(|(_, node)| filters.misfits(node).is_empty()) {
+    if let Some((name, _)) = nominated.filter(|(_, node)| filters.failures(node).is_empty()) {
         return Ok(name.clone());
     }
-    let mut refused = BTreeMap::new();
+    let mut rejected = BTreeMap::new();
     let mut fitting: Vec<(String, &NodeView)> = Vec::new();
     for (name, node) in &view.nodes {
-        let misfits = filters.misfits(node);
-        if misfits.is_empty() {
+        let failures = filters.failures(node);
+        if failures.is_empty() {
             fitting.push((name.clone(), node.as_ref()));
         } else {
-            refused.insert(name.clone(), misfits);
+            rejected.insert(name.clone(), failures);
         }
     }
     let (names, nodes): (Vec<String>, Vec<&NodeView>) = fitting.into_iter().unzip();
     let scores = score::scores(pod, &nodes, &names, view);
     let Some(best) = scores.values().max() else {
-        return Err(Unschedulable { misfits: refused, unready: None });
+        return Err(Unschedulable { failures: rejected, unready: None });
     };
     let winners: Vec<&String> =
         scores.iter().filter(|(_, score)| *score == best).map(|(name, _)| name).collect();
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_in_no_zone_is_no_empty_place() {
+    fn node_without_topology_key_is_avoided() {
         let mut outside = node("a", json!({}));
         Arc::make_mut(&mut outside).metadata.labels.get_or_insert_default().remove("zone");
         for when in ["DoNotSchedule", "ScheduleAnyway"] {
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_those_prefer_who_are_there_counts() {
+    fn preferences_of_existing_pods_count() {
         let term = json!({"weight": 100, "podAffinityTerm": {"topologyKey": "zone", "labelSelector": {}}});
         let alone = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}});
         let there = vec![
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_keep_near_or_away() {
+    fn required_affinity_and_anti_affinity() {
         let nodes = || vec![node("a", json!({})), node("b", json!({}))];
         let term = json!({"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "kubernetes.io/hostname"});
         let near =
@@ -279,20 +280,20 @@ mod tests {
         let away = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
         check(nodes(), vec![pod("p", "b", json!({}))], near.clone(), Ok(&["b"]));
         check(nodes(), vec![], near, Ok(&["a", "b"]));
-        // Whom it wants to be near is one Pod that all terms mean, not one for each.
+        // One pod must match all terms; one pod per term is not enough.
         let other = json!({"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": "zone"});
         let both = json!({"affinity": {"podAffinity":
             {"requiredDuringSchedulingIgnoredDuringExecution": [term, other]}}});
         let mut db = Pod::clone(&pod("q", "b", json!({})));
         db.metadata.labels = Some(BTreeMap::from([("app".to_owned(), "db".to_owned())]));
-        let refused = "0/2 nodes are available: 2 node(s) didn't match pod affinity rules.";
-        check(nodes(), vec![pod("p", "b", json!({})), Arc::new(db)], both, Err(refused));
+        let rejected = "0/2 nodes are available: 2 node(s) didn't match pod affinity rules.";
+        check(nodes(), vec![pod("p", "b", json!({})), Arc::new(db)], both, Err(rejected));
         check(nodes(), vec![pod("p", "b", json!({}))], away.clone(), Ok(&["a"]));
-        // Each of the two reasons alone: what the incoming Pod wants, and what a Pod there wants.
-        let refused = "0/2 nodes are available: 2 node(s) didn't match pod anti-affinity rules.";
-        check(nodes(), vec![pod("p", "a", json!({})), pod("q", "b", json!({}))], away.clone(), Err(refused));
-        let refused = "0/2 nodes are available: 2 node(s) didn't satisfy existing pods anti-affinity rules.";
-        check(nodes(), vec![pod("p", "a", away.clone()), pod("q", "b", away)], json!({}), Err(refused));
+        // Test the incoming pod's anti-affinity and that of existing pods separately.
+        let rejected = "0/2 nodes are available: 2 node(s) didn't match pod anti-affinity rules.";
+        check(nodes(), vec![pod("p", "a", json!({})), pod("q", "b", json!({}))], away.clone(), Err(rejected));
+        let rejected = "0/2 nodes are available: 2 node(s) didn't satisfy existing pods anti-affinity rules.";
+        check(nodes(), vec![pod("p", "a", away.clone()), pod("q", "b", away)], json!({}), Err(rejected));
     }
 
     #[test]
@@ -313,7 +314,7 @@ mod tests {
         check(vec![node("a", json!({}))], vec![pod("p", "a", port.clone())], port, Err(text));
     }
 
-    /// A Pod for which room was made on node `a`.
+    /// Returns a pod nominated to node `a`.
     fn nominated(priority: i32) -> Arc<Pod> {
         let mut pod = Pod::clone(&pod("next", "", json!({ "priority": priority })));
         pod.metadata.labels = Some(BTreeMap::from([("app".to_owned(), "db".to_owned())]));
@@ -322,32 +323,32 @@ mod tests {
     }
 
     #[test]
-    fn room_made_for_a_pod_is_kept_for_it() {
+    fn nominated_pods_reserve_resources() {
         let nodes = || vec![node("a", json!({}))];
         let there = || {
             let busy = (0..3).map(|i| pod(&format!("p{i}"), "a", json!({})));
             busy.chain([nominated(5)]).collect::<Vec<_>>()
         };
-        let refused = Err("0/1 nodes are available: 1 Insufficient cpu.");
-        check(nodes(), there(), json!({"priority": 5}), refused);
+        let rejected = Err("0/1 nodes are available: 1 Insufficient cpu.");
+        check(nodes(), there(), json!({"priority": 5}), rejected);
         check(nodes(), there(), json!({"priority": 6}), Ok(&["a"]));
-        // It is not there yet: nobody comes for its sake.
+        // A nominated pod does not satisfy affinity.
         let term = json!({"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": "zone"});
         let near =
             json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
-        let refused = Err("0/1 nodes are available: 1 node(s) didn't match pod affinity rules.");
-        check(nodes(), vec![nominated(5)], near, refused);
+        let rejected = Err("0/1 nodes are available: 1 node(s) didn't match pod affinity rules.");
+        check(nodes(), vec![nominated(5)], near, rejected);
     }
 
     #[test]
-    fn a_pod_goes_where_room_was_made_for_it() {
+    fn nominated_node_is_preferred() {
         let nodes = vec![node("a", json!({})), node("b", json!({}))];
         let view = ClusterView::of(nodes, vec![pod("p", "a", json!({}))]);
         assert_eq!(schedule(&nominated(5), &view, 0).as_deref(), Ok("a"));
     }
 
     #[test]
-    fn without_nodes_it_says_so() {
+    fn empty_cluster_is_reported() {
         check(vec![], vec![], json!({}), Err("no nodes available to schedule pods"));
     }
 }

@@ -1,5 +1,5 @@
-//! Pods that want to be near other Pods, or far from them, in both directions: what the incoming Pod
-//! asks for, and what the Pods that are there ask for.
+//! Inter-pod affinity and anti-affinity, for both the incoming pod's terms and those of existing pods. The
+//! upstream counterpart is the `InterPodAffinity` plugin.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,19 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use client::kube::ResourceExt;
 use client::kube::core::{Selector, SelectorExt};
 
-use crate::fit::Misfit;
-use crate::view::{ClusterView, NodeView};
+use crate::plugins::node_fit::FilterFailure;
+use crate::snapshot::{ClusterView, NodeView};
 
-/// What was counted in each topology domain, by the key and the value of the label that its nodes have.
+/// Counts per topology domain, keyed by topology key and label value.
 pub type Domains<'a> = BTreeMap<(&'a str, &'a str), i64>;
 
-/// The domain of a node for a topology key.
+/// Returns a node's domain for a topology key.
 pub fn domain<'a>(node: &'a NodeView, key: &'a str) -> Option<(&'a str, &'a str)> {
     node.node.labels().get(key).map(|value| (key, value.as_str()))
 }
 
-/// What was counted in all the domains of a node together.
-pub fn sum_around(node: &NodeView, domains: &Domains<'_>) -> i64 {
+/// Returns the sum of the counts of all domains that contain `node`.
+pub fn sum_for_node(node: &NodeView, domains: &Domains<'_>) -> i64 {
     if domains.is_empty() {
         return 0;
     }
@@ -28,15 +28,15 @@ pub fn sum_around(node: &NodeView, domains: &Domains<'_>) -> i64 {
     labels.filter_map(|(key, value)| domains.get(&(key.as_str(), value.as_str()))).sum()
 }
 
-/// Whether labels match; no selector matches nothing, a malformed one neither.
+/// Returns whether `selector` matches `labels`. A missing or invalid selector matches nothing.
 pub fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
     selector
         .and_then(|selector| Selector::try_from(selector.clone()).ok())
         .is_some_and(|selector| selector.matches(labels))
 }
 
-/// Whether a term of `owner` concerns `other`: the right namespace and matching labels.
-fn concerns(term: &PodAffinityTerm, owner: &Pod, other: &Pod, view: &ClusterView) -> bool {
+/// Returns whether a term of `owner` matches `other` by namespace and labels.
+fn term_selects(term: &PodAffinityTerm, owner: &Pod, other: &Pod, view: &ClusterView) -> bool {
     let namespace = other.metadata.namespace.as_deref().unwrap_or_default();
     let listed = term.namespaces.as_deref().unwrap_or_default();
     let is_by_labels = || {
@@ -52,8 +52,7 @@ fn concerns(term: &PodAffinityTerm, owner: &Pod, other: &Pod, view: &ClusterView
         && matches_labels(term, owner, other)
 }
 
-/// The term's selector, and `matchLabelKeys`/`mismatchLabelKeys` (KEP-3633), which compare the two
-/// Pods' own labels.
+/// Applies the term's label selector, and its `matchLabelKeys` and `mismatchLabelKeys` (KEP-3633).
 fn matches_labels(term: &PodAffinityTerm, owner: &Pod, other: &Pod) -> bool {
     let same =
         |key: &String| owner.labels().get(key).is_none_or(|value| other.labels().get(key) == Some(value));
@@ -71,12 +70,6 @@ fn required_affinity(pod: &Pod) -> &[PodAffinityTerm] {
         .unwrap_or_default()
 }
 
-/// Whether a Pod wants others near, or away.
-pub fn has_terms(pod: &Pod) -> bool {
-    let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
-    affinity.is_some_and(|all| all.pod_affinity.is_some() || all.pod_anti_affinity.is_some())
-}
-
 fn required_anti_affinity(pod: &Pod) -> &[PodAffinityTerm] {
     let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()?.pod_anti_affinity.as_ref());
     affinity
@@ -84,7 +77,7 @@ fn required_anti_affinity(pod: &Pod) -> &[PodAffinityTerm] {
         .unwrap_or_default()
 }
 
-/// Adds `weight` to the domain of each Pod that a term of `pod` concerns.
+/// Adds `weight` to the domain of each existing pod that matches `term`.
 fn count<'a>(
     domains: &mut Domains<'a>,
     weight: i64,
@@ -95,42 +88,42 @@ fn count<'a>(
 ) {
     for &node in nodes {
         let Some(domain) = domain(node, &term.topology_key) else { continue };
-        let concerned = node.pods.iter().filter(|other| concerns(term, pod, other, view)).count();
-        if concerned > 0 {
-            let weight = weight.saturating_mul(i64::try_from(concerned).unwrap_or(i64::MAX));
+        let affected = node.pods.iter().filter(|other| term_selects(term, pod, other, view)).count();
+        if affected > 0 {
+            let weight = weight.saturating_mul(i64::try_from(affected).unwrap_or(i64::MAX));
             *domains.entry(domain).or_insert(0) += weight;
         }
     }
 }
 
-/// How a Pod gets on with those that are there, found out once for all nodes. For a Pod without terms only those
-/// are looked at that must have others kept away.
+/// The precomputed affinity state of one scheduling attempt (upstream's PreFilter state). For a pod without
+/// terms, only existing pods with anti-affinity are examined.
 pub struct Affinity<'a> {
-    /// The required terms of the Pod.
+    /// The pod's required affinity terms.
     wanted: &'a [PodAffinityTerm],
-    /// Where Pods are that all of these terms concern.
+    /// The domains that contain a pod matching all of those terms.
     wanted_near: Domains<'a>,
-    /// Whether the Pod is the first of a group that wants to be together.
+    /// Whether no pod matches the terms yet but the incoming pod matches them itself.
     is_first: bool,
-    /// Where Pods are that it must be kept away from.
+    /// The domains excluded by the pod's own anti-affinity.
     avoided: Domains<'a>,
-    /// Where Pods are that must have it kept away.
+    /// The domains excluded by the anti-affinity of existing pods.
     avoiding: Domains<'a>,
 }
 
 impl<'a> Affinity<'a> {
-    /// Looks for whom the Pod wants to be near, or is not to be near.
+    /// Computes the state for `pod`.
     pub fn new(pod: &'a Pod, nodes: &[&'a NodeView], view: &ClusterView) -> Affinity<'a> {
         let wanted = required_affinity(pod);
-        let concerns_all = |other: &Pod| wanted.iter().all(|term| concerns(term, pod, other, view));
+        let matches_all = |other: &Pod| wanted.iter().all(|term| term_selects(term, pod, other, view));
         let mut wanted_near = Domains::new();
         if !wanted.is_empty() {
-            for &node in nodes.iter().filter(|node| node.pods.iter().any(|other| concerns_all(other))) {
+            for &node in nodes.iter().filter(|node| node.pods.iter().any(|other| matches_all(other))) {
                 let domains = wanted.iter().filter_map(|term| domain(node, &term.topology_key));
                 wanted_near.extend(domains.map(|domain| (domain, 1)));
             }
         }
-        let is_first = wanted_near.is_empty() && concerns_all(pod);
+        let is_first = wanted_near.is_empty() && matches_all(pod);
         let mut avoided = Domains::new();
         for term in required_anti_affinity(pod) {
             count(&mut avoided, 1, term, pod, nodes, view);
@@ -140,7 +133,7 @@ impl<'a> Affinity<'a> {
             for other in &node.with_affinity {
                 for term in required_anti_affinity(other) {
                     if let Some(domain) = domain(node, &term.topology_key)
-                        && concerns(term, other, pod, view)
+                        && term_selects(term, other, pod, view)
                     {
                         avoiding.insert(domain, 1);
                     }
@@ -150,20 +143,20 @@ impl<'a> Affinity<'a> {
         Affinity { wanted, wanted_near, is_first, avoided, avoiding }
     }
 
-    /// Why a node does not do, if it does not.
-    pub fn misfit(&self, node: &NodeView) -> Option<Misfit> {
+    /// Returns why `node` violates the affinity rules, if it does.
+    pub fn failure(&self, node: &NodeView) -> Option<FilterFailure> {
         if !self.holds(node) {
-            return Some(Misfit::lasting("node(s) didn't match pod affinity rules"));
+            return Some(FilterFailure::unresolvable("node(s) didn't match pod affinity rules"));
         }
-        if sum_around(node, &self.avoided) > 0 {
-            return Some(Misfit::passing("node(s) didn't match pod anti-affinity rules"));
+        if sum_for_node(node, &self.avoided) > 0 {
+            return Some(FilterFailure::resolvable("node(s) didn't match pod anti-affinity rules"));
         }
-        (sum_around(node, &self.avoiding) > 0)
-            .then(|| Misfit::passing("node(s) didn't satisfy existing pods anti-affinity rules"))
+        (sum_for_node(node, &self.avoiding) > 0)
+            .then(|| FilterFailure::resolvable("node(s) didn't satisfy existing pods anti-affinity rules"))
     }
 
-    /// Every term must find a Pod in the node's domain, one that all terms concern. The first Pod of a group that
-    /// wants to be together finds nobody: it may go to any node that has the domains.
+    /// Returns whether each required term finds a matching pod in the node's domain. The first pod of a
+    /// self-affine group may go to any node that has the topology labels.
     fn holds(&self, node: &NodeView) -> bool {
         self.wanted.iter().all(|term| {
             let domain = domain(node, &term.topology_key);
@@ -172,8 +165,8 @@ impl<'a> Affinity<'a> {
     }
 }
 
-/// What the Pod prefers, and what those that are there would like of it, added up for each domain. As upstream, a
-/// required affinity of theirs weighs 1.
+/// Returns the affinity score of each domain, from the pod's preferred terms and the terms of existing pods.
+/// As upstream, an existing pod's required affinity has weight 1.
 pub fn preferences<'a>(pod: &'a Pod, nodes: &[&'a NodeView], view: &ClusterView) -> Domains<'a> {
     let mut domains = Domains::new();
     for (weight, term) in preferred(pod) {
@@ -185,7 +178,7 @@ pub fn preferences<'a>(pod: &'a Pod, nodes: &[&'a NodeView], view: &ClusterView)
                 preferred(other).chain(required_affinity(other).iter().map(|term| (1, term)))
             {
                 if let Some(domain) = domain(node, &term.topology_key)
-                    && concerns(term, other, pod, view)
+                    && term_selects(term, other, pod, view)
                 {
                     *domains.entry(domain).or_insert(0) += weight;
                 }
@@ -195,7 +188,7 @@ pub fn preferences<'a>(pod: &'a Pod, nodes: &[&'a NodeView], view: &ClusterView)
     domains
 }
 
-/// The preferred terms of a Pod with their weights; those of anti-affinity are negative.
+/// Returns a pod's preferred terms and their weights, which are negative for anti-affinity.
 fn preferred(pod: &Pod) -> impl Iterator<Item = (i64, &PodAffinityTerm)> {
     let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
     let attract = affinity.and_then(|all| all.pod_affinity.as_ref());

@@ -1,14 +1,14 @@
-//! Topology spread constraints: Pods of a group evenly over zones, hosts, or any other label.
+//! Topology spread constraints. The upstream counterpart is the `PodTopologySpread` plugin.
 
 use client::k8s_openapi::api::core::v1::{Pod, TopologySpreadConstraint};
 use client::kube::ResourceExt;
 
-use crate::affinity::{Domains, domain, selects};
-use crate::fit::{Misfit, is_tolerated, term_matches};
-use crate::view::{NodeView, controller};
+use crate::plugins::inter_pod_affinity::{Domains, domain, selects};
+use crate::plugins::node_fit::{FilterFailure, is_tolerated, term_matches};
+use crate::snapshot::{NodeView, controller};
 
-/// Whether a node counts for a constraint: by default those that the Pod's node affinity allows,
-/// whatever their taints (`nodeAffinityPolicy: Honor`, `nodeTaintsPolicy: Ignore`).
+/// Returns whether a node is eligible under the constraint's node inclusion policies, which default to
+/// `nodeAffinityPolicy: Honor` and `nodeTaintsPolicy: Ignore`.
 fn counts(constraint: &TopologySpreadConstraint, pod: &Pod, node: &NodeView) -> bool {
     let Some(spec) = &pod.spec else { return true };
     let labels = node.node.labels();
@@ -27,18 +27,19 @@ fn counts(constraint: &TopologySpreadConstraint, pod: &Pod, node: &NodeView) -> 
     (!honors_affinity || (selected && allowed)) && (!honors_taints || tolerated)
 }
 
-/// A constraint of a Pod, with what was counted for it once for all nodes.
+/// A constraint and its precomputed pod counts.
 pub struct Spread<'a> {
     constraint: &'a TopologySpreadConstraint,
-    /// How many Pods of the group each domain holds.
+    /// The number of matching pods per domain.
     domains: Domains<'a>,
-    /// How many the emptiest domain holds; none if there are too few domains.
+    /// The global minimum, or 0 if there are fewer than `minDomains` domains.
     least: i64,
-    /// Whether the Pod is itself of the group.
+    /// Whether the incoming pod matches the constraint's selector.
     is_in_group: bool,
 }
 
-/// The constraints of a Pod that have this `whenUnsatisfiable`. Only nodes count that have the labels of all of them.
+/// Returns the pod's constraints with the given `whenUnsatisfiable`. Only nodes that have all their topology
+/// keys are counted.
 pub fn constraints<'a>(pod: &'a Pod, when: &str, nodes: &[&'a NodeView]) -> Vec<Spread<'a>> {
     let all = pod.spec.as_ref().and_then(|spec| spec.topology_spread_constraints.as_deref());
     let all = all.unwrap_or_default().iter().filter(|constraint| constraint.when_unsatisfiable == when);
@@ -64,7 +65,8 @@ impl<'a> Spread<'a> {
         Spread { constraint, domains, least, is_in_group: in_group(constraint, pod, pod) }
     }
 
-    /// How many Pods of the group the node's domain holds; `None` if the node is in none.
+    /// Returns the number of matching pods in the node's domain, or `None` if the node lacks the topology
+    /// key.
     fn around(&self, node: &NodeView) -> Option<i64> {
         let domain = domain(node, &self.constraint.topology_key)?;
         Some(self.domains.get(&domain).copied().unwrap_or(0))
@@ -80,30 +82,30 @@ fn in_group(constraint: &TopologySpreadConstraint, pod: &Pod, other: &Pod) -> bo
         && constraint.match_label_keys.iter().flatten().all(same)
 }
 
-/// Why the node does not do for the hard constraints, if it does not.
+/// Returns why `node` violates the hard constraints, if it does.
 ///
-/// Example: maxSkew 1 over zones with 2, 1 and 1 Pods: the first zone would be 2 ahead, so that the
-/// Pod may go to the second or third only.
-pub fn misfit(hard: &[Spread<'_>], node: &NodeView) -> Option<Misfit> {
+/// For example, with `maxSkew: 1` and zones that hold 2, 1 and 1 pods, the first zone would reach a skew of
+/// 2, so only the other two are feasible.
+pub fn failure(hard: &[Spread<'_>], node: &NodeView) -> Option<FilterFailure> {
     for spread in hard {
         let Some(there) = spread.around(node) else {
-            return Some(Misfit::lasting(
+            return Some(FilterFailure::unresolvable(
                 "node(s) didn't match pod topology spread constraints (missing required label)",
             ));
         };
         let skew = there + i64::from(spread.is_in_group) - spread.least;
         if skew > i64::from(spread.constraint.max_skew) {
-            return Some(Misfit::passing("node(s) didn't match pod topology spread constraints"));
+            return Some(FilterFailure::resolvable("node(s) didn't match pod topology spread constraints"));
         }
     }
     None
 }
 
-/// How crowded the node's domains are for the soft constraints; lower is better. Pods without
-/// constraints of their own spread over hosts with those of the same owner.
+/// Returns the number of matching pods in the node's domains under the soft constraints; lower is better. A
+/// pod without constraints is spread across hosts by its controller.
 pub fn crowding(pod: &Pod, soft: &[Spread<'_>], node: &NodeView) -> i64 {
     if pod.spec.as_ref().is_some_and(|spec| spec.topology_spread_constraints.is_some()) {
-        // A node that lacks a label is worse than the most crowded one, or it would seem empty for ever.
+        // Rank a node without the topology key last, or it would always appear empty.
         let worst = || 1 + soft.iter().filter_map(|spread| spread.domains.values().max()).sum::<i64>();
         return soft.iter().map(|spread| spread.around(node)).sum::<Option<i64>>().unwrap_or_else(worst);
     }

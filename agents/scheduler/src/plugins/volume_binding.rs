@@ -1,7 +1,7 @@
-//! Where a Pod's volumes let it go: a bound volume ties it to the nodes that reach the volume, a claim
-//! that waits for its first Pod follows the Pod, if a volume can be had there.
+//! Volume-aware filtering: a bound volume restricts a pod to the nodes that can reach it, and a
+//! `WaitForFirstConsumer` claim needs a node where a volume is available or can be provisioned. The upstream
+//! counterparts are the `VolumeBinding` and `VolumeRestrictions` plugins.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use client::ObjectKey;
@@ -13,19 +13,8 @@ use client::volume_claims::{
     is_owned_by_pod, is_reachable, volume_name,
 };
 
-use crate::fit::Misfit;
-use crate::view::{ClusterView, NodeView};
-
-/// What a Pod's volumes depend on at one moment.
-#[derive(Debug, Default)]
-pub struct VolumeView {
-    /// The claims of the Pod, by namespace and name.
-    pub claims: BTreeMap<ObjectKey, Arc<PersistentVolumeClaim>>,
-    /// The volumes that the claims are bound to; all there are, if one is not bound.
-    pub volumes: Vec<Arc<PersistentVolume>>,
-    /// By name; none, if all claims are bound.
-    pub classes: BTreeMap<String, Arc<StorageClass>>,
-}
+use crate::plugins::node_fit::FilterFailure;
+use crate::snapshot::{ClusterView, NodeView, VolumeView};
 
 impl VolumeView {
     fn claims_of(&self, pod: &Pod) -> Vec<(String, Option<&Arc<PersistentVolumeClaim>>)> {
@@ -39,7 +28,7 @@ impl VolumeView {
         class.and_then(|class| class.volume_binding_mode.as_deref()) == Some("WaitForFirstConsumer")
     }
 
-    /// Why no node will do, whichever it is.
+    /// Returns why the pod's claims rule out every node, if they do.
     pub fn unready(&self, pod: &Pod) -> Option<String> {
         for (name, claim) in self.claims_of(pod) {
             let is_ephemeral = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
@@ -77,14 +66,15 @@ impl VolumeView {
         None
     }
 
-    /// The claims that are to be bound on the node where the Pod goes, before it does.
+    /// Returns the claims that must be bound before the pod is.
     pub fn to_bind(&self, pod: &Pod) -> Vec<Arc<PersistentVolumeClaim>> {
         let claims = self.claims_of(pod).into_iter().filter_map(|(_, claim)| claim);
         claims.filter(|claim| !is_bound(claim)).cloned().collect()
     }
 
-    /// Why a claim cannot be had on a node. `taken` are the free volumes for the Pod's other claims.
-    fn misfit_of(
+    /// Returns why `claim` cannot be satisfied on `node`. `taken` holds the volumes already matched to the
+    /// pod's other claims.
+    fn failure_for(
         &self,
         claim: &PersistentVolumeClaim,
         node: &NodeView,
@@ -102,7 +92,7 @@ impl VolumeView {
             };
         }
         const NONE: &str = "node(s) didn't find available persistent volumes to bind";
-        // A volume is being made on the node that was chosen.
+        // Provisioning has already started on another node.
         if annotation(claim, SELECTED_NODE).is_some_and(|chosen| chosen != node.node.name_any()) {
             return Some(NONE);
         }
@@ -124,7 +114,7 @@ impl VolumeView {
     }
 }
 
-/// Whether a class makes volumes, and its `allowedTopologies` let it do so on a node.
+/// Returns whether `class` provisions dynamically and its `allowedTopologies` include `node`.
 fn provisions_on(class: &StorageClass, node: &NodeView) -> bool {
     let allowed = class.allowed_topologies.as_deref().unwrap_or_default();
     let is_named = allowed.iter().filter_map(|term| term.match_label_expressions.as_ref()).any(|wanted| {
@@ -135,8 +125,8 @@ fn provisions_on(class: &StorageClass, node: &NodeView) -> bool {
     class.provisioner != NO_PROVISIONER && (allowed.is_empty() || is_named)
 }
 
-/// The claims of a Pod, by name, that only one Pod may have and that another one has.
-pub fn held_alone(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<String> {
+/// Returns the names of the pod's `ReadWriteOncePod` claims that another pod uses.
+pub fn conflicting_claims(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<String> {
     let is_exclusive = |claim: &PersistentVolumeClaim| {
         let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
         modes.iter().any(|mode| mode == "ReadWriteOncePod")
@@ -153,18 +143,18 @@ pub fn held_alone(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<Str
     exclusive.map(|(name, _)| name).filter(is_held).collect()
 }
 
-/// Why the node does not do, if it does not. `held` are those that [`held_alone`] found.
-pub fn misfit(pod: &Pod, node: &NodeView, view: &ClusterView, held: &[String]) -> Option<Misfit> {
+/// Returns why the pod's volumes rule out `node`, if they do. `held` is the result of [`conflicting_claims`].
+pub fn failure(pod: &Pod, node: &NodeView, view: &ClusterView, held: &[String]) -> Option<FilterFailure> {
     let mut taken = Vec::new();
     for (name, claim) in view.volumes.claims_of(pod) {
         let claim = claim?;
         if held.contains(&name) {
-            return Some(Misfit::passing(
+            return Some(FilterFailure::resolvable(
                 "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode",
             ));
         }
-        if let Some(reason) = view.volumes.misfit_of(claim, node, &mut taken) {
-            return Some(Misfit::lasting(reason));
+        if let Some(reason) = view.volumes.failure_for(claim, node, &mut taken) {
+            return Some(FilterFailure::unresolvable(reason));
         }
     }
     None
@@ -172,11 +162,13 @@ pub fn misfit(pod: &Pod, node: &NodeView, view: &ClusterView, held: &[String]) -
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use client::k8s_openapi::api::core::v1::Node;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::decide::schedule;
+    use crate::algorithm::schedule;
 
     fn volume(name: &str, on: &str) -> Arc<PersistentVolume> {
         let term = json!({"matchExpressions": [{"key": "host", "operator": "In", "values": [on]}]});
@@ -189,7 +181,7 @@ mod tests {
         Arc::new(serde_json::from_value(volume).expect("a volume"))
     }
 
-    /// Two nodes, and nothing on them.
+    /// Returns two empty nodes.
     fn cluster() -> ClusterView {
         let nodes = ["a", "b"].map(|name| {
             let node = json!({"metadata": {"name": name, "labels": {"host": name}},
@@ -237,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_where_its_volumes_are_or_can_be() {
+    fn volume_topology_restricts_nodes() {
         let bound = json!({"pv.kubernetes.io/bind-completed": "yes"});
         check("hand", bound.clone(), "v", Ok("b"));
         check("hand", json!({}), "", Ok("b"));
@@ -285,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ephemeral_volume_of_an_earlier_pod_is_not_for_the_next() {
+    fn ephemeral_claim_of_an_earlier_pod_is_rejected() {
         let volume = json!({"name": "d", "ephemeral": {}});
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "new"},
             "spec": {"containers": [], "volumes": [volume]}});
@@ -303,7 +295,7 @@ mod tests {
             VolumeView { claims, ..VolumeView::default() }.unready(&pod)
         };
         assert_eq!(why("new"), None);
-        let refused = "PVC ns/p-d was not created for pod ns/p (pod is not owner)";
-        assert_eq!(why("old").as_deref(), Some(refused));
+        let rejected = "PVC ns/p-d was not created for pod ns/p (pod is not owner)";
+        assert_eq!(why("old").as_deref(), Some(rejected));
     }
 }

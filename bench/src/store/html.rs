@@ -1,16 +1,16 @@
-//! The report as one HTML page that needs nothing else: tables, and plots as SVG.
+//! The report as a self-contained HTML page with tables and SVG plots.
 
 use std::fmt::{self, Write};
 
 use super::cluster::System;
 use super::compare::Measured;
-use super::ratios::{Bound, Medians, Metric, Ratio};
+use super::ratios::{Medians, Metric, Ratio};
 
 const WIDTH: f64 = 720.0;
 const LABEL: f64 = 210.0;
 const BAR: f64 = 11.0;
 const GROUP: f64 = 30.0;
-/// Room for the figure behind the longest bar.
+/// Space for the value label after the longest bar.
 const FIGURE: f64 = 90.0;
 const PLOTS: [Metric; 6] =
     [Metric::Throughput, Metric::P99, Metric::ServerCpu, Metric::ClientCpu, Metric::Busy, Metric::Syncs];
@@ -28,17 +28,17 @@ const COLUMNS: [Metric; 10] = [
 ];
 const STYLE: &str = "body{font:14px sans-serif;max-width:60em;margin:2em auto;color:#222}\
 table{border-collapse:collapse;margin:1em 0}td,th{padding:2px 10px;text-align:right;border-bottom:1px solid #ddd}\
-td:first-child,th:first-child{text-align:left}.met{color:#197b30}.missed{color:#b3261e;font-weight:bold}\
+td:first-child,th:first-child{text-align:left}\
 svg{display:block;margin:1em 0}";
 
-/// What the page says beside the figures.
+/// The report's title and description.
 pub(crate) struct About<'a> {
     pub(crate) title: &'a str,
-    /// Lines on the machine, the versions and the method.
+    /// Lines that describe the host, the versions and the method.
     pub(crate) lines: &'a [String],
 }
 
-/// The page.
+/// Renders the page.
 pub(crate) fn page(about: &About<'_>, measured: &Measured, table: &[Ratio]) -> Result<String, fmt::Error> {
     let medians = Medians::of(measured);
     let mut html = String::new();
@@ -53,11 +53,11 @@ pub(crate) fn page(about: &About<'_>, measured: &Measured, table: &[Ratio]) -> R
     }
     html.push_str("</ul><h2>Ratios</h2>");
     ratio_table(&mut html, table)?;
-    html.push_str("<h2>Plots</h2><p>Medians of all runs; the thin line is from the least to the most.</p>");
+    html.push_str("<h2>Plots</h2><p>Bars show the median of all runs; lines show the range.</p>");
     for metric in PLOTS {
         plot(&mut html, &medians, metric)?;
     }
-    html.push_str("<h2>All figures</h2>");
+    html.push_str("<h2>All results</h2>");
     for system in [System::Etcd, System::Xebec] {
         figure_table(&mut html, &medians, system)?;
     }
@@ -66,35 +66,27 @@ pub(crate) fn page(about: &About<'_>, measured: &Measured, table: &[Ratio]) -> R
 }
 
 fn ratio_table(html: &mut String, table: &[Ratio]) -> fmt::Result {
-    html.push_str("<table><tr><th>figure<th>xebec<th>peer<th>unit<th>ratio<th>bound<th></tr>");
+    html.push_str("<table><tr><th>measurement<th>xebec<th>peer<th>unit<th>ratio</tr>");
     for row in table {
-        let bound = row.bound.map_or_else(String::new, Bound::text);
-        let verdict = match row.met {
-            Some(true) => "<td class=met>met",
-            Some(false) => "<td class=missed>missed",
-            None => "<td>",
-        };
         let what = match row.peer_is {
             Some(peer) => format!("{} (peer: {peer})", row.what),
             None => row.what.clone(),
         };
         write!(
             html,
-            "<tr><td>{}<td>{:.1}<td>{:.1}<td>{}<td>{:.3}<td>{}{verdict}</tr>",
+            "<tr><td>{}<td>{:.1}<td>{:.1}<td>{}<td>{:.3}</tr>",
             escape(&what),
             row.ours,
             row.peer,
             row.unit,
-            row.ratio,
-            escape(&bound)
+            row.ratio
         )?;
     }
     html.push_str("</table>");
     Ok(())
 }
 
-/// Bars of both systems for every workload that has the figure. Each workload has a scale of its own:
-/// only the two bars of one workload are to be compared.
+/// Draws a pair of bars for each workload that has `metric`. Each pair has its own scale.
 fn plot(html: &mut String, medians: &Medians<'_>, metric: Metric) -> fmt::Result {
     let has = |workload: &&&str| !medians.all(System::Xebec, workload, metric).is_empty();
     let workloads: Vec<&&str> = medians.workloads.iter().filter(has).collect();
@@ -114,7 +106,7 @@ fn plot(html: &mut String, medians: &Medians<'_>, metric: Metric) -> fmt::Result
             .fold(1e-9_f64, f64::max);
         let scale = (WIDTH - LABEL - FIGURE) / most;
         write!(html, "<text x=0 y={}>{}</text>", top + BAR, escape(workload))?;
-        for (place, (system, colour)) in both.into_iter().enumerate() {
+        for (place, (system, color)) in both.into_iter().enumerate() {
             let all = medians.all(system, workload, metric);
             let Some(middle) = medians.get(system, workload, metric) else { continue };
             let y = top + place as f64 * BAR;
@@ -122,7 +114,7 @@ fn plot(html: &mut String, medians: &Medians<'_>, metric: Metric) -> fmt::Result
                 all.iter().fold((f64::MAX, 0.0_f64), |(least, most), one| (least.min(*one), most.max(*one)));
             write!(
                 html,
-                "<rect x={LABEL} y={y} width={:.1} height={} fill='{colour}'/>",
+                "<rect x={LABEL} y={y} width={:.1} height={} fill='{color}'/>",
                 middle * scale,
                 BAR - 1.0
             )?;

@@ -1,12 +1,12 @@
-//! Which of the nodes that fit is best. Weights are upstream's.
+//! Scores the feasible nodes, using the weights of upstream's default score plugins.
 
 use std::collections::BTreeMap;
 
 use client::k8s_openapi::api::core::v1::Pod;
 
-use crate::fit::{is_tolerated, term_matches};
-use crate::view::{ClusterView, NodeView, nonzero_requests};
-use crate::{affinity, spread};
+use crate::plugins::node_fit::{is_tolerated, term_matches};
+use crate::plugins::{inter_pod_affinity, topology_spread};
+use crate::snapshot::{ClusterView, NodeView, nonzero_requests};
 
 const FULL: i64 = 100;
 const TAINTS_WEIGHT: i64 = 3;
@@ -14,20 +14,20 @@ const NODE_AFFINITY_WEIGHT: i64 = 2;
 const POD_AFFINITY_WEIGHT: i64 = 2;
 const SPREAD_WEIGHT: i64 = 2;
 
-/// The scores of `nodes`, by name; the highest is best.
+/// Returns the score of each node by name; higher is better.
 pub fn scores(pod: &Pod, nodes: &[&NodeView], names: &[String], view: &ClusterView) -> BTreeMap<String, i64> {
     let raw = |of: &dyn Fn(&NodeView) -> i64| nodes.iter().map(|node| of(node)).collect::<Vec<i64>>();
     let requested = nonzero_requests(pod);
     let everywhere = view.nodes_with(None);
-    let near = affinity::preferences(pod, &everywhere, view);
-    let soft = spread::constraints(pod, "ScheduleAnyway", &everywhere);
+    let near = inter_pod_affinity::preferences(pod, &everywhere, view);
+    let soft = topology_spread::constraints(pod, "ScheduleAnyway", &everywhere);
     let parts = [
         (1, raw(&|node| least_allocated(requested, node))),
         (1, raw(&|node| balanced(requested, node))),
         (TAINTS_WEIGHT, reversed(raw(&|node| intolerable_preferences(pod, node)))),
         (NODE_AFFINITY_WEIGHT, scaled(raw(&|node| preferred_nodes(pod, node)))),
-        (POD_AFFINITY_WEIGHT, scaled(raw(&|node| affinity::sum_around(node, &near)))),
-        (SPREAD_WEIGHT, reversed(raw(&|node| spread::crowding(pod, &soft, node)))),
+        (POD_AFFINITY_WEIGHT, scaled(raw(&|node| inter_pod_affinity::sum_for_node(node, &near)))),
+        (SPREAD_WEIGHT, reversed(raw(&|node| topology_spread::crowding(pod, &soft, node)))),
     ];
     names
         .iter()
@@ -36,7 +36,7 @@ pub fn scores(pod: &Pod, nodes: &[&NodeView], names: &[String], view: &ClusterVi
         .collect()
 }
 
-/// Stretches scores over 0..=100, so that the spread between the worst and the best counts.
+/// Normalizes scores to the range 0..=100.
 fn scaled(raw: Vec<i64>) -> Vec<i64> {
     let (least, most) = (raw.iter().min().copied().unwrap_or(0), raw.iter().max().copied().unwrap_or(0));
     if least == most {
@@ -45,7 +45,7 @@ fn scaled(raw: Vec<i64>) -> Vec<i64> {
     raw.into_iter().map(|score| (score - least) * FULL / (most - least)).collect()
 }
 
-/// As `scaled`, where less is better.
+/// Normalizes scores for which lower is better.
 fn reversed(raw: Vec<i64>) -> Vec<i64> {
     let most = raw.iter().max().copied().unwrap_or(0);
     if most == 0 {
@@ -54,7 +54,7 @@ fn reversed(raw: Vec<i64>) -> Vec<i64> {
     raw.into_iter().map(|score| FULL - score * FULL / most).collect()
 }
 
-/// What CPU and memory would be in use, as (used, there is), with a Pod on the node that asks for so much.
+/// Returns the requested and allocatable CPU and memory of `node` after adding a pod's requests.
 fn usage((cpu, memory): (i64, i64), node: &NodeView) -> [(i64, i64); 2] {
     let (cpu_used, memory_used) = node.nonzero_requested;
     let has = |name: &str| node.allocatable.get(name).copied().unwrap_or(0);
@@ -69,7 +69,7 @@ fn least_allocated(requested: (i64, i64), node: &NodeView) -> i64 {
     i64::midpoint(free(cpu), free(memory))
 }
 
-/// Nodes on which CPU and memory would be used alike are better: what is left stays usable.
+/// Prefers nodes with similar CPU and memory utilization (`NodeResourcesBalancedAllocation`).
 fn balanced(requested: (i64, i64), node: &NodeView) -> i64 {
     let share = |(used, has): (i64, i64)| {
         if has == 0 { 1000 } else { (i128::from(used) * 1000 / i128::from(has)).min(1000) as i64 }

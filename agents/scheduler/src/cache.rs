@@ -1,5 +1,5 @@
-//! The cluster as the scheduler knows it: kept current with each change, as upstream's scheduler cache, so that
-//! nothing is put together anew for a Pod.
+//! The scheduler cache: nodes and their pods, updated incrementally from informer events. The upstream
+//! counterpart is `pkg/scheduler/backend/cache`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,39 +8,40 @@ use client::k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use client::kube::ResourceExt;
 use client::{Change, ObjectKey};
 
-use crate::view::{ClusterView, NodeView, is_finished, is_waiting, node_name, nominated_node};
-use crate::volumes::VolumeView;
+use crate::snapshot::{
+    ClusterView, NodeView, VolumeView, is_finished, is_waiting, node_name, nominated_node,
+};
 
 type Nodes = BTreeMap<String, Arc<NodeView>>;
 
-/// What there is, as far as it was told. It does not matter if it is told twice.
+/// The scheduler's view of the cluster. Applying an event twice has no further effect.
 #[derive(Debug, Default)]
-pub(crate) struct Cluster {
+pub(crate) struct SchedulerCache {
     nodes: Nodes,
     namespaces: Arc<BTreeMap<String, Arc<Namespace>>>,
-    /// The Pods that are bound to a node, which may come after them, and those that wait for one.
-    pods: BTreeMap<ObjectKey, Known>,
-    /// Those that wait though a node was looked for already.
+    /// Pending pods and bound pods, including those whose node has not been observed yet.
+    pods: BTreeMap<ObjectKey, CachedPod>,
+    /// Pending pods that have had a scheduling attempt.
     tried: BTreeSet<ObjectKey>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct CachedPod {
     pod: Arc<Pod>,
     assumed: Option<Assumed>,
 }
 
-/// The node to which a Pod goes that does not show it yet. For all others it counts as if it were there.
+/// A placement that the informer has not observed yet. The pod already counts against the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Assumed {
-    /// The Pod was bound to it.
+    /// The binding has been written.
     Bound(String),
-    /// The Pod is not bound yet, but its volumes are being made there, and can be moved nowhere.
-    Promised(String),
+    /// The pod is not bound yet, but its volumes are being provisioned on this node.
+    Reserved(String),
 }
 
-impl Cluster {
-    /// A Pod came, changed or went.
+impl SchedulerCache {
+    /// Applies a pod event.
     pub(crate) fn pod_changed(&mut self, change: &Change<Pod>) {
         let Some(key) = change.latest().map(|pod| ObjectKey::of(pod.as_ref())) else { return };
         let old = self.pods.remove(&key);
@@ -49,9 +50,9 @@ impl Cluster {
         }
         let was_tried = self.tried.remove(&key);
         let Some(pod) = change.new.clone().filter(|pod| !is_finished(pod)) else { return };
-        let mut known = Known { pod, assumed: None };
+        let mut known = CachedPod { pod, assumed: None };
         if is_waiting(&known.pod) {
-            // Nothing holds for it that was said of an earlier Pod of its name.
+            // Assumptions about an earlier pod with the same name do not carry over.
             if let Some(old) = old.filter(|old| old.pod.metadata.uid == known.pod.metadata.uid) {
                 known.assumed = old.assumed;
                 if was_tried {
@@ -65,7 +66,7 @@ impl Cluster {
         self.pods.insert(key, known);
     }
 
-    /// A Node came, changed or went.
+    /// Applies a node event.
     pub(crate) fn node_changed(&mut self, change: &Change<Node>) {
         let Some(name) = change.latest().map(|node| node.name_any()) else { return };
         let Some(node) = &change.new else {
@@ -82,7 +83,7 @@ impl Cluster {
         }
     }
 
-    /// A Namespace came, changed or went.
+    /// Applies a namespace event.
     pub(crate) fn namespace_changed(&mut self, change: &Change<Namespace>) {
         let Some(name) = change.latest().map(|namespace| namespace.name_any()) else { return };
         let namespaces = Arc::make_mut(&mut self.namespaces);
@@ -92,7 +93,7 @@ impl Cluster {
         };
     }
 
-    /// Says of a Pod that waits where it goes, until its changes show it.
+    /// Sets or clears the assumed placement of a pending pod.
     pub(crate) fn assume(&mut self, pod: &Pod, assumed: Option<Assumed>) {
         let Some(known) = self.pods.get_mut(&ObjectKey::of(pod)) else { return };
         if is_waiting(&known.pod) && known.pod.metadata.uid == pod.metadata.uid {
@@ -102,30 +103,30 @@ impl Cluster {
         }
     }
 
-    /// A Pod for which a node is looked for now, and the cluster as it finds it; `None` if it does not wait for one.
-    /// From now on, it is among the [`tried`](Cluster::tried).
+    /// Starts a scheduling attempt: returns the pod and a snapshot of the cluster, and marks the pod as
+    /// [`tried`](SchedulerCache::tried). Returns `None` if the pod is not pending.
     pub(crate) fn attempt(&mut self, key: &ObjectKey) -> Option<(Arc<Pod>, ClusterView)> {
         let known = self.pods.get(key).filter(|known| is_waiting(&known.pod))?;
-        let promised = match &known.assumed {
+        let reserved = match &known.assumed {
             Some(Assumed::Bound(_)) => return None,
-            Some(Assumed::Promised(node)) => Some(node),
+            Some(Assumed::Reserved(node)) => Some(node),
             None => None,
         };
         let mut view = self.view();
-        // What was promised to it is free for it.
-        if let Some(node) = promised.and_then(|name| view.nodes.get_mut(name)) {
+        // The pod's own reservation must not count against it.
+        if let Some(node) = reserved.and_then(|name| view.nodes.get_mut(name)) {
             Arc::make_mut(node).remove(&known.pod);
         }
         self.tried.insert(key.clone());
         Some((known.pod.clone(), view))
     }
 
-    /// The Pods that wait though a node was looked for already: a change may help them.
+    /// Returns the pending pods that have already had a scheduling attempt.
     pub(crate) fn tried(&self) -> impl Iterator<Item = &Arc<Pod>> {
         self.tried.iter().filter_map(move |key| self.pods.get(key)).map(|known| &known.pod)
     }
 
-    /// The cluster as it is now. Nodes are shared with it: one that changes is copied first.
+    /// Returns a snapshot. Nodes are shared and copied on write.
     fn view(&self) -> ClusterView {
         ClusterView {
             nodes: self.nodes.clone(),
@@ -135,16 +136,16 @@ impl Cluster {
     }
 }
 
-impl Known {
-    /// The node that it is on, or goes to.
+impl CachedPod {
+    /// Returns the node to which the pod is bound or assumed.
     fn placed_on(&self) -> Option<&str> {
         let assumed = self.assumed.as_ref().map(|assumed| match assumed {
-            Assumed::Bound(node) | Assumed::Promised(node) => node.as_str(),
+            Assumed::Bound(node) | Assumed::Reserved(node) => node.as_str(),
         });
         node_name(&self.pod).or(assumed)
     }
 
-    /// The node on which it counts, if only because room was made for it there.
+    /// Returns the node that accounts for the pod, including a nominated node.
     fn node(&self) -> Option<&str> {
         self.placed_on().or_else(|| nominated_node(&self.pod))
     }
@@ -168,9 +169,9 @@ impl Known {
 
 #[cfg(test)]
 impl ClusterView {
-    /// These nodes with these Pods.
+    /// Builds a snapshot from nodes and pods.
     pub(crate) fn of(nodes: Vec<Arc<Node>>, pods: Vec<Arc<Pod>>) -> ClusterView {
-        let mut cluster = Cluster::default();
+        let mut cluster = SchedulerCache::default();
         for node in nodes {
             cluster.node_changed(&Change { old: None, new: Some(node) });
         }
@@ -186,7 +187,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::decide::schedule;
+    use crate::algorithm::schedule;
 
     fn node(name: &str, cpu: usize) -> Arc<Node> {
         let allocatable = json!({"cpu": cpu.to_string(), "pods": "10"});
@@ -194,7 +195,8 @@ mod tests {
         Arc::new(serde_json::from_value(node).expect("a Node"))
     }
 
-    /// Pods that ask for more than one CPU differ from others in what else a node has to keep of them.
+    /// Returns a test pod. Those that request more than one CPU also get an owner, anti-affinity and an
+    /// extended resource, to exercise all node aggregates.
     fn pod(name: &str, uid: &str, cpu: usize) -> Value {
         let mut pod = json!({
             "metadata": {"name": name, "namespace": "ns", "uid": uid},
@@ -215,13 +217,13 @@ mod tests {
         Arc::new(serde_json::from_value(pod).expect("a Pod"))
     }
 
-    /// What may become of a Pod. Where there is none, `fresh` comes.
+    /// Returns the next state of a pod, or `fresh` if there is none.
     fn next(old: Option<&Arc<Pod>>, fresh: Value, node: &str, choice: usize) -> Option<Arc<Pod>> {
         let Some(old) = old else { return Some(read(fresh)) };
         let mut pod = serde_json::to_value(&**old).expect("JSON");
         match choice {
             0 => return None,
-            // It went and came again while nobody looked.
+            // Deleted and recreated between two events.
             1 => pod = fresh,
             2 => pod["status"]["phase"] = json!("Succeeded"),
             3 => pod["status"]["nominatedNodeName"] = json!(node),
@@ -233,8 +235,8 @@ mod tests {
         Some(read(pod))
     }
 
-    /// The nodes as they have to be, from all there is. `assumed` has nodes by the UID of the Pod.
-    fn anew(
+    /// Builds the expected nodes from scratch. `assumed` maps pod UIDs to node names.
+    fn rebuild(
         nodes: &BTreeMap<String, Arc<Node>>,
         pods: &BTreeMap<ObjectKey, Arc<Pod>>,
         assumed: &BTreeMap<String, String>,
@@ -255,8 +257,8 @@ mod tests {
     }
 
     #[test]
-    fn whatever_happens_the_cluster_is_as_if_put_together_anew() {
-        // Chance that is the same each time.
+    fn incremental_updates_match_a_rebuild() {
+        // A deterministic linear congruential generator.
         let mut state = 1_u64;
         let mut below = |bound: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -265,7 +267,7 @@ mod tests {
         let mut nodes = BTreeMap::<String, Arc<Node>>::new();
         let mut pods = BTreeMap::<ObjectKey, Arc<Pod>>::new();
         let mut assumed = BTreeMap::<String, String>::new();
-        let mut cluster = Cluster::default();
+        let mut cluster = SchedulerCache::default();
         for step in 0..2000 {
             let name = ["a", "b", "c"][below(3)].to_owned();
             if below(8) == 0 {
@@ -294,7 +296,7 @@ mod tests {
                                 assumed.insert(uid, name);
                             }
                             2 => {
-                                cluster.assume(&pod, Some(Assumed::Promised(name.clone())));
+                                cluster.assume(&pod, Some(Assumed::Reserved(name.clone())));
                                 assumed.insert(uid, name);
                             }
                             _ => {}
@@ -307,23 +309,23 @@ mod tests {
                 };
                 assumed.retain(|uid, _| waits(uid));
             }
-            assert_eq!(cluster.view().nodes, anew(&nodes, &pods, &assumed), "step {step}");
+            assert_eq!(cluster.view().nodes, rebuild(&nodes, &pods, &assumed), "step {step}");
         }
         for pod in pods.into_values() {
             cluster.pod_changed(&Change { old: Some(pod), new: None });
         }
-        assert!(cluster.pods.is_empty() && cluster.tried.is_empty(), "nothing is kept of who is gone");
+        assert!(cluster.pods.is_empty() && cluster.tried.is_empty(), "deleted pods must leave no state");
     }
 
     #[test]
-    fn nobody_takes_the_room_of_a_pod_that_is_bound_or_whose_volumes_are_being_made() {
-        let mut cluster = Cluster::default();
+    fn assumed_pods_reserve_resources() {
+        let mut cluster = SchedulerCache::default();
         cluster.node_changed(&Change { old: None, new: Some(node("n", 1)) });
         let first = read(pod("first", "1", 1));
         for pod in [first.clone(), read(pod("second", "2", 1))] {
             cluster.pod_changed(&Change { old: None, new: Some(pod) });
         }
-        let fits = |cluster: &mut Cluster| {
+        let fits = |cluster: &mut SchedulerCache| {
             ["first", "second"].map(|name| {
                 let attempt = cluster.attempt(&ObjectKey::new("ns", name));
                 attempt.is_some_and(|(pod, view)| schedule(&pod, &view, 0).is_ok())
@@ -334,18 +336,18 @@ mod tests {
             assert_eq!(fits(&mut cluster), expected, "{assumed:?}");
         };
         check(None, [true, true]);
-        check(Some(Assumed::Promised("n".to_owned())), [true, false]);
+        check(Some(Assumed::Reserved("n".to_owned())), [true, false]);
         check(None, [true, true]);
         check(Some(Assumed::Bound("n".to_owned())), [false, false]);
-        // Another Pod of its name was not bound.
+        // A new pod with the same name does not inherit the binding.
         let next = read(pod("first", "3", 1));
         cluster.pod_changed(&Change { old: Some(first), new: Some(next) });
         assert_eq!(fits(&mut cluster), [true, true]);
     }
 
     #[test]
-    fn what_was_looked_at_stays_as_it_was() {
-        let mut cluster = Cluster::default();
+    fn snapshots_are_immutable() {
+        let mut cluster = SchedulerCache::default();
         cluster.node_changed(&Change { old: None, new: Some(node("n", 1)) });
         let before = cluster.view();
         let mut there = pod("p", "1", 1);

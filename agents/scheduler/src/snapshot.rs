@@ -1,57 +1,66 @@
-//! The cluster as the scheduler sees it at one moment.
+//! A snapshot of the cluster for one scheduling attempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use client::ObjectKey;
+use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use client::k8s_openapi::api::storage::v1::StorageClass;
 use client::kube::ResourceExt;
 use client::pod_resources::{
     Section, add, amounts, container_amounts, effective_requests, pod_level_amounts, subtract,
 };
 
-use crate::affinity::has_terms;
-use crate::volumes::VolumeView;
-
 pub use client::pod_resources::{Resources, requests};
 
-/// The name in `spec.schedulerName` that this scheduler answers to.
+/// The `spec.schedulerName` that this scheduler handles.
 pub const NAME: &str = "default-scheduler";
 
-/// A node with what runs on it. What its Pods come to together is kept current as they come and go, so that
-/// nobody has to look at each of them.
+/// A node, its pods and their incrementally maintained totals (upstream's `NodeInfo`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeView {
-    /// The Node.
+    /// The Node object.
     pub node: Arc<Node>,
-    /// What it offers to Pods.
+    /// The node's allocatable resources.
     pub allocatable: Resources,
-    /// The Pods bound or about to be bound to it that are not finished, by namespace and name.
+    /// The unfinished pods that are bound or assumed to the node, sorted by namespace and name.
     pub pods: Vec<Arc<Pod>>,
-    /// Those of `pods` that want others near, or away.
+    /// The subset of `pods` with inter-pod affinity or anti-affinity.
     pub with_affinity: Vec<Arc<Pod>>,
-    /// The Pods without a node for which room was made here, by namespace and name.
+    /// The pending pods nominated to the node, sorted by namespace and name.
     pub nominated: Vec<Arc<Pod>>,
-    /// What those in `pods` take together.
+    /// The total requests of `pods`.
     pub requested: Resources,
-    /// The [`nonzero_requests`] of those in `pods` together.
+    /// The total [`nonzero_requests`] of `pods`.
     pub nonzero_requested: (i64, i64),
-    /// How many of `pods` a controller has here, by its UID.
+    /// The number of `pods` per controller UID.
     pub controlled: BTreeMap<String, i64>,
 }
 
-/// What is looked at to find a node for a Pod.
+/// The inputs of a scheduling decision.
 #[derive(Debug, Default)]
 pub struct ClusterView {
-    /// By name.
+    /// The nodes, by name.
     pub nodes: BTreeMap<String, Arc<NodeView>>,
-    /// By name: affinity terms may select by their labels.
+    /// The namespaces by name, for the namespace selectors of affinity terms.
     pub namespaces: Arc<BTreeMap<String, Arc<Namespace>>>,
-    /// The Pod's claims and what they may be bound to.
+    /// The pod's claims and their candidate volumes.
     pub volumes: VolumeView,
 }
 
+/// A snapshot of the storage objects relevant to one pod.
+#[derive(Debug, Default)]
+pub struct VolumeView {
+    /// The pod's claims, by namespace and name.
+    pub claims: BTreeMap<ObjectKey, Arc<PersistentVolumeClaim>>,
+    /// The bound volumes, or all volumes if any claim is unbound.
+    pub volumes: Vec<Arc<PersistentVolume>>,
+    /// The storage classes by name; empty if all claims are bound.
+    pub classes: BTreeMap<String, Arc<StorageClass>>,
+}
+
 impl ClusterView {
-    /// All nodes, with `changed` in place of the one of its name.
+    /// Returns all nodes, substituting `changed` for the node with the same name.
     pub fn nodes_with<'a>(&'a self, changed: Option<&'a NodeView>) -> Vec<&'a NodeView> {
         let current = |node: &'a Arc<NodeView>| -> &'a NodeView {
             match changed {
@@ -64,7 +73,7 @@ impl ClusterView {
 }
 
 impl NodeView {
-    /// A node with nothing on it.
+    /// Creates a node without pods.
     pub fn new(node: Arc<Node>) -> NodeView {
         NodeView {
             allocatable: allocatable(&node),
@@ -78,13 +87,13 @@ impl NodeView {
         }
     }
 
-    /// The Node has changed.
+    /// Replaces the Node object.
     pub fn update(&mut self, node: Arc<Node>) {
         self.allocatable = allocatable(&node);
         self.node = node;
     }
 
-    /// Counts a Pod on the node.
+    /// Adds a pod to the node.
     pub fn place(&mut self, pod: Arc<Pod>) {
         add(&mut self.requested, &effective_requests(&pod));
         let (cpu, memory) = nonzero_requests(&pod);
@@ -99,18 +108,18 @@ impl NodeView {
         insert(&mut self.pods, pod);
     }
 
-    /// Keeps room on the node for a Pod that is to come.
+    /// Records a pod as nominated to the node.
     pub fn nominate(&mut self, pod: Arc<Pod>) {
         insert(&mut self.nominated, pod);
     }
 
-    /// Takes a Pod off the node, or gives up the room that is kept for it.
+    /// Removes a pod or its nomination from the node.
     pub fn remove(&mut self, pod: &Pod) {
         take_out(&mut self.nominated, pod);
         let Some(pod) = take_out(&mut self.pods, pod) else { return };
         let (cpu, memory) = self.nonzero_requested;
         if self.requested.values().chain([&cpu, &memory]).any(|&sum| sum == i64::MAX) {
-            // There was more than can be counted, so that the sums do not tell what the others take.
+            // A total has saturated, so subtraction would be wrong; recompute from the remaining pods.
             let (pods, nominated) = (std::mem::take(&mut self.pods), std::mem::take(&mut self.nominated));
             *self = NodeView { nominated, ..NodeView::new(self.node.clone()) };
             pods.into_iter().for_each(|pod| self.place(pod));
@@ -130,7 +139,7 @@ impl NodeView {
         }
     }
 
-    /// With more Pods on it.
+    /// Returns a copy with `pods` added.
     #[must_use]
     pub fn with(&self, pods: impl IntoIterator<Item = Arc<Pod>>) -> NodeView {
         let mut node = self.clone();
@@ -138,11 +147,11 @@ impl NodeView {
         node
     }
 
-    /// Without the Pods that go.
+    /// Returns a copy without the pods selected by `is_removed`.
     #[must_use]
-    pub fn without(&self, goes: impl Fn(&Pod) -> bool) -> NodeView {
+    pub fn without(&self, is_removed: impl Fn(&Pod) -> bool) -> NodeView {
         let mut node = self.clone();
-        self.pods.iter().filter(|pod| goes(pod)).for_each(|pod| node.remove(pod));
+        self.pods.iter().filter(|pod| is_removed(pod)).for_each(|pod| node.remove(pod));
         node
     }
 }
@@ -152,13 +161,13 @@ fn allocatable(node: &Node) -> Resources {
     status.and_then(|status| status.allocatable.as_ref()).map(amounts).unwrap_or_default()
 }
 
-/// Puts a Pod into a list that is kept by namespace and name.
+/// Inserts a pod into a list sorted by namespace and name.
 fn insert(pods: &mut Vec<Arc<Pod>>, pod: Arc<Pod>) {
     let (Ok(at) | Err(at)) = position(pods, &pod);
     pods.insert(at, pod);
 }
 
-/// Takes a Pod out of such a list, if it is in it.
+/// Removes a pod from a sorted list, if present.
 fn take_out(pods: &mut Vec<Arc<Pod>>, pod: &Pod) -> Option<Arc<Pod>> {
     let at = position(pods, pod).ok()?;
     Some(pods.remove(at))
@@ -171,7 +180,7 @@ fn position(pods: &[Arc<Pod>], pod: &Pod) -> Result<usize, usize> {
     pods.binary_search_by(|other| key(other).cmp(&key(pod)))
 }
 
-/// Whether a Pod waits for this scheduler to find it a node.
+/// Returns whether a pod is pending and ready for this scheduler.
 pub fn is_waiting(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     node_name(pod).is_none()
@@ -181,35 +190,41 @@ pub fn is_waiting(pod: &Pod) -> bool {
         && !is_finished(pod)
 }
 
-/// The node that a Pod is bound to.
+/// Returns the node to which a pod is bound.
 pub fn node_name(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// The node on which room was made for a Pod.
+/// Returns the pod's nominated node.
 pub fn nominated_node(pod: &Pod) -> Option<&str> {
     pod.status.as_ref()?.nominated_node_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// How much a Pod matters beside others.
+/// Returns whether a pod has any inter-pod affinity or anti-affinity.
+fn has_terms(pod: &Pod) -> bool {
+    let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
+    affinity.is_some_and(|all| all.pod_affinity.is_some() || all.pod_anti_affinity.is_some())
+}
+
+/// Returns the pod's priority, defaulting to 0.
 pub fn priority(pod: &Pod) -> i32 {
     pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
 }
 
-/// The UID of the controller that a Pod belongs to.
+/// Returns the UID of the pod's controller.
 pub fn controller(pod: &Pod) -> Option<&str> {
     let owner = pod.owner_references().iter().find(|owner| owner.controller == Some(true));
     owner.map(|owner| owner.uid.as_str())
 }
 
-/// Whether a Pod has ended and takes nothing any more.
+/// Returns whether a pod is in a terminal phase and so uses no resources.
 pub fn is_finished(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-/// What a Pod asks for as far as scoring goes: containers that ask for nothing count a little, so
-/// that they spread too (upstream: 100m CPU, 200 MB memory each).
+/// Returns the pod's CPU and memory requests for scoring. As upstream, a container without requests counts as
+/// 100m CPU and 200 MiB, so that such pods spread too.
 pub fn nonzero_requests(pod: &Pod) -> (i64, i64) {
     let spec = pod.spec.as_ref();
     let own = spec.map(|spec| pod_level_amounts(spec, Section::Requests)).unwrap_or_default();
@@ -232,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_that_leaves_a_node_leaves_nothing_behind() {
+    fn removing_a_pod_restores_the_totals() {
         let node = json!({"metadata": {"name": "n"}, "status": {"allocatable": {"cpu": "4", "pods": "10"}}});
         let node: Node = serde_json::from_value(node).expect("a Node");
         let pod = |name: &str, cpu: &str| -> Arc<Pod> {
@@ -250,7 +265,7 @@ mod tests {
         };
         let before = NodeView::new(Arc::new(node)).with([pod("b", "1")]);
         assert_eq!((before.requested["cpu"], before.nonzero_requested.0), (1000, 1000));
-        // The last is more than can be counted.
+        // The second value saturates the totals.
         for cpu in ["2", "9E"] {
             let goes = pod("a", cpu);
             let mut node = before.with([goes.clone()]);

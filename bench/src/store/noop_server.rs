@@ -1,4 +1,4 @@
-//! The limit: a tonic server that answers Put and does nothing. No server built on tonic is faster.
+//! A tonic server whose Put does nothing. It gives the upper bound for any server built on tonic.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -26,24 +26,24 @@ use super::target::Target;
 
 const START_WAIT: Duration = Duration::from_secs(10);
 
-/// Serves until the process is ended, with as many threads as a member of the store has.
+/// Serves until the process is killed, with the same number of threads as a store member.
 pub(crate) fn serve(address: SocketAddr) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
-        tonic::transport::Server::builder().add_service(Nothing).serve(address).await?;
+        tonic::transport::Server::builder().add_service(NoopKv).serve(address).await?;
         Ok(())
     })
 }
 
-/// Answers Put.
+/// The no-op KV service.
 #[derive(Clone)]
-struct Nothing;
+struct NoopKv;
 
-impl NamedService for Nothing {
+impl NamedService for NoopKv {
     const NAME: &'static str = "etcdserverpb.KV";
 }
 
-impl Service<http::Request<Body>> for Nothing {
+impl Service<http::Request<Body>> for NoopKv {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
@@ -55,15 +55,15 @@ impl Service<http::Request<Body>> for Nothing {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         Box::pin(async move {
             if request.uri().path() != path::PUT {
-                return Ok(Status::unimplemented("it answers Put and does nothing else").into_http());
+                return Ok(Status::unimplemented("only Put is implemented").into_http());
             }
             let codec = ProstCodec::<HeaderOnly, PutRequest>::default();
-            Ok(Grpc::new(codec).unary(Nothing, request).await)
+            Ok(Grpc::new(codec).unary(NoopKv, request).await)
         })
     }
 }
 
-impl UnaryService<PutRequest> for Nothing {
+impl UnaryService<PutRequest> for NoopKv {
     type Response = HeaderOnly;
     type Future = Ready<Result<Response<HeaderOnly>, Status>>;
 
@@ -73,18 +73,18 @@ impl UnaryService<PutRequest> for Nothing {
     }
 }
 
-/// The server as a process of its own; it is killed when this is dropped.
-struct Served(Child);
+/// The server process, killed on drop.
+struct ServerProcess(Child);
 
-impl Drop for Served {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
-        // One that has ended already is as dead.
+        // The process may already have exited.
         self.0.kill().ok();
         self.0.wait().ok();
     }
 }
 
-/// Measures the limit with the same client, the server in a process of `binary`, which is this one's.
+/// Measures the no-op server, run as a child process of `binary`, with the regular client.
 pub(crate) fn measure(binary: &Path, scale: &Scale) -> Result<Vec<Figures>> {
     let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let served = Command::new(binary)
@@ -92,11 +92,11 @@ pub(crate) fn measure(binary: &Path, scale: &Scale) -> Result<Vec<Figures>> {
         .stdin(Stdio::null())
         .spawn()
         .with_context(|| format!("{}", binary.display()))?;
-    let served = Served(served);
+    let served = ServerProcess(served);
     let until = Instant::now() + START_WAIT;
     while std::net::TcpStream::connect(address).is_err() {
         if Instant::now() > until {
-            bail!("the server that does nothing was not there within {START_WAIT:?}");
+            bail!("the no-op server did not start within {START_WAIT:?}");
         }
         std::thread::sleep(Duration::from_millis(20));
     }

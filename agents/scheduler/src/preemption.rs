@@ -1,4 +1,5 @@
-//! Making room: which Pods of lower priority would have to go for a Pod to fit.
+//! Preemption: selects lower-priority pods to evict so that a pod fits. The upstream counterpart is the
+//! `DefaultPreemption` plugin.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,88 +12,90 @@ use client::kube::ResourceExt;
 use client::kube::core::{Selector, SelectorExt};
 use jiff::Timestamp;
 
-use crate::decide::{Filters, Unschedulable};
-use crate::fit::Misfit;
-use crate::view::{ClusterView, nominated_node, priority};
+use crate::algorithm::{Filters, Unschedulable};
+use crate::plugins::node_fit::FilterFailure;
+use crate::snapshot::{ClusterView, nominated_node, priority};
 
-/// Why a victim is a DisruptionTarget.
+/// The reason of a victim's `DisruptionTarget` condition.
 pub const PREEMPTED: &str = "PreemptionByScheduler";
 
-/// A node, and who must leave it.
+/// A candidate node and its victims.
 #[derive(Clone, Debug)]
 pub struct Preemption {
     /// The node to nominate.
     pub node: String,
-    /// The Pods to evict, the most important first.
+    /// The pods to evict, most important first.
     pub victims: Vec<Arc<Pod>>,
-    /// How many of them a PodDisruptionBudget would keep.
+    /// The number of victims whose eviction violates a PodDisruptionBudget.
     pub violations: usize,
-    /// The Pods that were nominated to the node and give way.
+    /// Lower-priority pods that lose their nomination to the node.
     pub displaced: Vec<Arc<Pod>>,
 }
 
-/// Why nobody has to leave.
+/// The reason why no preemption takes place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// The Pod may not have others evicted, or not now.
+pub enum NoPreemption {
+    /// The pod is not eligible to preempt.
     NotEligible(&'static str),
-    /// It would not fit all the same, by node.
+    /// Preemption would not help on any node.
     NotHelpful(Unschedulable),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for NoPreemption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::NotEligible(reason) => f.write_str(reason),
-            Refusal::NotHelpful(why) => write!(f, "{why}"),
+            NoPreemption::NotEligible(reason) => f.write_str(reason),
+            NoPreemption::NotHelpful(why) => write!(f, "{why}"),
         }
     }
 }
 
-/// The cheapest preemption that makes the Pod fit. As upstream, of the nodes on which evicting helps it is the
-/// one with the fewest victims that a budget would keep; of those alike, the one whose most important victim
-/// matters least; then whose victims matter least together, then with the fewest, and then where the first of
-/// the most important ones began last.
+/// Returns the cheapest preemption that makes `pod` fit. As upstream, candidates are ranked by fewest PDB
+/// violations, lowest top victim priority, lowest priority sum, fewest victims, and finally the latest start
+/// time of the top victim.
 pub fn preemption(
     pod: &Pod,
     view: &ClusterView,
     why: &Unschedulable,
     budgets: &[Arc<PodDisruptionBudget>],
-) -> Result<Preemption, Refusal> {
+) -> Result<Preemption, NoPreemption> {
     if let Some(reason) = ineligible(pod, view, why) {
-        return Err(Refusal::NotEligible(reason));
+        return Err(NoPreemption::NotEligible(reason));
     }
     let filters = Filters::new(pod, view);
     let mut found = Vec::new();
-    let mut misfits = BTreeMap::new();
-    for (name, reasons) in &why.misfits {
+    let mut failures = BTreeMap::new();
+    for (name, reasons) in &why.failures {
         match preemption_on(name, &filters, reasons, budgets) {
             Ok(preemption) => found.push(preemption),
             Err(reasons) => {
-                misfits.insert(name.clone(), reasons);
+                failures.insert(name.clone(), reasons);
             }
         }
     }
-    found.into_iter().min_by_key(cost).ok_or(Refusal::NotHelpful(Unschedulable { misfits, unready: None }))
+    found
+        .into_iter()
+        .min_by_key(cost)
+        .ok_or(NoPreemption::NotHelpful(Unschedulable { failures, unready: None }))
 }
 
-/// Why the Pod may not have others evicted. One that did waits for them to end: it does not evict more.
+/// Returns why the pod may not preempt. A pod that already preempted waits for its victims to terminate.
 fn ineligible(pod: &Pod, view: &ClusterView, why: &Unschedulable) -> Option<&'static str> {
     if pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never") {
         return Some("not eligible due to preemptionPolicy=Never.");
     }
     let name = nominated_node(pod)?;
-    let (node, reasons) = (view.nodes.get(name)?, why.misfits.get(name)?);
+    let (node, reasons) = (view.nodes.get(name)?, why.failures.get(name)?);
     let ends = |other: &Arc<Pod>| priority(other) < priority(pod) && is_preempted(other);
     (can_help(reasons) && node.pods.iter().any(ends))
         .then_some("not eligible due to a terminating pod on the nominated node.")
 }
 
-fn can_help(reasons: &[Misfit]) -> bool {
-    reasons.iter().all(|misfit| misfit.evicting_helps)
+fn can_help(reasons: &[FilterFailure]) -> bool {
+    reasons.iter().all(|failure| failure.resolvable)
 }
 
-/// Whether a Pod ends because it was evicted for another one.
+/// Returns whether a pod is terminating because of preemption.
 fn is_preempted(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     pod.metadata.deletion_timestamp.is_some()
@@ -103,31 +106,31 @@ fn is_preempted(pod: &Pod) -> bool {
         })
 }
 
-/// The preemption on one node, or why there is none: all Pods of lower priority are taken away and as many as
-/// possible put back, first those that a budget would keep, the most important of each first.
+/// Selects the victims on one node: removes all lower-priority pods, then adds back as many as possible,
+/// starting with PDB-protected pods and in order of importance.
 fn preemption_on(
     name: &str,
     filters: &Filters<'_>,
-    reasons: &[Misfit],
+    reasons: &[FilterFailure],
     budgets: &[Arc<PodDisruptionBudget>],
-) -> Result<Preemption, Vec<Misfit>> {
+) -> Result<Preemption, Vec<FilterFailure>> {
     let Some(node) = filters.view.nodes.get(name).filter(|_| can_help(reasons)) else {
-        return Err(vec![Misfit::lasting("Preemption is not helpful for scheduling")]);
+        return Err(vec![FilterFailure::unresolvable("Preemption is not helpful for scheduling")]);
     };
     let is_lower = |other: &Pod| priority(other) < priority(filters.pod);
     let lower = |pods: &[Arc<Pod>]| pods.iter().filter(|other| is_lower(other)).cloned().collect::<Vec<_>>();
     let mut candidates = lower(&node.pods);
     if candidates.is_empty() {
-        return Err(vec![Misfit::lasting("No preemption victims found for incoming pod")]);
+        return Err(vec![FilterFailure::unresolvable("No preemption victims found for incoming pod")]);
     }
     let mut left = node.without(is_lower);
-    let still = filters.misfits_if(&left);
+    let still = filters.failures_if(&left);
     if !still.is_empty() {
         return Err(still);
     }
     let mut must_go = |other: &Arc<Pod>| {
         let fuller = left.with([other.clone()]);
-        let fits = filters.misfits_if(&fuller).is_empty();
+        let fits = filters.failures_if(&fuller).is_empty();
         if fits {
             left = fuller;
         }
@@ -143,13 +146,14 @@ fn preemption_on(
     Ok(Preemption { node: name.to_owned(), victims, violations, displaced: lower(&node.nominated) })
 }
 
-/// Sorts the most important Pod first: of those with one priority, the one that began first.
+/// Returns a sort key that orders by descending priority, then by start time.
 fn importance(pod: &Pod) -> (Reverse<i32>, Timestamp) {
     let began = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     (Reverse(priority(pod)), began.map_or(Timestamp::MAX, |time| time.0))
 }
 
-/// Those that a budget would keep, and the others. Each Pod uses up what its budgets allow, in the order given.
+/// Splits `pods` into those whose eviction would violate a PDB and the rest. Pods consume the allowed
+/// disruptions in the given order.
 fn by_budget(pods: Vec<Arc<Pod>>, budgets: &[Arc<PodDisruptionBudget>]) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
     let allowed = |budget: &Arc<PodDisruptionBudget>| budget.status.as_ref()?.disruptions_allowed;
     let mut allowed: Vec<i32> = budgets.iter().map(|budget| allowed(budget).unwrap_or(0)).collect();
@@ -163,7 +167,8 @@ fn by_budget(pods: Vec<Arc<Pod>>, budgets: &[Arc<PodDisruptionBudget>]) -> (Vec<
     })
 }
 
-/// Whether a budget counts the Pod's going, and has not yet. An empty selector chooses nothing here.
+/// Returns whether evicting `pod` consumes a disruption from `budget`. An empty selector matches nothing
+/// here.
 fn is_charged(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let counted = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
     if budget.namespace() != pod.namespace()
@@ -177,12 +182,12 @@ fn is_charged(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
         .is_some_and(|selector| !selector.selects_all() && selector.matches(pod.labels()))
 }
 
-/// What is compared of preemptions, the weightiest first.
+/// Returns the ranking key of a candidate; lower is better.
 fn cost(preemption: &Preemption) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
     let victims = &preemption.victims;
     let first = victims.first().map(|first| importance(first));
     let (Reverse(highest), began) = first.unwrap_or((Reverse(i32::MIN), Timestamp::MAX));
-    // Counted from the lowest there is: a victim more is never cheaper, however little it matters.
+    // Offset by the minimum priority, so that an extra victim never lowers the sum.
     let sum: i64 = victims.iter().map(|victim| i64::from(priority(victim)) - i64::from(i32::MIN)).sum();
     (preemption.violations, highest, sum, victims.len(), Reverse(began))
 }
@@ -193,9 +198,9 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::decide::schedule;
+    use crate::algorithm::schedule;
 
-    /// Asks for one CPU, if nothing else is said.
+    /// Returns a pod that requests one CPU by default.
     fn pod(name: &str, priority: i32, more: Value) -> Arc<Pod> {
         let cpu = more["cpu"].as_str().unwrap_or("1");
         let pod = json!({
@@ -212,7 +217,7 @@ mod tests {
         json!({ "nodeName": node })
     }
 
-    /// Nodes with two CPUs each.
+    /// Returns a cluster of nodes with two CPUs each.
     fn cluster(nodes: &[&str], pods: Vec<Arc<Pod>>) -> ClusterView {
         let node = |name: &&str| {
             let node =
@@ -222,7 +227,7 @@ mod tests {
         ClusterView::of(nodes.iter().map(node).collect(), pods)
     }
 
-    /// A budget for the Pods of these names.
+    /// Returns a PDB that selects the named pods.
     fn budget(names: &[&str], allowed: i32) -> Arc<PodDisruptionBudget> {
         let chosen = json!([{"key": "app", "operator": "In", "values": names}]);
         let budget = json!({
@@ -236,21 +241,21 @@ mod tests {
         pods.iter().map(|pod| pod.name_any()).collect::<Vec<_>>().join(" ")
     }
 
-    /// What becomes of a Pod that does not fit.
-    fn ask(
+    /// Runs preemption for a pod that does not fit.
+    fn run_preemption(
         incoming: &Pod,
         view: &ClusterView,
         budgets: &[Arc<PodDisruptionBudget>],
     ) -> Result<Preemption, String> {
         let why = schedule(incoming, view, 0).expect_err("the nodes are full");
-        preemption(incoming, view, &why, budgets).map_err(|refusal| refusal.to_string())
+        preemption(incoming, view, &why, budgets).map_err(|reason| reason.to_string())
     }
 
     #[test]
-    fn the_least_important_victims_go_and_no_more_than_needed() {
+    fn fewest_lowest_priority_victims_are_chosen() {
         let view = cluster(&["a"], vec![pod("low", 1, on("a")), pod("mid", 5, on("a"))]);
         let check = |priority, expected: Result<&str, &str>| {
-            let found = ask(&pod("incoming", priority, json!({})), &view, &[]);
+            let found = run_preemption(&pod("incoming", priority, json!({})), &view, &[]);
             let found = found.map(|preemption| names(&preemption.victims));
             assert_eq!(found.as_deref().map_err(String::as_str), expected);
         };
@@ -261,7 +266,7 @@ mod tests {
 
     #[test]
     fn the_node_whose_victims_cost_least_is_chosen() {
-        // Each node has two Pods; of each the priority, and the second in which it began.
+        // The priority and start second of a node's two pods.
         type Two = [(i32, u32); 2];
         let check = |a: Two, b: Two, budgets: &[Arc<PodDisruptionBudget>], expected: &str| {
             let pods = [("a", a), ("b", b)].into_iter().flat_map(|(node, two)| {
@@ -271,7 +276,7 @@ mod tests {
                 })
             });
             let view = cluster(&["a", "b"], pods.collect());
-            let found = ask(&pod("incoming", 9, json!({"cpu": "2"})), &view, budgets);
+            let found = run_preemption(&pod("incoming", 9, json!({"cpu": "2"})), &view, budgets);
             assert_eq!(found.expect("a preemption").node, expected, "{a:?} {b:?}");
         };
         check([(1, 0), (1, 0)], [(5, 0), (5, 0)], &[], "a");
@@ -282,26 +287,27 @@ mod tests {
     }
 
     #[test]
-    fn whom_a_budget_would_keep_goes_last() {
+    fn pdb_protected_pods_are_evicted_last() {
         let view = cluster(&["a"], vec![pod("x", 1, on("a")), pod("y", 2, on("a"))]);
         let check = |budget, victim: &str, violations| {
-            let found = ask(&pod("incoming", 9, json!({})), &view, &[budget]).expect("a preemption");
+            let found =
+                run_preemption(&pod("incoming", 9, json!({})), &view, &[budget]).expect("a preemption");
             assert_eq!((names(&found.victims).as_str(), found.violations), (victim, violations));
         };
         check(budget(&["x"], 0), "y", 0);
         check(budget(&["x"], 1), "x", 0);
         check(budget(&["x", "y"], 0), "x", 1);
-        // What is allowed is counted for the more important one, so that the budget keeps the other.
+        // The more important pod consumes the allowed disruption, so the PDB protects the other.
         check(budget(&["x", "y"], 1), "y", 0);
     }
 
     #[test]
-    fn a_pod_waits_for_those_that_end_for_it() {
+    fn preemptor_waits_for_terminating_victims() {
         let ending = json!({"nodeName": "a", "deletionTimestamp": "2026-01-01T00:00:00Z",
             "status": {"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": PREEMPTED}]}});
         let view = cluster(&["a"], vec![pod("ending", 1, ending), pod("low", 1, on("a"))]);
         let check = |more, expected: Result<(), &str>| {
-            let found = ask(&pod("incoming", 9, more), &view, &[]).map(|_| ());
+            let found = run_preemption(&pod("incoming", 9, more), &view, &[]).map(|_| ());
             assert_eq!(found, expected.map_err(str::to_owned));
         };
         let waits = "not eligible due to a terminating pod on the nominated node.";
@@ -311,11 +317,11 @@ mod tests {
     }
 
     #[test]
-    fn room_made_for_another_is_taken_only_if_that_matters_less() {
+    fn only_lower_priority_nominations_are_displaced() {
         let check = |priority, expected: Result<&str, &str>| {
             let next = pod("next", priority, json!({"status": {"nominatedNodeName": "a"}}));
             let view = cluster(&["a"], vec![pod("low", 1, on("a")), pod("high", 20, on("a")), next]);
-            let found = ask(&pod("incoming", 9, json!({})), &view, &[]);
+            let found = run_preemption(&pod("incoming", 9, json!({})), &view, &[]);
             let found = found.map(|preemption| names(&preemption.displaced));
             assert_eq!(found.as_deref().map_err(String::as_str), expected);
         };

@@ -1,0 +1,7 @@
+//! Filters and scores, the counterparts of upstream's `pkg/scheduler/framework/plugins`.
+
+pub mod inter_pod_affinity;
+pub mod node_fit;
+pub mod score;
+pub mod topology_spread;
+pub mod volume_binding;
