@@ -1,4 +1,4 @@
-# A greeting every minute; the last three jobs stay to be looked at.
+# Prints a greeting every minute and keeps the last three Jobs.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [hello.yaml]

@@ -1,5 +1,4 @@
-# A guestbook in three tiers: people meet the frontend, the frontend asks the backend, the backend keeps
-# everything in the store.
+# A three-tier guestbook: a frontend, a backend and a store that holds the entries.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 labels:

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use checker::{Action, History, KeyPast, Kv, Operation, Outcome, PastVersion, WatchEvent, WatchItem};
+use checker::{Action, History, KeyHistoryLog, Kv, Operation, Outcome, KeyChange, WatchEvent, WatchItem};
 use store_api::{Event, EventKind, KeyHistory, KeyValue};
 
 use crate::env::World;
@@ -51,13 +51,13 @@ pub(crate) fn kv(kv: &KeyValue) -> Kv {
 }
 
 /// The writers of the workloads are the clients' numbers.
-pub(crate) fn past(key: String, past: &KeyHistory) -> KeyPast {
-    let version = |version: &store_api::KeyVersion| PastVersion {
+pub(crate) fn past(key: String, past: &KeyHistory) -> KeyHistoryLog {
+    let version = |version: &store_api::KeyVersion| KeyChange {
         revision: version.revision.0,
         deleted: version.kind == EventKind::Delete,
         author: version.author.user.parse().ok(),
     };
-    KeyPast {
+    KeyHistoryLog {
         key,
         oldest: past.oldest.0,
         revision: past.revision.0,
