@@ -1,4 +1,5 @@
-//! A ClusterRole with an aggregation rule holds the rules of the roles that it selects.
+//! ClusterRole aggregation controller: fills a ClusterRole that has an `aggregationRule` with the rules of
+//! the roles it selects. The upstream counterpart is `pkg/controller/clusterroleaggregation`.
 
 use std::sync::Arc;
 
@@ -8,18 +9,18 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::action::{Action, Target};
-use crate::ownership::matches;
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::Queue;
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::controller_ref::matches;
+use crate::framework::expectations::CacheRef;
 
-/// See the module.
+/// The ClusterRole aggregation controller.
 pub struct ClusterRoleAggregationController {
     roles: Informer<ClusterRole>,
 }
 
 impl ClusterRoleAggregationController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> ClusterRoleAggregationController {
         ClusterRoleAggregationController { roles: informers.of() }
     }
@@ -36,13 +37,13 @@ impl Controller for ClusterRoleAggregationController {
         "clusterrole-aggregation-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.roles)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.roles)]
     }
 
     fn watch(&self, queue: &Queue) {
         let (queue, roles) = (queue.clone(), self.roles.clone());
-        // Any role may be selected, by what it is now or by what it was.
+        // Any role may match a selector before or after the change.
         self.roles.on_change(move |_| aggregating(&roles).into_iter().for_each(|key| queue.add(key)));
     }
 
@@ -50,13 +51,13 @@ impl Controller for ClusterRoleAggregationController {
         aggregating(&self.roles)
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
-        let Some(role) = self.roles.get(key) else { return Planned::default() };
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let Some(role) = self.roles.get(key) else { return Plan::default() };
         plan(&role, &self.roles.list()).into_iter().collect::<Vec<_>>().into()
     }
 }
 
-/// Writes the rules of the selected roles, by name and each once, if the role does not hold them.
+/// Returns a patch that sets the deduplicated rules of the selected roles, or `None` if they are up to date.
 pub fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Action> {
     let selectors = role.aggregation_rule.as_ref()?.cluster_role_selectors.clone().unwrap_or_default();
     let mut rules: Vec<PolicyRule> = Vec::new();
@@ -75,7 +76,7 @@ pub fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Action> {
         return None;
     }
     Some(Action::Patch {
-        at: Target::of(role),
+        target: Target::of(role),
         subresource: "",
         patch: json!({"metadata": {"resourceVersion": role.metadata.resource_version}, "rules": rules}),
     })
@@ -97,18 +98,18 @@ mod tests {
         if aggregated {
             role["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {"to-it": "true"}}]});
         }
-        Arc::new(serde_json::from_value(role).expect("a ClusterRole"))
+        Arc::new(serde_json::from_value(role).expect("valid ClusterRole"))
     }
 
     #[test]
-    fn rules_are_gathered_once_each() {
+    fn aggregated_rules_are_deduplicated() {
         let check = |own: &[&str], others: &[Arc<ClusterRole>], expected: Option<&[&str]>| {
             let it = role("it", None, own, true);
             let mut all = vec![it.clone()];
             all.extend_from_slice(others);
             let written = plan(&it, &all).map(|action| match action {
                 Action::Patch { patch, .. } => patch["rules"].clone(),
-                other => panic!("not a patch: {other:?}"),
+                other => panic!("expected a patch, got {other:?}"),
             });
             let expected = expected.map(|all| {
                 all.iter().map(|r| json!({"verbs": ["get"], "resources": [r]})).collect::<Value>()

@@ -1,6 +1,7 @@
-//! A CronJob makes a Job at each time that its schedule means.
+//! CronJob controller: creates a Job at each scheduled time. The upstream counterpart is
+//! `pkg/controller/cronjob`.
 //!
-//! When that is, the crate `cron` says; what is done then, [`plan`].
+//! Schedules and time zones are evaluated by the `cron` crate.
 
 #[cfg(test)]
 mod tests;
@@ -18,23 +19,23 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::action::{Action, ActionError, Answer, Target};
-use crate::job::{finished_condition, is_finished};
-use crate::ownership::{controller_reference, is_controlled_by};
-use crate::reconcile::Planned;
-use crate::workload::{Occasion, Reconciler, Workload, WorkloadController};
+use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::controller::Plan;
+use crate::framework::controller_ref::{controller_reference, is_controlled_by};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController};
+use crate::job::outcome::{finished_condition, is_finished};
 
-/// The annotation of a Job with the time that it was made for.
+/// The Job annotation that records the scheduled time.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// A plan comes this much after a scheduled time, so that it never comes before it.
-const AFTER_TIME: Duration = Duration::from_millis(100);
-/// More missed times than this are worth a warning.
+/// Added to the requeue delay so that the sync never runs just before the scheduled time.
+const SCHEDULE_DELTA: Duration = Duration::from_millis(100);
+/// The number of missed start times above which a warning event is recorded.
 const MISSED_MAX: i64 = 100;
 
-/// See the module.
+/// The CronJob reconciler.
 pub struct CronJobs;
 
-/// Keeps CronJobs.
+/// The CronJob controller.
 pub type CronJobController = WorkloadController<CronJobs>;
 
 impl Workload<Job> for CronJob {
@@ -45,36 +46,36 @@ impl Workload<Job> for CronJob {
 
 impl Reconciler for CronJobs {
     type Owner = CronJob;
-    type Part = Job;
-    type Note = ();
+    type Dependent = Job;
+    type State = ();
     const NAME: &'static str = "cronjob-controller";
 
     fn new(_: &Informers) -> CronJobs {
         CronJobs
     }
 
-    fn plan(&self, given: Occasion<'_, CronJobs>) -> Planned {
-        plan(&View { cron_job: given.owner, jobs: given.parts, now: given.now })
+    fn plan(&self, input: SyncInput<'_, CronJobs>) -> Plan {
+        plan(&View { cron_job: input.owner, jobs: input.dependents, now: input.now })
     }
 
-    fn answered(
+    fn on_result(
         &self,
         cron_job: &CronJob,
         _: &mut Option<()>,
         action: &Action,
-        answer: Result<&Answer, &ActionError>,
+        result: Result<&Response, &ActionError>,
     ) -> Option<Action> {
         let (reason, failed, done, attempt, name) = match action {
             Action::CreateNew { object, .. } => {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
                 ("SuccessfulCreate", "FailedCreate", "Created job", "Error creating job", name)
             }
-            Action::Delete { at, .. } => {
-                ("SuccessfulDelete", "FailedDelete", "Deleted job", "Deleted job", at.name.as_str())
+            Action::Delete { target, .. } => {
+                ("SuccessfulDelete", "FailedDelete", "Deleted job", "Deleted job", target.name.as_str())
             }
             _ => return None,
         };
-        match answer {
+        match result {
             Ok(_) => Some(Action::normal(cron_job, reason, format!("{done} {name}"))),
             Err(ActionError::Failed { message, .. }) => {
                 Some(Action::warning(cron_job, failed, format!("{attempt}: {message}")))
@@ -84,58 +85,58 @@ impl Reconciler for CronJobs {
     }
 }
 
-/// What a decision about a CronJob is made from.
+/// The inputs for syncing a CronJob.
 #[derive(Debug)]
 pub struct View<'a> {
     /// The CronJob.
     pub cron_job: &'a CronJob,
-    /// The Jobs of its namespace.
+    /// The Jobs in its namespace.
     pub jobs: Vec<Arc<Job>>,
-    /// The time.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// What to do about a CronJob.
-pub fn plan(view: &View<'_>) -> Planned {
+/// Returns the actions that sync a CronJob.
+pub fn plan(view: &View<'_>) -> Plan {
     let cron_job = view.cron_job;
     let spec = &cron_job.spec;
     let uid = cron_job.metadata.uid.as_deref().unwrap_or_default();
     let own = view.jobs.iter().filter(|job| is_controlled_by(job.as_ref(), uid)).cloned().collect();
     let status = cron_job.status.clone().unwrap_or_default();
-    let mut turn = Turn { view, spec, own, status, events: Vec::new() };
-    turn.take_stock();
+    let mut sync = CronJobSync { view, spec, own, status, events: Vec::new() };
+    sync.sync_active_jobs();
     let mut start = Start::default();
     if cron_job.metadata.deletion_timestamp.is_none() {
-        start = turn.start();
+        start = sync.start();
     }
     let mut actions = Vec::new();
-    let mut status = turn.status.clone();
+    let mut status = sync.status.clone();
     status.active = status.active.filter(|active| !active.is_empty());
     if status != cron_job.status.clone().unwrap_or_default() {
         actions.push(Action::status(cron_job, json!(status)));
     }
-    actions.append(&mut turn.events);
-    actions.extend(turn.history());
+    actions.append(&mut sync.events);
+    actions.extend(sync.history());
     actions.extend(start.actions);
-    Planned { actions, again_after: start.again_after }
+    Plan { actions, requeue_after: start.requeue_after }
 }
 
-/// What is to be started, and when to look again.
+/// The actions that start a Job, and the delay until the next scheduled time.
 #[derive(Default)]
 struct Start {
     actions: Vec<Action>,
-    again_after: Option<Duration>,
+    requeue_after: Option<Duration>,
 }
 
-/// The most recent time that a schedule means.
-struct Recent {
-    /// From when it was looked for.
+/// The most recent scheduled time and the number of missed ones.
+struct MostRecent {
+    /// The start of the searched interval.
     since: Timestamp,
     time: Option<Timestamp>,
     missed: i64,
 }
 
-struct Turn<'a> {
+struct CronJobSync<'a> {
     view: &'a View<'a>,
     spec: &'a CronJobSpec,
     own: Vec<Arc<Job>>,
@@ -143,7 +144,7 @@ struct Turn<'a> {
     events: Vec<Action>,
 }
 
-impl Turn<'_> {
+impl CronJobSync<'_> {
     fn event(&mut self, is_warning: bool, reason: &'static str, message: String) {
         let about = self.view.cron_job;
         let event = if is_warning { Action::warning } else { Action::normal };
@@ -154,8 +155,8 @@ impl Turn<'_> {
         self.status.last_schedule_time.as_ref().map(|Time(at)| *at)
     }
 
-    /// Brings the list of active Jobs in line with the Jobs there are.
-    fn take_stock(&mut self) {
+    /// Reconciles `status.active` with the existing Jobs.
+    fn sync_active_jobs(&mut self) {
         let mut active = self.status.active.take().unwrap_or_default();
         for job in self.own.clone() {
             let name = job.metadata.name.clone().unwrap_or_default();
@@ -167,7 +168,7 @@ impl Turn<'_> {
                     self.event(false, "SawCompletedJob", message);
                 }
                 (None, None) => match scheduled_for(&job) {
-                    // Made a moment ago.
+                    // Created by the previous sync and not yet recorded.
                     Some(time) => {
                         active.push(reference(&job));
                         let latest = self.last_schedule().map_or(time, |last| last.max(time));
@@ -181,23 +182,24 @@ impl Turn<'_> {
                 },
                 _ => {}
             }
-            let ended = job.status.as_ref().and_then(|status| status.completion_time.as_ref());
-            if let Some(Time(ended)) = ended.filter(|_| is_finished(&job)) {
+            let finished = job.status.as_ref().and_then(|status| status.completion_time.as_ref());
+            if let Some(Time(finished)) = finished.filter(|_| is_finished(&job)) {
                 let before = self.status.last_successful_time.as_ref().map(|Time(at)| *at);
-                self.status.last_successful_time = Some(Time(before.map_or(*ended, |at| at.max(*ended))));
+                self.status.last_successful_time =
+                    Some(Time(before.map_or(*finished, |at| at.max(*finished))));
             }
         }
         let known: BTreeSet<Option<String>> = self.own.iter().map(|job| job.metadata.uid.clone()).collect();
         let (present, missing): (Vec<_>, Vec<_>) =
             active.into_iter().partition(|reference| known.contains(&reference.uid));
-        for gone in missing {
-            let message = format!("Active job went missing: {}", gone.name.unwrap_or_default());
+        for deleted in missing {
+            let message = format!("Active job went missing: {}", deleted.name.unwrap_or_default());
             self.event(false, "MissingJob", message);
         }
         self.status.active = Some(present);
     }
 
-    /// Starts a Job if it is time.
+    /// Starts a Job if one is due.
     fn start(&mut self) -> Start {
         let zone_name = self.spec.time_zone.clone();
         let Some(zone) = zone_name.as_deref().map_or(Some(TimeZone::UTC), cron::zone) else {
@@ -218,8 +220,8 @@ impl Turn<'_> {
                 return Start::default();
             }
         };
-        let again_after = self.until_next(&schedule, &zone);
-        Start { actions: self.due(&schedule, &zone), again_after }
+        let requeue_after = self.until_next(&schedule, &zone);
+        Start { actions: self.due(&schedule, &zone), requeue_after }
     }
 
     fn due(&mut self, schedule: &Schedule, zone: &TimeZone) -> Vec<Action> {
@@ -253,7 +255,7 @@ impl Turn<'_> {
             Some("Replace") => {
                 let replaced = self.own.iter().filter(|job| active.iter().any(|a| a.uid == job.metadata.uid));
                 actions.extend(replaced.map(|job| Action::delete(job.as_ref(), "Background")));
-                // The next decision is not to miss them.
+                // Clear the list so that the next sync does not report the replaced Jobs as missing.
                 self.status.active = None;
             }
             _ => {}
@@ -262,8 +264,8 @@ impl Turn<'_> {
         actions
     }
 
-    /// The most recent time that is due; `within_deadline` leaves out those that it is too late for.
-    fn recent(&self, schedule: &Schedule, zone: &TimeZone, within_deadline: bool) -> Recent {
+    /// Finds the most recent scheduled time. `within_deadline` excludes times past the starting deadline.
+    fn recent(&self, schedule: &Schedule, zone: &TimeZone, within_deadline: bool) -> MostRecent {
         let now = self.view.now;
         let created = self.view.cron_job.metadata.creation_timestamp.as_ref().map(|Time(at)| *at);
         let mut since = self.last_schedule().or(created).unwrap_or(now);
@@ -274,14 +276,14 @@ impl Turn<'_> {
         let next = |from| schedule.next(from, zone).unwrap_or(Timestamp::MAX);
         let first = next(since);
         if now < first {
-            return Recent { since, time: None, missed: 0 };
+            return MostRecent { since, time: None, missed: 0 };
         }
         let second = next(first);
         if now < second {
-            return Recent { since, time: Some(first), missed: 0 };
+            return MostRecent { since, time: Some(first), missed: 0 };
         }
-        // The distance of the first two gives about the number of those missed: most are skipped, only
-        // the last few are gone through.
+        // Estimate the number of missed times from the first interval, skip most of them, and iterate over
+        // the last few.
         let distance = (second.as_second() - first.as_second()).max(1);
         let missed = (now.as_second() - first.as_second()) / distance + 1;
         let skipped = SignedDuration::from_secs((missed - 2).saturating_mul(distance));
@@ -291,7 +293,7 @@ impl Turn<'_> {
             time = Some(at);
             at = next(at);
         }
-        Recent { since, time, missed }
+        MostRecent { since, time, missed }
     }
 
     fn until_next(&self, schedule: &Schedule, zone: &TimeZone) -> Option<Duration> {
@@ -299,7 +301,7 @@ impl Turn<'_> {
         let recent = self.recent(schedule, zone, false);
         let from = recent.time.unwrap_or(if recent.missed == 0 { recent.since } else { now });
         let left = schedule.next(from, zone)?.duration_since(now);
-        Some(if left.is_negative() { AFTER_TIME } else { left.unsigned_abs() + AFTER_TIME })
+        Some(if left.is_negative() { SCHEDULE_DELTA } else { left.unsigned_abs() + SCHEDULE_DELTA })
     }
 
     fn create(&self, name: String, time: Timestamp, zone: &TimeZone) -> Action {
@@ -316,7 +318,7 @@ impl Turn<'_> {
         };
         annotations[SCHEDULED] = json!(written);
         Action::CreateNew {
-            at: Target::new("batch/v1", "jobs", &namespace, ""),
+            target: Target::new("batch/v1", "jobs", &namespace, ""),
             object: json!({
                 "apiVersion": "batch/v1",
                 "kind": "Job",
@@ -329,7 +331,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Removes the oldest finished Jobs beyond the limits.
+    /// Deletes the oldest finished Jobs beyond the history limits.
     fn history(&self) -> Vec<Action> {
         let started = |job: &Arc<Job>| {
             let started = job.status.as_ref().and_then(|status| status.start_time.clone());
@@ -342,20 +344,20 @@ impl Turn<'_> {
         ];
         for (outcome, limit) in limits {
             let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
-            let ended = self.own.iter().filter(|job| {
+            let finished = self.own.iter().filter(|job| {
                 finished_condition(job).is_some_and(|c| c.type_ == outcome)
                     && job.metadata.deletion_timestamp.is_none()
             });
-            let mut ended: Vec<&Arc<Job>> = ended.collect();
-            ended.sort_by_key(|job| started(job));
-            let surplus = ended.len().saturating_sub(limit);
-            deletes.extend(ended[..surplus].iter().map(|job| Action::delete(job.as_ref(), "Background")));
+            let mut finished: Vec<&Arc<Job>> = finished.collect();
+            finished.sort_by_key(|job| started(job));
+            let surplus = finished.len().saturating_sub(limit);
+            deletes.extend(finished[..surplus].iter().map(|job| Action::delete(job.as_ref(), "Background")));
         }
         deletes
     }
 }
 
-/// The name of the Job for a time: the CronJob's, and the minutes since 1970.
+/// Returns the Job name: the CronJob name and the scheduled time in minutes since the Unix epoch.
 fn job_name(cron_job: &CronJob, time: Timestamp) -> String {
     format!("{}-{}", cron_job.metadata.name.as_deref().unwrap_or_default(), time.as_second() / 60)
 }

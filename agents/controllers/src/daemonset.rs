@@ -1,6 +1,7 @@
-//! A DaemonSet has one pod on every node that suits it.
+//! DaemonSet controller: runs one pod on every eligible node. The upstream counterpart is
+//! `pkg/controller/daemon`.
 //!
-//! Reading order: [`placement`] (which nodes suit), [`backoff`] (when failed pods are replaced), then [`plan`].
+//! [`placement`] selects the nodes, and [`backoff`] delays the replacement of failed pods.
 
 pub mod backoff;
 pub mod placement;
@@ -17,79 +18,80 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::action::{Action, ActionError, Answer};
-use crate::ownership;
-use crate::percent::{Round, count};
-use crate::pods::{self, BURST, count_i32, next_available, positive};
-use crate::reconcile::{Cached, Planned};
-use crate::revisions::{self, Current, REVISION_HASH, hash_of};
-use crate::workload::{
-    Notes, Occasion, Queue, Reconciler, Workload, WorkloadController, Workloads, chooses, watch_controlled,
-};
+use crate::framework::action::{Action, ActionError, Response};
+use crate::framework::controller::{Plan, Queue};
+use crate::framework::controller_ref::{self, selects};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::enqueue_controller_on_change;
+use crate::framework::key_state::KeyState;
+use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::history::{self, Current, REVISION_HASH, hash_of};
+use crate::util::int_or_percent::{Round, count};
+use crate::util::pod::{self, BURST_REPLICAS, count_i32, next_available, positive};
 use backoff::Backoffs;
 use placement::{pinned_affinity, should_run, target_node};
 
-/// The label with the set's generation when a pod was made.
+/// The pod label that records the DaemonSet generation it was created from.
 const TEMPLATE_GENERATION: &str = "pod-template-generation";
 
-/// See the module.
+/// The DaemonSet reconciler.
 pub struct DaemonSets {
     nodes: Informer<Node>,
     revisions: Informer<ControllerRevision>,
-    failures: Notes<Backoffs>,
+    failures: KeyState<Backoffs>,
 }
 
-/// Keeps DaemonSets.
+/// The DaemonSet controller.
 pub type DaemonSetController = WorkloadController<DaemonSets>;
 
 impl Workload for DaemonSet {
     fn may_adopt(&self, pod: &Pod) -> bool {
-        chooses(self.spec.as_ref().map(|spec| &spec.selector), pod)
+        selects(self.spec.as_ref().map(|spec| &spec.selector), pod)
     }
 }
 
 impl Reconciler for DaemonSets {
     type Owner = DaemonSet;
-    type Part = Pod;
-    /// How often the name of a new revision was taken.
-    type Note = i32;
+    type Dependent = Pod;
+    /// The number of revision name collisions.
+    type State = i32;
     const NAME: &'static str = "daemonset-controller";
 
     fn new(informers: &Informers) -> DaemonSets {
-        DaemonSets { nodes: informers.of(), revisions: informers.of(), failures: Notes::default() }
+        DaemonSets { nodes: informers.of(), revisions: informers.of(), failures: KeyState::default() }
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.nodes), Cached::new(&self.revisions)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.nodes), CacheRef::new(&self.revisions)]
     }
 
     fn watch(&self, workloads: &Workloads<DaemonSet>, queue: &Queue) {
-        watch_controlled::<DaemonSet, _>(&self.revisions, queue);
+        enqueue_controller_on_change::<DaemonSet, _>(&self.revisions, queue);
         let (queue, sets) = (queue.clone(), workloads.clone());
         self.nodes.on_change(move |change| {
-            let facts = |node: &Arc<Node>| {
+            let placement_inputs = |node: &Arc<Node>| {
                 let taints = node.spec.as_ref().and_then(|spec| spec.taints.clone());
                 (node.metadata.labels.clone(), taints)
             };
-            if change.old.as_ref().map(facts) != change.new.as_ref().map(facts) {
-                sets.queue_all(&queue);
+            if change.old.as_ref().map(placement_inputs) != change.new.as_ref().map(placement_inputs) {
+                sets.enqueue_all(&queue);
             }
         });
     }
 
-    fn take_over(&self) {
+    fn reset(&self) {
         self.failures.clear();
     }
 
-    fn plan(&self, given: Occasion<'_, DaemonSets>) -> Planned {
-        let key = ObjectKey::of(given.owner);
+    fn plan(&self, input: SyncInput<'_, DaemonSets>) -> Plan {
+        let key = ObjectKey::of(input.owner);
         let view = View {
-            set: given.owner,
-            pods: given.parts,
+            set: input.owner,
+            pods: input.dependents,
             nodes: self.nodes.list(),
             revisions: self.revisions.list_in(&key.namespace),
-            collisions: given.note,
-            now: given.now,
+            collisions: input.state,
+            now: input.now,
         };
         let mut failures = self.failures.get(&key).unwrap_or_default();
         let planned = plan(&view, &mut failures);
@@ -97,54 +99,54 @@ impl Reconciler for DaemonSets {
         planned
     }
 
-    fn plan_without(&self, key: &ObjectKey, _: Vec<Arc<Pod>>) -> Planned {
+    fn plan_deleted(&self, key: &ObjectKey, _: Vec<Arc<Pod>>) -> Plan {
         self.failures.forget(key);
-        Planned::default()
+        Plan::default()
     }
 
-    fn answered(
+    fn on_result(
         &self,
         set: &DaemonSet,
-        note: &mut Option<i32>,
+        state: &mut Option<i32>,
         action: &Action,
-        answer: Result<&Answer, &ActionError>,
+        result: Result<&Response, &ActionError>,
     ) -> Option<Action> {
-        revisions::note_collision(note, action, answer);
-        pods::event(set, action, answer).map(|(event, _)| event)
+        history::record_collision(state, action, result);
+        pod::event(set, action, result).map(|(event, _)| event)
     }
 }
 
-/// What a decision about a DaemonSet is made from.
+/// The inputs for syncing a DaemonSet.
 #[derive(Debug)]
 pub struct View<'a> {
-    /// The set.
+    /// The DaemonSet.
     pub set: &'a DaemonSet,
-    /// The pods of its namespace.
+    /// The pods in its namespace.
     pub pods: Vec<Arc<Pod>>,
     /// All nodes.
     pub nodes: Vec<Arc<Node>>,
-    /// The ControllerRevisions of its namespace.
+    /// The ControllerRevisions in its namespace.
     pub revisions: Vec<Arc<ControllerRevision>>,
-    /// How many names for its revision were taken.
+    /// The number of revision name collisions.
     pub collisions: Option<i32>,
-    /// The time.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// What to do about a DaemonSet; `failures` is what is remembered of its failed pods, and takes in this decision.
-pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Planned {
+/// Returns the actions that sync a DaemonSet, and updates its failed-pod backoff in `failures`.
+pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Plan {
     let set = view.set;
     let spec = set.spec.clone().unwrap_or_default();
-    let Some(selector) = ownership::workload_selector(&spec.selector) else { return Planned::default() };
-    let mut claimed = ownership::claim(set, &selector, view.pods.clone());
-    claimed.changes.extend(ownership::claim(set, &selector, view.revisions.clone()).changes);
+    let Some(selector) = controller_ref::workload_selector(&spec.selector) else { return Plan::default() };
+    let mut claimed = controller_ref::claim(set, &selector, view.pods.clone());
+    claimed.changes.extend(controller_ref::claim(set, &selector, view.revisions.clone()).changes);
     if !claimed.changes.is_empty() {
         return claimed.changes.into();
     }
     if set.metadata.deletion_timestamp.is_some() {
-        return Planned::default();
+        return Plan::default();
     }
-    let (current, older) = match revisions::current(set, &spec.template, &view.revisions, view.collisions) {
+    let (current, older) = match history::current(set, &spec.template, &view.revisions, view.collisions) {
         Current::Known { revision, older } => (revision, older),
         Current::ToWrite(action) => return vec![action].into(),
     };
@@ -152,41 +154,42 @@ pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Planned {
     for pod in &claimed.owned {
         by_node.entry(target_node(pod).unwrap_or_default()).or_default().push(pod.clone());
     }
-    let turn = Turn { view, hash: hash_of(&current), by_node };
-    let status = turn.status();
+    let sync = DaemonSetSync { view, hash: hash_of(&current), by_node };
+    let status = sync.status();
     let mut actions = Vec::new();
     if Some(&status) != set.status.as_ref() {
         actions.push(Action::status(set, json!(status)));
     }
-    failures.at(set.metadata.generation, view.now);
-    let (mut moves, failed_wait) = turn.place(failures);
-    if moves.is_empty() {
-        moves = turn.update();
+    failures.prune(set.metadata.generation, view.now);
+    let (mut pod_actions, failed_wait) = sync.place(failures);
+    if pod_actions.is_empty() {
+        pod_actions = sync.update();
     }
-    moves.truncate(BURST);
-    if !moves.is_empty() {
-        actions.push(Action::Together(moves));
+    pod_actions.truncate(BURST_REPLICAS);
+    if !pod_actions.is_empty() {
+        actions.push(Action::Batch(pod_actions));
     }
     let used: BTreeSet<String> = claimed.owned.iter().map(|pod| hash_label(pod)).collect();
     let is_used = |revision: &ControllerRevision| used.contains(&hash_of(revision));
-    actions.extend(revisions::truncate(&older, is_used, spec.revision_history_limit.unwrap_or(10)));
+    actions.extend(history::truncate(&older, is_used, spec.revision_history_limit.unwrap_or(10)));
     let available = next_available(&claimed.owned, spec.min_ready_seconds.unwrap_or(0), view.now);
-    let again_after = [failed_wait, available].into_iter().flatten().min();
-    Planned { actions, again_after }
+    let requeue_after = [failed_wait, available].into_iter().flatten().min();
+    Plan { actions, requeue_after }
 }
 
 fn hash_label(pod: &Pod) -> String {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_HASH)).cloned().unwrap_or_default()
 }
 
-/// Those that are bound first, and of these the oldest. Times are whole seconds, and a rollout may take less.
+/// Sorts bound pods first, then oldest first. The generation breaks ties, because timestamps have one-second
+/// resolution.
 fn sort_by_age(pods: &mut [&Arc<Pod>]) {
     pods.sort_by_key(|pod| {
         let metadata = &pod.metadata;
         let generation = metadata.labels.as_ref().and_then(|labels| labels.get(TEMPLATE_GENERATION));
         let generation = generation.and_then(|text| text.parse::<i64>().ok());
         (
-            pods::node_name(pod).is_empty(),
+            pod::node_name(pod).is_empty(),
             metadata.creation_timestamp.clone(),
             generation,
             metadata.name.clone(),
@@ -194,15 +197,15 @@ fn sort_by_age(pods: &mut [&Arc<Pod>]) {
     });
 }
 
-struct Turn<'a> {
+struct DaemonSetSync<'a> {
     view: &'a View<'a>,
-    /// Of the present template.
+    /// The revision hash of the current template.
     hash: String,
     by_node: BTreeMap<String, Vec<Arc<Pod>>>,
 }
 
-impl Turn<'_> {
-    fn suits(&self, node: &Node) -> (bool, bool) {
+impl DaemonSetSync<'_> {
+    fn should_run_on(&self, node: &Node) -> (bool, bool) {
         let template = self.view.set.spec.as_ref().and_then(|spec| spec.template.spec.clone());
         should_run(&template.unwrap_or_default(), node)
     }
@@ -214,54 +217,55 @@ impl Turn<'_> {
 
     fn is_available(&self, pod: &Pod) -> bool {
         let min_ready = self.view.set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
-        pods::is_available(pod, min_ready, self.view.now)
+        pod::is_available(pod, min_ready, self.view.now)
     }
 
-    /// Makes pods where they lack and removes them where they are too many; and how long to wait
-    /// before a failed one is replaced.
+    /// Creates missing pods and deletes surplus ones. Also returns the remaining backoff of the next failed
+    /// pod.
     fn place(&self, failures: &mut Backoffs) -> (Vec<Action>, Option<Duration>) {
-        let mut moves = Vec::new();
+        let mut pod_actions = Vec::new();
         let mut wait: Option<Duration> = None;
         for node in &self.view.nodes {
-            let (start, stay) = self.suits(node);
+            let (start, stay) = self.should_run_on(node);
             let present = self.pods_on(node);
-            let live: Vec<&Arc<Pod>> = present.iter().filter(|pod| !pods::is_ending(pod)).collect();
+            let live: Vec<&Arc<Pod>> = present.iter().filter(|pod| !pod::is_terminating(pod)).collect();
             if !stay {
-                moves.extend(live.iter().map(|pod| Action::delete(pod.as_ref(), "")));
+                pod_actions.extend(live.iter().map(|pod| Action::delete(pod.as_ref(), "")));
                 continue;
             }
             if present.is_empty() {
                 if start {
-                    moves.push(self.create_on(node));
+                    pod_actions.push(self.create_on(node));
                 }
                 continue;
             }
-            let (ended, running): (Vec<_>, Vec<_>) = live.into_iter().partition(|pod| pods::is_finished(pod));
-            for pod in ended {
+            let (terminated, running): (Vec<_>, Vec<_>) =
+                live.into_iter().partition(|pod| pod::is_finished(pod));
+            for pod in terminated {
                 let name = node.metadata.name.as_deref().unwrap_or_default();
-                let failed = pods::phase(pod) == "Failed";
+                let failed = pod::phase(pod) == "Failed";
                 let left = if failed { failures.wait(name, self.view.now) } else { None };
                 match left {
-                    None => {
-                        moves.extend([self.about_ended(pod, name, failed), Action::delete(pod.as_ref(), "")])
-                    }
+                    None => pod_actions
+                        .extend([self.terminated_event(pod, name, failed), Action::delete(pod.as_ref(), "")]),
                     Some(left) => wait = Some(wait.map_or(left, |earlier| earlier.min(left))),
                 }
             }
-            moves.extend(self.surplus(running).into_iter().map(|pod| Action::delete(pod, "")));
+            pod_actions.extend(self.surplus(running).into_iter().map(|pod| Action::delete(pod, "")));
         }
-        // Pods meant for nodes that are gone will never run.
+        // Unbound pods that target a deleted node will never run.
         let names: BTreeSet<&str> =
             self.view.nodes.iter().filter_map(|node| node.metadata.name.as_deref()).collect();
         for (_, pods) in self.by_node.iter().filter(|(node, _)| !names.contains(node.as_str())) {
-            let unbound = pods.iter().filter(|pod| pods::node_name(pod).is_empty() && !pods::is_ending(pod));
-            moves.extend(unbound.map(|pod| Action::delete(pod.as_ref(), "")));
+            let unbound =
+                pods.iter().filter(|pod| pod::node_name(pod).is_empty() && !pod::is_terminating(pod));
+            pod_actions.extend(unbound.map(|pod| Action::delete(pod.as_ref(), "")));
         }
-        (moves, wait)
+        (pod_actions, wait)
     }
 
-    /// The event about a pod that ended, which none of a DaemonSet should.
-    fn about_ended(&self, pod: &Pod, node: &str, failed: bool) -> Action {
+    /// Returns the event for a daemon pod that has terminated.
+    fn terminated_event(&self, pod: &Pod, node: &str, failed: bool) -> Action {
         let pod = ObjectKey::of(pod);
         if failed {
             let message = format!("Found failed daemon pod {pod} on node {node}, will try to kill it");
@@ -272,8 +276,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Of the pods of one node that should not be there: all but the oldest of those bound, and while
-    /// an update surges, of each kind.
+    /// Returns the surplus pods on one node. The oldest pod is kept; during a surge, one old and one new pod
+    /// are.
     fn surplus<'p>(&self, mut running: Vec<&'p Arc<Pod>>) -> Vec<&'p Pod> {
         sort_by_age(&mut running);
         let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| hash_label(pod) == self.hash);
@@ -281,9 +285,9 @@ impl Turn<'_> {
             let all = old.into_iter().chain(new);
             return all.skip(1).map(AsRef::as_ref).collect();
         }
-        // The old pod serves until the new one does. If it does not work itself, nothing is lost with it.
+        // Keep the old pod until the new one is available, unless the old one is not ready either.
         let old_stays = match (old.first(), new.first()) {
-            (Some(before), Some(after)) => pods::is_ready(before) && !self.is_available(after),
+            (Some(before), Some(after)) => pod::is_ready(before) && !self.is_available(after),
             _ => true,
         };
         let rest = old.into_iter().skip(usize::from(old_stays)).chain(new.into_iter().skip(1));
@@ -299,59 +303,60 @@ impl Turn<'_> {
         Some(select(&json!(rolling)))
     }
 
-    fn amount(&self, field: &str, fallback: i32) -> i32 {
-        let desired = count_i32(self.view.nodes.iter().filter(|node| self.suits(node).0).count());
+    fn rolling_limit(&self, field: &str, fallback: i32) -> i32 {
+        let desired = count_i32(self.view.nodes.iter().filter(|node| self.should_run_on(node).0).count());
         let value = self.rolling(|rolling| rolling[field].clone()).unwrap_or(Value::Null);
         let parsed = serde_json::from_value(value).ok();
         parsed.and_then(|value| count(&value, desired, Round::Up)).unwrap_or(fallback)
     }
 
     fn surge(&self) -> i32 {
-        self.amount("maxSurge", 0)
+        self.rolling_limit("maxSurge", 0)
     }
 
-    /// Replaces pods of old templates as far as enough nodes stay served.
+    /// Replaces outdated pods within the `maxUnavailable` or `maxSurge` budget.
     fn update(&self) -> Vec<Action> {
         if self.rolling(Value::clone).is_none() {
             return Vec::new();
         }
         let surge = self.surge();
-        let bound = if surge > 0 { surge } else { self.amount("maxUnavailable", 1) };
-        let mut busy = 0;
-        let mut at_once = Vec::new();
+        let bound = if surge > 0 { surge } else { self.rolling_limit("maxUnavailable", 1) };
+        let mut in_progress = 0;
+        let mut immediate = Vec::new();
         let mut candidates = Vec::new();
         for node in &self.view.nodes {
-            let active = self.pods_on(node).iter().filter(|pod| pods::is_active(pod));
+            let active = self.pods_on(node).iter().filter(|pod| pod::is_active(pod));
             let (new, old): (Vec<_>, Vec<_>) = active.partition(|pod| hash_label(pod) == self.hash);
             match (&new[..], &old[..]) {
-                // A node that takes no new pod, as while it is not ready, counts only if its update has begun.
-                ([], _) if !self.suits(node).0 => {}
+                // A node that cannot take a new pod, such as an unready one, counts only if its update has
+                // started.
+                ([], _) if !self.should_run_on(node).0 => {}
                 ([], [pod]) => {
                     let action =
                         if surge > 0 { self.create_on(node) } else { Action::delete(pod.as_ref(), "") };
-                    // A pod that does not work is replaced at once: nothing is lost.
+                    // Replace an unavailable pod immediately, since that cannot reduce availability.
                     if self.is_available(pod) {
                         candidates.push(action);
                     } else {
-                        busy += i32::from(surge == 0);
-                        at_once.push(action);
+                        in_progress += i32::from(surge == 0);
+                        immediate.push(action);
                     }
                 }
-                // Only a node with two pods takes part in a surge.
+                // Only nodes with two pods count against the surge budget.
                 ([] | [_], []) if surge > 0 => {}
                 ([pod], []) if self.is_available(pod) => {}
-                _ => busy += 1,
+                _ => in_progress += 1,
             }
         }
-        let room = usize::try_from(bound - busy).unwrap_or(0);
-        at_once.extend(candidates.into_iter().take(room));
-        at_once
+        let capacity = usize::try_from(bound - in_progress).unwrap_or(0);
+        immediate.extend(candidates.into_iter().take(capacity));
+        immediate
     }
 
     fn create_on(&self, node: &Node) -> Action {
         let set = self.view.set;
         let spec = set.spec.clone().unwrap_or_default();
-        let mut pod = pods::from_template(set, &spec.template);
+        let mut pod = pod::from_template(set, &spec.template);
         let template = spec.template.spec.unwrap_or_default();
         let mut tolerations = template.tolerations.clone().unwrap_or_default();
         tolerations.extend(placement::added_tolerations(&template));
@@ -362,7 +367,7 @@ impl Turn<'_> {
         if let Some(generation) = set.metadata.generation {
             pod["metadata"]["labels"][TEMPLATE_GENERATION] = json!(generation.to_string());
         }
-        pods::create(set, pod)
+        pod::create(set, pod)
     }
 
     fn status(&self) -> DaemonSetStatus {
@@ -376,17 +381,17 @@ impl Turn<'_> {
         let (mut updated, mut available) = (0, 0);
         for node in &self.view.nodes {
             let mut present: Vec<&Arc<Pod>> = self.pods_on(node).iter().collect();
-            // Of two pods the older one counts, so that a surge is over only when it has left.
+            // Count the older of two pods, so that a surge is complete only when the old pod is gone.
             sort_by_age(&mut present);
             let first = present.first();
-            if !self.suits(node).0 {
+            if !self.should_run_on(node).0 {
                 status.number_misscheduled += i32::from(first.is_some());
                 continue;
             }
             status.desired_number_scheduled += 1;
             let Some(pod) = first else { continue };
             status.current_number_scheduled += 1;
-            status.number_ready += i32::from(pods::is_ready(pod));
+            status.number_ready += i32::from(pod::is_ready(pod));
             available += i32::from(self.is_available(pod));
             updated += i32::from(hash_label(pod) == self.hash);
         }

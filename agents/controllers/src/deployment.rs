@@ -1,11 +1,13 @@
-//! A Deployment replaces pods of an old template by pods of a new one, through ReplicaSets.
+//! Deployment controller: rolls out pod template changes by scaling ReplicaSets. The upstream counterpart is
+//! `pkg/controller/deployment`.
 //!
-//! Reading order: [`sets`] (which ReplicaSet is which), [`amounts`] (how many pods each gets),
-//! [`progress`] (what the status says), then [`plan`].
+//! [`strategy`] reads the rollout parameters, [`replica_sets`] separates the new ReplicaSet from the old
+//! ones, [`scaling`] sizes them, and [`status`] computes the status.
 
-pub mod amounts;
-pub mod progress;
-pub mod sets;
+pub mod replica_sets;
+pub mod scaling;
+pub mod status;
+pub mod strategy;
 #[cfg(test)]
 mod tests;
 
@@ -18,188 +20,190 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::action::{Action, Target};
-use crate::ownership::{self, controller_named, controller_of};
-use crate::pods;
-use crate::reconcile::{Cached, Planned};
-use crate::workload::{Occasion, Queue, Reconciler, Workload, WorkloadController, Workloads, chooses};
-use amounts::{Resize, desired, is_rolling};
-use progress::{PROGRESSING, Verdict};
-use sets::{Sets, replicas};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Plan, Queue};
+use crate::framework::controller_ref::{self, controller_name, controller_of, selects};
+use crate::framework::expectations::CacheRef;
+use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::pod;
+use replica_sets::{ReplicaSets, replicas};
+use scaling::Resize;
+use status::{ConditionUpdate, PROGRESSING};
+use strategy::{desired, is_rolling};
 
-/// See the module.
+/// The Deployment reconciler.
 pub struct Deployments {
     pods: Informer<Pod>,
 }
 
-/// Keeps Deployments.
+/// The Deployment controller.
 pub type DeploymentController = WorkloadController<Deployments>;
 
 impl Workload<ReplicaSet> for Deployment {
     fn may_adopt(&self, set: &ReplicaSet) -> bool {
-        chooses(self.spec.as_ref().map(|spec| &spec.selector), set)
+        selects(self.spec.as_ref().map(|spec| &spec.selector), set)
     }
 }
 
 impl Reconciler for Deployments {
     type Owner = Deployment;
-    type Part = ReplicaSet;
-    type Note = ();
+    type Dependent = ReplicaSet;
+    type State = ();
     const NAME: &'static str = "deployment-controller";
 
     fn new(informers: &Informers) -> Deployments {
         Deployments { pods: informers.of() }
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.pods)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.pods)]
     }
 
     fn watch(&self, workloads: &Workloads<Deployment, ReplicaSet>, queue: &Queue) {
-        // The last old pod's end lets a Deployment that recreates go on.
+        // A `Recreate` rollout can continue once the last old pod has terminated.
         let (queue, workloads) = (queue.clone(), workloads.clone());
         self.pods.on_change(move |change| {
-            let ended = change.new.as_ref().is_none_or(|pod| pods::is_finished(pod));
-            let Some(pod) = change.latest().filter(|_| ended) else { return };
+            let terminated = change.new.as_ref().is_none_or(|pod| pod::is_finished(pod));
+            let Some(pod) = change.latest().filter(|_| terminated) else { return };
             let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-            let set = controller_named(pod.as_ref(), "ReplicaSet");
-            let set = set.and_then(|name| workloads.part(&ObjectKey::new(namespace.clone(), name)));
-            if let Some(name) = set.and_then(|set| controller_named(set.as_ref(), "Deployment")) {
+            let set = controller_name::<ReplicaSet>(&pod.metadata);
+            let set = set.and_then(|name| workloads.dependent(&ObjectKey::new(namespace.clone(), name)));
+            if let Some(name) = set.and_then(|set| controller_name::<Deployment>(&set.metadata)) {
                 queue.add(ObjectKey::new(namespace, name));
             }
         });
     }
 
-    fn plan(&self, given: Occasion<'_, Deployments>) -> Planned {
-        let deployment = given.owner;
+    fn plan(&self, input: SyncInput<'_, Deployments>) -> Plan {
+        let deployment = input.owner;
         let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
         let pods = if is_rolling(deployment) { Vec::new() } else { self.pods.list_in(namespace) };
-        plan(&View { deployment, sets: given.parts, pods, now: given.now })
+        plan(&View { deployment, sets: input.dependents, pods, now: input.now })
     }
 }
 
-/// What a decision about a Deployment is made from.
+/// The inputs for syncing a Deployment.
 #[derive(Debug)]
 pub struct View<'a> {
     /// The Deployment.
     pub deployment: &'a Deployment,
-    /// The ReplicaSets of its namespace.
+    /// The ReplicaSets in its namespace.
     pub sets: Vec<Arc<ReplicaSet>>,
-    /// The pods of its namespace; only needed for the strategy `Recreate`.
+    /// The pods in its namespace; needed only for the `Recreate` strategy.
     pub pods: Vec<Arc<Pod>>,
-    /// The time.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// What to do about a Deployment.
-pub fn plan(view: &View<'_>) -> Planned {
+/// Returns the actions that sync a Deployment.
+pub fn plan(view: &View<'_>) -> Plan {
     let deployment = view.deployment;
     let spec = deployment.spec.clone().unwrap_or_default();
-    let Some(selector) = ownership::workload_selector(&spec.selector) else { return Planned::default() };
-    let claimed = ownership::claim(deployment, &selector, view.sets.clone());
+    let Some(selector) = controller_ref::workload_selector(&spec.selector) else { return Plan::default() };
+    let claimed = controller_ref::claim(deployment, &selector, view.sets.clone());
     if !claimed.changes.is_empty() {
         return claimed.changes.into();
     }
-    let mut turn = Turn {
+    let mut sync = DeploymentSync {
         deployment,
         in_namespace: &view.sets,
-        sets: Sets::of(deployment, claimed.owned),
+        sets: ReplicaSets::of(deployment, claimed.owned),
         conditions: deployment.status.clone().unwrap_or_default().conditions.unwrap_or_default(),
         actions: Vec::new(),
         collisions: 0,
         now: view.now,
     };
     if deployment.metadata.deletion_timestamp.is_some() {
-        return turn.finish_counted();
+        return sync.finish_with_counts();
     }
     let paused = spec.paused == Some(true);
-    turn.note_pause(paused);
-    if paused || amounts::was_scaled(deployment, &turn.sets) {
-        turn.rescale();
-        if paused && turn.actions.is_empty() {
-            turn.clean_up();
+    sync.sync_paused_condition(paused);
+    if paused || scaling::was_scaled(deployment, &sync.sets) {
+        sync.rescale();
+        if paused && sync.actions.is_empty() {
+            sync.clean_up();
         }
-        return turn.finish_counted();
+        return sync.finish_with_counts();
     }
-    if is_rolling(deployment) { turn.roll() } else { turn.recreate(&view.pods) }
+    if is_rolling(deployment) { sync.roll() } else { sync.recreate(&view.pods) }
 }
 
-/// One decision in the making.
-struct Turn<'a> {
+/// The working state of one sync.
+struct DeploymentSync<'a> {
     deployment: &'a Deployment,
     in_namespace: &'a [Arc<ReplicaSet>],
-    sets: Sets,
+    sets: ReplicaSets,
     conditions: Vec<DeploymentCondition>,
     actions: Vec<Action>,
-    /// How often the name for the new set was found to be taken.
+    /// The number of name collisions for the new ReplicaSet in this sync.
     collisions: i32,
     now: Timestamp,
 }
 
-impl Turn<'_> {
+impl DeploymentSync<'_> {
     fn progressing(&mut self, status: &'static str, reason: &'static str, message: String) {
-        let verdict = Verdict { status, reason, message };
-        progress::set(&mut self.conditions, PROGRESSING, verdict, self.now);
+        let update = ConditionUpdate { status, reason, message };
+        status::set(&mut self.conditions, PROGRESSING, update, self.now);
     }
 
-    fn note_pause(&mut self, paused: bool) {
-        let reason = progress::condition(&self.conditions, PROGRESSING).and_then(|c| c.reason.clone());
-        if progress::deadline(self.deployment).is_none()
+    fn sync_paused_condition(&mut self, paused: bool) {
+        let reason = status::condition(&self.conditions, PROGRESSING).and_then(|c| c.reason.clone());
+        if status::deadline(self.deployment).is_none()
             || reason.as_deref() == Some("ProgressDeadlineExceeded")
         {
             return;
         }
-        let noted = reason.as_deref() == Some("DeploymentPaused");
-        if paused && !noted {
+        let is_reported = reason.as_deref() == Some("DeploymentPaused");
+        if paused && !is_reported {
             self.progressing("Unknown", "DeploymentPaused", "Deployment is paused".to_owned());
-        } else if !paused && noted {
+        } else if !paused && is_reported {
             self.progressing("Unknown", "DeploymentResumed", "Deployment is resumed".to_owned());
         }
     }
 
-    fn roll(mut self) -> Planned {
-        let size = amounts::new_set_size(self.deployment, &self.sets, 0);
-        let Some(new) = self.ensure_new(size) else { return self.finish_rolled() };
+    fn roll(mut self) -> Plan {
+        let size = scaling::new_set_size(self.deployment, &self.sets, 0);
+        let Some(new) = self.ensure_new(size) else { return self.finish_with_progress() };
         let total = desired(self.deployment);
         let present = replicas(&new);
         let size =
-            if present > total { total } else { amounts::new_set_size(self.deployment, &self.sets, present) };
+            if present > total { total } else { scaling::new_set_size(self.deployment, &self.sets, present) };
         if size != present {
             self.resize(vec![(new, size)]);
-            return self.finish_rolled();
+            return self.finish_with_progress();
         }
-        let sizes = amounts::shrink_old(self.deployment, &new, &self.sets);
+        let sizes = scaling::scale_down_old(self.deployment, &new, &self.sets);
         self.resize(sizes);
         self.clean_up_if_complete();
-        self.finish_rolled()
+        self.finish_with_progress()
     }
 
-    fn recreate(mut self, pods: &[Arc<Pod>]) -> Planned {
-        let sizes = amounts::empty_old(&self.sets);
+    fn recreate(mut self, pods: &[Arc<Pod>]) -> Plan {
+        let sizes = scaling::scale_old_to_zero(&self.sets);
         if !sizes.is_empty() {
             self.resize(sizes);
-            return self.finish_rolled();
+            return self.finish_with_progress();
         }
         let old: Vec<&str> = self.sets.old.iter().filter_map(|set| set.metadata.uid.as_deref()).collect();
-        let an_old_one_runs = pods
+        let has_old_pods = pods
             .iter()
-            .filter(|pod| !pods::is_finished(pod))
+            .filter(|pod| !pod::is_finished(pod))
             .any(|pod| controller_of(pod.as_ref()).is_some_and(|owner| old.contains(&owner.uid.as_str())));
-        if an_old_one_runs {
-            return self.finish_rolled();
+        if has_old_pods {
+            return self.finish_with_progress();
         }
         let total = desired(self.deployment);
-        let Some(new) = self.ensure_new(total) else { return self.finish_rolled() };
+        let Some(new) = self.ensure_new(total) else { return self.finish_with_progress() };
         if replicas(&new) != total {
             self.resize(vec![(new, total)]);
         }
         self.clean_up_if_complete();
-        self.finish_rolled()
+        self.finish_with_progress()
     }
 
-    /// The new set if it is there and as it should be; otherwise what makes it so is planned.
+    /// Returns the new ReplicaSet if it exists and is up to date. Otherwise plans its creation or update.
     fn ensure_new(&mut self, size: i32) -> Option<Arc<ReplicaSet>> {
-        let has_progressing = progress::condition(&self.conditions, PROGRESSING).is_some();
+        let has_progressing = status::condition(&self.conditions, PROGRESSING).is_some();
         let Some(new) = self.sets.new.clone() else {
             self.create_new(size);
             return None;
@@ -208,12 +212,12 @@ impl Turn<'_> {
         if !has_progressing {
             self.progressing("True", "FoundNewReplicaSet", format!("Found new replica set \"{name}\""));
         }
-        if let Some(change) = sets::align(self.deployment, &new, &self.sets) {
+        if let Some(change) = replica_sets::sync_new_set(self.deployment, &new, &self.sets) {
             self.actions.push(change);
             return None;
         }
-        let revision = new.metadata.annotations.as_ref().and_then(|all| all.get(sets::REVISION));
-        match revision.and_then(|revision| sets::align_revision(self.deployment, revision)) {
+        let revision = new.metadata.annotations.as_ref().and_then(|all| all.get(replica_sets::REVISION));
+        match revision.and_then(|revision| replica_sets::sync_revision(self.deployment, revision)) {
             Some(change) => {
                 self.actions.push(change);
                 None
@@ -223,15 +227,15 @@ impl Turn<'_> {
     }
 
     fn create_new(&mut self, size: i32) {
-        let new = sets::new_set(self.deployment, &self.sets, size);
+        let new = replica_sets::new_set(self.deployment, &self.sets, size);
         if self.in_namespace.iter().any(|set| set.metadata.name.as_deref() == Some(new.name.as_str())) {
-            // Another template has this hash: the next attempt takes another name.
+            // Hash collision: a higher `collisionCount` yields a different name on the next sync.
             self.collisions += 1;
             return;
         }
         let namespace = self.deployment.metadata.namespace.as_deref().unwrap_or_default();
-        let at = Target::new("apps/v1", "replicasets", namespace, "");
-        self.actions.push(Action::CreateNew { at, object: new.object });
+        let target = Target::new("apps/v1", "replicasets", namespace, "");
+        self.actions.push(Action::CreateNew { target, object: new.object });
         if size > 0 {
             self.scaled_event("up", &new.name, 0, size);
         }
@@ -247,15 +251,15 @@ impl Turn<'_> {
     fn resize(&mut self, sizes: Vec<Resize>) {
         for (set, size) in sizes {
             let present = replicas(&set);
-            let annotations: BTreeMap<_, _> = sets::size_annotations(self.deployment).into();
-            let remembers = annotations.iter().all(|(key, value)| {
+            let annotations: BTreeMap<_, _> = replica_sets::size_annotations(self.deployment).into();
+            let is_annotated = annotations.iter().all(|(key, value)| {
                 set.metadata.annotations.as_ref().and_then(|all| all.get(key)) == Some(value)
             });
-            if present == size && remembers {
+            if present == size && is_annotated {
                 continue;
             }
             self.actions.push(Action::Patch {
-                at: Target::of(set.as_ref()),
+                target: Target::of(set.as_ref()),
                 subresource: "",
                 patch: json!({
                     "metadata": {
@@ -273,10 +277,10 @@ impl Turn<'_> {
         }
     }
 
-    /// Sizes after the Deployment's own size changed. Sets that keep theirs still note the change, or
-    /// it would be seen as a change again.
+    /// Handles a change of `spec.replicas`. ReplicaSets that keep their size still get updated annotations;
+    /// otherwise the change would be detected again.
     fn rescale(&mut self) {
-        let mut sizes = amounts::spread(self.deployment, &self.sets);
+        let mut sizes = scaling::scale_proportionally(self.deployment, &self.sets);
         for set in self.sets.active() {
             if !sizes.iter().any(|(resized, _)| resized.metadata.uid == set.metadata.uid) {
                 let size = replicas(&set);
@@ -287,57 +291,58 @@ impl Turn<'_> {
     }
 
     fn clean_up_if_complete(&mut self) {
-        let status = progress::counted(self.deployment, &self.sets, self.conditions.clone(), self.now);
-        if progress::is_complete(self.deployment, &status) {
+        let status = status::calculate(self.deployment, &self.sets, self.conditions.clone(), self.now);
+        if status::is_complete(self.deployment, &status) {
             self.clean_up();
         }
     }
 
-    /// Removes the oldest empty sets beyond the history that is kept.
+    /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
     fn clean_up(&mut self) {
         let limit = self.deployment.spec.as_ref().and_then(|spec| spec.revision_history_limit);
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else { return };
         let mut old: Vec<&Arc<ReplicaSet>> =
             self.sets.old.iter().filter(|set| set.metadata.deletion_timestamp.is_none()).collect();
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-        old.sort_by_key(|set| sets::annotated(set, sets::REVISION).unwrap_or(0));
+        old.sort_by_key(|set| replica_sets::annotated(set, replica_sets::REVISION).unwrap_or(0));
         let is_done = |set: &ReplicaSet| {
             let status = set.status.clone().unwrap_or_default();
             status.replicas == 0
                 && replicas(set) == 0
                 && status.observed_generation >= set.metadata.generation
         };
-        let gone = old.into_iter().take(surplus).filter(|set| is_done(set));
-        let deletes: Vec<Action> = gone.map(|set| Action::delete(set.as_ref(), "Background")).collect();
+        let deleted = old.into_iter().take(surplus).filter(|set| is_done(set));
+        let deletes: Vec<Action> = deleted.map(|set| Action::delete(set.as_ref(), "Background")).collect();
         self.actions.extend(deletes);
     }
 
-    fn finish_counted(self) -> Planned {
-        let status = progress::counted(self.deployment, &self.sets, self.conditions.clone(), self.now);
+    fn finish_with_counts(self) -> Plan {
+        let status = status::calculate(self.deployment, &self.sets, self.conditions.clone(), self.now);
         self.finish(status)
     }
 
-    fn finish_rolled(self) -> Planned {
-        let status = progress::rolled(self.deployment, &self.sets, self.conditions.clone(), self.now);
+    fn finish_with_progress(self) -> Plan {
+        let status =
+            status::calculate_rollout(self.deployment, &self.sets, self.conditions.clone(), self.now);
         self.finish(status)
     }
 
-    fn finish(mut self, mut status: DeploymentStatus) -> Planned {
+    fn finish(mut self, mut status: DeploymentStatus) -> Plan {
         if self.collisions > 0 {
             status.collision_count = Some(status.collision_count.unwrap_or(0) + self.collisions);
         }
-        let at = Target::of(self.deployment);
-        // One write of the Deployment itself at a time: the second would meet the first.
+        let target = Target::of(self.deployment);
+        // Write the Deployment at most once per sync; a second write would conflict with the first.
         let is_written = self
             .actions
             .iter()
-            .any(|action| matches!(action, Action::Patch { at: patched, .. } if *patched == at));
-        let again_after = progress::look_again(self.deployment, &status, self.now);
+            .any(|action| matches!(action, Action::Patch { target: patched, .. } if *patched == target));
+        let requeue_after = status::deadline_check_after(self.deployment, &status, self.now);
         if !is_written && Some(&status) != self.deployment.status.as_ref() {
             let mut with_status = self.deployment.clone();
             with_status.status = Some(status);
-            self.actions.push(Action::Update { at, subresource: "status", object: json!(with_status) });
+            self.actions.push(Action::Update { target, subresource: "status", object: json!(with_status) });
         }
-        Planned { actions: self.actions, again_after }
+        Plan { actions: self.actions, requeue_after }
     }
 }

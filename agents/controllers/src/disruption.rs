@@ -1,4 +1,5 @@
-//! What a PodDisruptionBudget allows right now.
+//! Disruption controller: computes the status of each PodDisruptionBudget (PDB). The upstream counterpart is
+//! `pkg/controller/disruption`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,18 +17,19 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::action::Action;
-use crate::ownership::{controller_of, matches};
-use crate::percent::{Round, count};
-use crate::pods::{count_i32, is_ending, is_ready, seconds_between};
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::{Queue, keys_of, queue_changed};
+use crate::framework::action::Action;
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::controller_ref::{api_group, controller_of, is_kind, matches};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::util::int_or_percent::{Round, count};
+use crate::util::pod::{count_i32, is_ready, is_terminating, seconds_between};
 
-/// An eviction that was allowed counts as done for so long, until the pod is seen to go.
+/// How long an admitted eviction counts against the budget before the pod is seen terminating, in seconds.
 const EVICTION_SECONDS: i64 = 120;
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// See the module.
+/// The PodDisruptionBudget controller.
 pub struct DisruptionController {
     budgets: Informer<PodDisruptionBudget>,
     pods: Informer<Pod>,
@@ -38,7 +40,7 @@ pub struct DisruptionController {
 }
 
 impl DisruptionController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> DisruptionController {
         DisruptionController {
             budgets: informers.of(),
@@ -50,28 +52,28 @@ impl DisruptionController {
         }
     }
 
-    /// The UID of what scales a controlled pod, and how many pods it asks for.
+    /// Returns the UID and `spec.replicas` of the workload that scales the pods of `owner`.
     fn scale(&self, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
         let key = ObjectKey::new(namespace, owner.name.clone());
-        let is_it = |uid: &Option<String>| uid.as_deref() == Some(owner.uid.as_str());
+        let has_owner_uid = |uid: &Option<String>| uid.as_deref() == Some(owner.uid.as_str());
         let scale = |replicas: Option<i32>| Some((owner.uid.clone(), replicas.unwrap_or(1)));
-        match owner.kind.as_str() {
-            "ReplicationController" => {
-                let found = self.controllers.get(&key).filter(|found| is_it(&found.metadata.uid))?;
+        match (api_group(&owner.api_version), owner.kind.as_str()) {
+            ("", "ReplicationController") => {
+                let found = self.controllers.get(&key).filter(|found| has_owner_uid(&found.metadata.uid))?;
                 scale(found.spec.as_ref()?.replicas)
             }
-            "StatefulSet" => {
-                let found = self.stateful.get(&key).filter(|found| is_it(&found.metadata.uid))?;
+            ("apps", "StatefulSet") => {
+                let found = self.stateful.get(&key).filter(|found| has_owner_uid(&found.metadata.uid))?;
                 scale(found.spec.as_ref()?.replicas)
             }
-            "ReplicaSet" => {
-                let found = self.sets.get(&key).filter(|found| is_it(&found.metadata.uid))?;
-                match controller_of(found.as_ref()).filter(|above| above.kind == "Deployment") {
+            ("apps", "ReplicaSet") => {
+                let found = self.sets.get(&key).filter(|found| has_owner_uid(&found.metadata.uid))?;
+                match controller_of(found.as_ref()).filter(|parent| is_kind::<Deployment>(parent)) {
                     None => scale(found.spec.as_ref()?.replicas),
-                    Some(above) => {
-                        let key = ObjectKey::new(namespace, above.name.clone());
+                    Some(parent) => {
+                        let key = ObjectKey::new(namespace, parent.name.clone());
                         let deployment = self.deployments.get(&key)?;
-                        Some((above.uid.clone(), deployment.spec.as_ref()?.replicas.unwrap_or(1)))
+                        Some((parent.uid.clone(), deployment.spec.as_ref()?.replicas.unwrap_or(1)))
                     }
                 }
             }
@@ -85,25 +87,25 @@ impl Controller for DisruptionController {
         "controllermanager"
     }
 
-    fn caches(&self) -> Vec<Cached> {
+    fn caches(&self) -> Vec<CacheRef> {
         vec![
-            Cached::new(&self.budgets),
-            Cached::new(&self.pods),
-            Cached::new(&self.controllers),
-            Cached::new(&self.sets),
-            Cached::new(&self.deployments),
-            Cached::new(&self.stateful),
+            CacheRef::new(&self.budgets),
+            CacheRef::new(&self.pods),
+            CacheRef::new(&self.controllers),
+            CacheRef::new(&self.sets),
+            CacheRef::new(&self.deployments),
+            CacheRef::new(&self.stateful),
         ]
     }
 
     fn watch(&self, queue: &Queue) {
-        queue_changed(&self.budgets, queue);
+        enqueue_on_change(&self.budgets, queue);
         let (queue, budgets) = (queue.clone(), self.budgets.clone());
         self.pods.on_change(move |change| {
             let Some(pod) = change.latest() else { return };
             for budget in budgets.list_in(pod.metadata.namespace.as_deref().unwrap_or_default()) {
                 let either = [&change.old, &change.new];
-                if either.into_iter().flatten().any(|pod| chooses(&budget, pod)) {
+                if either.into_iter().flatten().any(|pod| selects(&budget, pod)) {
                     queue.add(ObjectKey::of(budget.as_ref()));
                 }
             }
@@ -114,59 +116,59 @@ impl Controller for DisruptionController {
         keys_of(&self.budgets)
     }
 
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Planned {
-        let Some(budget) = self.budgets.get(key) else { return Planned::default() };
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        let Some(budget) = self.budgets.get(key) else { return Plan::default() };
         let mut pods = self.pods.list_in(&key.namespace);
-        pods.retain(|pod| chooses(&budget, pod));
+        pods.retain(|pod| selects(&budget, pod));
         let scale = |owner: &OwnerReference| self.scale(&key.namespace, owner);
         let mut planned = plan(&View { budget: &budget, pods: &pods, scale: &scale, now });
-        // How many pods their owners ask for changes without a pod changing.
+        // An owner's replica count can change without any pod event.
         if budget.spec.as_ref().is_some_and(|spec| !is_absolute(spec.min_available.as_ref())) {
-            planned.again_after = Some(planned.again_after.map_or(RESYNC, |sooner| sooner.min(RESYNC)));
+            planned.requeue_after = Some(planned.requeue_after.map_or(RESYNC, |sooner| sooner.min(RESYNC)));
         }
         planned
     }
 }
 
-/// A budget that depends on its pods' owners is looked at again this often.
+/// The resync period for budgets that depend on the owners' replica counts.
 const RESYNC: Duration = Duration::from_secs(30);
 
 fn is_absolute(amount: Option<&IntOrString>) -> bool {
     matches!(amount, Some(IntOrString::Int(_)))
 }
 
-/// Whether a budget is about a pod: an empty selector chooses all, none chooses nothing.
-fn chooses(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
+/// Returns whether a budget selects a pod. An empty selector matches all pods; a missing one matches none.
+fn selects(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let selector: Option<&LabelSelector> = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     selector
         .and_then(|selector| Selector::try_from(selector.clone()).ok())
         .is_some_and(|selector| matches(&selector, pod))
 }
 
-/// Finds what scales a controlled pod: its UID and how many pods it asks for.
+/// Resolves a pod's controller to the UID and replica count of the workload that scales it.
 pub type Scale<'a> = &'a dyn Fn(&OwnerReference) -> Option<(String, i32)>;
 
-/// What a decision about a budget is made from.
+/// The inputs for syncing a budget.
 pub struct View<'a> {
     /// The budget.
     pub budget: &'a PodDisruptionBudget,
-    /// The pods that it chooses.
+    /// The pods that it selects.
     pub pods: &'a [Arc<Pod>],
-    /// Their owners.
+    /// The resolver for the pods' controllers.
     pub scale: Scale<'a>,
-    /// The time.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// How many pods there should be, and how many of them healthy.
-struct Wanted {
+/// The expected pod count and the number that must stay healthy.
+struct PodCounts {
     expected: i32,
     healthy: i32,
     unmanaged: usize,
 }
 
-/// Brings the status of a budget up to date.
-pub fn plan(view: &View<'_>) -> Planned {
+/// Returns the actions that update a budget's status.
+pub fn plan(view: &View<'_>) -> Plan {
     let budget = view.budget;
     let mut events = Vec::new();
     if view.pods.is_empty() {
@@ -174,62 +176,62 @@ pub fn plan(view: &View<'_>) -> Planned {
     }
     let old = budget.status.clone().unwrap_or_default();
     let generation = budget.metadata.generation;
-    let (mut status, again_after) = match wanted(view) {
-        Ok(wanted) => {
-            if wanted.unmanaged > 0 {
+    let (mut status, requeue_after) = match counts(view) {
+        Ok(counts) => {
+            if counts.unmanaged > 0 {
                 let message = "Pods selected by this PodDisruptionBudget were found to be unmanaged. As a \
                     result, the status of the PDB cannot be calculated correctly, which may result in undefined \
                     behavior. To account for these pods please set \".spec.minAvailable\" field of the PDB to an \
                     integer value.";
                 events.push(Action::warning(budget, "UnmanagedPods", message.to_owned()));
             }
-            let (disrupted, again_after) = disrupted(view, &old, &mut events);
-            (counted(view, &old, &wanted, disrupted), again_after)
+            let (disrupted, requeue_after) = disrupted(view, &old, &mut events);
+            (build_status(view, &old, &counts, disrupted), requeue_after)
         }
         Err(message) => {
             let text = format!("Failed to calculate the number of expected pods: {message}");
             events.push(Action::warning(budget, "CalculateExpectedPodCountFailed", text));
-            // Where it cannot be told what is safe, nothing is.
+            // Fail safe: allow no disruptions.
             (PodDisruptionBudgetStatus { disruptions_allowed: Some(0), ..old.clone() }, None)
         }
     };
     status.observed_generation = generation;
-    let verdict = match wanted(view) {
+    let condition = match counts(view) {
         Err(message) => ("False", "SyncFailed", message),
         Ok(_) if status.disruptions_allowed > Some(0) => ("True", "SufficientPods", String::new()),
         Ok(_) => ("False", "InsufficientPods", String::new()),
     };
-    status.conditions = Some(conditions(old.conditions.clone(), verdict, generation, view.now));
+    status.conditions = Some(conditions(old.conditions.clone(), condition, generation, view.now));
     let mut actions = Vec::new();
     if status != old {
         actions.push(Action::status(budget, json!(status)));
         actions.extend(events);
     }
-    Planned { actions, again_after }
+    Plan { actions, requeue_after }
 }
 
-fn wanted(view: &View<'_>) -> Result<Wanted, String> {
+fn counts(view: &View<'_>) -> Result<PodCounts, String> {
     let spec = view.budget.spec.clone().unwrap_or_default();
     let malformed = |amount: &IntOrString| format!("invalid value for IntOrString: {amount:?}");
     if let Some(max) = &spec.max_unavailable {
         let (expected, unmanaged) = expected(view)?;
         let unavailable = count(max, expected, Round::Up).ok_or_else(|| malformed(max))?;
-        return Ok(Wanted { expected, healthy: (expected - unavailable).max(0), unmanaged });
+        return Ok(PodCounts { expected, healthy: (expected - unavailable).max(0), unmanaged });
     }
     match &spec.min_available {
         Some(IntOrString::Int(healthy)) => {
-            Ok(Wanted { expected: count_i32(view.pods.len()), healthy: *healthy, unmanaged: 0 })
+            Ok(PodCounts { expected: count_i32(view.pods.len()), healthy: *healthy, unmanaged: 0 })
         }
         Some(share) => {
             let (expected, unmanaged) = expected(view)?;
             let healthy = count(share, expected, Round::Up).ok_or_else(|| malformed(share))?;
-            Ok(Wanted { expected, healthy, unmanaged })
+            Ok(PodCounts { expected, healthy, unmanaged })
         }
-        None => Ok(Wanted { expected: count_i32(view.pods.len()), healthy: 0, unmanaged: 0 }),
+        None => Ok(PodCounts { expected: count_i32(view.pods.len()), healthy: 0, unmanaged: 0 }),
     }
 }
 
-/// How many pods the owners of the chosen pods ask for together, and how many pods have no owner.
+/// Returns the total replica count of the pods' controllers, and the number of pods without a controller.
 fn expected(view: &View<'_>) -> Result<(i32, usize), String> {
     let mut scales: BTreeMap<String, i32> = BTreeMap::new();
     let mut unmanaged = 0;
@@ -251,7 +253,7 @@ fn expected(view: &View<'_>) -> Result<(i32, usize), String> {
     Ok((scales.values().sum(), unmanaged))
 }
 
-/// The evictions that were allowed and are still to be seen, and when the next one is given up.
+/// Returns the admitted evictions that are still pending, and the time until the next one expires.
 fn disrupted(
     view: &View<'_>,
     old: &PodDisruptionBudgetStatus,
@@ -259,7 +261,7 @@ fn disrupted(
 ) -> (BTreeMap<String, Time>, Option<Duration>) {
     let mut waiting = BTreeMap::new();
     let mut next: Option<i64> = None;
-    for pod in view.pods.iter().filter(|pod| !is_ending(pod)) {
+    for pod in view.pods.iter().filter(|pod| !is_terminating(pod)) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let Some(Time(at)) = old.disrupted_pods.as_ref().and_then(|pods| pods.get(name)) else { continue };
         let left = EVICTION_SECONDS - seconds_between(*at, view.now);
@@ -279,21 +281,22 @@ fn disrupted(
     (waiting, next.and_then(|left| u64::try_from(left + 1).ok()).map(Duration::from_secs))
 }
 
-fn counted(
+fn build_status(
     view: &View<'_>,
     old: &PodDisruptionBudgetStatus,
-    wanted: &Wanted,
+    counts: &PodCounts,
     disrupted: BTreeMap<String, Time>,
 ) -> PodDisruptionBudgetStatus {
-    let is_leaving = |pod: &Pod| pod.metadata.name.as_ref().is_some_and(|name| disrupted.contains_key(name));
-    let healthy = view.pods.iter().filter(|pod| !is_ending(pod) && !is_leaving(pod) && is_ready(pod));
+    let is_disrupted =
+        |pod: &Pod| pod.metadata.name.as_ref().is_some_and(|name| disrupted.contains_key(name));
+    let healthy = view.pods.iter().filter(|pod| !is_terminating(pod) && !is_disrupted(pod) && is_ready(pod));
     let healthy = count_i32(healthy.count());
-    // A budget that chooses nothing yet allows nothing: its first pods may come at any time.
-    let allowed = if wanted.expected > 0 { (healthy - wanted.healthy).max(0) } else { 0 };
+    // Allow no disruptions while no pods are expected: the first ones may appear at any time.
+    let allowed = if counts.expected > 0 { (healthy - counts.healthy).max(0) } else { 0 };
     PodDisruptionBudgetStatus {
         current_healthy: Some(healthy),
-        desired_healthy: Some(wanted.healthy),
-        expected_pods: Some(wanted.expected),
+        desired_healthy: Some(counts.healthy),
+        expected_pods: Some(counts.expected),
         disruptions_allowed: Some(allowed),
         disrupted_pods: Some(disrupted).filter(|pods| !pods.is_empty()),
         ..old.clone()
@@ -309,7 +312,7 @@ fn conditions(
     let mut all = old.unwrap_or_default();
     let position = all.iter().position(|condition| condition.type_ == ALLOWED);
     let since = position.map(|at| &all[at]).filter(|condition| condition.status == status);
-    let fresh = Condition {
+    let updated = Condition {
         type_: ALLOWED.to_owned(),
         status: status.to_owned(),
         reason: reason.to_owned(),
@@ -318,8 +321,8 @@ fn conditions(
         last_transition_time: since.map_or(Time(now), |condition| condition.last_transition_time.clone()),
     };
     match position {
-        Some(position) => all[position] = fresh,
-        None => all.push(fresh),
+        Some(position) => all[position] = updated,
+        None => all.push(updated),
     }
     all
 }
@@ -339,21 +342,21 @@ mod tests {
                 "metadata": {"name": name, "namespace": "ns", "uid": name, "ownerReferences": owners},
                 "status": {"conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}]},
             }))
-            .expect("a Pod"),
+            .expect("valid Pod"),
         )
     }
 
-    fn planned(spec: Value, status: Value, pods: &[Arc<Pod>]) -> (Value, Vec<&'static str>, Planned) {
+    fn planned(spec: Value, status: Value, pods: &[Arc<Pod>]) -> (Value, Vec<&'static str>, Plan) {
         let budget: PodDisruptionBudget = serde_json::from_value(json!({
             "metadata": {"name": "b", "namespace": "ns", "generation": 1}, "spec": spec, "status": status,
         }))
-        .expect("a budget");
+        .expect("valid budget");
         let scale = |owner: &OwnerReference| (owner.uid == "rs").then(|| ("rs".to_owned(), 4));
-        let now = Timestamp::from_second(1000).expect("a time");
+        let now = Timestamp::from_second(1000).expect("valid timestamp");
         let planned = plan(&View { budget: &budget, pods, scale: &scale, now });
         let status = planned.actions.first().map(|action| match action {
             Action::Update { object, .. } => object["status"].clone(),
-            other => panic!("not a status: {other:?}"),
+            other => panic!("expected a status update, got {other:?}"),
         });
         let events = planned.actions.iter().filter_map(|action| match action {
             Action::Event { reason, .. } => Some(*reason),
@@ -362,9 +365,9 @@ mod tests {
         (status.unwrap_or_default(), events.collect(), planned)
     }
 
-    /// expectedPods, desiredHealthy, currentHealthy, disruptionsAllowed, the condition's reason.
+    /// `expected` is (expectedPods, desiredHealthy, currentHealthy, disruptionsAllowed, condition reason).
     fn check(spec: Value, pods: &[Arc<Pod>], expected: (i32, i32, i32, i32, &str), events: &[&str]) {
-        let (status, told, _) = planned(spec.clone(), json!(null), pods);
+        let (status, recorded, _) = planned(spec.clone(), json!(null), pods);
         let of = |key: &str| status[key].as_i64().unwrap_or(-1);
         let (all, desired, current, allowed, reason) = expected;
         assert_eq!(
@@ -372,26 +375,26 @@ mod tests {
             [i64::from(all), i64::from(desired), i64::from(current), i64::from(allowed)],
             "{spec}"
         );
-        assert_eq!((&status["conditions"][0]["reason"], told.as_slice()), (&json!(reason), events));
+        assert_eq!((&status["conditions"][0]["reason"], recorded.as_slice()), (&json!(reason), events));
     }
 
     #[test]
-    fn a_budget_counts_its_pods() {
-        let mine =
+    fn status_reflects_healthy_and_expected_pods() {
+        let owned =
             |ready: usize| (0..4).map(|i| pod(&format!("p{i}"), i < ready, Some("rs"))).collect::<Vec<_>>();
-        check(json!({"minAvailable": 2}), &mine(3), (4, 2, 3, 1, "SufficientPods"), &[]);
-        check(json!({"minAvailable": "50%"}), &mine(2), (4, 2, 2, 0, "InsufficientPods"), &[]);
-        check(json!({"maxUnavailable": 1}), &mine(4), (4, 3, 4, 1, "SufficientPods"), &[]);
-        check(json!({"maxUnavailable": "30%"}), &mine(4), (4, 2, 4, 2, "SufficientPods"), &[]);
+        check(json!({"minAvailable": 2}), &owned(3), (4, 2, 3, 1, "SufficientPods"), &[]);
+        check(json!({"minAvailable": "50%"}), &owned(2), (4, 2, 2, 0, "InsufficientPods"), &[]);
+        check(json!({"maxUnavailable": 1}), &owned(4), (4, 3, 4, 1, "SufficientPods"), &[]);
+        check(json!({"maxUnavailable": "30%"}), &owned(4), (4, 2, 4, 2, "SufficientPods"), &[]);
         check(json!({"minAvailable": 0}), &[], (0, 0, 0, 0, "InsufficientPods"), &["NoPods"]);
         check(json!({"minAvailable": 1}), &[pod("a", true, None)], (1, 1, 1, 0, "InsufficientPods"), &[]);
-        let mut mixed = mine(4);
+        let mut mixed = owned(4);
         mixed.push(pod("a", true, None));
         check(json!({"maxUnavailable": 1}), &mixed, (4, 3, 5, 2, "SufficientPods"), &["UnmanagedPods"]);
     }
 
     #[test]
-    fn nothing_is_allowed_where_nothing_can_be_told() {
+    fn unknown_controller_allows_no_disruptions() {
         let (status, events, _) = planned(
             json!({"maxUnavailable": 1}),
             json!({"disruptionsAllowed": 3}),
@@ -403,12 +406,12 @@ mod tests {
     }
 
     #[test]
-    fn an_eviction_counts_until_it_is_seen_or_overdue() {
+    fn admitted_eviction_counts_until_it_expires() {
         let pods = [pod("a", true, None), pod("b", true, None)];
         let evicted = |at: &str| json!({"disruptedPods": {"a": at}});
         let (status, _, plan) = planned(json!({"minAvailable": 1}), evicted("1970-01-01T00:16:00Z"), &pods);
         assert_eq!((&status["currentHealthy"], &status["disruptionsAllowed"]), (&json!(1), &json!(0)));
-        assert_eq!(plan.again_after, Some(Duration::from_secs(81)));
+        assert_eq!(plan.requeue_after, Some(Duration::from_secs(81)));
         let (status, events, _) = planned(json!({"minAvailable": 1}), evicted("1970-01-01T00:10:00Z"), &pods);
         assert_eq!((&status["currentHealthy"], &status["disruptedPods"]), (&json!(2), &Value::Null));
         assert_eq!(events, ["NotDeleted"]);

@@ -1,8 +1,9 @@
-//! Where a Service's traffic goes: EndpointSlices, and the older Endpoints beside them.
+//! Controllers that publish the backends of Services as EndpointSlices and legacy Endpoints.
 //!
-//! Reading order: [`targets`] (pods and ports), [`slices`], [`legacy`], [`mirroring`].
+//! [`backends`] selects pods and resolves ports for [`slices`] and [`legacy`]. [`mirroring`] handles Services
+//! without a selector.
 
+pub mod backends;
 pub mod legacy;
 pub mod mirroring;
 pub mod slices;
-pub mod targets;

@@ -1,27 +1,29 @@
-//! The endpoints of the Service `default/kubernetes`: the masters that answer.
+//! Maintains the Endpoints and EndpointSlice of the `default/kubernetes` Service, which list the reachable
+//! masters. The upstream counterpart is `pkg/controlplane/reconcilers`.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Endpoints;
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
 use futures::future::join_all;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::action::{Action, Target};
-use crate::reconcile::{Cached, Controller, Planned};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const NAME: &str = "kubernetes";
 
-/// Tries to connect to all who are `masters` once a second and tells which accept. Runs until nobody listens.
+/// Probes `masters` over TCP once a second and publishes the reachable ones to `live`. Returns when all
+/// receivers have been dropped.
 pub async fn probe_masters(
     masters: impl Fn() -> Vec<SocketAddrV4> + Send,
     live: watch::Sender<BTreeSet<Ipv4Addr>>,
@@ -29,8 +31,8 @@ pub async fn probe_masters(
     while !live.is_closed() {
         let probes = masters().into_iter().map(|master| async move {
             let connected = TcpStream::connect(SocketAddr::V4(master));
-            let answered = matches!(tokio::time::timeout(PROBE_TIMEOUT, connected).await, Ok(Ok(_)));
-            answered.then(|| *master.ip())
+            let reachable = matches!(tokio::time::timeout(PROBE_TIMEOUT, connected).await, Ok(Ok(_)));
+            reachable.then(|| *master.ip())
         });
         let found: BTreeSet<Ipv4Addr> = join_all(probes).await.into_iter().flatten().collect();
         live.send_if_modified(|known| {
@@ -42,7 +44,7 @@ pub async fn probe_masters(
     }
 }
 
-/// Keeps the endpoints right.
+/// The controller for the endpoints of the `kubernetes` Service.
 pub struct KubernetesServiceController {
     endpoints: Informer<Endpoints>,
     slices: Informer<EndpointSlice>,
@@ -51,7 +53,7 @@ pub struct KubernetesServiceController {
 }
 
 impl KubernetesServiceController {
-    /// Over the caches and what [`probe_masters`] finds; masters serve on `port`.
+    /// Creates a controller that publishes the addresses found by [`probe_masters`], with `port`.
     pub fn new(informers: &Informers, live: watch::Receiver<BTreeSet<Ipv4Addr>>, port: u16) -> Self {
         KubernetesServiceController { endpoints: informers.of(), slices: informers.of(), live, port }
     }
@@ -66,31 +68,31 @@ impl Controller for KubernetesServiceController {
         "kubernetes-service-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.endpoints), Cached::new(&self.slices)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.endpoints), CacheRef::new(&self.slices)]
     }
 
-    fn watch(&self, _: &Arc<Workqueue<ObjectKey>>) {}
+    fn watch(&self, _: &Queue) {}
 
     fn keys(&self) -> Vec<ObjectKey> {
         vec![key()]
     }
 
-    fn plan(&self, _key: &ObjectKey, _now: Timestamp) -> Planned {
+    fn plan(&self, _key: &ObjectKey, _now: Timestamp) -> Plan {
         let live = self.live.borrow().clone();
         let json = |object: Option<Value>| object.unwrap_or_default();
         let endpoints =
             self.endpoints.get(&key()).and_then(|found| serde_json::to_value(found.as_ref()).ok());
         let slice = self.slices.get(&key()).and_then(|found| serde_json::to_value(found.as_ref()).ok());
-        Planned {
+        Plan {
             actions: plan(&live, self.port, &json(endpoints), &json(slice)),
-            again_after: Some(PROBE_INTERVAL),
+            requeue_after: Some(PROBE_INTERVAL),
         }
     }
 }
 
-/// What to change so that Endpoints and EndpointSlice name the masters that live. An empty set is
-/// taken for a failure to look, not for the truth: whoever plans is a master that lives.
+/// Returns the writes that make the Endpoints and EndpointSlice list `live`. An empty set is treated as a
+/// probe failure, because at least the local master is running.
 fn plan(live: &BTreeSet<Ipv4Addr>, port: u16, endpoints: &Value, slice: &Value) -> Vec<Action> {
     if live.is_empty() {
         return Vec::new();
@@ -104,15 +106,15 @@ fn plan(live: &BTreeSet<Ipv4Addr>, port: u16, endpoints: &Value, slice: &Value) 
         live.iter().map(|ip| json!({"addresses": [ip.to_string()], "conditions": {"ready": true}})).collect();
     let meta = |labels: Value| json!({"name": NAME, "namespace": "default", "labels": labels});
     let mut actions = Vec::new();
-    let at = |api_version, plural, name| Target::new(api_version, plural, "default", name);
+    let target = |api_version, plural, name| Target::new(api_version, plural, "default", name);
     if endpoints.is_null() {
         let labels = json!({"endpointslice.kubernetes.io/skip-mirror": "true"});
         let object =
             json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": meta(labels), "subsets": subsets});
-        actions.push(Action::Create { at: at("v1", "endpoints", ""), object });
+        actions.push(Action::Create { target: target("v1", "endpoints", ""), object });
     } else if endpoints["subsets"] != subsets {
         let patch = json!({ "subsets": subsets });
-        actions.push(Action::Patch { at: at("v1", "endpoints", NAME), subresource: "", patch });
+        actions.push(Action::Patch { target: target("v1", "endpoints", NAME), subresource: "", patch });
     }
     const SLICES: (&str, &str) = ("discovery.k8s.io/v1", "endpointslices");
     if slice.is_null() {
@@ -122,10 +124,10 @@ fn plan(live: &BTreeSet<Ipv4Addr>, port: u16, endpoints: &Value, slice: &Value) 
             "addressType": "IPv4", "endpoints": ready,
             "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
         });
-        actions.push(Action::Create { at: at(SLICES.0, SLICES.1, ""), object });
+        actions.push(Action::Create { target: target(SLICES.0, SLICES.1, ""), object });
     } else if slice["endpoints"] != json!(ready) {
         let patch = json!({ "endpoints": ready });
-        actions.push(Action::Patch { at: at(SLICES.0, SLICES.1, NAME), subresource: "", patch });
+        actions.push(Action::Patch { target: target(SLICES.0, SLICES.1, NAME), subresource: "", patch });
     }
     actions
 }
@@ -135,10 +137,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_made_changed_and_left_alone() {
+    fn endpoints_track_reachable_masters() {
         let both = BTreeSet::from([Ipv4Addr::new(10, 89, 0, 1), Ipv4Addr::new(10, 89, 0, 2)]);
-        let made = plan(&both, 6443, &Value::Null, &Value::Null);
-        let objects: Vec<Value> = made
+        let created = plan(&both, 6443, &Value::Null, &Value::Null);
+        let objects: Vec<Value> = created
             .into_iter()
             .filter_map(|action| match action {
                 Action::Create { object, .. } => Some(object),

@@ -1,8 +1,8 @@
-//! The leader lease, shown as Lease objects, for people and tools that look for it where upstream has it:
-//! `kubectl -n kube-system get lease`.
+//! Mirrors the leader lease into the Lease objects that upstream uses for leader election, so that `kubectl
+//! -n kube-system get lease` shows the holder.
 //!
-//! These objects decide nothing: who leads is decided by the store, and a write of a deposed holder is
-//! refused through its fence. A holder that stops renewing is one that lost the leader lease or its quorum.
+//! These objects are informational. The store elects the leader, and the fence rejects writes from a former
+//! holder. Renewal stops when the holder loses the leader lease or quorum.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use crate::action::{Action, Target};
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::Queue;
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
 
 const NAMESPACE: &str = "kube-system";
-/// One leader lease stands behind all of them.
+/// The Lease names. All of them mirror the same leader lease.
 const NAMES: [&str; 3] = ["kube-controller-manager", "kube-scheduler", "xebec-leader"];
-/// How often they are renewed: as seldom as nodes renew theirs, since nothing waits for it.
+/// The renewal interval. It matches that of node leases, since nothing depends on these objects.
 const RENEWAL: Duration = Duration::from_secs(10);
-/// After so many seconds without renewal a reader should take the holder for gone.
+/// The `leaseDurationSeconds` reported to readers.
 const DURATION_SECONDS: i32 = 40;
 
-/// See the module.
+/// The controller that mirrors the leader lease.
 pub struct LeaderLeaseController {
     leases: Informer<Lease>,
     member: String,
 }
 
 impl LeaderLeaseController {
-    /// Over the shared caches, for the master of this name.
+    /// Creates the controller for the master named `member`.
     pub fn new(informers: &Informers, member: String) -> LeaderLeaseController {
         LeaderLeaseController { leases: informers.of(), member }
     }
@@ -42,8 +42,8 @@ impl Controller for LeaderLeaseController {
         "leader-lease-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.leases)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.leases)]
     }
 
     fn watch(&self, _: &Queue) {}
@@ -52,13 +52,13 @@ impl Controller for LeaderLeaseController {
         NAMES.iter().map(|name| ObjectKey::new(NAMESPACE, *name)).collect()
     }
 
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Planned {
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         plan(&key.name, &self.member, self.leases.get(key).as_deref(), now)
     }
 }
 
-/// Takes over or renews the Lease of a name for the master `member`, which holds the leader lease.
-fn plan(name: &str, member: &str, found: Option<&Lease>, now: Timestamp) -> Planned {
+/// Acquires or renews one Lease on behalf of `member`, which holds the leader lease.
+fn plan(name: &str, member: &str, found: Option<&Lease>, now: Timestamp) -> Plan {
     let stamp = MicroTime(now);
     let Some(lease) = found else {
         let spec = LeaseSpec {
@@ -69,32 +69,32 @@ fn plan(name: &str, member: &str, found: Option<&Lease>, now: Timestamp) -> Plan
             lease_transitions: Some(0),
             ..LeaseSpec::default()
         };
-        let at = Target::new("coordination.k8s.io/v1", "leases", NAMESPACE, "");
+        let target = Target::new("coordination.k8s.io/v1", "leases", NAMESPACE, "");
         let object = json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
             "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec,
         });
-        return Planned { actions: vec![Action::Create { at, object }], again_after: Some(RENEWAL) };
+        return Plan { actions: vec![Action::Create { target, object }], requeue_after: Some(RENEWAL) };
     };
     let mut lease = lease.clone();
     let spec = lease.spec.get_or_insert_default();
-    let is_ours = spec.holder_identity.as_deref() == Some(member);
+    let is_managed = spec.holder_identity.as_deref() == Some(member);
     let age = spec.renew_time.as_ref().map(|MicroTime(renewed)| now.duration_since(*renewed));
-    if let Some(age) = age.filter(|age| is_ours && !age.is_negative())
+    if let Some(age) = age.filter(|age| is_managed && !age.is_negative())
         && let Ok(left) = Duration::try_from(SignedDuration::from_secs(RENEWAL.as_secs() as i64) - age)
         && !left.is_zero()
     {
-        return Planned { actions: Vec::new(), again_after: Some(left) };
+        return Plan { actions: Vec::new(), requeue_after: Some(left) };
     }
-    if !is_ours {
+    if !is_managed {
         spec.holder_identity = Some(member.to_owned());
         spec.acquire_time = Some(stamp.clone());
         spec.lease_transitions = Some(spec.lease_transitions.unwrap_or(0).saturating_add(1));
     }
     spec.lease_duration_seconds = Some(DURATION_SECONDS);
     spec.renew_time = Some(stamp);
-    let update = Action::Update { at: Target::of(&lease), subresource: "", object: json!(lease) };
-    Planned { actions: vec![update], again_after: Some(RENEWAL) }
+    let update = Action::Update { target: Target::of(&lease), subresource: "", object: json!(lease) };
+    Plan { actions: vec![update], requeue_after: Some(RENEWAL) }
 }
 
 #[cfg(test)]
@@ -104,14 +104,14 @@ mod tests {
     use super::*;
 
     fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).expect("a time")
+        Timestamp::from_second(second).expect("valid timestamp")
     }
 
-    /// What a plan writes into the spec, and after how many seconds it looks again.
+    /// Checks the written spec and the requeue delay in seconds, and returns the written object.
     fn check(found: Option<Value>, now: i64, expected: Option<Value>, again: u64) -> Value {
-        let lease: Option<Lease> = found.map(|found| serde_json::from_value(found).expect("a Lease"));
+        let lease: Option<Lease> = found.map(|found| serde_json::from_value(found).expect("valid Lease"));
         let planned = plan("xebec-leader", "master-2", lease.as_ref(), at(now));
-        assert_eq!(planned.again_after, Some(Duration::from_secs(again)));
+        assert_eq!(planned.requeue_after, Some(Duration::from_secs(again)));
         let written = planned.actions.first().map(|action| match action {
             Action::Create { object, .. } | Action::Update { object, .. } => object.clone(),
             other => panic!("{other:?}"),
@@ -129,12 +129,12 @@ mod tests {
                 "renewTime": format!("1970-01-01T00:{renewed}.000000Z"),
             })
         };
-        let made = check(None, 60, Some(spec("master-2", "01:00", "01:00", 0)), 10);
-        check(Some(made.clone()), 64, None, 6);
-        check(Some(made.clone()), 70, Some(spec("master-2", "01:00", "01:10", 0)), 10);
-        // A clock that was ahead of ours when it was renewed.
-        check(Some(made.clone()), 30, Some(spec("master-2", "01:00", "00:30", 0)), 10);
-        let mut other = made;
+        let created = check(None, 60, Some(spec("master-2", "01:00", "01:00", 0)), 10);
+        check(Some(created.clone()), 64, None, 6);
+        check(Some(created.clone()), 70, Some(spec("master-2", "01:00", "01:10", 0)), 10);
+        // The last renewal is in the future because of clock skew.
+        check(Some(created.clone()), 30, Some(spec("master-2", "01:00", "00:30", 0)), 10);
+        let mut other = created;
         other["spec"]["holderIdentity"] = json!("master-1");
         check(Some(other), 61, Some(spec("master-2", "01:01", "01:01", 1)), 10);
     }

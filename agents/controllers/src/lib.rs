@@ -1,39 +1,31 @@
-//! The controllers: each brings the cluster closer to what its objects ask for.
+//! The built-in controllers, which reconcile the cluster toward the state that its objects specify. The upstream
+//! counterpart is kube-controller-manager.
+//!
+//! [`framework`] holds the shared machinery. Apart from [`util`], every other module is one controller or a group
+//! of related ones.
 //!
 //! # Invariants
-//! - A controller decides with a pure function of what the caches hold and the time: `plan(view,
-//!   key, now) -> Vec<Action>`. One executor carries actions out.
-//! - Nothing happens unless the leader lease is held and the caches have reached the first revision
-//!   of its term; every write carries the term as its fence.
-//! - A key is decided on again only when the caches show what was last written for it: a stale cache
-//!   makes nothing twice.
-//! - Caches are warm on every master, so that a new holder starts without listing.
-//!
-//! # Deliberately absent
-//! No clocks in plans, no writes outside the executor, no state that a restart would miss.
-//!
-//! Reading order: [`action`] (what can be done), [`reconcile`] (the loop), then one module a
-//! controller.
+//! - A controller plans with a pure function of its caches and the time. One executor performs all writes.
+//! - A controller acts only while this master holds the leader lease and the caches it reads have reached the
+//!   first revision of that term. Every write carries the term as its fence.
+//! - A key is synced again only after the caches reflect its previous writes, so a stale cache never causes
+//!   duplicate creations.
+//! - Caches are warm on every master, so a new leader starts without relisting.
+//! - Correctness does not depend on in-memory state, with one exception described in [`garbage_collector`].
 
-pub mod action;
-pub mod reconcile;
+pub mod framework;
+pub mod util;
 
-pub mod ownership;
-pub mod percent;
-pub mod pods;
-pub mod revisions;
-pub mod template_hash;
-pub mod workload;
-
-pub mod autoscaler;
 pub mod certificates;
 pub mod clusterrole_aggregation;
 pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;
 pub mod disruption;
+pub mod disruption_target;
 pub mod endpoints;
-pub mod garbage;
+pub mod garbage_collector;
+pub mod horizontal_pod_autoscaler;
 pub mod job;
 pub mod kubernetes_service;
 pub mod leader_lease;
@@ -41,50 +33,57 @@ pub mod namespace;
 pub mod node_ipam;
 pub mod node_lifecycle;
 pub mod pod_gc;
-pub mod quota;
 pub mod replicaset;
-pub mod service_account_tokens;
-pub mod service_accounts;
-pub mod stale_disruption;
+pub mod resource_quota;
+pub mod root_ca_publisher;
+pub mod service_account;
+pub mod service_account_token;
 pub mod statefulset;
 pub mod taint_eviction;
 pub mod ttl_after_finished;
 pub mod volumes;
+
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::Informers;
 
-pub use action::{Action, Target};
-pub use reconcile::{Controller, FencedClient, Planned, run};
+pub use framework::controller::Controller;
+use framework::resource_monitors::ResourceMonitors;
+pub use framework::runner::{FencedClient, run};
 
-/// What controllers need to know of the cluster.
+/// The cluster settings that controllers need.
 #[derive(Clone, Debug)]
 pub struct ControllersConfig {
-    /// The authority that signed the API server's certificate, for every namespace's
-    /// `kube-root-ca.crt`.
+    /// The PEM certificate of the CA that signed the API server's certificate. It is published as
+    /// `kube-root-ca.crt` in every namespace.
     pub root_ca_pem: String,
-    /// The range that nodes get their pod ranges from: `10.244.0.0/16`.
+    /// The cluster CIDR that node pod CIDRs are allocated from, such as `10.244.0.0/16`.
     pub pod_cidr: String,
-    /// The prefix length of one node's range: 24.
+    /// The prefix length of each node's pod CIDR, such as 24.
     pub node_mask: u8,
-    /// The Service range, which no node's range may touch.
+    /// The Service CIDR, which node pod CIDRs must not overlap.
     pub service_cidr: String,
-    /// How long a node may post nothing before it is unknown: [`node_lifecycle::GRACE`].
+    /// The time without a heartbeat after which a node becomes `Unknown`. The default is
+    /// [`node_lifecycle::GRACE`].
     pub node_monitor_grace: Duration,
-    /// The name of this master, for the Lease objects that tell who leads.
+    /// The name of this master, used as the holder identity of the leader election Leases.
     pub member: String,
 }
 
-/// All controllers, over caches that start to fill now.
-pub fn all(informers: &Informers, config: ControllersConfig) -> Vec<Arc<dyn Controller>> {
+/// Creates the controllers and starts their informers. The caller adds those that need other dependencies:
+/// [`certificates`] and [`kubernetes_service`].
+pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn Controller>> {
     let ControllersConfig { root_ca_pem, pod_cidr, node_mask, service_cidr, node_monitor_grace, member } =
         config;
+    let monitors = Arc::new(ResourceMonitors::new(informers.clone()));
     vec![
-        Arc::new(service_accounts::ServiceAccountsController::new(informers)),
-        Arc::new(service_accounts::RootCaController::new(informers, root_ca_pem.clone())),
-        Arc::new(service_account_tokens::TokensController::new(informers, root_ca_pem)),
+        Arc::new(service_account::ServiceAccountsController::new(informers)),
+        Arc::new(root_ca_publisher::RootCaController::new(informers, root_ca_pem.clone())),
+        Arc::new(service_account_token::TokensController::new(informers, root_ca_pem)),
         Arc::new(namespace::NamespaceController::new(informers)),
         Arc::new(replicaset::ReplicaSetController::new(informers)),
         Arc::new(replicaset::ReplicationControllerController::new(informers)),
@@ -101,19 +100,19 @@ pub fn all(informers: &Informers, config: ControllersConfig) -> Vec<Arc<dyn Cont
         Arc::new(cronjob::CronJobController::new(informers)),
         Arc::new(ttl_after_finished::TtlAfterFinishedController::new(informers)),
         Arc::new(disruption::DisruptionController::new(informers)),
-        Arc::new(stale_disruption::StaleDisruptionController::new(informers)),
+        Arc::new(disruption_target::StaleDisruptionController::new(informers)),
         Arc::new(clusterrole_aggregation::ClusterRoleAggregationController::new(informers)),
-        Arc::new(quota::ResourceQuotaController::new(informers)),
+        Arc::new(resource_quota::ResourceQuotaController::new(informers, monitors.clone())),
         Arc::new(volumes::binder::VolumeBinder::new(informers)),
         Arc::new(volumes::reclaim::VolumeReclaimer::new(informers)),
         Arc::new(volumes::protection::VolumeProtection::new(informers)),
         Arc::new(volumes::protection::ClaimProtection::new(informers)),
         Arc::new(volumes::ephemeral::EphemeralVolumeController::new(informers)),
-        Arc::new(volumes::attach::VolumeAttacher::new(informers)),
-        Arc::new(volumes::attach::AttachedVolumes::new(informers)),
-        Arc::new(autoscaler::HorizontalController::new(informers)),
+        Arc::new(volumes::attach_detach::VolumeAttacher::new(informers)),
+        Arc::new(volumes::attach_detach::AttachedVolumes::new(informers)),
+        Arc::new(horizontal_pod_autoscaler::HorizontalPodAutoscalerController::new(informers)),
         Arc::new(leader_lease::LeaderLeaseController::new(informers, member)),
-        Arc::new(garbage::GarbageCollector::new(informers)),
+        Arc::new(garbage_collector::GarbageCollector::new(monitors)),
         Arc::new(pod_gc::PodGcController::new(informers)),
     ]
 }

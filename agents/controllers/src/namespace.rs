@@ -1,35 +1,36 @@
-//! A namespace that is being deleted loses its content, then its finalizer, and with it its life.
-
-pub mod content;
+//! Namespace controller: deletes the content of a terminating namespace and then finalizes it. The upstream
+//! counterpart is `pkg/controller/namespace`.
+//!
+//! The kinds to delete come from API discovery. A namespace is not finalized while any group fails discovery.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Namespace, NamespaceCondition};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::action::{Action, ActionError, Answer, Target};
-use crate::reconcile::{Cached, Controller, Planned};
-use content::ContentReport;
+use crate::framework::action::{Action, ActionError, ContentReport, Response, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
 
-/// The finalizer in a namespace's spec that this controller takes off.
+/// The entry in `spec.finalizers` that this controller removes.
 const FINALIZER: &str = "kubernetes";
-/// How soon a namespace with content left is looked at again: pods take their grace.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The requeue delay while content remains, such as pods in their grace period.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The namespace controller.
 pub struct NamespaceController {
     namespaces: Informer<Namespace>,
-    /// What the last emptying of a namespace left, by the namespace's name.
+    /// The result of the last deletion attempt, by namespace name.
     reports: Mutex<BTreeMap<String, ContentReport>>,
 }
 
 impl NamespaceController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> NamespaceController {
         NamespaceController { namespaces: informers.of(), reports: Mutex::default() }
     }
@@ -40,14 +41,14 @@ impl Controller for NamespaceController {
         "namespace-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.namespaces)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.namespaces)]
     }
 
-    fn watch(&self, queue: &Arc<Workqueue<ObjectKey>>) {
+    fn watch(&self, queue: &Queue) {
         let queue = queue.clone();
         self.namespaces.on_change(move |change| {
-            if let Some(namespace) = change.new.as_ref().filter(|namespace| is_ending(namespace)) {
+            if let Some(namespace) = change.new.as_ref().filter(|namespace| is_terminating(namespace)) {
                 queue.add(ObjectKey::of(namespace.as_ref()));
             }
         });
@@ -57,55 +58,60 @@ impl Controller for NamespaceController {
         self.namespaces
             .list()
             .iter()
-            .filter(|ns| is_ending(ns))
+            .filter(|ns| is_terminating(ns))
             .map(|ns| ObjectKey::of(ns.as_ref()))
             .collect()
     }
 
-    fn take_over(&self) {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    fn reset(&self) {
+        self.reports.lock().clear();
     }
 
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Planned {
-        // A report counts once: between two looks at it, content may have come or gone.
-        let report = self.reports.lock().unwrap_or_else(PoisonError::into_inner).remove(&key.name);
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        // Use each report only once, because the content may have changed by the next sync.
+        let report = self.reports.lock().remove(&key.name);
         match self.namespaces.get(key) {
             Some(namespace) => plan(&namespace, report.as_ref(), now),
-            None => Planned::default(),
+            None => Plan::default(),
         }
     }
 
-    fn answered(&self, key: &ObjectKey, _: &Action, answer: Result<&Answer, &ActionError>) -> Option<Action> {
-        if let Ok(Answer::Content(report)) = answer {
-            let mut reports = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+    fn on_result(
+        &self,
+        key: &ObjectKey,
+        _: &Action,
+        result: Result<&Response, &ActionError>,
+    ) -> Option<Action> {
+        if let Ok(Response::NamespaceContent(report)) = result {
+            let mut reports = self.reports.lock();
             reports.insert(key.name.clone(), report.clone());
         }
         None
     }
 }
 
-fn is_ending(namespace: &Namespace) -> bool {
+fn is_terminating(namespace: &Namespace) -> bool {
     namespace.metadata.deletion_timestamp.is_some()
 }
 
-/// What to do about a namespace, knowing what the emptying just before left in it.
-pub fn plan(namespace: &Namespace, report: Option<&ContentReport>, now: Timestamp) -> Planned {
+/// Returns the actions that sync a namespace. `report` is the result of the preceding deletion attempt.
+pub fn plan(namespace: &Namespace, report: Option<&ContentReport>, now: Timestamp) -> Plan {
     let finalizers =
         namespace.spec.as_ref().and_then(|spec| spec.finalizers.as_deref()).unwrap_or_default().to_vec();
-    if !is_ending(namespace) || finalizers.is_empty() {
-        return Planned::default();
+    if !is_terminating(namespace) || finalizers.is_empty() {
+        return Plan::default();
     }
     let name = namespace.metadata.name.clone().unwrap_or_default();
-    let at = Target::of(namespace);
-    let empty = Action::EmptyNamespace { name };
+    let target = Target::of(namespace);
+    let empty = Action::DeleteNamespaceContent { name };
     let Some(report) = report else {
-        return Planned { actions: vec![empty], again_after: Some(Duration::ZERO) };
+        return Plan { actions: vec![empty], requeue_after: Some(Duration::ZERO) };
     };
     if report.is_empty() {
         let mut finished = namespace.clone();
         let rest = finalizers.into_iter().filter(|finalizer| finalizer != FINALIZER).collect();
         finished.spec.get_or_insert_default().finalizers = Some(rest);
-        return vec![Action::Update { at, subresource: "finalize", object: json!(finished) }].into();
+        return vec![Action::Update { target, subresource: "finalize", object: json!(finished) }].into();
     }
     let status = namespace.status.clone().unwrap_or_default();
     let old = status.conditions.unwrap_or_default();
@@ -116,21 +122,21 @@ pub fn plan(namespace: &Namespace, report: Option<&ContentReport>, now: Timestam
             "metadata": {"resourceVersion": namespace.metadata.resource_version},
             "status": {"phase": "Terminating", "conditions": new},
         });
-        actions.push(Action::Patch { at, subresource: "status", patch });
+        actions.push(Action::Patch { target, subresource: "status", patch });
     }
-    Planned { actions, again_after: Some(AGAIN) }
+    Plan { actions, requeue_after: Some(RETRY_INTERVAL) }
 }
 
 fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp) -> Vec<NamespaceCondition> {
-    let listed = |counts: &BTreeMap<String, usize>, words: &str| {
+    let listed = |counts: &BTreeMap<String, usize>, verb: &str| {
         counts
             .iter()
-            .map(|(name, count)| format!("{name} {words} {count} resource instances"))
+            .map(|(name, count)| format!("{name} {verb} {count} resource instances"))
             .collect::<Vec<_>>()
     };
-    let verdict = |failures: &[String], fine: (&str, &str), failed: (&str, String)| {
+    let condition_for = |failures: &[String], healthy: (&str, &str), failed: (&str, String)| {
         if failures.is_empty() {
-            ("False", fine.0.to_owned(), fine.1.to_owned())
+            ("False", healthy.0.to_owned(), healthy.1.to_owned())
         } else {
             ("True", failed.0.to_owned(), failed.1)
         }
@@ -142,7 +148,7 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
     let wanted = [
         (
             "NamespaceDeletionDiscoveryFailure",
-            verdict(
+            condition_for(
                 discovery,
                 ("ResourcesDiscovered", "All resources successfully discovered"),
                 (
@@ -157,7 +163,7 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
         ),
         (
             "NamespaceDeletionGroupVersionParsingFailure",
-            verdict(
+            condition_for(
                 &[],
                 ("ParsedGroupVersions", "All legacy kube types successfully parsed"),
                 ("GroupVersionParsingFailed", String::new()),
@@ -165,7 +171,7 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
         ),
         (
             "NamespaceDeletionContentFailure",
-            verdict(
+            condition_for(
                 deletion,
                 ("ContentDeleted", "All content successfully deleted, may be waiting on finalization"),
                 (
@@ -180,7 +186,7 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
         ),
         (
             "NamespaceContentRemaining",
-            verdict(
+            condition_for(
                 &remaining,
                 ("ContentRemoved", "All content successfully removed"),
                 ("SomeResourcesRemain", format!("Some resources are remaining: {}", remaining.join(", "))),
@@ -188,7 +194,7 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
         ),
         (
             "NamespaceFinalizersRemaining",
-            verdict(
+            condition_for(
                 &finalizers,
                 ("ContentHasNoFinalizers", "All content-preserving finalizers finished"),
                 (
@@ -232,7 +238,7 @@ mod tests {
         if ending {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
-        serde_json::from_value(object).expect("a namespace")
+        serde_json::from_value(object).expect("valid namespace")
     }
 
     fn remaining(pods: usize) -> ContentReport {
@@ -243,31 +249,33 @@ mod tests {
     }
 
     #[test]
-    fn a_live_or_finished_namespace_is_left_alone() {
-        assert_eq!(plan(&namespace(false, &["kubernetes"]), None, Timestamp::UNIX_EPOCH), Planned::default());
-        assert_eq!(plan(&namespace(true, &[]), None, Timestamp::UNIX_EPOCH), Planned::default());
+    fn active_or_finalized_namespace_is_ignored() {
+        assert_eq!(plan(&namespace(false, &["kubernetes"]), None, Timestamp::UNIX_EPOCH), Plan::default());
+        assert_eq!(plan(&namespace(true, &[]), None, Timestamp::UNIX_EPOCH), Plan::default());
     }
 
     #[test]
-    fn content_goes_first_then_the_finalizer() {
+    fn content_is_deleted_before_the_finalizer_is_removed() {
         let ending = namespace(true, &["kubernetes", "mine"]);
         let first = plan(&ending, None, Timestamp::UNIX_EPOCH);
-        assert_eq!(first.actions, [Action::EmptyNamespace { name: "ns".to_owned() }]);
+        assert_eq!(first.actions, [Action::DeleteNamespaceContent { name: "ns".to_owned() }]);
         let last = plan(&ending, Some(&remaining(0)), Timestamp::UNIX_EPOCH);
         let [Action::Update { subresource: "finalize", object, .. }] = &last.actions[..] else {
-            panic!("not finalized: {last:?}")
+            panic!("expected a finalize call, got {last:?}")
         };
         assert_eq!(object["spec"]["finalizers"], json!(["mine"]));
     }
 
     #[test]
-    fn what_is_left_is_told_and_looked_at_again() {
+    fn remaining_content_is_reported_and_requeued() {
         let planned = plan(&namespace(true, &["kubernetes"]), Some(&remaining(2)), Timestamp::UNIX_EPOCH);
-        let [Action::Patch { patch, .. }] = &planned.actions[..] else { panic!("no patch: {planned:?}") };
+        let [Action::Patch { patch, .. }] = &planned.actions[..] else {
+            panic!("expected a patch, got {planned:?}")
+        };
         assert_eq!(
             patch["status"]["conditions"][3]["message"],
             "Some resources are remaining: pods. has 2 resource instances"
         );
-        assert_eq!(planned.again_after, Some(AGAIN));
+        assert_eq!(planned.requeue_after, Some(RETRY_INTERVAL));
     }
 }

@@ -1,88 +1,51 @@
-//! Every node gets a range of pod addresses of its own.
+//! Node IPAM controller: allocates a pod CIDR to each node. The upstream counterpart is the range allocator
+//! in `pkg/controller/nodeipam`.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::Node;
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
+use ipnet::Ipv4Net;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::action::{Action, Target};
-use crate::reconcile::{Cached, Controller, Planned};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
 
-/// An IPv4 range: its first address and its prefix length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
-    first: u32,
-    prefix: u8,
-}
-
-impl Range {
-    /// Reads `10.244.0.0/16`; host bits are dropped.
-    pub fn parse(text: &str) -> Option<Range> {
-        let (address, prefix) = text.split_once('/')?;
-        let address: Ipv4Addr = address.parse().ok()?;
-        let prefix: u8 = prefix.parse().ok().filter(|prefix| *prefix <= 32)?;
-        Some(Range::at(u32::from(address), prefix))
-    }
-
-    fn at(address: u32, prefix: u8) -> Range {
-        let mask = u32::MAX.checked_shl(32 - u32::from(prefix)).unwrap_or(0);
-        Range { first: address & mask, prefix }
-    }
-
-    fn overlaps(self, other: Range) -> bool {
-        let prefix = self.prefix.min(other.prefix);
-        Range::at(self.first, prefix) == Range::at(other.first, prefix)
-    }
-
-    /// The parts of this range with prefix length `prefix`.
-    fn parts(self, prefix: u8) -> impl Iterator<Item = Range> {
-        let count = 1_u64 << prefix.saturating_sub(self.prefix).min(32);
-        let size = 1_u64 << (32 - u32::from(prefix));
-        (0..count).filter_map(move |index| {
-            let first = u32::try_from(u64::from(self.first) + index * size).ok()?;
-            Some(Range { first, prefix })
-        })
-    }
-}
-
-impl std::fmt::Display for Range {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", Ipv4Addr::from(self.first), self.prefix)
-    }
-}
-
-/// How ranges are handed out.
+/// The parameters of pod CIDR allocation.
 #[derive(Clone, Debug)]
-pub struct Ranges {
-    /// All pods' range.
-    pub pods: Range,
-    /// The prefix length of a node's part.
+pub struct CidrConfig {
+    /// The cluster CIDR that node CIDRs are allocated from.
+    pub pods: Ipv4Net,
+    /// The prefix length of a node CIDR.
     pub node_mask: u8,
-    /// What no part may touch.
-    pub reserved: Option<Range>,
+    /// The Service CIDR, which node CIDRs must not overlap.
+    pub reserved: Option<Ipv4Net>,
 }
 
-/// See the module. One key stands for all nodes, so that one decision is made at a time.
+/// The node IPAM controller. It uses a single key so that allocations are serialized.
 pub struct NodeIpamController {
     nodes: Informer<Node>,
-    ranges: Option<Ranges>,
+    config: Option<CidrConfig>,
 }
 
 impl NodeIpamController {
-    /// Over the shared caches; does nothing if the pod range is not an IPv4 range.
+    /// Creates the controller. It allocates nothing unless `pod_cidr` is an IPv4 CIDR that fits `node_mask`.
     pub fn new(informers: &Informers, pod_cidr: &str, node_mask: u8, service_cidr: &str) -> Self {
-        let ranges = Range::parse(pod_cidr).filter(|pods| (pods.prefix..=32).contains(&node_mask));
-        if ranges.is_none() {
-            tracing::warn!(pod_cidr, node_mask, "not a pod range: nodes get none");
+        let config = parse_cidr(pod_cidr).filter(|pods| (pods.prefix_len()..=32).contains(&node_mask));
+        if config.is_none() {
+            tracing::warn!(
+                pod_cidr,
+                node_mask,
+                "invalid pod CIDR or node mask; node CIDR allocation is disabled"
+            );
         }
-        let reserved = Range::parse(service_cidr);
+        let reserved = parse_cidr(service_cidr);
         NodeIpamController {
             nodes: informers.of(),
-            ranges: ranges.map(|pods| Ranges { pods, node_mask, reserved }),
+            config: config.map(|pods| CidrConfig { pods, node_mask, reserved }),
         }
     }
 }
@@ -92,15 +55,15 @@ impl Controller for NodeIpamController {
         "cidrAllocator"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.nodes)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.nodes)]
     }
 
-    fn watch(&self, queue: &Arc<Workqueue<ObjectKey>>) {
+    fn watch(&self, queue: &Queue) {
         let queue = queue.clone();
         self.nodes.on_change(move |change| {
-            let lacks_range = change.new.as_ref().is_none_or(|node| range_of(node).is_none());
-            if lacks_range {
+            let needs_sync = change.new.as_ref().is_none_or(|node| pod_cidr_of(node).is_none());
+            if needs_sync {
                 queue.add(ObjectKey::default());
             }
         });
@@ -110,39 +73,48 @@ impl Controller for NodeIpamController {
         vec![ObjectKey::default()]
     }
 
-    fn plan(&self, _: &ObjectKey, _: Timestamp) -> Planned {
-        match &self.ranges {
-            Some(ranges) => plan(&self.nodes.list(), ranges).into(),
-            None => Planned::default(),
+    fn plan(&self, _: &ObjectKey, _: Timestamp) -> Plan {
+        match &self.config {
+            Some(config) => plan(&self.nodes.list(), config).into(),
+            None => Plan::default(),
         }
     }
 }
 
-fn range_of(node: &Node) -> Option<&str> {
+/// Parses an IPv4 CIDR and clears its host bits.
+fn parse_cidr(text: &str) -> Option<Ipv4Net> {
+    text.parse().ok().as_ref().map(Ipv4Net::trunc)
+}
+
+fn overlaps(a: &Ipv4Net, b: &Ipv4Net) -> bool {
+    a.contains(b) || b.contains(a)
+}
+
+fn pod_cidr_of(node: &Node) -> Option<&str> {
     node.spec.as_ref()?.pod_cidr.as_deref().filter(|cidr| !cidr.is_empty())
 }
 
-/// Gives each node that has no range the first that none has.
+/// Allocates the lowest free CIDR to each node that has none.
 ///
-/// A range once set cannot be changed in the API, and only this controller sets one: the UID is
-/// condition enough.
-pub fn plan(nodes: &[Arc<Node>], ranges: &Ranges) -> Vec<Action> {
-    let taken: Vec<Range> =
-        nodes.iter().filter_map(|node| Range::parse(range_of(node)?)).chain(ranges.reserved).collect();
-    // Ranges of the usual size are looked up; only others are compared one by one.
-    let usual: BTreeSet<u32> =
-        taken.iter().filter(|range| range.prefix == ranges.node_mask).map(|range| range.first).collect();
-    let unusual: Vec<Range> = taken.into_iter().filter(|range| range.prefix != ranges.node_mask).collect();
-    let mut free = ranges
-        .pods
-        .parts(ranges.node_mask)
-        .filter(|part| !usual.contains(&part.first) && !unusual.iter().any(|range| range.overlaps(*part)));
-    let lacking =
-        nodes.iter().filter(|node| range_of(node).is_none() && node.metadata.deletion_timestamp.is_none());
-    lacking
+/// A UID precondition is sufficient, because `spec.podCIDR` is immutable once set and only this controller
+/// sets it.
+pub fn plan(nodes: &[Arc<Node>], config: &CidrConfig) -> Vec<Action> {
+    let taken: Vec<Ipv4Net> =
+        nodes.iter().filter_map(|node| parse_cidr(pod_cidr_of(node)?)).chain(config.reserved).collect();
+    // CIDRs of the configured size are looked up in a set; only others need an overlap check.
+    let same_size: BTreeSet<Ipv4Net> =
+        taken.iter().filter(|range| range.prefix_len() == config.node_mask).copied().collect();
+    let other_sizes: Vec<Ipv4Net> =
+        taken.into_iter().filter(|range| range.prefix_len() != config.node_mask).collect();
+    let mut free = config.pods.subnets(config.node_mask).into_iter().flatten().filter(|subnet| {
+        !same_size.contains(subnet) && !other_sizes.iter().any(|range| overlaps(range, subnet))
+    });
+    let unallocated =
+        nodes.iter().filter(|node| pod_cidr_of(node).is_none() && node.metadata.deletion_timestamp.is_none());
+    unallocated
         .map(|node| match free.next() {
             Some(range) => Action::Patch {
-                at: Target::of(node.as_ref()),
+                target: Target::of(node.as_ref()),
                 subresource: "",
                 patch: json!({
                     "metadata": {"uid": node.metadata.uid},
@@ -173,23 +145,23 @@ mod tests {
                 let node = json!({
                     "metadata": {"name": format!("n{index}"), "uid": "u"}, "spec": {"podCIDR": cidr},
                 });
-                Arc::new(serde_json::from_value(node).expect("a Node"))
+                Arc::new(serde_json::from_value(node).expect("valid Node"))
             })
             .collect();
-        let pods = Range::parse(pods).expect("a range");
-        let planned = plan(&nodes, &Ranges { pods, node_mask: mask, reserved: Range::parse(reserved) });
-        let given: Vec<String> = planned
+        let pods = parse_cidr(pods).expect("valid CIDR");
+        let planned = plan(&nodes, &CidrConfig { pods, node_mask: mask, reserved: parse_cidr(reserved) });
+        let allocated: Vec<String> = planned
             .iter()
             .map(|action| match action {
                 Action::Patch { patch, .. } => patch["spec"]["podCIDR"].as_str().unwrap_or("").to_owned(),
                 _ => "none".to_owned(),
             })
             .collect();
-        assert_eq!(given, expected);
+        assert_eq!(allocated, expected);
     }
 
     #[test]
-    fn nodes_get_the_first_free_ranges() {
+    fn nodes_get_the_lowest_free_cidr() {
         check("10.244.0.0/16", 24, "10.96.0.0/16", &[None, None], &["10.244.0.0/24", "10.244.1.0/24"]);
         check("10.244.0.0/16", 24, "", &[Some("10.244.0.0/24"), None], &["10.244.1.0/24"]);
         check("10.244.0.0/16", 24, "", &[Some("10.244.0.0/23"), None], &["10.244.2.0/24"]);

@@ -1,58 +1,61 @@
-//! Nodes that stop posting are marked, tainted, and their pods told not ready.
+//! Node lifecycle controller: monitors node heartbeats, taints nodes by condition, and marks the pods of
+//! unreachable nodes as not ready. The upstream counterpart is `pkg/controller/nodelifecycle`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::coordination::v1::Lease;
 use client::k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::action::{Action, Target};
-use crate::pods::{condition, is_ready, node_name};
-use crate::reconcile::{Cached, Controller, Planned};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::util::pod::{condition, is_ready, node_name};
 
-/// A node that has posted nothing for so long is unknown, unless configured otherwise; as upstream since
-/// 1.32.
+/// The default node monitor grace period: the time without a heartbeat after which a node becomes `Unknown`.
+/// Matches upstream since 1.32.
 pub const GRACE: Duration = Duration::from_secs(50);
-/// A node that has never posted gets this long.
+/// The grace period for a node that has never posted its status.
 pub const STARTUP_GRACE: Duration = Duration::from_secs(60);
-const PERIOD: Duration = Duration::from_secs(5);
-/// Where kubelets renew their Lease objects.
+const MONITOR_PERIOD: Duration = Duration::from_secs(5);
+/// The namespace of the node heartbeat Leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Below this size a zone that is mostly down evicts nothing.
+/// The zone size up to which evictions stop while the zone is partially disrupted.
 const LARGE_ZONE: usize = 50;
 
-/// The taint of nodes that say they are not ready.
+/// The taint for nodes whose `Ready` condition is `False`.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
-/// The taint of nodes that say nothing.
+/// The taint for nodes whose `Ready` condition is `Unknown`.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const NO_SCHEDULE: &str = "NoSchedule";
 const NO_EXECUTE: &str = "NoExecute";
 
-/// See the module.
+/// The node lifecycle controller.
 pub struct NodeLifecycleController {
     nodes: Informer<Node>,
     leases: Informer<Lease>,
     pods: Informer<Pod>,
-    /// When each node was last heard of, as seen here: clocks of nodes do not count, nor does it when somebody sets
-    /// that of this master.
-    heard: Arc<Mutex<BTreeMap<String, Instant>>>,
+    /// When each node's last heartbeat was observed. A local monotonic clock makes this independent of clock
+    /// skew and wall-clock changes.
+    last_heartbeat: Arc<Mutex<BTreeMap<String, Instant>>>,
     grace: Duration,
 }
 
 impl NodeLifecycleController {
-    /// Over the shared caches; a node that has posted nothing for `grace` is unknown.
+    /// Creates a controller that marks a node `Unknown` after `grace` without a heartbeat.
     pub fn new(informers: &Informers, grace: Duration) -> NodeLifecycleController {
         NodeLifecycleController {
             nodes: informers.of(),
             leases: informers.of(),
             pods: informers.of(),
-            heard: Arc::default(),
+            last_heartbeat: Arc::default(),
             grace,
         }
     }
@@ -63,30 +66,30 @@ impl Controller for NodeLifecycleController {
         "node-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.nodes), Cached::new(&self.leases), Cached::new(&self.pods)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.nodes), CacheRef::new(&self.leases), CacheRef::new(&self.pods)]
     }
 
-    fn watch(&self, queue: &Arc<Workqueue<ObjectKey>>) {
-        let heard = self.heard.clone();
+    fn watch(&self, queue: &Queue) {
+        let last_heartbeat = self.last_heartbeat.clone();
         self.leases.on_change(move |change| {
             let Some(lease) = &change.new else { return };
             if lease.metadata.namespace.as_deref() == Some(LEASE_NAMESPACE) {
                 let name = lease.metadata.name.clone().unwrap_or_default();
-                heard.lock().unwrap_or_else(PoisonError::into_inner).insert(name, Instant::now());
+                last_heartbeat.lock().insert(name, Instant::now());
             }
         });
-        let (queue, heard) = (queue.clone(), self.heard.clone());
+        let (queue, last_heartbeat) = (queue.clone(), self.last_heartbeat.clone());
         self.nodes.on_change(move |change| {
             let Some(node) = change.latest() else { return };
             let key = ObjectKey::of(node.as_ref());
-            let mut heard = heard.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_heartbeat = last_heartbeat.lock();
             if change.new.is_none() {
-                heard.remove(&key.name);
+                last_heartbeat.remove(&key.name);
             } else if ready_heartbeat(change.old.as_deref()) != ready_heartbeat(change.new.as_deref()) {
-                heard.insert(key.name.clone(), Instant::now());
+                last_heartbeat.insert(key.name.clone(), Instant::now());
             }
-            drop(heard);
+            drop(last_heartbeat);
             queue.add(key);
         });
     }
@@ -95,24 +98,24 @@ impl Controller for NodeLifecycleController {
         self.nodes.list().iter().map(|node| ObjectKey::of(node.as_ref())).collect()
     }
 
-    fn take_over(&self) {
-        // A new holder gives every node the whole grace.
+    fn reset(&self) {
+        // After a leader change, give every node a full grace period.
         let now = Instant::now();
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).values_mut().for_each(|at| *at = now);
+        self.last_heartbeat.lock().values_mut().for_each(|at| *at = now);
     }
 
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Planned {
-        let Some(node) = self.nodes.get(key) else { return Planned::default() };
-        let silent = {
-            let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-            heard.entry(key.name.clone()).or_insert_with(Instant::now).elapsed()
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        let Some(node) = self.nodes.get(key) else { return Plan::default() };
+        let since_heartbeat = {
+            let mut last_heartbeat = self.last_heartbeat.lock();
+            last_heartbeat.entry(key.name.clone()).or_insert_with(Instant::now).elapsed()
         };
         let is_unknown = ready_status(&node) == "Unknown";
         let mut pods = if is_unknown { self.pods.list() } else { Vec::new() };
         pods.retain(|pod| node_name(pod) == key.name);
         let may_evict = may_evict(&node, &self.nodes.list());
-        let actions = plan(&View { node: &node, silent, pods, may_evict, grace: self.grace, now });
-        Planned { actions, again_after: Some(PERIOD) }
+        let actions = plan(&View { node: &node, since_heartbeat, pods, may_evict, grace: self.grace, now });
+        Plan { actions, requeue_after: Some(MONITOR_PERIOD) }
     }
 }
 
@@ -128,7 +131,7 @@ fn condition_status<'a>(node: &'a Node, type_: &str) -> &'a str {
         .unwrap_or_default()
 }
 
-/// `True`, `False`, `Unknown`, or empty before the node's first word.
+/// Returns the status of the `Ready` condition, or an empty string if the node has never posted it.
 fn ready_status(node: &Node) -> &str {
     condition_status(node, "Ready")
 }
@@ -137,9 +140,10 @@ fn ready_heartbeat(node: Option<&Node>) -> Option<Time> {
     conditions(node?).iter().find(|condition| condition.type_ == "Ready")?.last_heartbeat_time.clone()
 }
 
-/// Whether a node may lose its pods, seeing how many others are down. When all nodes are down it is
-/// the masters that are cut off; when most of a small zone is, waiting is wiser than moving, except
-/// for nodes whose pods are on their way already.
+/// Returns whether pods may be evicted from `node`.
+///
+/// If all nodes are down, the masters are probably partitioned, so nothing is evicted. If most of a small
+/// zone is down, only evictions that have already started continue.
 pub fn may_evict(node: &Node, all: &[Arc<Node>]) -> bool {
     let zone = |node: &Node| -> (Option<String>, Option<String>) {
         let labels = node.metadata.labels.as_ref();
@@ -157,35 +161,35 @@ pub fn may_evict(node: &Node, all: &[Arc<Node>]) -> bool {
     !mostly_down || in_zone.len() > LARGE_ZONE || evicting_taint(node).is_some()
 }
 
-/// The taint by which a node that is down loses its pods.
+/// Returns the node's not-ready or unreachable `NoExecute` taint.
 fn evicting_taint(node: &Node) -> Option<&Taint> {
     let mut taints = node.spec.as_ref()?.taints.iter().flatten();
     taints.find(|taint| taint.effect == NO_EXECUTE && [NOT_READY, UNREACHABLE].contains(&taint.key.as_str()))
 }
 
-/// What a decision about a node is made from.
+/// The inputs for syncing a node.
 #[derive(Debug)]
 pub struct View<'a> {
     /// The node.
     pub node: &'a Node,
-    /// For how long nothing was heard of it.
-    pub silent: Duration,
-    /// Its pods.
+    /// The time since the last heartbeat.
+    pub since_heartbeat: Duration,
+    /// The pods bound to it.
     pub pods: Vec<Arc<Pod>>,
-    /// See [`may_evict`].
+    /// The result of [`may_evict`].
     pub may_evict: bool,
-    /// How long it may be silent.
+    /// The node monitor grace period.
     pub grace: Duration,
-    /// The time.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// What to do about a node: first its conditions, then its taints and its pods' conditions.
+/// Returns the actions that sync a node: its conditions first, then its taints and its pods' readiness.
 pub fn plan(view: &View<'_>) -> Vec<Action> {
     let node = view.node;
     let has_posted = !ready_status(node).is_empty();
     let grace = if has_posted { view.grace } else { STARTUP_GRACE };
-    if view.silent > grace && ready_status(node) != "Unknown" {
+    if view.since_heartbeat > grace && ready_status(node) != "Unknown" {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         return vec![
             mark_unknown(node, view.now),
@@ -193,7 +197,7 @@ pub fn plan(view: &View<'_>) -> Vec<Action> {
         ];
     }
     let mut actions: Vec<Action> = taint(view).into_iter().collect();
-    // A kubelet that says it is not ready still knows best about its pods, and would only contradict.
+    // A kubelet that reports `Ready=False` still owns its pods' status and would overwrite the change.
     if ready_status(node) == "Unknown" {
         for pod in view.pods.iter().filter(|pod| is_ready(pod)) {
             actions.push(mark_not_ready(pod, view.now));
@@ -224,12 +228,12 @@ fn mark_unknown(node: &Node, now: Timestamp) -> Action {
             }),
         }
     }
-    let mut silent = node.clone();
-    silent.status.get_or_insert_default().conditions = Some(all);
-    Action::Update { at: Target::of(node), subresource: "status", object: json!(silent) }
+    let mut updated = node.clone();
+    updated.status.get_or_insert_default().conditions = Some(all);
+    Action::Update { target: Target::of(node), subresource: "status", object: json!(updated) }
 }
 
-/// The taints that follow from conditions; `None` if the node has just these.
+/// Returns a patch that syncs the condition-based taints, or `None` if they are up to date.
 fn taint(view: &View<'_>) -> Option<Action> {
     let node = view.node;
     let ready = ready_status(node);
@@ -246,7 +250,7 @@ fn taint(view: &View<'_>) -> Option<Action> {
         (NOT_READY, NO_EXECUTE, ready == "False" && view.may_evict),
         (UNREACHABLE, NO_EXECUTE, ready == "Unknown" && view.may_evict),
     ];
-    // A node that has not spoken yet keeps the taints it registered with.
+    // A node that has not posted its status keeps the taints it registered with.
     if ready.is_empty() {
         return None;
     }
@@ -263,7 +267,8 @@ fn taint(view: &View<'_>) -> Option<Action> {
         .collect();
     for (key, effect, wanted) in managed {
         if wanted && !present.contains(&(key.to_owned(), effect.to_owned())) {
-            // Pods wait no longer for a node that is down now in one way, now in the other.
+            // Keep `timeAdded` when switching between not-ready and unreachable, so that tolerations do not
+            // restart.
             let replaced = evicting_taint(node).filter(|_| effect == NO_EXECUTE);
             after.push(Taint {
                 key: key.to_owned(),
@@ -277,7 +282,7 @@ fn taint(view: &View<'_>) -> Option<Action> {
         return None;
     }
     Some(Action::Patch {
-        at: Target::of(node),
+        target: Target::of(node),
         subresource: "",
         patch: json!({
             "metadata": {"resourceVersion": node.metadata.resource_version},
@@ -296,9 +301,9 @@ fn mark_not_ready(pod: &Pod, now: Timestamp) -> Action {
         conditions.retain(|condition| condition.type_ != "Ready");
         conditions.push(ready);
     }
-    let mut silent = pod.clone();
-    silent.status = Some(status);
-    Action::Update { at: Target::of(pod), subresource: "status", object: json!(silent) }
+    let mut updated = pod.clone();
+    updated.status = Some(status);
+    Action::Update { target: Target::of(pod), subresource: "status", object: json!(updated) }
 }
 
 #[cfg(test)]
@@ -312,13 +317,13 @@ mod tests {
             "metadata": {"name": name}, "spec": {"taints": taints},
             "status": {"conditions": [{"type": "Ready", "status": ready}]},
         }))
-        .expect("a Node")
+        .expect("valid Node")
     }
 
-    fn planned(node: &Node, silent_seconds: u64, may_evict: bool) -> Vec<Action> {
-        let now = Timestamp::from_second(1000).expect("a time");
-        let silent = Duration::from_secs(silent_seconds);
-        plan(&View { node, silent, pods: Vec::new(), may_evict, grace: GRACE, now })
+    fn planned(node: &Node, seconds_since_heartbeat: u64, may_evict: bool) -> Vec<Action> {
+        let now = Timestamp::from_second(1000).expect("valid timestamp");
+        let since_heartbeat = Duration::from_secs(seconds_since_heartbeat);
+        plan(&View { node, since_heartbeat, pods: Vec::new(), may_evict, grace: GRACE, now })
     }
 
     fn check_taints(ready: &str, taints: Value, may_evict: bool, expected: Option<&[(&str, &str)]>) {
@@ -326,10 +331,10 @@ mod tests {
         let after: Option<Vec<(String, String)>> = actions.first().map(|action| match action {
             Action::Patch { patch, .. } => {
                 let taints: Vec<Taint> =
-                    serde_json::from_value(patch["spec"]["taints"].clone()).expect("taints");
+                    serde_json::from_value(patch["spec"]["taints"].clone()).expect("valid taints");
                 taints.into_iter().map(|taint| (taint.key, taint.effect)).collect()
             }
-            other => panic!("not a patch: {other:?}"),
+            other => panic!("expected a patch, got {other:?}"),
         });
         let expected = expected.map(|taints| {
             taints.iter().map(|(key, effect)| ((*key).to_owned(), (*effect).to_owned())).collect::<Vec<_>>()
@@ -350,14 +355,14 @@ mod tests {
     }
 
     #[test]
-    fn an_eviction_that_has_begun_keeps_its_time() {
+    fn replacing_no_execute_taint_keeps_time_added() {
         let since = json!(Timestamp::UNIX_EPOCH);
         let down =
             node("n", "Unknown", json!([{"key": NOT_READY, "effect": NO_EXECUTE, "timeAdded": since}]));
         let all =
             ["Unknown", "Unknown", "Unknown", "True"].map(|state| Arc::new(node("n", state, json!([]))));
         let actions = planned(&down, 1, may_evict(&down, &all));
-        let [Action::Patch { patch, .. }] = &actions[..] else { panic!("not a patch: {actions:?}") };
+        let [Action::Patch { patch, .. }] = &actions[..] else { panic!("expected a patch, got {actions:?}") };
         assert_eq!(
             patch["spec"]["taints"][1],
             json!({"key": UNREACHABLE, "effect": NO_EXECUTE, "timeAdded": since})
@@ -365,36 +370,36 @@ mod tests {
     }
 
     #[test]
-    fn silence_makes_a_node_unknown() {
+    fn missed_heartbeats_mark_node_unknown() {
         let ready = node("n", "True", json!([]));
         assert_eq!(planned(&ready, 50, true), []);
         let actions = planned(&ready, 51, true);
         let [Action::Update { object, .. }, Action::Event { reason: "NodeNotReady", .. }] = &actions[..]
         else {
-            panic!("not marked: {actions:?}")
+            panic!("expected a status update and an event, got {actions:?}")
         };
         let ready = &object["status"]["conditions"][0];
         assert_eq!((&ready["status"], &ready["reason"]), (&json!("Unknown"), &json!("NodeStatusUnknown")));
     }
 
     #[test]
-    fn only_the_pods_of_a_silent_node_are_marked_for_it() {
+    fn pods_are_marked_not_ready_only_on_unknown_nodes() {
         let pod = json!({
             "metadata": {"name": "p", "namespace": "ns"},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
         });
-        let pod: Arc<Pod> = Arc::new(serde_json::from_value(pod).expect("a Pod"));
+        let pod: Arc<Pod> = Arc::new(serde_json::from_value(pod).expect("valid Pod"));
         for (ready, marked) in [("True", 0), ("False", 0), ("Unknown", 1)] {
             let (node, pods) = (node("n", ready, json!([])), vec![pod.clone()]);
             let now = Timestamp::UNIX_EPOCH;
-            let view = View { node: &node, silent: GRACE, pods, may_evict: true, grace: GRACE, now };
+            let view = View { node: &node, since_heartbeat: GRACE, pods, may_evict: true, grace: GRACE, now };
             let is_mark = |action: &&Action| matches!(action, Action::Update { subresource: "status", .. });
             assert_eq!(plan(&view).iter().filter(is_mark).count(), marked, "{ready}");
         }
     }
 
     #[test]
-    fn eviction_waits_when_too_much_is_down() {
+    fn eviction_stops_when_most_nodes_are_down() {
         let check = |states: &[&str], expected| {
             let nodes: Vec<Arc<Node>> =
                 states.iter().map(|state| Arc::new(node("n", state, json!([])))).collect();

@@ -1,37 +1,41 @@
-//! Pods that nobody else will take away: those of nodes that are gone, or declared out of service, those
-//! that ended when there are too many, and those that were deleted before they had a node.
+//! Pod garbage collector. The upstream counterpart is `pkg/controller/podgc`.
+//!
+//! Force-deletes pods that are bound to a deleted node, terminating pods that are unscheduled or on an
+//! out-of-service node, and the oldest terminated pods above a threshold.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Node, Pod};
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::action::{Action, Target};
-use crate::pods::{delete_now, disrupt, is_ending, is_finished, node_name};
-use crate::reconcile::{Cached, Controller, Planned};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::util::pod::{force_delete, is_finished, is_terminating, mark_disrupted, node_name};
 
-/// So many pods that ended may stay.
+/// The maximum number of terminated pods to keep.
 pub const TERMINATED_MAX: usize = 12_500;
-/// A node is missing for so long before its pods go.
+/// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
 const PERIOD: Duration = Duration::from_secs(20);
-/// By this taint an administrator says that a node is shut down and will not end its pods.
+/// The taint with which an administrator marks a node as shut down (non-graceful node shutdown).
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// See the module.
+/// The pod garbage collector.
 pub struct PodGcController {
     pods: Informer<Pod>,
     nodes: Informer<Node>,
-    /// Nodes that pods are bound to and that are not there, and since when.
+    /// Missing nodes that still have pods, and when each was first found missing.
     missing: Mutex<BTreeMap<String, Timestamp>>,
 }
 
 impl PodGcController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> PodGcController {
         PodGcController { pods: informers.of(), nodes: informers.of(), missing: Mutex::default() }
     }
@@ -42,11 +46,11 @@ impl Controller for PodGcController {
         "pod-garbage-collector"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.pods), Cached::new(&self.nodes)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.pods), CacheRef::new(&self.nodes)]
     }
 
-    fn watch(&self, queue: &Arc<Workqueue<ObjectKey>>) {
+    fn watch(&self, queue: &Queue) {
         let queue = queue.clone();
         self.nodes.on_change(move |change| {
             if change.new.is_none() {
@@ -59,18 +63,18 @@ impl Controller for PodGcController {
         vec![ObjectKey::default()]
     }
 
-    fn take_over(&self) {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    fn reset(&self) {
+        self.missing.lock().clear();
     }
 
-    fn plan(&self, _: &ObjectKey, now: Timestamp) -> Planned {
+    fn plan(&self, _: &ObjectKey, now: Timestamp) -> Plan {
         let pods = self.pods.list();
         let all = self.nodes.list();
         let names = |wanted: fn(&Node) -> bool| -> BTreeSet<String> {
             all.iter().filter(|node| wanted(node)).filter_map(|node| node.metadata.name.clone()).collect()
         };
-        let (nodes, lost) = (names(|_| true), names(is_out_of_service));
-        let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        let (nodes, out_of_service) = (names(|_| true), names(is_out_of_service));
+        let mut missing = self.missing.lock();
         let before = std::mem::take(&mut *missing);
         for pod in &pods {
             let node = node_name(pod);
@@ -78,12 +82,12 @@ impl Controller for PodGcController {
                 missing.insert(node.to_owned(), before.get(node).copied().unwrap_or(now));
             }
         }
-        let actions = plan(&pods, &missing, &lost, TERMINATED_MAX, now);
-        Planned { actions, again_after: Some(PERIOD) }
+        let actions = plan(&pods, &missing, &out_of_service, TERMINATED_MAX, now);
+        Plan { actions, requeue_after: Some(PERIOD) }
     }
 }
 
-/// Whether somebody said that the node is shut down, and it does not say otherwise itself.
+/// Returns whether a node has the out-of-service taint and is not ready.
 fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -91,11 +95,11 @@ fn is_out_of_service(node: &Node) -> bool {
         && !conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// Nobody will say any more what became of the pod: whoever counts its end has to see one.
+/// Marks a pod as failed. No kubelet will report a terminal phase, and controllers such as Job need one.
 fn fail(pod: &Pod) -> Action {
     let meta = &pod.metadata;
     Action::Patch {
-        at: Target::of(pod),
+        target: Target::of(pod),
         subresource: "status",
         patch: json!({
             "metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version},
@@ -104,40 +108,42 @@ fn fail(pod: &Pod) -> Action {
     }
 }
 
-/// The pods to remove. `missing` are nodes that are not there, and since when; `lost` are those out of
-/// service.
+/// Returns the pod deletions. `missing` maps deleted nodes to when they were first found missing.
 pub fn plan(
     pods: &[Arc<Pod>],
     missing: &BTreeMap<String, Timestamp>,
-    lost: &BTreeSet<String>,
+    out_of_service: &BTreeSet<String>,
     terminated_max: usize,
     now: Timestamp,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
-    let mut ended: Vec<&Arc<Pod>> = pods.iter().filter(|pod| is_finished(pod) && !is_ending(pod)).collect();
-    if ended.len() > terminated_max {
-        ended.sort_by(|a, b| {
+    let mut terminated: Vec<&Arc<Pod>> =
+        pods.iter().filter(|pod| is_finished(pod) && !is_terminating(pod)).collect();
+    if terminated.len() > terminated_max {
+        terminated.sort_by(|a, b| {
             let age = |pod: &Pod| (pod.metadata.creation_timestamp.clone(), pod.metadata.name.clone());
             age(a).cmp(&age(b))
         });
-        let surplus = ended.len() - terminated_max;
-        actions.extend(ended.into_iter().take(surplus).map(|pod| delete_now(pod)));
+        let surplus = terminated.len() - terminated_max;
+        actions.extend(terminated.into_iter().take(surplus).map(|pod| force_delete(pod)));
     }
     for pod in pods {
         let node = node_name(pod);
-        if is_ending(pod) && (node.is_empty() || lost.contains(node)) {
+        if is_terminating(pod) && (node.is_empty() || out_of_service.contains(node)) {
             actions.extend((!is_finished(pod)).then(|| fail(pod)));
-            actions.push(delete_now(pod));
+            actions.push(force_delete(pod));
         }
         let waited = missing.get(node).map(|since| now.duration_since(*since));
         if waited.is_some_and(|waited| waited.unsigned_abs() >= QUARANTINE) {
-            actions
-                .push(Action::VerifyAbsent { at: Target::new("v1", "nodes", "", node), uid: String::new() });
+            actions.push(Action::VerifyAbsent {
+                target: Target::new("v1", "nodes", "", node),
+                uid: String::new(),
+            });
             if !is_finished(pod) {
                 let message = "PodGC: node no longer exists";
-                actions.push(disrupt(pod, "DeletionByPodGC", message, Some("Failed"), now));
+                actions.push(mark_disrupted(pod, "DeletionByPodGC", message, Some("Failed"), now));
             }
-            actions.push(delete_now(pod));
+            actions.push(force_delete(pod));
         }
     }
     actions
@@ -155,31 +161,33 @@ mod tests {
         if ending {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
-        Arc::new(serde_json::from_value(object).expect("a Pod"))
+        Arc::new(serde_json::from_value(object).expect("valid Pod"))
     }
 
     fn check(pods: &[Arc<Pod>], missing: &[(&str, i64)], expected: &[&str]) {
-        let now = Timestamp::from_second(1000).expect("a time");
+        let now = Timestamp::from_second(1000).expect("valid timestamp");
         let missing = missing
             .iter()
-            .map(|(node, ago)| ((*node).to_owned(), Timestamp::from_second(1000 - ago).expect("a time")))
+            .map(|(node, ago)| {
+                ((*node).to_owned(), Timestamp::from_second(1000 - ago).expect("valid timestamp"))
+            })
             .collect();
         let actions = plan(pods, &missing, &BTreeSet::from(["lost".to_owned()]), 1, now);
-        let shown: Vec<String> = actions
+        let described: Vec<String> = actions
             .iter()
             .filter_map(|action| match action {
-                Action::Delete { at, .. } => Some(format!("delete {}", at.name)),
-                Action::Patch { at, patch, .. } if patch["status"]["phase"] == "Failed" => {
-                    Some(format!("fail {}", at.name))
+                Action::Delete { target, .. } => Some(format!("delete {}", target.name)),
+                Action::Patch { target, patch, .. } if patch["status"]["phase"] == "Failed" => {
+                    Some(format!("fail {}", target.name))
                 }
                 _ => None,
             })
             .collect();
-        assert_eq!(shown, expected);
+        assert_eq!(described, expected);
     }
 
     #[test]
-    fn abandoned_pods_fail_and_are_removed() {
+    fn orphaned_pods_are_failed_and_deleted() {
         check(&[pod("a", "gone", "Running", false)], &[("gone", 40)], &["fail a", "delete a"]);
         check(&[pod("a", "gone", "Running", false)], &[("gone", 39)], &[]);
         check(&[pod("a", "n", "Running", true)], &[], &[]);
@@ -191,14 +199,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_out_of_service_when_it_is_tainted_so_and_not_ready() {
+    fn out_of_service_requires_taint_and_not_ready() {
         let check = |taint: &str, ready: &str, expected: bool| {
             let node = json!({
                 "metadata": {"name": "n"},
                 "spec": {"taints": [{"key": taint, "effect": "NoExecute"}]},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]},
             });
-            let node: Node = serde_json::from_value(node).expect("a Node");
+            let node: Node = serde_json::from_value(node).expect("valid Node");
             assert_eq!(is_out_of_service(&node), expected, "{taint} {ready}");
         };
         check(OUT_OF_SERVICE, "Unknown", true);

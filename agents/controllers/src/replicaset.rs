@@ -1,4 +1,5 @@
-//! A ReplicaSet, or a ReplicationController, has as many pods as it asks for.
+//! ReplicaSet and ReplicationController controllers: maintain the desired number of pods. The upstream
+//! counterparts are `pkg/controller/replicaset` and `pkg/controller/replication`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -13,30 +14,30 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::action::{Action, ActionError, Answer};
-use crate::ownership::{self, controller_of, is_controlled_by};
-use crate::pods::{self, BURST, Failure, count_i32, next_available, positive};
-use crate::reconcile::Planned;
-use crate::workload::{Occasion, Reconciler, Workload, WorkloadController, Workloads, chooses};
+use crate::framework::action::{Action, ActionError, Response};
+use crate::framework::controller::Plan;
+use crate::framework::controller_ref::{self, controller_of, is_controlled_by, selects};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::pod::{self, BURST_REPLICAS, Failure, count_i32, next_available, positive};
 
-/// What keeps a number of equal pods. The younger kind's types serve both: the older one's say the
-/// same with fewer words.
+/// A kind that maintains a number of identical pods. Both kinds are handled through the ReplicaSet types,
+/// which are a superset of the ReplicationController types.
 pub trait ReplicaKind: Workload + Serialize {
-    /// The controller's name in events.
+    /// The controller name used in events.
     const CONTROLLER: &'static str;
-    /// What is asked for.
+    /// Returns the spec.
     fn spec(&self) -> ReplicaSetSpec;
-    /// What was written last.
+    /// Returns the stored status.
     fn status(&self) -> Option<ReplicaSetStatus>;
-    /// The status as far as the kind can say it.
-    fn sayable(status: ReplicaSetStatus) -> ReplicaSetStatus {
+    /// Drops the status fields that the kind does not have.
+    fn supported_status(status: ReplicaSetStatus) -> ReplicaSetStatus {
         status
     }
 }
 
 impl Workload for ReplicaSet {
     fn may_adopt(&self, pod: &Pod) -> bool {
-        chooses(self.spec.as_ref().map(|spec| &spec.selector), pod)
+        selects(self.spec.as_ref().map(|spec| &spec.selector), pod)
     }
 }
 
@@ -54,7 +55,7 @@ impl ReplicaKind for ReplicaSet {
 
 impl Workload for ReplicationController {
     fn may_adopt(&self, pod: &Pod) -> bool {
-        chooses(Some(&ReplicaKind::spec(self).selector), pod)
+        selects(Some(&ReplicaKind::spec(self).selector), pod)
     }
 }
 
@@ -72,114 +73,114 @@ impl ReplicaKind for ReplicationController {
     }
 
     fn status(&self) -> Option<ReplicaSetStatus> {
-        serde_json::from_value(json!(self.status.as_ref()?)).ok()
+        serde_json::from_str(&json!(self.status.as_ref()?).to_string()).ok()
     }
 
-    fn sayable(status: ReplicaSetStatus) -> ReplicaSetStatus {
+    fn supported_status(status: ReplicaSetStatus) -> ReplicaSetStatus {
         ReplicaSetStatus { terminating_replicas: None, ..status }
     }
 }
 
-/// What the controllers of both kinds do.
+/// The reconciler for both kinds.
 pub struct Replicas<S>(PhantomData<fn() -> S>);
 
-/// Keeps ReplicaSets.
+/// The ReplicaSet controller.
 pub type ReplicaSetController = WorkloadController<Replicas<ReplicaSet>>;
-/// Keeps ReplicationControllers.
+/// The ReplicationController controller.
 pub type ReplicationControllerController = WorkloadController<Replicas<ReplicationController>>;
 
 impl<S: ReplicaKind> Reconciler for Replicas<S> {
     type Owner = S;
-    type Part = Pod;
-    /// Why the last attempt at pods of a set failed, until one succeeds.
-    type Note = Failure;
+    type Dependent = Pod;
+    /// The last failed pod creation or deletion, cleared by the next success.
+    type State = Failure;
     const NAME: &'static str = S::CONTROLLER;
 
     fn new(_: &Informers) -> Replicas<S> {
         Replicas(PhantomData)
     }
 
-    fn plan(&self, given: Occasion<'_, Replicas<S>>) -> Planned {
-        let family = family(given.workloads, given.owner);
-        let failure = given.note.as_ref();
-        plan(&View { set: given.owner, pods: given.parts, family, failure, now: given.now })
+    fn plan(&self, input: SyncInput<'_, Replicas<S>>) -> Plan {
+        let related = related(input.workloads, input.owner);
+        let failure = input.state.as_ref();
+        plan(&View { set: input.owner, pods: input.dependents, related, failure, now: input.now })
     }
 
-    fn answered(
+    fn on_result(
         &self,
         set: &S,
-        note: &mut Option<Failure>,
+        state: &mut Option<Failure>,
         action: &Action,
-        answer: Result<&Answer, &ActionError>,
+        result: Result<&Response, &ActionError>,
     ) -> Option<Action> {
-        let (event, failure) = pods::event(set, action, answer)?;
-        *note = failure;
+        let (event, failure) = pod::event(set, action, result)?;
+        *state = failure;
         Some(event)
     }
 }
 
-/// The UIDs of all sets of the set's Deployment, or its own if it has none.
-fn family<S: ReplicaKind>(sets: &Workloads<S>, set: &S) -> Vec<String> {
+/// Returns the UIDs of all sets with the same controller as `set`, or only its own if it has none.
+fn related<S: ReplicaKind>(sets: &Workloads<S>, set: &S) -> Vec<String> {
     let Some(deployment) = controller_of(set) else { return set.meta().uid.clone().into_iter().collect() };
     let sets = sets.list_in(set.meta().namespace.as_deref().unwrap_or_default());
     let siblings = sets.iter().filter(|set| is_controlled_by(set.as_ref(), &deployment.uid));
     siblings.filter_map(|set| set.meta().uid.clone()).collect()
 }
 
-/// How many active pods of a family are on each node.
-fn companions<'a>(family: &[String], in_namespace: &'a [Arc<Pod>]) -> BTreeMap<&'a str, usize> {
+/// Counts the active pods of the related sets on each node.
+fn colocated<'a>(related: &[String], in_namespace: &'a [Arc<Pod>]) -> BTreeMap<&'a str, usize> {
     let mut counts = BTreeMap::new();
-    for pod in in_namespace.iter().filter(|pod| pods::is_active(pod)) {
-        if controller_of(pod.as_ref()).is_some_and(|owner| family.contains(&owner.uid)) {
-            *counts.entry(pods::node_name(pod)).or_insert(0) += 1;
+    for pod in in_namespace.iter().filter(|pod| pod::is_active(pod)) {
+        if controller_of(pod.as_ref()).is_some_and(|owner| related.contains(&owner.uid)) {
+            *counts.entry(pod::node_name(pod)).or_insert(0) += 1;
         }
     }
     counts
 }
 
-/// What a decision about a set is made from.
+/// The inputs for syncing a set.
 #[derive(Debug)]
 pub struct View<'a, S> {
-    /// The set.
+    /// The ReplicaSet or ReplicationController.
     pub set: &'a S,
-    /// The pods of its namespace.
+    /// The pods in its namespace.
     pub pods: Vec<Arc<Pod>>,
-    /// The UIDs of the sets whose pods count as companions of its own: those of its Deployment.
-    pub family: Vec<String>,
-    /// The last attempt, if it failed.
+    /// The UIDs of the sets with the same controller. Scale-down prefers nodes with many of their pods.
+    pub related: Vec<String>,
+    /// The last pod creation or deletion, if it failed.
     pub failure: Option<&'a Failure>,
-    /// The time.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// What to do about a set.
-pub fn plan<S: ReplicaKind>(view: &View<'_, S>) -> Planned {
+/// Returns the actions that sync a set.
+pub fn plan<S: ReplicaKind>(view: &View<'_, S>) -> Plan {
     let set = view.set;
     let spec = set.spec();
-    let Some(selector) = ownership::workload_selector(&spec.selector) else { return Planned::default() };
-    let candidates = view.pods.iter().filter(|pod| !pods::is_finished(pod)).cloned().collect();
-    let claimed = ownership::claim(set, &selector, candidates);
+    let Some(selector) = controller_ref::workload_selector(&spec.selector) else { return Plan::default() };
+    let candidates = view.pods.iter().filter(|pod| !pod::is_finished(pod)).cloned().collect();
+    let claimed = controller_ref::claim(set, &selector, candidates);
     if !claimed.changes.is_empty() {
         return claimed.changes.into();
     }
     let owned: Vec<Arc<Pod>> = claimed.owned;
-    let active: Vec<Arc<Pod>> = owned.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
+    let active: Vec<Arc<Pod>> = owned.iter().filter(|pod| pod::is_active(pod)).cloned().collect();
     let terminating = owned.len() - active.len();
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
     let mut actions = Vec::new();
-    let is_ending = set.meta().deletion_timestamp.is_some();
-    let scale = if is_ending { None } else { scale(view, &active) };
-    // A failure matters as long as there is something to try again.
+    let is_terminating = set.meta().deletion_timestamp.is_some();
+    let scale = if is_terminating { None } else { scale(view, &active) };
+    // Report a failure only while there is something to retry.
     let failure = view.failure.filter(|_| scale.is_some());
-    let status = S::sayable(status(view, &active, terminating, failure));
+    let status = S::supported_status(status(view, &active, terminating, failure));
     if Some(&status) != set.status().as_ref() {
         actions.push(Action::status(set, json!(status)));
     }
     actions.extend(scale);
-    Planned { actions, again_after: next_available(&active, min_ready, view.now) }
+    Plan { actions, requeue_after: next_available(&active, min_ready, view.now) }
 }
 
-/// Makes or removes pods.
+/// Creates or deletes pods to reach the desired count.
 fn scale<S: ReplicaKind>(view: &View<'_, S>, active: &[Arc<Pod>]) -> Option<Action> {
     let set = view.set;
     let spec = set.spec();
@@ -187,18 +188,18 @@ fn scale<S: ReplicaKind>(view: &View<'_, S>, active: &[Arc<Pod>]) -> Option<Acti
     match active.len().cmp(&wanted) {
         Ordering::Equal => None,
         Ordering::Less => {
-            let pod = pods::from_template(set, spec.template.as_ref()?);
-            let create = pods::create(set, pod);
-            Some(Action::Together(vec![create; (wanted - active.len()).min(BURST)]))
+            let pod = pod::from_template(set, spec.template.as_ref()?);
+            let create = pod::create(set, pod);
+            Some(Action::Batch(vec![create; (wanted - active.len()).min(BURST_REPLICAS)]))
         }
         Ordering::Greater => {
-            let surplus = (active.len() - wanted).min(BURST);
+            let surplus = (active.len() - wanted).min(BURST_REPLICAS);
             let mut order: Vec<&Arc<Pod>> = active.iter().collect();
-            let companions = companions(&view.family, &view.pods);
-            let rank = |pod: &Pod| companions.get(pods::node_name(pod)).copied().unwrap_or(0);
-            order.sort_by(|a, b| pods::deletion_order((a, rank(a)), (b, rank(b)), view.now));
+            let colocated = colocated(&view.related, &view.pods);
+            let rank = |pod: &Pod| colocated.get(pod::node_name(pod)).copied().unwrap_or(0);
+            order.sort_by(|a, b| pod::deletion_order((a, rank(a)), (b, rank(b)), view.now));
             let delete = |pod: &&Arc<Pod>| Action::delete(pod.as_ref(), "");
-            Some(Action::Together(order.iter().take(surplus).map(delete).collect()))
+            Some(Action::Batch(order.iter().take(surplus).map(delete).collect()))
         }
     }
 }
@@ -222,8 +223,8 @@ fn status<S: ReplicaKind>(
     ReplicaSetStatus {
         replicas: count_i32(active.len()),
         fully_labeled_replicas: positive(count(&is_labeled)),
-        ready_replicas: positive(count(&pods::is_ready)),
-        available_replicas: positive(count(&|pod| pods::is_available(pod, min_ready, view.now))),
+        ready_replicas: positive(count(&pod::is_ready)),
+        available_replicas: positive(count(&|pod| pod::is_available(pod, min_ready, view.now))),
         terminating_replicas: Some(count_i32(terminating)),
         observed_generation: set.meta().generation,
         conditions: conditions(old.conditions, failure, view.now),
@@ -239,7 +240,7 @@ fn conditions(
     let mut conditions = old.unwrap_or_default();
     match failure {
         None => conditions.retain(|condition| condition.type_ != FAILURE),
-        // As upstream: what the first failure said stays until one attempt succeeds.
+        // Match upstream: keep the first failure's message until an attempt succeeds.
         Some(_) if conditions.iter().any(|condition| condition.type_ == FAILURE) => {}
         Some(failure) => conditions.push(ReplicaSetCondition {
             type_: FAILURE.to_owned(),
@@ -266,7 +267,7 @@ mod tests {
                 "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": []}},
             },
         }))
-        .expect("a ReplicaSet")
+        .expect("valid ReplicaSet")
     }
 
     fn pod(name: &str, state: &str) -> Arc<Pod> {
@@ -281,17 +282,17 @@ mod tests {
         });
         match state {
             "ready" => object["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]),
-            "ending" => object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"),
+            "terminating" => object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"),
             "failed" => object["status"]["phase"] = json!("Failed"),
             "orphan" => object["metadata"]["ownerReferences"] = json!([]),
             _ => {}
         }
-        Arc::new(serde_json::from_value(object).expect("a Pod"))
+        Arc::new(serde_json::from_value(object).expect("valid Pod"))
     }
 
     fn planned(set: &ReplicaSet, pods: Vec<Arc<Pod>>, failure: Option<&Failure>) -> Vec<Action> {
         let now = Timestamp::UNIX_EPOCH;
-        plan(&View { set, pods, family: Vec::new(), failure, now }).actions
+        plan(&View { set, pods, related: Vec::new(), failure, now }).actions
     }
 
     fn status_of(actions: &[Action]) -> Value {
@@ -299,20 +300,20 @@ mod tests {
             Action::Update { subresource: "status", object, .. } => Some(object["status"].clone()),
             _ => None,
         });
-        status.expect("a status is written")
+        status.expect("valid status is written")
     }
 
     fn check_scale(replicas: i32, pods: Vec<Arc<Pod>>, created: usize, deleted: &[&str]) {
         let actions = planned(&set(replicas), pods, None);
         let together: Vec<Action> = actions
             .into_iter()
-            .flat_map(|action| if let Action::Together(actions) = action { actions } else { Vec::new() })
+            .flat_map(|action| if let Action::Batch(actions) = action { actions } else { Vec::new() })
             .collect();
         let creates = together.iter().filter(|action| matches!(action, Action::CreateNew { .. })).count();
         let deletes: Vec<&str> = together
             .iter()
             .filter_map(|action| match action {
-                Action::Delete { at, .. } => Some(at.name.as_str()),
+                Action::Delete { target, .. } => Some(target.name.as_str()),
                 _ => None,
             })
             .collect();
@@ -320,56 +321,60 @@ mod tests {
     }
 
     #[test]
-    fn pods_are_made_and_removed() {
+    fn pods_are_created_and_deleted_to_match_replicas() {
         check_scale(2, vec![], 2, &[]);
-        check_scale(2, vec![pod("a", "ready"), pod("b", "failed"), pod("c", "ending")], 1, &[]);
+        check_scale(2, vec![pod("a", "ready"), pod("b", "failed"), pod("c", "terminating")], 1, &[]);
         check_scale(1, vec![pod("a", "ready"), pod("b", "")], 0, &["b"]);
         check_scale(1, vec![pod("a", "ready")], 0, &[]);
-        check_scale(1000, vec![], BURST, &[]);
+        check_scale(1000, vec![], BURST_REPLICAS, &[]);
     }
 
     #[test]
-    fn a_pod_is_adopted_before_anything_is_made() {
+    fn orphans_are_adopted_before_scaling() {
         let actions = planned(&set(2), vec![pod("a", "orphan")], None);
-        let [Action::Patch { at, .. }] = &actions[..] else { panic!("not adopted: {actions:?}") };
-        assert_eq!(at.name, "a");
+        let [Action::Patch { target, .. }] = &actions[..] else {
+            panic!("expected an adoption, got {actions:?}")
+        };
+        assert_eq!(target.name, "a");
     }
 
     #[test]
-    fn the_status_counts_and_is_written_once() {
+    fn status_is_written_only_when_it_changes() {
         let mut set = set(2);
-        let pods = vec![pod("a", "ready"), pod("b", ""), pod("c", "ending")];
+        let pods = vec![pod("a", "ready"), pod("b", ""), pod("c", "terminating")];
         let status = status_of(&planned(&set, pods.clone(), None));
         let expected = json!({
             "replicas": 2, "readyReplicas": 1, "availableReplicas": 1, "fullyLabeledReplicas": 2,
             "observedGeneration": 3, "terminatingReplicas": 1,
         });
         assert_eq!(status, expected);
-        set.status = serde_json::from_value(status).expect("a status");
+        set.status = serde_json::from_value(status).expect("valid status");
         assert_eq!(planned(&set, pods, None), []);
     }
 
     #[test]
-    fn a_replication_controller_is_kept_the_same_way() {
+    fn replication_controller_syncs_like_a_replica_set() {
         let set: ReplicationController = serde_json::from_value(json!({
             "metadata": {"name": "old", "namespace": "ns", "uid": "rc", "generation": 1},
             "spec": {"replicas": 1, "selector": {"app": "a"},
                 "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": []}}},
         }))
-        .expect("a ReplicationController");
+        .expect("valid ReplicationController");
         let now = Timestamp::UNIX_EPOCH;
-        let planned = plan(&View { set: &set, pods: vec![], family: vec![], failure: None, now });
-        let [Action::Update { object, .. }, Action::Together(creates)] = &planned.actions[..] else {
-            panic!("not a status and a creation: {planned:?}")
+        let planned = plan(&View { set: &set, pods: vec![], related: vec![], failure: None, now });
+        let [Action::Update { object, .. }, Action::Batch(creates)] = &planned.actions[..] else {
+            panic!("expected a status update and a creation, got {planned:?}")
         };
         assert_eq!(object["status"], json!({"replicas": 0, "observedGeneration": 1}));
-        let [Action::CreateNew { object, .. }] = &creates[..] else { panic!("not one: {creates:?}") };
+        let [Action::CreateNew { object, .. }] = &creates[..] else {
+            panic!("expected one creation, got {creates:?}")
+        };
         let owner = &object["metadata"]["ownerReferences"][0];
         assert_eq!((&owner["apiVersion"], &owner["kind"]), (&json!("v1"), &json!("ReplicationController")));
     }
 
     #[test]
-    fn a_failure_stays_in_the_status_while_there_is_something_to_try() {
+    fn replica_failure_is_reported_while_scaling_is_pending() {
         let failure = Failure { reason: "FailedCreate", message: "quota".to_owned() };
         let status = status_of(&planned(&set(1), vec![], Some(&failure)));
         assert_eq!(status["conditions"][0]["message"], "quota");

@@ -1,4 +1,5 @@
-//! A StatefulSet has pods with names and volumes that stay, made in order and replaced in reverse.
+//! StatefulSet controller: manages pods with stable names and volumes, created in ordinal order and updated
+//! in reverse. The upstream counterpart is `pkg/controller/statefulset`.
 
 #[cfg(test)]
 mod tests;
@@ -13,26 +14,26 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::action::{Action, ActionError, Answer, Target};
-use crate::ownership::{self, controller_reference};
-use crate::percent::{Round, count};
-use crate::pods::{self, next_available, positive};
-use crate::reconcile::{Cached, Planned};
-use crate::revisions::{self, Current, REVISION_HASH, hash_of, template_of};
-use crate::workload::{
-    Occasion, Queue, Reconciler, Workload, WorkloadController, Workloads, watch_controlled,
-};
+use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::controller::{Plan, Queue};
+use crate::framework::controller_ref::{self, controller_reference};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::enqueue_controller_on_change;
+use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::history::{self, Current, REVISION_HASH, hash_of, template_of};
+use crate::util::int_or_percent::{Round, count};
+use crate::util::pod::{self, next_available, positive};
 
-/// The longest value of a label.
+/// The maximum length of a label value.
 const LABEL_MAX: usize = 63;
 
-/// See the module.
+/// The StatefulSet reconciler.
 pub struct StatefulSets {
     claims: Informer<PersistentVolumeClaim>,
     revisions: Informer<ControllerRevision>,
 }
 
-/// Keeps StatefulSets.
+/// The StatefulSet controller.
 pub type StatefulSetController = WorkloadController<StatefulSets>;
 
 impl Workload for StatefulSet {
@@ -43,71 +44,71 @@ impl Workload for StatefulSet {
 
 impl Reconciler for StatefulSets {
     type Owner = StatefulSet;
-    type Part = Pod;
-    /// How often the name of a new revision was taken.
-    type Note = i32;
+    type Dependent = Pod;
+    /// The number of revision name collisions.
+    type State = i32;
     const NAME: &'static str = "statefulset-controller";
 
     fn new(informers: &Informers) -> StatefulSets {
         StatefulSets { claims: informers.of(), revisions: informers.of() }
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.claims), Cached::new(&self.revisions)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.claims), CacheRef::new(&self.revisions)]
     }
 
     fn watch(&self, sets: &Workloads<StatefulSet>, queue: &Queue) {
-        watch_controlled::<StatefulSet, _>(&self.revisions, queue);
+        enqueue_controller_on_change::<StatefulSet, _>(&self.revisions, queue);
         let (queue, sets) = (queue.clone(), sets.clone());
         self.claims.on_change(move |change| {
-            // A pod that has not begun may wait for the claim that is gone.
-            if let (None, Some(gone)) = (&change.new, &change.old) {
-                let namespace = gone.metadata.namespace.as_deref().unwrap_or_default();
+            // A pending pod may need the deleted claim to be recreated.
+            if let (None, Some(deleted)) = (&change.new, &change.old) {
+                let namespace = deleted.metadata.namespace.as_deref().unwrap_or_default();
                 sets.list_in(namespace).iter().for_each(|set| queue.add(ObjectKey::of(set.as_ref())));
             }
         });
     }
 
-    fn plan(&self, given: Occasion<'_, StatefulSets>) -> Planned {
-        let namespace = given.owner.metadata.namespace.as_deref().unwrap_or_default();
+    fn plan(&self, input: SyncInput<'_, StatefulSets>) -> Plan {
+        let namespace = input.owner.metadata.namespace.as_deref().unwrap_or_default();
         let claims = self.claims.list_in(namespace);
         plan(&View {
-            set: given.owner,
-            pods: given.parts,
+            set: input.owner,
+            pods: input.dependents,
             claims: claims
                 .into_iter()
                 .map(|claim| (claim.metadata.name.clone().unwrap_or_default(), claim))
                 .collect(),
             revisions: self.revisions.list_in(namespace),
-            collisions: given.note,
-            now: given.now,
+            collisions: input.state,
+            now: input.now,
         })
     }
 
-    fn answered(
+    fn on_result(
         &self,
         set: &StatefulSet,
-        note: &mut Option<i32>,
+        state: &mut Option<i32>,
         action: &Action,
-        answer: Result<&Answer, &ActionError>,
+        result: Result<&Response, &ActionError>,
     ) -> Option<Action> {
-        revisions::note_collision(note, action, answer);
+        history::record_collision(state, action, result);
         let (verb, reason, failed, pod) = match action {
-            Action::CreateNew { at, object } if at.plural == "pods" => {
+            Action::CreateNew { target, object } if target.is("", "pods") => {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
                 ("create", "SuccessfulCreate", "FailedCreate", name.to_owned())
             }
-            Action::Create { at, object } if at.plural == "persistentvolumeclaims" => {
-                return claim_event(set, object, answer);
+            Action::Create { target, object } if target.is("", "persistentvolumeclaims") => {
+                return claim_event(set, object, result);
             }
-            Action::Delete { at, .. } if at.plural == "pods" => {
-                ("delete", "SuccessfulDelete", "FailedDelete", at.name.clone())
+            Action::Delete { target, .. } if target.is("", "pods") => {
+                ("delete", "SuccessfulDelete", "FailedDelete", target.name.clone())
             }
             _ => return None,
         };
         let of =
             format!("{verb} Pod {pod} in StatefulSet {}", set.metadata.name.as_deref().unwrap_or_default());
-        match answer {
+        match result {
             Ok(_) => Some(Action::normal(set, reason, format!("{of} successful"))),
             Err(ActionError::Failed { message, .. }) => {
                 Some(Action::warning(set, failed, format!("{of} failed error: {message}")))
@@ -117,14 +118,14 @@ impl Reconciler for StatefulSets {
     }
 }
 
-/// The event about a claim that was made for a pod, or was not and why.
-fn claim_event(set: &StatefulSet, claim: &Value, answer: Result<&Answer, &ActionError>) -> Option<Action> {
+/// Returns the event for the result of creating a pod's claim.
+fn claim_event(set: &StatefulSet, claim: &Value, result: Result<&Response, &ActionError>) -> Option<Action> {
     let claim = claim["metadata"]["name"].as_str().unwrap_or_default();
     let set_name = set.metadata.name.as_deref().unwrap_or_default();
     let ordinal = claim.rsplit('-').next().unwrap_or_default();
     let of = format!("create Claim {claim} Pod {set_name}-{ordinal} in StatefulSet {set_name}");
-    match answer {
-        Ok(Answer::Object(_)) => Some(Action::normal(set, "SuccessfulCreate", format!("{of} success"))),
+    match result {
+        Ok(Response::Object(_)) => Some(Action::normal(set, "SuccessfulCreate", format!("{of} success"))),
         Err(ActionError::Failed { message, .. }) => {
             Some(Action::warning(set, "FailedCreate", format!("{of} failed error: {message}")))
         }
@@ -132,20 +133,20 @@ fn claim_event(set: &StatefulSet, claim: &Value, answer: Result<&Answer, &Action
     }
 }
 
-/// What a decision about a StatefulSet is made from.
+/// The inputs for syncing a StatefulSet.
 #[derive(Debug)]
 pub struct View<'a> {
-    /// The set.
+    /// The StatefulSet.
     pub set: &'a StatefulSet,
-    /// The pods of its namespace.
+    /// The pods in its namespace.
     pub pods: Vec<Arc<Pod>>,
-    /// The claims of its namespace, by name.
+    /// The claims in its namespace, by name.
     pub claims: BTreeMap<String, Arc<PersistentVolumeClaim>>,
-    /// The ControllerRevisions of its namespace.
+    /// The ControllerRevisions in its namespace.
     pub revisions: Vec<Arc<ControllerRevision>>,
-    /// How many names for its revision were taken.
+    /// The number of revision name collisions.
     pub collisions: Option<i32>,
-    /// The time.
+    /// The current time.
     pub now: Timestamp,
 }
 
@@ -156,66 +157,67 @@ fn ordinal_of(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     (set.metadata.name.as_deref() == Some(parent)).then_some(ordinal)
 }
 
-/// The label value of a revision's pods: its name or, where that is too long for a label, its hash.
+/// Returns the pod label value for a revision: its name, or its hash if the name is too long for a label.
 fn label_of(revision: &ControllerRevision) -> String {
     let name = revision.metadata.name.clone().filter(|name| name.len() <= LABEL_MAX);
     name.unwrap_or_else(|| hash_of(revision))
 }
 
-/// Whether a pod was made from a revision. Those of earlier releases carry its hash, whatever its name.
-fn is_made_from(pod: &Pod, revision: &ControllerRevision) -> bool {
+/// Returns whether a pod was created from `revision`. Pods from earlier releases always carry the hash.
+fn has_revision(pod: &Pod, revision: &ControllerRevision) -> bool {
     let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_HASH));
     label.is_some_and(|label| *label == label_of(revision) || *label == hash_of(revision))
 }
 
-/// What to do about a StatefulSet.
-pub fn plan(view: &View<'_>) -> Planned {
+/// Returns the actions that sync a StatefulSet.
+pub fn plan(view: &View<'_>) -> Plan {
     let set = view.set;
     let spec = set.spec.clone().unwrap_or_default();
-    let Some(selector) = ownership::workload_selector(&spec.selector) else { return Planned::default() };
+    let Some(selector) = controller_ref::workload_selector(&spec.selector) else { return Plan::default() };
     let members = view.pods.iter().filter(|pod| ordinal_of(set, pod).is_some()).cloned().collect();
-    let mut claimed = ownership::claim(set, &selector, members);
-    // Without the revisions of the set that left them behind, adopted pods would all look outdated.
-    claimed.changes.extend(ownership::claim(set, &selector, view.revisions.clone()).changes);
-    let is_ending = set.metadata.deletion_timestamp.is_some();
+    let mut claimed = controller_ref::claim(set, &selector, members);
+    // Adopt orphaned revisions too; otherwise all adopted pods would look outdated.
+    claimed.changes.extend(controller_ref::claim(set, &selector, view.revisions.clone()).changes);
+    let is_terminating = set.metadata.deletion_timestamp.is_some();
     if !claimed.changes.is_empty() {
         return claimed.changes.into();
     }
-    let (update, older) = match revisions::current(set, &spec.template, &view.revisions, view.collisions) {
+    let (update, older) = match history::current(set, &spec.template, &view.revisions, view.collisions) {
         Current::Known { revision, older } => (revision, older),
-        Current::ToWrite(_) if is_ending => return Planned::default(),
+        Current::ToWrite(_) if is_terminating => return Plan::default(),
         Current::ToWrite(action) => return vec![action].into(),
     };
     let wanted = set.status.as_ref().and_then(|status| status.current_revision.clone());
     let found = older.iter().find(|revision| revision.metadata.name == wanted);
     let current = found.unwrap_or(&update).clone();
-    let turn = Turn { view, pods: claimed.owned, current, update };
-    let status = turn.status();
+    let sync = StatefulSetSync { view, pods: claimed.owned, current, update };
+    let status = sync.status();
     let mut actions = Vec::new();
     if Some(&status) != set.status.as_ref() {
         actions.push(Action::status(set, json!(status)));
     }
-    if is_ending {
-        // It must not take back a claim that the garbage collector has just orphaned.
+    if is_terminating {
+        // Do not re-adopt claims that the garbage collector has just orphaned.
         return actions.into();
     }
-    let handed_over = turn.claims_to_hand_over();
-    if !handed_over.is_empty() {
-        // A pod takes the claims that are its with it: it must not go before they are.
-        actions.extend(handed_over);
+    let claim_patches = sync.sync_claim_owners();
+    if !claim_patches.is_empty() {
+        // Update claim ownership before deleting pods, so that the claims are collected with them.
+        actions.extend(claim_patches);
     } else {
-        actions.extend(turn.moves());
+        actions.extend(sync.pod_actions());
     }
     let is_used = |revision: &ControllerRevision| {
-        revision.metadata.name == turn.current.metadata.name
-            || turn.pods.iter().any(|pod| is_made_from(pod, revision))
+        revision.metadata.name == sync.current.metadata.name
+            || sync.pods.iter().any(|pod| has_revision(pod, revision))
     };
-    actions.extend(revisions::truncate(&older, is_used, spec.revision_history_limit.unwrap_or(10)));
-    Planned { actions, again_after: turn.again_after() }
+    actions.extend(history::truncate(&older, is_used, spec.revision_history_limit.unwrap_or(10)));
+    Plan { actions, requeue_after: sync.requeue_after() }
 }
 
-/// Changes the owners of a claim, if set and pod are not among them as they should be.
-fn hand_over(
+/// Returns a patch that sets the claim's owner references to the set and the pod, or `None` if they are up to
+/// date.
+fn set_claim_owners(
     claim: &PersistentVolumeClaim,
     set: &StatefulSet,
     pod: &Pod,
@@ -225,29 +227,29 @@ fn hand_over(
     let wanted: Vec<Value> = [with_set, with_pod].into_iter().flatten().collect();
     let uid = |owner: &Value| owner["uid"].as_str().unwrap_or_default().to_owned();
     let (set, pod) = (set.metadata.uid.as_deref(), pod.metadata.uid.as_deref());
-    let concerned = |owner: &str| Some(owner) == set || Some(owner) == pod;
+    let is_set_or_pod = |owner: &str| Some(owner) == set || Some(owner) == pod;
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     let present: BTreeSet<String> =
-        owners.iter().map(|owner| owner.uid.clone()).filter(|uid| concerned(uid)).collect();
+        owners.iter().map(|owner| owner.uid.clone()).filter(|uid| is_set_or_pod(uid)).collect();
     if present == wanted.iter().map(uid).collect() || claim.metadata.deletion_timestamp.is_some() {
         return None;
     }
-    Some(ownership::with_owners(claim, |owners| {
-        owners.retain(|owner| !concerned(&uid(owner)));
+    Some(controller_ref::with_owners(claim, |owners| {
+        owners.retain(|owner| !is_set_or_pod(&uid(owner)));
         owners.extend(wanted);
     }))
 }
 
-struct Turn<'a> {
+struct StatefulSetSync<'a> {
     view: &'a View<'a>,
     pods: Vec<Arc<Pod>>,
-    /// What pods below the partition are made from.
+    /// The revision for ordinals below the partition.
     current: Arc<ControllerRevision>,
-    /// What all others are made from.
+    /// The revision for all other ordinals.
     update: Arc<ControllerRevision>,
 }
 
-impl Turn<'_> {
+impl StatefulSetSync<'_> {
     fn start(&self) -> i32 {
         let ordinals = self.view.set.spec.as_ref().and_then(|spec| spec.ordinals.as_ref());
         ordinals.and_then(|ordinals| ordinals.start).unwrap_or(0)
@@ -261,12 +263,12 @@ impl Turn<'_> {
         self.view.set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
     }
 
-    fn is_in_order(&self) -> bool {
+    fn is_ordered(&self) -> bool {
         let policy = self.view.set.spec.as_ref().and_then(|spec| spec.pod_management_policy.as_deref());
         policy != Some("Parallel")
     }
 
-    /// The first ordinal that is updated; `None` if updating is left to the user.
+    /// Returns the rolling update partition, or `None` for the `OnDelete` strategy.
     fn partition(&self) -> Option<i32> {
         let strategy = self.view.set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
         if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
@@ -277,45 +279,46 @@ impl Turn<'_> {
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
-        pods::phase(pod) == "Running" && pods::is_available(pod, self.min_ready(), self.view.now)
+        pod::phase(pod) == "Running" && pod::is_available(pod, self.min_ready(), self.view.now)
     }
 
     fn is_healthy(&self, pod: &Pod) -> bool {
-        !pods::is_ending(pod) && self.is_available(pod)
+        !pod::is_terminating(pod) && self.is_available(pod)
     }
 
     fn at(&self, ordinal: i32) -> Option<&Arc<Pod>> {
         self.pods.iter().find(|pod| ordinal_of(self.view.set, pod) == Some(ordinal))
     }
 
-    /// Makes and removes pods: in order one at a time, otherwise all at once.
-    fn moves(&self) -> Vec<Action> {
+    /// Creates and deletes pods: one at a time for `OrderedReady`, all at once for `Parallel`.
+    fn pod_actions(&self) -> Vec<Action> {
         let ordinals = self.start()..self.start().saturating_add(self.replicas());
-        let in_order = self.is_in_order();
-        let mut moves = Vec::new();
+        let is_ordered = self.is_ordered();
+        let mut pod_actions = Vec::new();
         for ordinal in ordinals.clone() {
             match self.at(ordinal) {
-                // A claim that is on its way out would take what the new pod writes with it.
-                None if self.has_leaving_claim(ordinal) => {}
+                // Wait for the claim to be deleted; otherwise data written by the new pod would be lost with
+                // it.
+                None if self.has_terminating_claim(ordinal) => {}
                 None => {
-                    moves.extend(self.missing_claims(ordinal));
-                    moves.push(self.create(ordinal));
+                    pod_actions.extend(self.missing_claims(ordinal));
+                    pod_actions.push(self.create(ordinal));
                 }
-                Some(pod) if pods::is_finished(pod) && !pods::is_ending(pod) => {
-                    moves.push(Action::delete(pod.as_ref(), ""));
+                Some(pod) if pod::is_finished(pod) && !pod::is_terminating(pod) => {
+                    pod_actions.push(Action::delete(pod.as_ref(), ""));
                 }
                 Some(pod) => {
-                    if pods::phase(pod) == "Pending" && !pods::is_ending(pod) {
-                        moves.extend(self.missing_claims(ordinal));
+                    if pod::phase(pod) == "Pending" && !pod::is_terminating(pod) {
+                        pod_actions.extend(self.missing_claims(ordinal));
                     }
-                    if in_order && !self.is_healthy(pod) {
-                        return moves;
+                    if is_ordered && !self.is_healthy(pod) {
+                        return pod_actions;
                     }
                     continue;
                 }
             }
-            if in_order {
-                return moves;
+            if is_ordered {
+                return pod_actions;
             }
         }
         let mut condemned: Vec<(i32, &Arc<Pod>)> = self
@@ -325,20 +328,21 @@ impl Turn<'_> {
             .filter(|(ordinal, _)| !ordinals.contains(ordinal))
             .collect();
         condemned.sort_by_key(|(ordinal, _)| std::cmp::Reverse(*ordinal));
-        let lowest_broken =
+        let lowest_unhealthy =
             condemned.iter().rfind(|(_, pod)| !self.is_healthy(pod)).map(|(ordinal, _)| *ordinal);
         for (ordinal, pod) in condemned {
-            // In order, a pod that is not healthy stays until those below it are.
-            let waits = in_order && !self.is_healthy(pod) && lowest_broken != Some(ordinal);
-            if !pods::is_ending(pod) && !waits {
-                moves.push(Action::delete(pod.as_ref(), ""));
+            // With `OrderedReady`, an unhealthy pod is deleted only once all lower condemned pods are
+            // healthy.
+            let waits = is_ordered && !self.is_healthy(pod) && lowest_unhealthy != Some(ordinal);
+            if !pod::is_terminating(pod) && !waits {
+                pod_actions.push(Action::delete(pod.as_ref(), ""));
             }
-            if in_order {
-                return moves;
+            if is_ordered {
+                return pod_actions;
             }
         }
-        if !moves.is_empty() {
-            return moves;
+        if !pod_actions.is_empty() {
+            return pod_actions;
         }
         match self.max_unavailable() {
             Some(max) => self.update_some(ordinals, max),
@@ -346,7 +350,7 @@ impl Turn<'_> {
         }
     }
 
-    /// How many pods may be missing during an update, if the user says so.
+    /// Returns `maxUnavailable`, if it is set.
     fn max_unavailable(&self) -> Option<usize> {
         let strategy = self.view.set.spec.as_ref()?.update_strategy.as_ref()?;
         let max = strategy.rolling_update.as_ref()?.max_unavailable.as_ref()?;
@@ -354,8 +358,9 @@ impl Turn<'_> {
         usize::try_from(max.max(1)).ok()
     }
 
-    /// The highest pods of old templates go, as long as no more than `max` are missing. One that does not work is
-    /// missing already: it goes as long as fewer than `max` others are being replaced.
+    /// Deletes outdated pods from the highest ordinal down, keeping at most `max` unavailable. An unhealthy
+    /// outdated pod is already unavailable, so it is deleted while fewer than `max` others are being
+    /// replaced.
     fn update_some(&self, ordinals: std::ops::Range<i32>, max: usize) -> Vec<Action> {
         let Some(partition) = self.partition() else { return Vec::new() };
         let missing = ordinals
@@ -364,18 +369,23 @@ impl Turn<'_> {
             .count();
         let first = partition.saturating_add(self.start());
         let old = ordinals.rev().filter(|ordinal| *ordinal >= first).filter_map(|ordinal| self.at(ordinal));
-        let old = old.filter(|pod| !is_made_from(pod, &self.update) && !pods::is_ending(pod));
-        let (healthy, broken): (Vec<_>, Vec<_>) = old.partition(|pod| self.is_healthy(pod));
-        let room = max.saturating_sub(missing - broken.len());
-        broken.into_iter().chain(healthy).take(room).map(|pod| Action::delete(pod.as_ref(), "")).collect()
+        let old = old.filter(|pod| !has_revision(pod, &self.update) && !pod::is_terminating(pod));
+        let (healthy, unhealthy): (Vec<_>, Vec<_>) = old.partition(|pod| self.is_healthy(pod));
+        let capacity = max.saturating_sub(missing - unhealthy.len());
+        unhealthy
+            .into_iter()
+            .chain(healthy)
+            .take(capacity)
+            .map(|pod| Action::delete(pod.as_ref(), ""))
+            .collect()
     }
 
-    /// The highest pod of an old template goes, once all above it are healthy.
+    /// Deletes the outdated pod with the highest ordinal, once all pods above it are healthy.
     fn update_one(&self, ordinals: std::ops::Range<i32>) -> Option<Action> {
         let first = self.partition()?.saturating_add(self.start());
         for ordinal in ordinals.rev().filter(|ordinal| *ordinal >= first) {
             let pod = self.at(ordinal)?;
-            if !is_made_from(pod, &self.update) && !pods::is_ending(pod) {
+            if !has_revision(pod, &self.update) && !pod::is_terminating(pod) {
                 return Some(Action::delete(pod.as_ref(), ""));
             }
             if !self.is_healthy(pod) {
@@ -399,7 +409,7 @@ impl Turn<'_> {
         format!("{}-{set}-{ordinal}", template.metadata.name.as_deref().unwrap_or_default())
     }
 
-    /// Whether claims go with the set, and whether they go with pods that are too many.
+    /// Returns whether the `whenDeleted` and `whenScaled` retention policies are `Delete`.
     fn retention(&self) -> (bool, bool) {
         let spec = self.view.set.spec.as_ref();
         let policy = spec.and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
@@ -408,16 +418,16 @@ impl Turn<'_> {
         (when_deleted == Some("Delete"), when_scaled == Some("Delete"))
     }
 
-    /// Whether a claim of an ordinal without a pod is being deleted, or will be: it goes with the last pod.
-    fn has_leaving_claim(&self, ordinal: i32) -> bool {
-        let (_, goes_with_pods) = self.retention();
-        let goes = |claim: &PersistentVolumeClaim| {
+    /// Returns whether a claim of this ordinal is being deleted, or will be collected with the previous pod.
+    fn has_terminating_claim(&self, ordinal: i32) -> bool {
+        let (_, deletes_when_scaled) = self.retention();
+        let will_be_deleted = |claim: &PersistentVolumeClaim| {
             let mut owners = claim.metadata.owner_references.iter().flatten();
             claim.metadata.deletion_timestamp.is_some()
-                || (goes_with_pods && owners.any(|owner| owner.kind == "Pod"))
+                || (deletes_when_scaled && owners.any(controller_ref::is_kind::<Pod>))
         };
         let names = self.claim_templates().into_iter().map(|template| self.claim_name(&template, ordinal));
-        names.filter_map(|name| self.view.claims.get(&name)).any(|claim| goes(claim))
+        names.filter_map(|name| self.view.claims.get(&name)).any(|claim| will_be_deleted(claim))
     }
 
     fn missing_claims(&self, ordinal: i32) -> Vec<Action> {
@@ -434,15 +444,14 @@ impl Turn<'_> {
             template.metadata.namespace = Some(namespace.to_owned());
             template.metadata.labels.get_or_insert_default().extend(labels.clone());
             template.status = None;
-            let at = Target::new("v1", "persistentvolumeclaims", namespace, "");
-            Some(Action::Create { at, object: json!(template) })
+            let target = Target::new("v1", "persistentvolumeclaims", namespace, "");
+            Some(Action::Create { target, object: json!(template) })
         });
         missing.collect()
     }
 
-    /// Says in claims whom they go with, as the retention policy has it: the set, the pod once it is
-    /// one too many, or nobody.
-    fn claims_to_hand_over(&self) -> Vec<Action> {
+    /// Sets each claim's owner according to the retention policy: the set, a condemned pod, or none.
+    fn sync_claim_owners(&self) -> Vec<Action> {
         let set = self.view.set;
         let (when_deleted, when_scaled) = self.retention();
         let ordinals = self.start()..self.start().saturating_add(self.replicas());
@@ -456,7 +465,7 @@ impl Turn<'_> {
                 let Some(claim) = self.view.claims.get(&self.claim_name(&template, ordinal)) else {
                     continue;
                 };
-                actions.extend(hand_over(claim, set, pod, with_set.clone(), with_pod.clone()));
+                actions.extend(set_claim_owners(claim, set, pod, with_set.clone(), with_pod.clone()));
             }
         }
         actions
@@ -466,7 +475,7 @@ impl Turn<'_> {
         let set = self.view.set;
         let revision = self.revision_for(ordinal);
         let own: PodTemplateSpec = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
-        let mut pod = pods::from_template(set, &template_of(revision).unwrap_or(own));
+        let mut pod = pod::from_template(set, &template_of(revision).unwrap_or(own));
         let name = format!("{}-{ordinal}", set.metadata.name.as_deref().unwrap_or_default());
         let meta = &mut pod["metadata"];
         meta["generateName"] = Value::Null;
@@ -486,7 +495,7 @@ impl Turn<'_> {
             }));
             pod["spec"]["volumes"] = json!(volumes);
         }
-        pods::create(set, pod)
+        pod::create(set, pod)
     }
 
     fn status(&self) -> StatefulSetStatus {
@@ -495,12 +504,12 @@ impl Turn<'_> {
         let count =
             |test: &dyn Fn(&Pod) -> bool| -> i32 { self.pods.iter().map(|pod| i32::from(test(pod))).sum() };
         let is_live_of = |pod: &Pod, revision: &ControllerRevision| {
-            !pods::is_ending(pod) && !pods::is_finished(pod) && is_made_from(pod, revision)
+            !pod::is_terminating(pod) && !pod::is_finished(pod) && has_revision(pod, revision)
         };
         let mut status = StatefulSetStatus {
             observed_generation: set.metadata.generation,
             replicas: count(&|_| true),
-            ready_replicas: positive(count(&|pod| pods::phase(pod) == "Running" && pods::is_ready(pod))),
+            ready_replicas: positive(count(&|pod| pod::phase(pod) == "Running" && pod::is_ready(pod))),
             available_replicas: Some(count(&|pod| self.is_available(pod))),
             current_replicas: positive(count(&|pod| is_live_of(pod, &self.current))),
             updated_replicas: positive(count(&|pod| is_live_of(pod, &self.update))),
@@ -520,7 +529,7 @@ impl Turn<'_> {
         status
     }
 
-    fn again_after(&self) -> Option<Duration> {
+    fn requeue_after(&self) -> Option<Duration> {
         next_available(&self.pods, self.min_ready(), self.view.now)
     }
 }

@@ -1,37 +1,40 @@
-//! Pods leave nodes whose `NoExecute` taints they do not tolerate, or no longer.
+//! Taint eviction controller: deletes pods that do not tolerate a node's `NoExecute` taints, or whose
+//! toleration has expired. The upstream counterpart is `pkg/controller/tainteviction`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::node_fit::tolerates;
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
-use crate::action::Action;
-use crate::pods::{disrupt, is_ending, is_finished, node_name};
-use crate::reconcile::{Cached, Controller, Planned};
+use crate::framework::action::Action;
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::util::pod::{is_finished, is_terminating, mark_disrupted, node_name};
 
-/// See the module. Keys are nodes.
+/// The taint eviction controller. Keys identify nodes.
 pub struct TaintEvictionController {
     nodes: Informer<Node>,
     pods: Informer<Pod>,
-    /// When the taints that do not say when they were added were first seen, by node. Another holder of the
-    /// leader lease counts anew: pods stay longer then, never shorter.
+    /// Each node's taints, with a missing `timeAdded` set to when the taint was first observed. A leader
+    /// change resets these times, which can only delay an eviction.
     seen: Mutex<BTreeMap<ObjectKey, Vec<Taint>>>,
 }
 
 impl TaintEvictionController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> TaintEvictionController {
         TaintEvictionController { nodes: informers.of(), pods: informers.of(), seen: Mutex::default() }
     }
 }
 
-/// The taints that evict, each with the time since when: its own, or else since when it has been `seen`.
-fn dated(node: &Node, seen: &[Taint], now: Timestamp) -> Vec<Taint> {
+/// Returns the node's `NoExecute` taints, filling in a missing `timeAdded` from `seen` or with `now`.
+fn timestamped_taints(node: &Node, seen: &[Taint], now: Timestamp) -> Vec<Taint> {
     let is_same = |a: &Taint, b: &Taint| (&a.key, &a.value) == (&b.key, &b.value);
     let date = |taint: &Taint| {
         let before = seen.iter().find(|seen| is_same(seen, taint)).and_then(|seen| seen.time_added.clone());
@@ -51,14 +54,14 @@ impl Controller for TaintEvictionController {
         "taint-eviction-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.nodes), Cached::new(&self.pods)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.nodes), CacheRef::new(&self.pods)]
     }
 
-    fn watch(&self, queue: &Arc<Workqueue<ObjectKey>>) {
+    fn watch(&self, queue: &Queue) {
         let own = queue.clone();
         self.nodes.on_change(move |change| {
-            // Also when the last taint goes: what was seen of it does not count for the next.
+            // Also enqueue when the last taint is removed, to clear its first-observed time.
             let tainted =
                 [&change.old, &change.new].into_iter().flatten().find(|n| !no_execute(n).is_empty());
             if let Some(node) = tainted {
@@ -81,30 +84,31 @@ impl Controller for TaintEvictionController {
         nodes.iter().filter(|node| !no_execute(node).is_empty()).map(|n| ObjectKey::of(n.as_ref())).collect()
     }
 
-    fn take_over(&self) {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    fn reset(&self) {
+        self.seen.lock().clear();
     }
 
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Planned {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        let mut seen = self.seen.lock();
         let before = seen.remove(key).unwrap_or_default();
-        let taints = self.nodes.get(key).map(|node| dated(&node, &before, now)).unwrap_or_default();
+        let taints =
+            self.nodes.get(key).map(|node| timestamped_taints(&node, &before, now)).unwrap_or_default();
         if taints.is_empty() {
-            return Planned::default();
+            return Plan::default();
         }
         seen.insert(key.clone(), taints.clone());
         drop(seen);
         let mut pods = self.pods.list();
-        pods.retain(|pod| node_name(pod) == key.name && !is_ending(pod) && !is_finished(pod));
+        pods.retain(|pod| node_name(pod) == key.name && !is_terminating(pod) && !is_finished(pod));
         plan(&taints, &pods, now)
     }
 }
 
-/// The pods of a node with these taints that have to go now, and when the next one has.
-pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], now: Timestamp) -> Planned {
-    let mut planned = Planned::default();
+/// Evicts the pods that are due, and requeues for the next one.
+pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], now: Timestamp) -> Plan {
+    let mut planned = Plan::default();
     for pod in pods {
-        let Some(at) = leaves_at(pod, taints) else { continue };
+        let Some(at) = eviction_time(pod, taints) else { continue };
         if at <= now {
             planned.actions.push(Action::normal(
                 pod.as_ref(),
@@ -116,24 +120,23 @@ pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], now: Timestamp) -> Planned {
                 ),
             ));
             let message = "Taint manager: deleting due to NoExecute taint";
-            planned.actions.push(disrupt(pod, "DeletionByTaintManager", message, None, now));
+            planned.actions.push(mark_disrupted(pod, "DeletionByTaintManager", message, None, now));
             planned.actions.push(Action::delete(pod.as_ref(), ""));
         } else {
             let left = at.duration_since(now).unsigned_abs() + Duration::from_millis(10);
-            planned.again_after = Some(planned.again_after.map_or(left, |earlier| earlier.min(left)));
+            planned.requeue_after = Some(planned.requeue_after.map_or(left, |earlier| earlier.min(left)));
         }
     }
     planned
 }
 
-/// When the pod has to leave; `None` if it may stay.
-fn leaves_at(pod: &Pod, taints: &[Taint]) -> Option<Timestamp> {
+/// Returns when the pod must be evicted, or `None` if it tolerates all taints indefinitely.
+fn eviction_time(pod: &Pod, taints: &[Taint]) -> Option<Timestamp> {
     let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     let created = pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |Time(at)| *at);
     let mut first: Option<Timestamp> = None;
     for taint in taints {
-        // The first that matches counts, whatever others say. An intolerable taint counts from the
-        // beginning of time.
+        // Only the first matching toleration applies. Without one, the pod is evicted immediately.
         let Some(toleration) = tolerations.iter().find(|toleration| tolerates(toleration, taint)) else {
             return Some(Timestamp::MIN);
         };
@@ -161,20 +164,20 @@ mod tests {
                 {"key": "other", "effect": "NoSchedule"},
             ]},
         }))
-        .expect("a Node")
+        .expect("valid Node")
     }
 
     #[test]
     fn a_taint_counts_from_when_it_was_added_or_first_seen() {
-        let at = |second| Timestamp::from_second(second).expect("a time");
+        let at = |second| Timestamp::from_second(second).expect("valid timestamp");
         let since = |taints: &[Taint]| -> Vec<Option<i64>> {
             taints.iter().map(|taint| taint.time_added.as_ref().map(|Time(at)| at.as_second())).collect()
         };
-        let added = dated(&node(Some("1970-01-01T00:01:40Z")), &[], at(500));
+        let added = timestamped_taints(&node(Some("1970-01-01T00:01:40Z")), &[], at(500));
         assert_eq!(since(&added), [Some(100)]);
-        let first = dated(&node(None), &[], at(500));
+        let first = timestamped_taints(&node(None), &[], at(500));
         assert_eq!(since(&first), [Some(500)]);
-        assert_eq!(since(&dated(&node(None), &first, at(600))), [Some(500)]);
+        assert_eq!(since(&timestamped_taints(&node(None), &first, at(600))), [Some(500)]);
     }
 
     fn check(tolerations: Value, evicted: bool, again_seconds: Option<u64>) {
@@ -182,16 +185,16 @@ mod tests {
             "metadata": {"name": "p", "namespace": "ns", "uid": "p"},
             "spec": {"nodeName": "n", "tolerations": tolerations, "containers": []},
         }))
-        .expect("a Pod");
-        let now = Timestamp::from_second(110).expect("a time");
-        let taints = dated(&node(Some("1970-01-01T00:01:40Z")), &[], now);
+        .expect("valid Pod");
+        let now = Timestamp::from_second(110).expect("valid timestamp");
+        let taints = timestamped_taints(&node(Some("1970-01-01T00:01:40Z")), &[], now);
         let planned = plan(&taints, &[Arc::new(pod)], now);
         let deletes = planned.actions.iter().any(|action| matches!(action, Action::Delete { .. }));
-        assert_eq!((deletes, planned.again_after.map(|left| left.as_secs())), (evicted, again_seconds));
+        assert_eq!((deletes, planned.requeue_after.map(|left| left.as_secs())), (evicted, again_seconds));
     }
 
     #[test]
-    fn pods_stay_as_long_as_they_tolerate() {
+    fn pods_are_evicted_when_toleration_is_missing_or_expired() {
         check(json!([]), true, None);
         check(json!([{"key": "k", "operator": "Exists"}]), false, None);
         check(json!([{"key": "k", "operator": "Exists", "tolerationSeconds": 300}]), false, Some(290));

@@ -1,4 +1,5 @@
-//! Jobs that ask for it are deleted some time after they finished.
+//! TTL-after-finished controller: deletes Jobs once `ttlSecondsAfterFinished` has elapsed. The upstream
+//! counterpart is `pkg/controller/ttlafterfinished`.
 
 use std::time::Duration;
 
@@ -6,18 +7,19 @@ use client::k8s_openapi::api::batch::v1::Job;
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 
-use crate::action::Action;
+use crate::framework::action::Action;
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{enqueue_on_change, keys_of};
 use crate::job::outcome::finished_at;
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::{Queue, keys_of, queue_changed};
 
-/// See the module.
+/// The TTL-after-finished controller.
 pub struct TtlAfterFinishedController {
     jobs: Informer<Job>,
 }
 
 impl TtlAfterFinishedController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> TtlAfterFinishedController {
         TtlAfterFinishedController { jobs: informers.of() }
     }
@@ -28,33 +30,33 @@ impl Controller for TtlAfterFinishedController {
         "ttl-after-finished-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.jobs)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.jobs)]
     }
 
     fn watch(&self, queue: &Queue) {
-        queue_changed(&self.jobs, queue);
+        enqueue_on_change(&self.jobs, queue);
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
         keys_of(&self.jobs)
     }
 
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Planned {
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         self.jobs.get(key).map(|job| plan(&job, now)).unwrap_or_default()
     }
 }
 
-/// Deletes the Job when its time is over, or says when that is.
-pub fn plan(job: &Job, now: Timestamp) -> Planned {
+/// Deletes the Job if its TTL has expired, and otherwise requeues it for the expiry.
+pub fn plan(job: &Job, now: Timestamp) -> Plan {
     let seconds = job.spec.as_ref().and_then(|spec| spec.ttl_seconds_after_finished);
-    let (Some(seconds), Some(finished)) = (seconds, finished_at(job)) else { return Planned::default() };
+    let (Some(seconds), Some(finished)) = (seconds, finished_at(job)) else { return Plan::default() };
     if job.metadata.deletion_timestamp.is_some() {
-        return Planned::default();
+        return Plan::default();
     }
     let left = i64::from(seconds).saturating_sub(now.as_second() - finished.as_second());
     match u64::try_from(left) {
-        Ok(left) if left > 0 => Planned { actions: Vec::new(), again_after: Some(Duration::from_secs(left)) },
+        Ok(left) if left > 0 => Plan { actions: Vec::new(), requeue_after: Some(Duration::from_secs(left)) },
         _ => vec![Action::delete(job, "Foreground")].into(),
     }
 }
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finished_job_goes_when_its_time_is_over() {
+    fn finished_job_is_deleted_after_its_ttl() {
         let check = |ttl: Value, condition: &str, now, deleted: bool, again: Option<u64>| {
             let job: Job = serde_json::from_value(json!({
                 "metadata": {"name": "j", "namespace": "ns", "uid": "j"},
@@ -74,10 +76,10 @@ mod tests {
                 "status": {"conditions": [{"type": condition, "status": "True",
                     "lastTransitionTime": "1970-01-01T00:01:40Z"}]},
             }))
-            .expect("a Job");
-            let planned = plan(&job, Timestamp::from_second(now).expect("a time"));
+            .expect("valid Job");
+            let planned = plan(&job, Timestamp::from_second(now).expect("valid timestamp"));
             assert_eq!(
-                (planned.actions.len() == 1, planned.again_after.map(|left| left.as_secs())),
+                (planned.actions.len() == 1, planned.requeue_after.map(|left| left.as_secs())),
                 (deleted, again)
             );
         };

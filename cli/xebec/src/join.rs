@@ -16,7 +16,7 @@ use auth::JoinToken;
 use bytes::Bytes;
 use client::tls::{ClientTls, Trust};
 use client::transport::{get, request_once};
-use controllers::certificates::rules::is_name_of_the_api;
+use controllers::certificates::signers::is_api_server_name;
 use http::{Request, StatusCode, Uri};
 use registry::DNS_ADDRESS_NUMBER;
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ fn check_name(node_name: &str) -> Result<(), String> {
     if !wrong.is_empty() {
         return Err(wrong.join(", "));
     }
-    if is_name_of_the_api(node_name) {
+    if is_api_server_name(node_name) {
         return Err("is a name of the API server".to_owned());
     }
     Ok(())

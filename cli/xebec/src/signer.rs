@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, bail, ensure};
-use controllers::certificates::{CertificateSigner, Requested};
+use controllers::certificates::{CertificateSigner, CsrSubject};
 use jiff::Timestamp;
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
@@ -18,7 +18,7 @@ use crate::pki::Authority;
 pub(crate) struct AuthoritySigner(pub(crate) Authority);
 
 impl CertificateSigner for AuthoritySigner {
-    fn read(&self, request_pem: &str) -> Result<Requested, String> {
+    fn read(&self, request_pem: &str) -> Result<CsrSubject, String> {
         read(request_pem).map_err(|error| format!("{error:#}"))
     }
 
@@ -48,7 +48,7 @@ fn decode(request_pem: &str) -> Result<CertificateSigningRequestDer<'static>> {
         .context("the certificate request is not PEM")
 }
 
-fn read(request_pem: &str) -> Result<Requested> {
+fn read(request_pem: &str) -> Result<CsrSubject> {
     let der = decode(request_pem)?;
     let (_, request) =
         X509CertificationRequest::from_der(&der).context("the certificate request cannot be read")?;
@@ -56,7 +56,7 @@ fn read(request_pem: &str) -> Result<Requested> {
     let text = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| {
         attribute.as_str().map(str::to_owned).context("a name in the certificate request is not text")
     };
-    let mut requested = Requested::default();
+    let mut requested = CsrSubject::default();
     for name in subject.iter_common_name() {
         requested.common_name = text(name)?;
     }

@@ -15,7 +15,7 @@ fn cron_job(spec: Value, status: Value) -> CronJob {
     for (key, value) in spec.as_object().into_iter().flatten() {
         object["spec"][key] = value.clone();
     }
-    serde_json::from_value(object).expect("a CronJob")
+    serde_json::from_value(object).expect("valid CronJob")
 }
 
 fn job(name: &str, started: &str, condition: Option<&str>) -> Arc<Job> {
@@ -31,29 +31,29 @@ fn job(name: &str, started: &str, condition: Option<&str>) -> Arc<Job> {
     } else {
         object["metadata"]["annotations"] = json!({SCHEDULED: started});
     }
-    Arc::new(serde_json::from_value(object).expect("a Job"))
+    Arc::new(serde_json::from_value(object).expect("valid Job"))
 }
 
-/// What a plan does, in words: events by reason, creations and deletions by name.
-fn told(planned: &Planned) -> Vec<String> {
-    let words = planned.actions.iter().filter_map(|action| match action {
+/// Summarizes a plan: events by reason, creations and deletions by name.
+fn summarize(planned: &Plan) -> Vec<String> {
+    let descriptions = planned.actions.iter().filter_map(|action| match action {
         Action::Event { reason, .. } => Some((*reason).to_owned()),
         Action::CreateNew { object, .. } => Some(format!("+{}", object["metadata"]["name"].as_str()?)),
-        Action::Delete { at, .. } => Some(format!("-{}", at.name)),
+        Action::Delete { target, .. } => Some(format!("-{}", target.name)),
         _ => None,
     });
-    words.collect()
+    descriptions.collect()
 }
 
-fn check(spec: Value, status: Value, jobs: Vec<Arc<Job>>, now: &str, expected: &[&str]) -> Planned {
+fn check(spec: Value, status: Value, jobs: Vec<Arc<Job>>, now: &str, expected: &[&str]) -> Plan {
     let cron_job = cron_job(spec, status);
-    let planned = plan(&View { cron_job: &cron_job, jobs, now: now.parse().expect("a time") });
-    assert_eq!(told(&planned), expected);
+    let planned = plan(&View { cron_job: &cron_job, jobs, now: now.parse().expect("valid timestamp") });
+    assert_eq!(summarize(&planned), expected);
     planned
 }
 
 fn minutes(time: &str) -> String {
-    let time: Timestamp = time.parse().expect("a time");
+    let time: Timestamp = time.parse().expect("valid timestamp");
     format!("tick-{}", time.as_second() / 60)
 }
 
@@ -62,9 +62,9 @@ fn active(name: &str) -> Value {
 }
 
 #[test]
-fn a_job_is_made_when_it_is_time() {
+fn job_is_created_at_the_scheduled_time() {
     let planned = check(json!({}), json!({}), vec![], "2026-01-01T00:04:59Z", &[]);
-    assert_eq!(planned.again_after, Some(Duration::from_millis(1100)));
+    assert_eq!(planned.requeue_after, Some(Duration::from_millis(1100)));
     let name = minutes("2026-01-01T00:05:00Z");
     let planned = check(json!({}), json!({}), vec![], "2026-01-01T00:05:00.2Z", &[&format!("+{name}")]);
     let [Action::CreateNew { object, .. }] = &planned.actions[..] else { panic!("{planned:?}") };
@@ -77,7 +77,7 @@ fn a_job_is_made_when_it_is_time() {
 }
 
 #[test]
-fn a_zone_moves_the_schedule() {
+fn schedule_uses_the_time_zone() {
     let spec = json!({"schedule": "0 9 * * *", "timeZone": "Asia/Tokyo"});
     let name = minutes("2026-01-02T00:00:00Z");
     let planned = check(spec, json!({}), vec![], "2026-01-02T00:00:01Z", &[&format!("+{name}")]);
@@ -88,13 +88,13 @@ fn a_zone_moves_the_schedule() {
 }
 
 #[test]
-fn of_missed_times_only_the_last_counts() {
+fn only_the_latest_missed_time_starts_a_job() {
     let name = minutes("2026-01-01T01:20:00Z");
     check(json!({}), json!({}), vec![], "2026-01-01T01:22:00Z", &[&format!("+{name}")]);
     let name = minutes("2026-01-02T01:20:00Z");
     let expected = &["TooManyMissedTimes", &format!("+{name}")];
     check(json!({}), json!({}), vec![], "2026-01-02T01:22:00Z", expected);
-    // With a deadline what is too old is not even looked at.
+    // Times before the starting deadline are not counted as missed.
     let deadline = json!({"startingDeadlineSeconds": 60});
     check(deadline.clone(), json!({}), vec![], "2026-01-02T01:22:00Z", &[]);
     let expected = &[format!("+{name}")];
@@ -102,7 +102,7 @@ fn of_missed_times_only_the_last_counts() {
 }
 
 #[test]
-fn the_policy_says_what_an_active_job_means() {
+fn concurrency_policy_applies_to_active_jobs() {
     let before = minutes("2026-01-01T00:05:00Z");
     let jobs = || vec![job(&before, "2026-01-01T00:05:00Z", None)];
     let mut status = active(&before);
@@ -116,11 +116,15 @@ fn the_policy_says_what_an_active_job_means() {
     check("Forbid", &["JobAlreadyActive"]);
     let planned = check("Replace", &[&old, &new]);
     let Some(Action::Update { object, .. }) = planned.actions.first() else { panic!("{planned:?}") };
-    assert_eq!(object["status"]["active"], Value::Null, "what is replaced is not missed");
+    assert_eq!(
+        object["replaced Jobs must leave the active list"]["active"],
+        Value::Null,
+        "what is replaced is not missed"
+    );
 }
 
 #[test]
-fn the_status_follows_the_jobs() {
+fn status_tracks_active_and_finished_jobs() {
     let name = minutes("2026-01-01T00:05:00Z");
     let jobs = vec![job(&name, "2026-01-01T00:05:00Z", None)];
     let planned = check(json!({}), json!({}), jobs, "2026-01-01T00:06:00Z", &[]);
@@ -129,8 +133,8 @@ fn the_status_follows_the_jobs() {
     assert_eq!(object["status"]["lastScheduleTime"], "2026-01-01T00:05:00Z");
     let mut status = active(&name);
     status["lastScheduleTime"] = json!("2026-01-01T00:05:00Z");
-    let ended = vec![job(&name, "2026-01-01T00:05:00Z", Some("Complete"))];
-    let planned = check(json!({}), status.clone(), ended, "2026-01-01T00:06:00Z", &["SawCompletedJob"]);
+    let finished = vec![job(&name, "2026-01-01T00:05:00Z", Some("Complete"))];
+    let planned = check(json!({}), status.clone(), finished, "2026-01-01T00:06:00Z", &["SawCompletedJob"]);
     let Some(Action::Update { object, .. }) = planned.actions.first() else { panic!("{planned:?}") };
     assert_eq!(
         object["status"],
@@ -140,7 +144,7 @@ fn the_status_follows_the_jobs() {
 }
 
 #[test]
-fn old_jobs_go() {
+fn jobs_beyond_history_limits_are_deleted() {
     let jobs = vec![
         job("s1", "2026-01-01T00:01:00Z", Some("Complete")),
         job("s2", "2026-01-01T00:02:00Z", Some("Complete")),

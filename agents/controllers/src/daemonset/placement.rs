@@ -1,12 +1,13 @@
-//! Which nodes a DaemonSet's pods run on.
+//! Node eligibility for daemon pods. The upstream counterpart is `NodeShouldRunDaemonPod` in
+//! `pkg/controller/daemon`.
 
 use client::k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Toleration};
 use client::node_fit::{is_selected, tolerates};
 use serde_json::{Value, json};
 
-use crate::pods::node_name;
+use crate::util::pod::node_name;
 
-/// What every daemon pod tolerates, so that it runs where nothing else does.
+/// Returns the tolerations that are added to every daemon pod.
 pub fn added_tolerations(spec: &PodSpec) -> Vec<Toleration> {
     let mut all = vec![
         ("node.kubernetes.io/not-ready", "NoExecute"),
@@ -28,7 +29,7 @@ pub fn added_tolerations(spec: &PodSpec) -> Vec<Toleration> {
     all.into_iter().map(toleration).collect()
 }
 
-/// Whether a pod of this spec should start on a node, and whether one that is there may stay.
+/// Returns whether a daemon pod should be started on `node`, and whether an existing one may keep running.
 pub fn should_run(spec: &PodSpec, node: &Node) -> (bool, bool) {
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let wants_other = spec.node_name.as_deref().is_some_and(|wanted| !wanted.is_empty() && wanted != name);
@@ -38,14 +39,14 @@ pub fn should_run(spec: &PodSpec, node: &Node) -> (bool, bool) {
     let mut tolerations = spec.tolerations.clone().unwrap_or_default();
     tolerations.extend(added_tolerations(spec));
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    let bears = |effects: &[&str]| {
+    let tolerates_all = |effects: &[&str]| {
         let mut counting = taints.iter().filter(|taint| effects.contains(&taint.effect.as_str()));
         counting.all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)))
     };
-    (bears(&["NoSchedule", "NoExecute"]), bears(&["NoExecute"]))
+    (tolerates_all(&["NoSchedule", "NoExecute"]), tolerates_all(&["NoExecute"]))
 }
 
-/// Binds a pod's affinity to one node; the scheduler does the rest.
+/// Returns the pod's affinity restricted to one node. The scheduler performs the binding.
 pub fn pinned_affinity(spec: &PodSpec, node: &str) -> Value {
     let mut affinity = json!(spec.affinity.clone().unwrap_or_default());
     let pin = json!([{"key": "metadata.name", "operator": "In", "values": [node]}]);
@@ -62,7 +63,7 @@ pub fn pinned_affinity(spec: &PodSpec, node: &str) -> Value {
     affinity
 }
 
-/// The node a daemon pod is on or meant for.
+/// Returns the node that a daemon pod is bound to or pinned to.
 pub fn target_node(pod: &Pod) -> Option<String> {
     let bound = node_name(pod);
     if !bound.is_empty() {

@@ -1,4 +1,4 @@
-//! A DaemonSet is played through: plans are applied to its objects as a server would.
+//! DaemonSet controller tests against a fake cluster that applies each plan.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn set(image: &str, strategy: Value) -> DaemonSet {
             },
         },
     }))
-    .expect("a DaemonSet")
+    .expect("valid DaemonSet")
 }
 
 fn node(name: &str, role: &str, taints: Value) -> Arc<Node> {
@@ -21,23 +21,23 @@ fn node(name: &str, role: &str, taints: Value) -> Arc<Node> {
         serde_json::from_value(json!({
             "metadata": {"name": name, "labels": {"role": role}}, "spec": {"taints": taints},
         }))
-        .expect("a Node"),
+        .expect("valid Node"),
     )
 }
 
-struct Play {
+struct Cluster {
     set: DaemonSet,
     nodes: Vec<Arc<Node>>,
     pods: Vec<Arc<Pod>>,
     revisions: Vec<Arc<ControllerRevision>>,
-    made: usize,
+    created: usize,
     failures: Backoffs,
-    /// The node whose new pods do not become ready.
+    /// The node on which new pods never become ready.
     broken: &'static str,
 }
 
-impl Play {
-    fn settle(&mut self) -> Vec<String> {
+impl Cluster {
+    fn converge(&mut self) -> Vec<String> {
         let mut log = Vec::new();
         for _ in 0..40 {
             let view = View {
@@ -54,47 +54,47 @@ impl Play {
             }
             for action in planned.actions {
                 match action {
-                    Action::Together(actions) => actions.into_iter().for_each(|a| self.apply(a, &mut log)),
+                    Action::Batch(actions) => actions.into_iter().for_each(|a| self.apply(a, &mut log)),
                     action => self.apply(action, &mut log),
                 }
             }
         }
-        panic!("does not settle: {log:?}");
+        panic!("did not converge: {log:?}");
     }
 
     fn apply(&mut self, action: Action, log: &mut Vec<String>) {
         match action {
-            Action::CreateNew { at, object } if at.plural == "controllerrevisions" => {
-                self.revisions.push(Arc::new(serde_json::from_value(object).expect("a revision")));
+            Action::CreateNew { target, object } if target.plural == "controllerrevisions" => {
+                self.revisions.push(Arc::new(serde_json::from_value(object).expect("valid revision")));
             }
             Action::CreateNew { mut object, .. } => {
-                let name = format!("p{}", self.made);
-                self.made += 1;
+                let name = format!("p{}", self.created);
+                self.created += 1;
                 object["metadata"]["name"] = json!(name);
                 object["metadata"]["uid"] = json!(name);
-                let mut pod: Pod = serde_json::from_value(object).expect("a Pod");
+                let mut pod: Pod = serde_json::from_value(object).expect("valid Pod");
                 let node = target_node(&pod);
                 let ready = if node.as_deref() == Some(self.broken) { "False" } else { "True" };
                 let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]});
-                pod.status = serde_json::from_value(status).expect("a status");
+                pod.status = serde_json::from_value(status).expect("valid status");
                 log.push(format!("+{}", node.clone().unwrap_or_default()));
                 pod.spec.get_or_insert_default().node_name = node;
                 self.pods.push(Arc::new(pod));
             }
-            Action::Delete { at, .. } => {
-                log.push(format!("-{}", at.name));
-                self.pods.retain(|pod| pod.metadata.name.as_deref() != Some(&at.name));
+            Action::Delete { target, .. } => {
+                log.push(format!("-{}", target.name));
+                self.pods.retain(|pod| pod.metadata.name.as_deref() != Some(&target.name));
             }
             Action::Update { object, .. } => {
                 self.set.status = serde_json::from_value(object["status"].clone()).ok();
             }
             Action::Event { reason, .. } => log.push(reason.to_owned()),
-            other => panic!("not expected: {other:?}"),
+            other => panic!("unexpected action: {other:?}"),
         }
     }
 }
 
-fn play(strategy: Value) -> Play {
+fn cluster(strategy: Value) -> Cluster {
     let tainted = json!([{"key": "k", "effect": "NoSchedule"}]);
     let unschedulable = json!([{"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}]);
     let nodes = vec![
@@ -103,36 +103,36 @@ fn play(strategy: Value) -> Play {
         node("c", "w", tainted),
         node("d", "other", json!([])),
     ];
-    Play {
+    Cluster {
         set: set("one", strategy),
         nodes,
         pods: Vec::new(),
         revisions: Vec::new(),
-        made: 0,
+        created: 0,
         failures: Backoffs::default(),
         broken: "",
     }
 }
 
 #[test]
-fn every_node_that_suits_has_a_pod() {
-    let mut play = play(Value::Null);
-    assert_eq!(play.settle(), ["+a", "+b"]);
-    let status = play.set.status.clone().unwrap_or_default();
+fn every_eligible_node_gets_a_pod() {
+    let mut cluster = cluster(Value::Null);
+    assert_eq!(cluster.converge(), ["+a", "+b"]);
+    let status = cluster.set.status.clone().unwrap_or_default();
     assert_eq!((status.desired_number_scheduled, status.number_ready), (2, 2));
-    play.nodes[0] = node("a", "other", json!([]));
-    assert_eq!(play.settle(), ["-p0"]);
+    cluster.nodes[0] = node("a", "other", json!([]));
+    assert_eq!(cluster.converge(), ["-p0"]);
 }
 
 fn check_update(strategy: Value, expected: &[&str]) {
-    let mut play = play(strategy.clone());
-    play.settle();
-    play.set.spec = set("two", strategy).spec;
-    assert_eq!(play.settle(), expected);
+    let mut cluster = cluster(strategy.clone());
+    cluster.converge();
+    cluster.set.spec = set("two", strategy).spec;
+    assert_eq!(cluster.converge(), expected);
 }
 
 #[test]
-fn a_new_template_replaces_pods_one_by_one() {
+fn template_change_follows_the_update_strategy() {
     check_update(Value::Null, &["-p0", "+a", "-p1", "+b"]);
     check_update(
         json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}}),
@@ -146,63 +146,63 @@ fn a_new_template_replaces_pods_one_by_one() {
 }
 
 #[test]
-fn a_surge_keeps_the_old_pod_only_while_it_alone_works() {
+fn surge_keeps_ready_old_pod_until_new_one_is_available() {
     let surge = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
     let updated = |broken_before, broken_after| {
-        let mut play = play(surge.clone());
-        play.broken = broken_before;
-        play.settle();
-        play.broken = broken_after;
-        play.set.spec = set("two", surge.clone()).spec;
-        let log = play.settle();
-        let status = play.set.status.unwrap_or_default();
+        let mut cluster = cluster(surge.clone());
+        cluster.broken = broken_before;
+        cluster.converge();
+        cluster.broken = broken_after;
+        cluster.set.spec = set("two", surge.clone()).spec;
+        let log = cluster.converge();
+        let status = cluster.set.status.unwrap_or_default();
         (log.join(" "), status.updated_number_scheduled, status.number_available)
     };
     assert_eq!(updated("a", "a"), ("+a +b -p0 -p1".to_owned(), Some(2), Some(1)));
     assert_eq!(updated("", "b"), ("+a -p0 +b".to_owned(), Some(1), Some(2)));
 }
 
-/// An update that has come as far as a new pod on `a`, which does not become ready.
-fn stuck(rolling: Value) -> Play {
+/// Returns a rollout that is stuck on an unready new pod on node `a`.
+fn stuck(rolling: Value) -> Cluster {
     let strategy = json!({"type": "RollingUpdate", "rollingUpdate": rolling});
-    let mut play = play(strategy.clone());
-    // By their names, `p10` comes before `p8`.
-    play.made = 8;
-    play.settle();
-    play.broken = "a";
-    play.set.spec = set("two", strategy).spec;
-    play.set.metadata.generation = Some(2);
-    play.settle();
-    play
+    let mut cluster = cluster(strategy.clone());
+    // Make name order differ from creation order: `p10` sorts before `p8`.
+    cluster.created = 8;
+    cluster.converge();
+    cluster.broken = "a";
+    cluster.set.spec = set("two", strategy).spec;
+    cluster.set.metadata.generation = Some(2);
+    cluster.converge();
+    cluster
 }
 
 #[test]
-fn the_old_pod_counts_also_if_the_new_one_is_of_the_same_second() {
+fn status_counts_old_pod_when_timestamps_tie() {
     let status = stuck(json!({"maxSurge": 1, "maxUnavailable": 0})).set.status.unwrap_or_default();
     assert_eq!((status.updated_number_scheduled, status.number_available), (None, Some(2)));
 }
 
 #[test]
-fn a_release_that_takes_its_node_down_goes_no_further() {
+fn rollout_stops_when_updated_node_becomes_unready() {
     for rolling in [json!({"maxSurge": 1, "maxUnavailable": 0}), json!({"maxUnavailable": 1})] {
-        let mut play = stuck(rolling);
-        play.nodes[0] =
+        let mut cluster = stuck(rolling);
+        cluster.nodes[0] =
             node("a", "w", json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]));
-        assert_eq!(play.settle(), [""; 0]);
+        assert_eq!(cluster.converge(), [""; 0]);
     }
 }
 
 #[test]
-fn failed_pods_are_replaced_later_each_time() {
-    let mut play = play(Value::Null);
-    play.settle();
+fn failed_pods_are_replaced_with_backoff() {
+    let mut cluster = cluster(Value::Null);
+    cluster.converge();
     let mut fail = |expected: &[&str]| {
-        let mut pod = play.pods.remove(0).as_ref().clone();
+        let mut pod = cluster.pods.remove(0).as_ref().clone();
         pod.status.get_or_insert_default().phase = Some("Failed".to_owned());
-        play.pods.insert(0, Arc::new(pod));
-        assert_eq!(play.settle(), expected);
-        // What is replaced comes last; the next round is about the same node again.
-        play.pods.rotate_right(1);
+        cluster.pods.insert(0, Arc::new(pod));
+        assert_eq!(cluster.converge(), expected);
+        // Move the replacement to the front so that the next failure is on the same node.
+        cluster.pods.rotate_right(1);
     };
     fail(&["FailedDaemonPod", "-p0", "+a"]);
     fail(&[]);

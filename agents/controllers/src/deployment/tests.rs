@@ -1,18 +1,18 @@
-//! A Deployment is played through to its end: plans are applied to its objects as a server would,
-//! and pods become available at once where ReplicaSets ask for them.
+//! Deployment controller tests against a fake cluster that applies each plan and makes pods available
+//! immediately.
 
 use serde_json::{Value, json};
 
 use super::*;
 
-/// A Deployment and its ReplicaSets, as a server would hold them.
-struct Play {
+/// A Deployment and its ReplicaSets, as stored by the API server.
+struct Cluster {
     deployment: Value,
     sets: Vec<Value>,
     events: Vec<String>,
-    /// How many pods of the new set become available at most.
+    /// The maximum number of available pods in the newest ReplicaSet.
     healthy_max: i64,
-    /// The fewest pods available, and the most there were, while it played.
+    /// The lowest available count and the highest pod count observed.
     available_min: i64,
     pods_max: i64,
     now: Timestamp,
@@ -33,9 +33,9 @@ fn deployment(replicas: i32, strategy: Value, image: &str) -> Value {
     })
 }
 
-impl Play {
-    fn of(deployment: Value) -> Play {
-        Play {
+impl Cluster {
+    fn of(deployment: Value) -> Cluster {
+        Cluster {
             deployment,
             sets: Vec::new(),
             events: Vec::new(),
@@ -46,24 +46,24 @@ impl Play {
         }
     }
 
-    /// Plans and applies until nothing is left to do.
-    fn settle(&mut self) {
+    /// Applies plans until there are no more actions.
+    fn converge(&mut self) {
         for _ in 0..200 {
             let deployment: Deployment =
-                serde_json::from_value(self.deployment.clone()).expect("a Deployment");
+                serde_json::from_value(self.deployment.clone()).expect("valid Deployment");
             let sets: Vec<Arc<ReplicaSet>> = self
                 .sets
                 .iter()
-                .map(|set| Arc::new(serde_json::from_value(set.clone()).expect("a ReplicaSet")))
+                .map(|set| Arc::new(serde_json::from_value(set.clone()).expect("valid ReplicaSet")))
                 .collect();
             let planned = plan(&View { deployment: &deployment, sets, pods: Vec::new(), now: self.now });
             let settled = planned.actions.is_empty();
             planned.actions.into_iter().for_each(|action| self.apply(action));
-            if !self.pods_follow() && settled {
+            if !self.update_statuses() && settled {
                 return;
             }
         }
-        panic!("does not settle: {} {:?}", self.deployment, self.sets);
+        panic!("did not converge: {} {:?}", self.deployment, self.sets);
     }
 
     fn apply(&mut self, action: Action) {
@@ -74,23 +74,26 @@ impl Play {
                     json!(format!("2026-01-01T00:00:{:02}Z", self.sets.len()));
                 self.sets.push(object);
             }
-            Action::Patch { at, patch, .. } => merge(self.object(&at), &patch),
+            Action::Patch { target, patch, .. } => merge(self.object(&target), &patch),
             Action::Update { object, .. } => self.deployment["status"] = object["status"].clone(),
-            Action::Delete { at, .. } => self.sets.retain(|set| set["metadata"]["name"] != at.name),
+            Action::Delete { target, .. } => self.sets.retain(|set| set["metadata"]["name"] != target.name),
             Action::Event { message, .. } => self.events.push(message),
-            other => panic!("not expected: {other:?}"),
+            other => panic!("unexpected action: {other:?}"),
         }
     }
 
-    fn object(&mut self, at: &Target) -> &mut Value {
-        if at.plural == "deployments" {
+    fn object(&mut self, target: &Target) -> &mut Value {
+        if target.plural == "deployments" {
             return &mut self.deployment;
         }
-        self.sets.iter_mut().find(|set| set["metadata"]["name"] == at.name).expect("the set is there")
+        self.sets
+            .iter_mut()
+            .find(|set| set["ReplicaSet exists"]["name"] == target.name)
+            .expect("the set is there")
     }
 
-    /// Every set gets the pods it asks for; those of the newest become available up to the limit.
-    fn pods_follow(&mut self) -> bool {
+    /// Updates each ReplicaSet's status to match its spec, subject to `healthy_max`.
+    fn update_statuses(&mut self) -> bool {
         let count = self.sets.len();
         let mut changed = false;
         for (index, set) in self.sets.iter_mut().enumerate() {
@@ -113,7 +116,7 @@ impl Play {
         changed
     }
 
-    /// From now on the numbers of pods are watched.
+    /// Starts tracking `available_min` and `pods_max`.
     fn measure(&mut self) {
         (self.available_min, self.pods_max) = (i64::MAX - 1, 0);
     }
@@ -127,14 +130,14 @@ impl Play {
     }
 
     fn reason(&self, type_: &str) -> String {
-        let conditions = self.deployment["status"]["conditions"].as_array().expect("conditions");
+        let conditions = self.deployment["status"]["conditions"].as_array().expect("valid conditions");
         let found = conditions.iter().find(|condition| condition["type"] == type_);
         found.map(|condition| condition["reason"].as_str().unwrap_or("").to_owned()).unwrap_or_default()
     }
 
     fn revisions(&self) -> Vec<String> {
         let revision =
-            |set: &Value| set["metadata"]["annotations"][sets::REVISION].as_str().map(str::to_owned);
+            |set: &Value| set["metadata"]["annotations"][replica_sets::REVISION].as_str().map(str::to_owned);
         self.sets.iter().filter_map(revision).collect()
     }
 }
@@ -158,30 +161,30 @@ fn rolling(surge: Value, unavailable: Value) -> Value {
 }
 
 #[test]
-fn a_new_deployment_gets_one_set_and_completes() {
-    let mut play = Play::of(deployment(3, rolling(json!("25%"), json!("25%")), "a"));
-    play.settle();
-    assert_eq!(play.sizes(), [3]);
-    assert_eq!(play.reason("Progressing"), "NewReplicaSetAvailable");
-    assert_eq!(play.reason("Available"), "MinimumReplicasAvailable");
-    assert_eq!(play.deployment["metadata"]["annotations"][sets::REVISION], "1");
-    assert_eq!(play.deployment["status"]["updatedReplicas"], 3);
+fn new_deployment_creates_one_replica_set_and_completes() {
+    let mut cluster = Cluster::of(deployment(3, rolling(json!("25%"), json!("25%")), "a"));
+    cluster.converge();
+    assert_eq!(cluster.sizes(), [3]);
+    assert_eq!(cluster.reason("Progressing"), "NewReplicaSetAvailable");
+    assert_eq!(cluster.reason("Available"), "MinimumReplicasAvailable");
+    assert_eq!(cluster.deployment["metadata"]["annotations"][replica_sets::REVISION], "1");
+    assert_eq!(cluster.deployment["status"]["updatedReplicas"], 3);
 }
 
 fn check_rollout(replicas: i32, surge: Value, unavailable: Value, available_min: i64, pods_max: i64) {
-    let mut play = Play::of(deployment(replicas, rolling(surge, unavailable), "a"));
-    play.settle();
-    play.measure();
-    play.set_image("b");
-    play.settle();
-    assert_eq!(play.sizes(), [0, i64::from(replicas)]);
-    assert_eq!(play.reason("Progressing"), "NewReplicaSetAvailable");
-    assert!(play.available_min >= available_min, "{} available", play.available_min);
-    assert!(play.pods_max <= pods_max, "{} pods", play.pods_max);
+    let mut cluster = Cluster::of(deployment(replicas, rolling(surge, unavailable), "a"));
+    cluster.converge();
+    cluster.measure();
+    cluster.set_image("b");
+    cluster.converge();
+    assert_eq!(cluster.sizes(), [0, i64::from(replicas)]);
+    assert_eq!(cluster.reason("Progressing"), "NewReplicaSetAvailable");
+    assert!(cluster.available_min >= available_min, "{} available", cluster.available_min);
+    assert!(cluster.pods_max <= pods_max, "{} pods", cluster.pods_max);
 }
 
 #[test]
-fn a_rolling_update_keeps_its_bounds() {
+fn rolling_update_respects_max_surge_and_max_unavailable() {
     check_rollout(10, json!("25%"), json!("25%"), 8, 13);
     check_rollout(4, json!(1), json!(0), 4, 5);
     check_rollout(4, json!(0), json!(1), 3, 4);
@@ -190,88 +193,88 @@ fn a_rolling_update_keeps_its_bounds() {
 }
 
 #[test]
-fn recreate_empties_the_old_set_first() {
-    let mut play = Play::of(deployment(3, json!({"type": "Recreate"}), "a"));
-    play.settle();
-    play.measure();
-    play.set_image("b");
-    play.settle();
-    assert_eq!((play.sizes(), play.pods_max), (vec![0, 3], 3));
+fn recreate_scales_down_old_replica_set_first() {
+    let mut cluster = Cluster::of(deployment(3, json!({"type": "Recreate"}), "a"));
+    cluster.converge();
+    cluster.measure();
+    cluster.set_image("b");
+    cluster.converge();
+    assert_eq!((cluster.sizes(), cluster.pods_max), (vec![0, 3], 3));
 }
 
 #[test]
-fn going_back_takes_the_old_set_and_the_next_revision() {
-    let mut play = Play::of(deployment(2, rolling(json!(1), json!(1)), "a"));
+fn rollback_reuses_replica_set_with_new_revision() {
+    let mut cluster = Cluster::of(deployment(2, rolling(json!(1), json!(1)), "a"));
     for image in ["a", "b", "a"] {
-        play.set_image(image);
-        play.settle();
+        cluster.set_image(image);
+        cluster.converge();
     }
-    assert_eq!(play.sizes(), [2, 0]);
-    assert_eq!(play.revisions(), ["3", "2"]);
-    assert_eq!(play.deployment["metadata"]["annotations"][sets::REVISION], "3");
+    assert_eq!(cluster.sizes(), [2, 0]);
+    assert_eq!(cluster.revisions(), ["3", "2"]);
+    assert_eq!(cluster.deployment["metadata"]["annotations"][replica_sets::REVISION], "3");
 }
 
 #[test]
-fn a_rollout_that_stands_still_times_out() {
-    let mut play = Play::of(deployment(2, rolling(json!(1), json!(0)), "a"));
-    play.settle();
-    play.set_image("b");
-    play.healthy_max = 0;
-    play.settle();
-    assert_eq!(play.sizes(), [2, 1]);
-    play.now = Timestamp::from_second(601).expect("a time");
-    play.settle();
-    assert_eq!(play.reason("Progressing"), "ProgressDeadlineExceeded");
+fn stalled_rollout_exceeds_progress_deadline() {
+    let mut cluster = Cluster::of(deployment(2, rolling(json!(1), json!(0)), "a"));
+    cluster.converge();
+    cluster.set_image("b");
+    cluster.healthy_max = 0;
+    cluster.converge();
+    assert_eq!(cluster.sizes(), [2, 1]);
+    cluster.now = Timestamp::from_second(601).expect("valid timestamp");
+    cluster.converge();
+    assert_eq!(cluster.reason("Progressing"), "ProgressDeadlineExceeded");
 }
 
 #[test]
-fn scaling_during_a_rollout_is_shared() {
-    let mut play = Play::of(deployment(10, rolling(json!(3), json!(2)), "a"));
-    play.settle();
-    play.set_image("b");
-    play.healthy_max = 0;
-    play.settle();
-    assert_eq!(play.sizes(), [8, 5]);
-    play.deployment["spec"]["replicas"] = json!(15);
-    // Just the scaling: plans after it go on with the rollout.
-    let before = play.sizes().iter().sum::<i64>();
-    play.settle();
-    assert_eq!((before, play.sizes().iter().sum::<i64>()), (13, 18));
-    assert!(play.sizes()[1] > 5, "{:?}", play.sizes());
+fn scaling_during_rollout_is_proportional() {
+    let mut cluster = Cluster::of(deployment(10, rolling(json!(3), json!(2)), "a"));
+    cluster.converge();
+    cluster.set_image("b");
+    cluster.healthy_max = 0;
+    cluster.converge();
+    assert_eq!(cluster.sizes(), [8, 5]);
+    cluster.deployment["spec"]["replicas"] = json!(15);
+    // Compare only the totals, because the rollout continues after the scaling.
+    let before = cluster.sizes().iter().sum::<i64>();
+    cluster.converge();
+    assert_eq!((before, cluster.sizes().iter().sum::<i64>()), (13, 18));
+    assert!(cluster.sizes()[1] > 5, "{:?}", cluster.sizes());
 }
 
 #[test]
 fn a_paused_deployment_scales_but_does_not_roll() {
-    let mut play = Play::of(deployment(2, rolling(json!(1), json!(1)), "a"));
-    play.settle();
-    play.deployment["spec"]["paused"] = json!(true);
-    play.deployment["spec"]["replicas"] = json!(4);
-    play.set_image("b");
-    play.settle();
-    assert_eq!(play.sizes(), [4]);
-    assert_eq!(play.reason("Progressing"), "DeploymentPaused");
-    play.deployment["spec"]["paused"] = json!(false);
-    play.settle();
-    assert_eq!(play.sizes(), [0, 4]);
+    let mut cluster = Cluster::of(deployment(2, rolling(json!(1), json!(1)), "a"));
+    cluster.converge();
+    cluster.deployment["spec"]["paused"] = json!(true);
+    cluster.deployment["spec"]["replicas"] = json!(4);
+    cluster.set_image("b");
+    cluster.converge();
+    assert_eq!(cluster.sizes(), [4]);
+    assert_eq!(cluster.reason("Progressing"), "DeploymentPaused");
+    cluster.deployment["spec"]["paused"] = json!(false);
+    cluster.converge();
+    assert_eq!(cluster.sizes(), [0, 4]);
 }
 
 #[test]
-fn only_so_much_history_is_kept() {
-    let mut play = Play::of(deployment(1, rolling(json!(1), json!(0)), "a"));
-    play.deployment["spec"]["revisionHistoryLimit"] = json!(1);
+fn revision_history_limit_is_enforced() {
+    let mut cluster = Cluster::of(deployment(1, rolling(json!(1), json!(0)), "a"));
+    cluster.deployment["spec"]["revisionHistoryLimit"] = json!(1);
     for image in ["a", "b", "c", "d"] {
-        play.set_image(image);
-        play.settle();
+        cluster.set_image(image);
+        cluster.converge();
     }
-    assert_eq!(play.revisions(), ["3", "4"]);
+    assert_eq!(cluster.revisions(), ["3", "4"]);
 }
 
 #[test]
-fn a_taken_name_is_avoided() {
-    let mut play = Play::of(deployment(1, rolling(json!(1), json!(0)), "a"));
-    let wanted: Deployment = serde_json::from_value(play.deployment.clone()).expect("a Deployment");
-    let taken = sets::new_set(&wanted, &Sets::default(), 1).name;
-    play.sets.push(json!({
+fn name_collision_increments_collision_count() {
+    let mut cluster = Cluster::of(deployment(1, rolling(json!(1), json!(0)), "a"));
+    let wanted: Deployment = serde_json::from_value(cluster.deployment.clone()).expect("valid Deployment");
+    let taken = replica_sets::new_set(&wanted, &ReplicaSets::default(), 1).name;
+    cluster.sets.push(json!({
         "metadata": {
             "name": taken, "namespace": "ns", "uid": "x",
             "ownerReferences": [{"apiVersion": "apps/v1", "kind": "Deployment", "name": "other", "uid": "o",
@@ -279,19 +282,19 @@ fn a_taken_name_is_avoided() {
         },
         "spec": {"replicas": 0, "selector": {"matchLabels": {"app": "a"}}},
     }));
-    play.settle();
-    assert_eq!(play.sets.len(), 2);
-    assert_eq!(play.deployment["status"]["collisionCount"], 1);
+    cluster.converge();
+    assert_eq!(cluster.sets.len(), 2);
+    assert_eq!(cluster.deployment["status"]["collisionCount"], 1);
 }
 
 #[test]
-fn pods_that_are_about_to_go_are_not_counted_on() {
+fn scale_down_ignores_stale_available_count() {
     let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}});
-    let deployment = serde_json::from_value(deployment(4, strategy, "two")).expect("a Deployment");
+    let deployment = serde_json::from_value(deployment(4, strategy, "two")).expect("valid Deployment");
     let set = |replicas: i32, available: i32| -> Arc<ReplicaSet> {
         let set = json!({"spec": {"replicas": replicas}, "status": {"availableReplicas": available}});
-        Arc::new(serde_json::from_value(set).expect("a ReplicaSet"))
+        Arc::new(serde_json::from_value(set).expect("valid ReplicaSet"))
     };
-    let sets = sets::Sets { new: Some(set(1, 0)), old: vec![set(4, 10)] };
-    assert_eq!(amounts::shrink_old(&deployment, &set(1, 0), &sets), [(set(4, 10), 3)]);
+    let sets = replica_sets::ReplicaSets { new: Some(set(1, 0)), old: vec![set(4, 10)] };
+    assert_eq!(scaling::scale_down_old(&deployment, &set(1, 0), &sets), [(set(4, 10), 3)]);
 }

@@ -1,4 +1,5 @@
-//! The Endpoints object of a Service, for readers that know no EndpointSlices.
+//! Endpoints controller: maintains the legacy Endpoints object of each Service. The upstream counterpart is
+//! `pkg/controller/endpoint`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,23 +7,24 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
 };
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
+use super::backends::{self, Port};
 use super::slices::HEADLESS;
-use super::targets::{self, Port};
-use crate::action::{Action, Target};
-use crate::pods::{is_ending, is_ready, node_name};
-use crate::reconcile::{Cached, Controller, Planned};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::util::pod::{is_ready, is_terminating, node_name};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// At most so many addresses in one object.
+/// The maximum number of addresses in one Endpoints object.
 const ADDRESSES_MAX: usize = 1000;
 
-/// See the module.
+/// The Endpoints controller.
 pub struct EndpointsController {
     services: Informer<Service>,
     pods: Informer<Pod>,
@@ -30,7 +32,7 @@ pub struct EndpointsController {
 }
 
 impl EndpointsController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> EndpointsController {
         EndpointsController { services: informers.of(), pods: informers.of(), endpoints: informers.of() }
     }
@@ -41,12 +43,12 @@ impl Controller for EndpointsController {
         "endpoint-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.services), Cached::new(&self.pods), Cached::new(&self.endpoints)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.services), CacheRef::new(&self.pods), CacheRef::new(&self.endpoints)]
     }
 
-    fn watch(&self, queue: &Arc<Workqueue<ObjectKey>>) {
-        targets::watch(&self.services, &self.pods, queue);
+    fn watch(&self, queue: &Queue) {
+        backends::watch(&self.services, &self.pods, queue);
         let queue = queue.clone();
         self.endpoints.on_change(move |change| {
             if let Some(endpoints) = change.latest() {
@@ -62,37 +64,37 @@ impl Controller for EndpointsController {
         own.chain(endpoints.iter().map(|endpoints| ObjectKey::of(endpoints.as_ref()))).collect()
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
-        let present = self.endpoints.get(key);
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
-            return leftover(present.as_deref()).into_iter().collect::<Vec<_>>().into();
+            return delete_leftover(existing.as_deref()).into_iter().collect::<Vec<_>>().into();
         };
-        let pods = targets::selected(&service, &self.pods.list_in(&key.namespace));
-        plan(&service, &pods, present.as_deref()).into_iter().collect::<Vec<_>>().into()
+        let pods = backends::selected(&service, &self.pods.list_in(&key.namespace));
+        plan(&service, &pods, existing.as_deref()).into_iter().collect::<Vec<_>>().into()
     }
 }
 
-/// Endpoints that this controller made go with their Service.
-fn leftover(present: Option<&Endpoints>) -> Option<Action> {
-    let present = present?;
-    let is_ours = present.metadata.labels.as_ref()?.get(MANAGED_BY).map(String::as_str) == Some(MANAGER);
-    is_ours.then(|| Action::delete(present, ""))
+/// Deletes the Endpoints of a deleted Service if this controller manages them.
+fn delete_leftover(existing: Option<&Endpoints>) -> Option<Action> {
+    let existing = existing?;
+    let is_managed = existing.metadata.labels.as_ref()?.get(MANAGED_BY).map(String::as_str) == Some(MANAGER);
+    is_managed.then(|| Action::delete(existing, ""))
 }
 
-/// Creates or corrects the Endpoints of a Service. `pods` are those it selects.
-pub fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Option<Action> {
-    if !targets::is_selecting(service) || service.metadata.deletion_timestamp.is_some() {
+/// Creates or updates the Endpoints of a Service. `pods` are the pods that it selects.
+pub fn plan(service: &Service, pods: &[Arc<Pod>], existing: Option<&Endpoints>) -> Option<Action> {
+    if !backends::has_selector(service) || service.metadata.deletion_timestamp.is_some() {
         return None;
     }
     let (subsets, truncated) = subsets(service, pods);
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
-    if targets::is_headless(service) {
+    if backends::is_headless(service) {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     let subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
-    let mut wanted = present.cloned().unwrap_or_default();
+    let mut wanted = existing.cloned().unwrap_or_default();
     wanted.metadata.name = service.metadata.name.clone();
     wanted.metadata.namespace = service.metadata.namespace.clone();
     wanted.metadata.labels = Some(labels);
@@ -103,36 +105,36 @@ pub fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -
         annotations.remove(OVER_CAPACITY);
     }
     wanted.subsets = subsets;
-    match present {
+    match existing {
         None => {
             let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-            let at = Target::new("v1", "endpoints", namespace, "");
-            Some(Action::CreateNew { at, object: json!(wanted) })
+            let target = Target::new("v1", "endpoints", namespace, "");
+            Some(Action::CreateNew { target, object: json!(wanted) })
         }
-        Some(present) if *present == wanted => None,
-        Some(present) => {
-            Some(Action::Update { at: Target::of(present), subresource: "", object: json!(wanted) })
+        Some(existing) if *existing == wanted => None,
+        Some(existing) => {
+            Some(Action::Update { target: Target::of(existing), subresource: "", object: json!(wanted) })
         }
     }
 }
 
 fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) {
-    let publishes_not_ready = targets::publishes_not_ready(service);
+    let publishes_not_ready = backends::publishes_not_ready(service);
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
     let ipv6 = families.and_then(|families| families.first()).is_some_and(|family| family == "IPv6");
     let no_ports = service.spec.as_ref().is_none_or(|spec| spec.ports.iter().flatten().next().is_none());
     let mut groups: BTreeMap<Vec<Port>, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = BTreeMap::new();
     let mut count = 0;
-    // When there are too many, ready ones come first.
+    // List ready addresses first so that truncation drops unready ones.
     let ready_first = [true, false].into_iter().flat_map(|ready| {
         pods.iter()
             .filter(move |pod| (is_ready(pod) || publishes_not_ready) == ready)
             .map(move |pod| (ready, pod))
     });
     for (ready, pod) in ready_first {
-        let Some(ip) = targets::address(pod, ipv6) else { continue };
-        let ports = targets::ports(service, pod);
-        if (is_ending(pod) && !publishes_not_ready) || (ports.is_empty() && !no_ports) {
+        let Some(ip) = backends::address(pod, ipv6) else { continue };
+        let ports = backends::ports(service, pod);
+        if (is_terminating(pod) && !publishes_not_ready) || (ports.is_empty() && !no_ports) {
             continue;
         }
         count += 1;
@@ -141,7 +143,7 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) 
         }
         let address = EndpointAddress {
             ip,
-            hostname: targets::hostname(service, pod),
+            hostname: backends::hostname(service, pod),
             node_name: Some(node_name(pod).to_owned()).filter(|node| !node.is_empty()),
             target_ref: Some(ObjectReference {
                 kind: Some("Pod".to_owned()),
@@ -190,7 +192,7 @@ mod tests {
         if ending {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
-        Arc::new(serde_json::from_value(object).expect("a Pod"))
+        Arc::new(serde_json::from_value(object).expect("valid Pod"))
     }
 
     fn check(publish: bool, pods: &[Arc<Pod>], ready: usize, not_ready: usize) {
@@ -198,22 +200,22 @@ mod tests {
             "metadata": {"name": "web", "namespace": "ns"},
             "spec": {"selector": {"app": "a"}, "ports": [{"port": 80}], "publishNotReadyAddresses": publish},
         }))
-        .expect("a Service");
+        .expect("valid Service");
         let Some(Action::CreateNew { object, .. }) = plan(&service, pods, None) else {
-            panic!("not created")
+            panic!("expected a creation")
         };
-        let made: Endpoints = serde_json::from_value(object).expect("Endpoints");
+        let created: Endpoints = serde_json::from_value(object).expect("valid Endpoints");
         let count = |addresses: Option<&Vec<EndpointAddress>>| addresses.map_or(0, Vec::len);
-        let subset = made.subsets.iter().flatten().next();
+        let subset = created.subsets.iter().flatten().next();
         let counts = subset.map_or((0, 0), |subset| {
             (count(subset.addresses.as_ref()), count(subset.not_ready_addresses.as_ref()))
         });
         assert_eq!(counts, (ready, not_ready));
-        assert_eq!(plan(&service, pods, Some(&made)), None, "it is right now");
+        assert_eq!(plan(&service, pods, Some(&created)), None, "a second sync must be a no-op");
     }
 
     #[test]
-    fn addresses_are_ready_or_not() {
+    fn addresses_are_split_by_readiness() {
         check(false, &[], 0, 0);
         check(false, &[pod("a", "True", false), pod("bb", "False", false), pod("ccc", "True", true)], 1, 1);
         check(true, &[pod("a", "True", false), pod("bb", "False", false), pod("ccc", "True", true)], 3, 0);

@@ -1,4 +1,5 @@
-//! EndpointSlices for Endpoints that somebody keeps by hand.
+//! EndpointSlice mirroring controller: creates EndpointSlices for manually managed Endpoints. The upstream
+//! counterpart is `pkg/controller/endpointslicemirroring`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,23 +9,26 @@ use client::k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, Endp
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 
-use super::slices::{HEADLESS, Keeper, MANAGED_BY, SERVICE_NAME, Wanted, identity, label};
-use super::targets::Port;
-use crate::action::Action;
-use crate::ownership::controller_reference;
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::{Queue, keys_of, queue_changed};
+use super::backends::Port;
+use super::slices::{
+    DesiredEndpoints, HEADLESS, MANAGED_BY, SERVICE_NAME, SliceReconciler, endpoint_key, label,
+};
+use crate::framework::action::Action;
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::controller_ref::controller_reference;
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{enqueue_on_change, keys_of};
 
-/// The value of the label with who keeps a slice.
+/// The `managed-by` label value of mirrored slices.
 pub const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-/// The label of Endpoints that have slices of their own already.
+/// The label that excludes an Endpoints object from mirroring.
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// The annotation of Endpoints that are no endpoints, but an old kind of lock.
+/// The annotation on Endpoints that are used as leader election locks.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-/// At most so many addresses of one subset.
+/// The maximum number of addresses mirrored per subset.
 const SUBSET_MAX: usize = 1000;
 
-/// See the module. Keys are Endpoints.
+/// The EndpointSlice mirroring controller. Keys identify Endpoints.
 pub struct MirroringController {
     endpoints: Informer<Endpoints>,
     services: Informer<Service>,
@@ -32,13 +36,13 @@ pub struct MirroringController {
 }
 
 impl MirroringController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> MirroringController {
         MirroringController { endpoints: informers.of(), services: informers.of(), slices: informers.of() }
     }
 }
 
-fn is_ours(slice: &EndpointSlice) -> bool {
+fn is_managed(slice: &EndpointSlice) -> bool {
     label(slice, MANAGED_BY) == Some(MANAGER)
 }
 
@@ -47,16 +51,16 @@ impl Controller for MirroringController {
         "endpoint-slice-mirroring-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.endpoints), Cached::new(&self.services), Cached::new(&self.slices)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.endpoints), CacheRef::new(&self.services), CacheRef::new(&self.slices)]
     }
 
     fn watch(&self, queue: &Queue) {
-        queue_changed(&self.endpoints, queue);
-        queue_changed(&self.services, queue);
+        enqueue_on_change(&self.endpoints, queue);
+        enqueue_on_change(&self.services, queue);
         let queue = queue.clone();
         self.slices.on_change(move |change| {
-            if let Some(slice) = change.latest().filter(|slice| is_ours(slice)) {
+            if let Some(slice) = change.latest().filter(|slice| is_managed(slice)) {
                 let namespace = slice.metadata.namespace.clone().unwrap_or_default();
                 queue.add(ObjectKey::new(namespace, label(slice, SERVICE_NAME).unwrap_or_default()));
             }
@@ -67,9 +71,9 @@ impl Controller for MirroringController {
         keys_of(&self.endpoints)
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let mut slices = self.slices.list_in(&key.namespace);
-        slices.retain(|slice| is_ours(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
+        slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
         plan(self.endpoints.get(key).as_deref(), self.services.get(key).as_deref(), &slices).into()
     }
 }
@@ -86,7 +90,7 @@ fn is_mirrored(endpoints: &Endpoints, service: &Service) -> bool {
         && endpoints.metadata.deletion_timestamp.is_none()
 }
 
-/// What to do about the slices of Endpoints. `slices` are those that mirror them by now.
+/// Returns the actions that mirror an Endpoints object. `slices` are its existing mirrored slices.
 pub fn plan(
     endpoints: Option<&Endpoints>,
     service: Option<&Service>,
@@ -101,27 +105,27 @@ pub fn plan(
     labels.remove(HEADLESS);
     labels.insert(SERVICE_NAME.to_owned(), name.clone());
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
-    let keeper = Keeper {
+    let reconciler = SliceReconciler {
         name,
         namespace: endpoints.metadata.namespace.clone().unwrap_or_default(),
         labels,
         owner: controller_reference(endpoints),
-        keeps_empty: false,
+        keeps_placeholder: false,
     };
-    let mut families: BTreeMap<&str, Wanted> =
-        BTreeMap::from([("IPv4", Wanted::new()), ("IPv6", Wanted::new())]);
+    let mut families: BTreeMap<&str, DesiredEndpoints> =
+        BTreeMap::from([("IPv4", DesiredEndpoints::new()), ("IPv6", DesiredEndpoints::new())]);
     for subset in endpoints.subsets.iter().flatten() {
         add_subset(subset, &mut families);
     }
     let mut actions = Vec::new();
     for (family, wanted) in families {
-        let present = slices.iter().filter(|slice| slice.address_type == family).cloned().collect();
-        actions.extend(keeper.fill(wanted, present, family));
+        let existing = slices.iter().filter(|slice| slice.address_type == family).cloned().collect();
+        actions.extend(reconciler.reconcile(wanted, existing, family));
     }
     actions
 }
 
-fn add_subset(subset: &EndpointSubset, families: &mut BTreeMap<&str, Wanted>) {
+fn add_subset(subset: &EndpointSubset, families: &mut BTreeMap<&str, DesiredEndpoints>) {
     let mut ports: Vec<Port> = subset
         .ports
         .iter()
@@ -138,14 +142,14 @@ fn add_subset(subset: &EndpointSubset, families: &mut BTreeMap<&str, Wanted>) {
     let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
     let mut seen = BTreeSet::new();
     for (address, is_ready) in ready.chain(not_ready).take(SUBSET_MAX) {
-        // An address that is in both lists is ready.
+        // An address in both lists counts as ready.
         if !seen.insert(address.ip.as_str()) {
             continue;
         }
         let family = if address.ip.contains(':') { "IPv6" } else { "IPv4" };
         let endpoint = endpoint(address, is_ready);
         if let Some(wanted) = families.get_mut(family) {
-            wanted.entry(ports.clone()).or_default().insert(identity(&endpoint), endpoint);
+            wanted.entry(ports.clone()).or_default().insert(endpoint_key(&endpoint), endpoint);
         }
     }
 }
@@ -174,18 +178,18 @@ mod tests {
             "subsets": [{"addresses": list(ready), "notReadyAddresses": list(not_ready),
                 "ports": [{"name": "sql", "port": 5432, "protocol": "TCP"}]}],
         }))
-        .expect("Endpoints")
+        .expect("valid Endpoints")
     }
 
     fn service(selector: Value) -> Service {
         let service = json!({"metadata": {"name": "db", "namespace": "ns"}, "spec": {"selector": selector}});
-        serde_json::from_value(service).expect("a Service")
+        serde_json::from_value(service).expect("valid Service")
     }
 
     fn slices(actions: Vec<Action>) -> Vec<Value> {
         let object = |action| match action {
             Action::CreateNew { object, .. } => object,
-            other => panic!("not a creation: {other:?}"),
+            other => panic!("expected a creation, got {other:?}"),
         };
         actions.into_iter().map(object).collect()
     }
@@ -193,8 +197,8 @@ mod tests {
     #[test]
     fn endpoints_are_mirrored_by_family() {
         let endpoints = endpoints(json!({"l": "1"}), &["10.0.0.1", "fd00::1"], &["10.0.0.2", "10.0.0.1"]);
-        let made = slices(plan(Some(&endpoints), Some(&service(json!(null))), &[]));
-        let [v4, v6] = &made[..] else { panic!("not two: {made:?}") };
+        let created = slices(plan(Some(&endpoints), Some(&service(json!(null))), &[]));
+        let [v4, v6] = &created[..] else { panic!("expected two slices, got {created:?}") };
         assert_eq!((&v4["addressType"], &v6["addressType"]), (&json!("IPv4"), &json!("IPv6")));
         assert_eq!(
             v4["endpoints"],
@@ -204,19 +208,19 @@ mod tests {
         assert_eq!(v4["ports"], json!([{"name": "sql", "protocol": "TCP", "port": 5432}]));
         assert_eq!(v4["metadata"]["labels"], json!({"l": "1", SERVICE_NAME: "db", MANAGED_BY: MANAGER}));
         assert_eq!(v4["metadata"]["ownerReferences"][0]["kind"], "Endpoints");
-        let present: Vec<Arc<EndpointSlice>> = made
+        let existing: Vec<Arc<EndpointSlice>> = created
             .iter()
-            .map(|slice| Arc::new(serde_json::from_value(slice.clone()).expect("a slice")))
+            .map(|slice| Arc::new(serde_json::from_value(slice.clone()).expect("valid slice")))
             .collect();
-        assert_eq!(plan(Some(&endpoints), Some(&service(json!(null))), &present), []);
+        assert_eq!(plan(Some(&endpoints), Some(&service(json!(null))), &existing), []);
     }
 
     #[test]
-    fn only_what_is_kept_by_hand_is_mirrored() {
+    fn slices_are_deleted_when_mirroring_does_not_apply() {
         let slice: EndpointSlice = serde_json::from_value(json!({
             "metadata": {"name": "db-x", "namespace": "ns", "uid": "x"}, "addressType": "IPv4", "endpoints": [],
         }))
-        .expect("a slice");
+        .expect("valid slice");
         let slices = [Arc::new(slice)];
         let check = |endpoints: Option<Endpoints>, service: Option<Service>| {
             let actions = plan(endpoints.as_ref(), service.as_ref(), &slices);

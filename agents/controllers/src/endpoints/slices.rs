@@ -1,4 +1,5 @@
-//! The EndpointSlices of a Service follow its pods, with as few writes as the change needs.
+//! EndpointSlice controller: keeps a Service's slices in sync with its pods while minimizing writes. The
+//! upstream counterpart is `pkg/controller/endpointslice`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,28 +8,29 @@ use client::k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use client::k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
-use client::{Informer, Informers, ObjectKey, Workqueue};
+use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::targets::{self, Port};
-use crate::action::{Action, Target};
-use crate::ownership::{controller_reference, is_controlled_by};
-use crate::pods::{is_ending, is_ready, node_name};
-use crate::reconcile::{Cached, Controller, Planned};
+use super::backends::{self, Port};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::controller_ref::{controller_reference, is_controlled_by};
+use crate::framework::expectations::CacheRef;
+use crate::util::pod::{is_ready, is_terminating, node_name};
 
-/// The label that says which Service a slice belongs to.
+/// The label that links a slice to its Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// The label that says who keeps a slice.
+/// The label that names the controller managing a slice.
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// Its value for this controller.
+/// The `managed-by` label value of this controller.
 pub const MANAGER: &str = "endpointslice-controller.k8s.io";
-/// The label of what belongs to a Service without an address of its own.
+/// The label on the slices and Endpoints of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
-/// At most so many endpoints in a slice.
+/// The maximum number of endpoints per slice.
 pub const SLICE_MAX: usize = 100;
 
-/// See the module.
+/// The EndpointSlice controller.
 pub struct EndpointSliceController {
     services: Informer<Service>,
     pods: Informer<Pod>,
@@ -37,7 +39,7 @@ pub struct EndpointSliceController {
 }
 
 impl EndpointSliceController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> EndpointSliceController {
         EndpointSliceController {
             services: informers.of(),
@@ -53,20 +55,20 @@ impl Controller for EndpointSliceController {
         "endpoint-slice-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
+    fn caches(&self) -> Vec<CacheRef> {
         vec![
-            Cached::new(&self.services),
-            Cached::new(&self.pods),
-            Cached::new(&self.nodes),
-            Cached::new(&self.slices),
+            CacheRef::new(&self.services),
+            CacheRef::new(&self.pods),
+            CacheRef::new(&self.nodes),
+            CacheRef::new(&self.slices),
         ]
     }
 
-    fn watch(&self, queue: &Arc<Workqueue<ObjectKey>>) {
-        targets::watch(&self.services, &self.pods, queue);
+    fn watch(&self, queue: &Queue) {
+        backends::watch(&self.services, &self.pods, queue);
         let queue = queue.clone();
         self.slices.on_change(move |change| {
-            if let Some(slice) = change.latest().filter(|slice| is_ours(slice)) {
+            if let Some(slice) = change.latest().filter(|slice| is_managed(slice)) {
                 let namespace = slice.metadata.namespace.clone().unwrap_or_default();
                 queue.add(ObjectKey::new(namespace, label(slice, SERVICE_NAME).unwrap_or_default()));
             }
@@ -77,11 +79,11 @@ impl Controller for EndpointSliceController {
         self.services.list().iter().map(|service| ObjectKey::of(service.as_ref())).collect()
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
-        let Some(service) = self.services.get(key) else { return Planned::default() };
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let Some(service) = self.services.get(key) else { return Plan::default() };
         let mut slices = self.slices.list_in(&key.namespace);
-        slices.retain(|slice| is_ours(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
-        let pods = targets::selected(&service, &self.pods.list_in(&key.namespace));
+        slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
+        let pods = backends::selected(&service, &self.pods.list_in(&key.namespace));
         let zone = |node: &str| {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
             node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone").cloned()
@@ -94,27 +96,27 @@ pub(super) fn label<'a>(slice: &'a EndpointSlice, key: &str) -> Option<&'a str> 
     slice.metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-fn is_ours(slice: &EndpointSlice) -> bool {
+fn is_managed(slice: &EndpointSlice) -> bool {
     label(slice, MANAGED_BY) == Some(MANAGER)
 }
 
-/// A slice as it will be.
+/// The desired state of one slice.
 struct Draft {
-    /// The slice it replaces; `None` makes a new one.
-    present: Option<Arc<EndpointSlice>>,
+    /// The existing slice to update; `None` to create one.
+    existing: Option<Arc<EndpointSlice>>,
     ports: Vec<Port>,
     endpoints: Vec<Endpoint>,
     changed: bool,
 }
 
-/// What to do about the slices of a Service. `pods` are those it selects.
+/// Returns the actions that sync a Service's slices. `pods` are the pods that it selects.
 pub fn plan(
     service: &Service,
     pods: &[Arc<Pod>],
     slices: &[Arc<EndpointSlice>],
     zone: &dyn Fn(&str) -> Option<String>,
 ) -> Vec<Action> {
-    if !targets::is_selecting(service) || service.metadata.deletion_timestamp.is_some() {
+    if !backends::has_selector(service) || service.metadata.deletion_timestamp.is_some() {
         return Vec::new();
     }
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.clone());
@@ -126,87 +128,92 @@ pub fn plan(
     let (kept, stray): (Vec<_>, Vec<_>) =
         slices.iter().cloned().partition(|slice| families.contains(&slice.address_type));
     let mut actions: Vec<Action> = stray.iter().map(|slice| Action::delete(slice.as_ref(), "")).collect();
-    let keeper = Keeper {
+    let reconciler = SliceReconciler {
         name: service.metadata.name.clone().unwrap_or_default(),
         namespace: service.metadata.namespace.clone().unwrap_or_default(),
         labels: slice_labels(service),
         owner: controller_reference(service),
-        keeps_empty: true,
+        keeps_placeholder: true,
     };
     for family in families {
-        let present = kept.iter().filter(|slice| slice.address_type == family).cloned().collect();
-        let mut wanted = Wanted::new();
+        let existing = kept.iter().filter(|slice| slice.address_type == family).cloned().collect();
+        let mut wanted = DesiredEndpoints::new();
         for pod in pods {
-            let Some(address) = targets::address(pod, family == "IPv6") else { continue };
+            let Some(address) = backends::address(pod, family == "IPv6") else { continue };
             let endpoint = endpoint(service, pod, address, zone);
-            wanted.entry(targets::ports(service, pod)).or_default().insert(identity(&endpoint), endpoint);
+            wanted
+                .entry(backends::ports(service, pod))
+                .or_default()
+                .insert(endpoint_key(&endpoint), endpoint);
         }
-        actions.extend(keeper.fill(wanted, present, &family));
+        actions.extend(reconciler.reconcile(wanted, existing, &family));
     }
     actions
 }
 
-/// Endpoints by their ports, each under its [`identity`].
-pub(super) type Wanted = BTreeMap<Vec<Port>, BTreeMap<String, Endpoint>>;
+/// Desired endpoints, grouped by port set and keyed by [`endpoint_key`].
+pub(super) type DesiredEndpoints = BTreeMap<Vec<Port>, BTreeMap<String, Endpoint>>;
 
-/// In whose name slices are kept.
-pub(super) struct Keeper {
-    /// What their names begin with.
+/// Reconciles the slices of one owner, a Service or an Endpoints object.
+pub(super) struct SliceReconciler {
+    /// The prefix of generated slice names.
     pub(super) name: String,
     pub(super) namespace: String,
     pub(super) labels: BTreeMap<String, String>,
-    /// The controlling owner reference.
+    /// The controller reference to the owner.
     pub(super) owner: Value,
-    /// Whether one slice stays when there are no endpoints, to say so.
-    pub(super) keeps_empty: bool,
+    /// Whether to keep an empty placeholder slice when there are no endpoints.
+    pub(super) keeps_placeholder: bool,
 }
 
-impl Keeper {
-    /// Brings the slices of one family in line with the endpoints that are wanted.
-    pub(super) fn fill(
+impl SliceReconciler {
+    /// Reconciles the slices of one address family with the desired endpoints.
+    pub(super) fn reconcile(
         &self,
-        mut wanted: Wanted,
-        present: Vec<Arc<EndpointSlice>>,
+        mut wanted: DesiredEndpoints,
+        existing: Vec<Arc<EndpointSlice>>,
         family: &str,
     ) -> Vec<Action> {
-        // Those of an earlier owner of the name are about to go with it: they serve until there are new ones.
+        // Slices of a previous owner with the same name are deleted last, so that they serve until replaced.
         let owner = self.owner["uid"].as_str().unwrap_or_default();
-        let (present, leaving): (Vec<_>, Vec<_>) =
-            present.into_iter().partition(|slice| is_controlled_by(slice.as_ref(), owner));
-        let mut drafts: Vec<Draft> = present.into_iter().map(draft_of).collect();
-        // What is there stays where it is: endpoints leave their slice or change in it.
+        let (existing, stale): (Vec<_>, Vec<_>) =
+            existing.into_iter().partition(|slice| is_controlled_by(slice.as_ref(), owner));
+        let mut drafts: Vec<Draft> = existing.into_iter().map(draft_of).collect();
+        // Endpoints never move between slices: they are updated in place or removed.
         for draft in &mut drafts {
             let mut wanted = wanted.get_mut(&draft.ports);
             let before = std::mem::take(&mut draft.endpoints);
             for endpoint in &before {
-                if let Some(kept) = wanted.as_mut().and_then(|wanted| wanted.remove(&identity(endpoint))) {
+                if let Some(kept) = wanted.as_mut().and_then(|wanted| wanted.remove(&endpoint_key(endpoint)))
+                {
                     draft.endpoints.push(kept);
                 }
             }
             draft.changed |= draft.endpoints != before;
         }
-        // What is new fills slices that are written anyway, then others with room, then new ones.
+        // Add new endpoints to slices that already need a write, then to others with capacity, then to new
+        // ones.
         for (ports, endpoints) in wanted {
             let mut endpoints = endpoints.into_values().peekable();
             for only_changed in [true, false] {
-                let with_room = drafts.iter_mut().filter(|draft| {
+                let with_capacity = drafts.iter_mut().filter(|draft| {
                     draft.ports == ports
                         && draft.endpoints.len() < SLICE_MAX
                         && (draft.changed || !only_changed)
                 });
-                for draft in with_room {
-                    let room = SLICE_MAX - draft.endpoints.len();
+                for draft in with_capacity {
+                    let capacity = SLICE_MAX - draft.endpoints.len();
                     draft.changed |= endpoints.peek().is_some();
-                    draft.endpoints.extend(endpoints.by_ref().take(room));
+                    draft.endpoints.extend(endpoints.by_ref().take(capacity));
                 }
             }
             while endpoints.peek().is_some() {
                 let endpoints = endpoints.by_ref().take(SLICE_MAX).collect();
-                drafts.push(Draft { present: None, ports: ports.clone(), endpoints, changed: true });
+                drafts.push(Draft { existing: None, ports: ports.clone(), endpoints, changed: true });
             }
         }
-        let mut actions = self.written(drafts, family);
-        actions.extend(leaving.iter().map(|slice| Action::delete(slice.as_ref(), "")));
+        let mut actions = self.writes(drafts, family);
+        actions.extend(stale.iter().map(|slice| Action::delete(slice.as_ref(), "")));
         actions
     }
 }
@@ -221,35 +228,35 @@ fn draft_of(slice: Arc<EndpointSlice>) -> Draft {
     let mut ports: Vec<Port> = ports.collect();
     ports.sort();
     let endpoints = slice.endpoints.clone().unwrap_or_default();
-    Draft { ports, endpoints, changed: false, present: Some(slice) }
+    Draft { ports, endpoints, changed: false, existing: Some(slice) }
 }
 
-/// What tells an endpoint from others: its pod, and its addresses.
-pub(super) fn identity(endpoint: &Endpoint) -> String {
+/// Returns the identity of an endpoint: its pod UID and addresses.
+pub(super) fn endpoint_key(endpoint: &Endpoint) -> String {
     let uid = endpoint.target_ref.as_ref().and_then(|target| target.uid.clone()).unwrap_or_default();
     format!("{uid}/{}", endpoint.addresses.join(","))
 }
 
-impl Keeper {
-    /// The writes that make drafts real. Slices that became empty take the content of new ones.
-    fn written(&self, mut drafts: Vec<Draft>, family: &str) -> Vec<Action> {
+impl SliceReconciler {
+    /// Returns the writes for `drafts`. Emptied slices are reused instead of creating new ones.
+    fn writes(&self, mut drafts: Vec<Draft>, family: &str) -> Vec<Action> {
         let (full, mut empty): (Vec<Draft>, Vec<Draft>) =
             drafts.drain(..).partition(|draft| !draft.endpoints.is_empty());
         let mut actions = Vec::new();
         let mut remaining = full;
-        for draft in remaining.iter_mut().filter(|draft| draft.present.is_none()) {
+        for draft in remaining.iter_mut().filter(|draft| draft.existing.is_none()) {
             let Some(reused) = empty.pop() else { break };
-            draft.present = reused.present;
+            draft.existing = reused.existing;
         }
-        if remaining.is_empty() && self.keeps_empty {
-            let present = empty.pop().and_then(|draft| draft.present);
-            remaining.push(Draft { present, ports: Vec::new(), endpoints: Vec::new(), changed: false });
+        if remaining.is_empty() && self.keeps_placeholder {
+            let existing = empty.pop().and_then(|draft| draft.existing);
+            remaining.push(Draft { existing, ports: Vec::new(), endpoints: Vec::new(), changed: false });
         }
         for draft in remaining {
             actions.extend(self.write(draft, family));
         }
-        let gone = empty.into_iter().filter_map(|draft| draft.present);
-        actions.extend(gone.map(|slice| Action::delete(slice.as_ref(), "")));
+        let deleted = empty.into_iter().filter_map(|draft| draft.existing);
+        actions.extend(deleted.map(|slice| Action::delete(slice.as_ref(), "")));
         actions
     }
 
@@ -264,9 +271,9 @@ impl Keeper {
                 app_protocol: port.app_protocol.clone(),
             })
             .collect();
-        let Some(present) = draft.present else {
+        let Some(existing) = draft.existing else {
             return Some(Action::CreateNew {
-                at: Target::new("discovery.k8s.io/v1", "endpointslices", &self.namespace, ""),
+                target: Target::new("discovery.k8s.io/v1", "endpointslices", &self.namespace, ""),
                 object: json!({
                     "apiVersion": "discovery.k8s.io/v1",
                     "kind": "EndpointSlice",
@@ -282,26 +289,26 @@ impl Keeper {
                 }),
             });
         };
-        let same_ports = draft_of(present.clone()).ports == draft.ports;
-        let same_endpoints = present.endpoints.as_deref().unwrap_or_default() == draft.endpoints;
-        if same_ports && same_endpoints && present.metadata.labels.as_ref() == Some(&self.labels) {
+        let same_ports = draft_of(existing.clone()).ports == draft.ports;
+        let same_endpoints = existing.endpoints.as_deref().unwrap_or_default() == draft.endpoints;
+        if same_ports && same_endpoints && existing.metadata.labels.as_ref() == Some(&self.labels) {
             return None;
         }
-        let mut slice = present.as_ref().clone();
+        let mut slice = existing.as_ref().clone();
         slice.metadata.labels = Some(self.labels.clone());
         slice.endpoints = Some(draft.endpoints);
         if !same_ports {
             slice.ports = Some(ports);
         }
-        Some(Action::Update { at: Target::of(present.as_ref()), subresource: "", object: json!(slice) })
+        Some(Action::Update { target: Target::of(existing.as_ref()), subresource: "", object: json!(slice) })
     }
 }
 
-/// The Service's own labels, and those of this controller.
+/// Returns the Service's labels plus those set by this controller.
 fn slice_labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
-    if targets::is_headless(service) {
+    if backends::is_headless(service) {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
     labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
@@ -315,8 +322,8 @@ fn endpoint(
     address: String,
     zone: &dyn Fn(&str) -> Option<String>,
 ) -> Endpoint {
-    let (serving, terminating) = (is_ready(pod), is_ending(pod));
-    let ready = targets::publishes_not_ready(service) || (serving && !terminating);
+    let (serving, terminating) = (is_ready(pod), is_terminating(pod));
+    let ready = backends::publishes_not_ready(service) || (serving && !terminating);
     let node = Some(node_name(pod).to_owned()).filter(|node| !node.is_empty());
     let zone = node.as_deref().and_then(zone);
     Endpoint {
@@ -327,7 +334,7 @@ fn endpoint(
             serving: Some(serving),
             terminating: Some(terminating),
         }),
-        hostname: targets::hostname(service, pod),
+        hostname: backends::hostname(service, pod),
         zone,
         node_name: node,
         target_ref: Some(ObjectReference {
@@ -341,7 +348,7 @@ fn endpoint(
     }
 }
 
-/// Who should prefer an endpoint, if the Service wants its traffic to stay near.
+/// Returns the topology hints for an endpoint, according to `spec.trafficDistribution`.
 fn hints(service: &Service, node: Option<&str>, zone: Option<&str>) -> Option<EndpointHints> {
     let distribution = service.spec.as_ref()?.traffic_distribution.as_deref()?;
     if !matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode") {
@@ -364,7 +371,7 @@ mod tests {
             "metadata": {"name": "web", "namespace": "ns", "uid": "s", "labels": {"l": "1"}},
             "spec": {"selector": {"app": "a"}, "ports": ports, "ipFamilies": ["IPv4"]},
         }))
-        .expect("a Service")
+        .expect("valid Service")
     }
 
     fn http() -> Value {
@@ -382,27 +389,27 @@ mod tests {
                 "status": {"podIP": format!("10.0.0.{index}"),
                     "conditions": [{"type": "Ready", "status": status}]},
             }))
-            .expect("a Pod"),
+            .expect("valid Pod"),
         )
     }
 
-    /// Applies a plan to slices, as a server would.
+    /// Applies actions as the API server would, and returns their number.
     fn apply(slices: &mut Vec<Arc<EndpointSlice>>, actions: Vec<Action>) -> usize {
         let count = actions.len();
         for action in actions {
             match action {
                 Action::CreateNew { mut object, .. } => {
                     object["metadata"]["name"] = json!(format!("web-{}", slices.len()));
-                    slices.push(Arc::new(serde_json::from_value(object).expect("a slice")));
+                    slices.push(Arc::new(serde_json::from_value(object).expect("valid slice")));
                 }
-                Action::Update { at, object, .. } => {
-                    slices.retain(|slice| slice.metadata.name.as_deref() != Some(&at.name));
-                    slices.push(Arc::new(serde_json::from_value(object).expect("a slice")));
+                Action::Update { target, object, .. } => {
+                    slices.retain(|slice| slice.metadata.name.as_deref() != Some(&target.name));
+                    slices.push(Arc::new(serde_json::from_value(object).expect("valid slice")));
                 }
-                Action::Delete { at, .. } => {
-                    slices.retain(|slice| slice.metadata.name.as_deref() != Some(&at.name));
+                Action::Delete { target, .. } => {
+                    slices.retain(|slice| slice.metadata.name.as_deref() != Some(&target.name));
                 }
-                other => panic!("not expected: {other:?}"),
+                other => panic!("unexpected action: {other:?}"),
             }
         }
         count
@@ -437,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_of_an_earlier_service_of_the_name_are_replaced() {
+    fn slices_of_a_recreated_service_are_replaced() {
         let mut service = service(http());
         let mut slices = Vec::new();
         apply(&mut slices, plan(&service, &[pod(1, true)], &[], &|_| None));
@@ -447,10 +454,12 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_says_what_its_pod_is() {
+    fn endpoint_describes_its_pod() {
         let zone = |node: &str| (node == "n").then(|| "z".to_owned());
         let actions = plan(&service(http()), &[pod(1, true)], &[], &zone);
-        let [Action::CreateNew { object, .. }] = &actions[..] else { panic!("not created: {actions:?}") };
+        let [Action::CreateNew { object, .. }] = &actions[..] else {
+            panic!("expected a creation, got {actions:?}")
+        };
         assert_eq!(
             object["endpoints"][0],
             json!({
@@ -464,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_meant_for_whom_the_service_prefers() {
+    fn hints_follow_traffic_distribution() {
         let check = |distribution: &str, ready: bool, zone: Option<&str>, expected: Value| {
             let mut service = service(http());
             service.spec.get_or_insert_default().traffic_distribution = Some(distribution.to_owned());
@@ -486,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn services_without_a_selector_are_not_ours() {
+    fn service_without_selector_is_ignored() {
         let mut service = service(http());
         service.spec.get_or_insert_default().selector = None;
         assert_eq!(plan(&service, &[], &[], &|_| None), []);

@@ -1,14 +1,15 @@
-//! Sets of completion indexes, written as the API writes them: `1,3-5,7`.
+//! Sets of completion indexes in the API's interval notation, such as `1,3-5,7`. The upstream counterpart is
+//! `indexed_job_utils.go` in `pkg/controller/job`.
 
 use std::fmt;
 
-/// A set of indexes as closed intervals in ascending order that do not touch each other: a finished
-/// Job of 100,000 completions is one interval.
+/// A set of indexes, stored as sorted, non-adjacent closed intervals. A finished Job with 100,000 completions
+/// needs one interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i32, i32)>);
 
 impl Indexes {
-    /// Reads a list; what is malformed or not below `completions` is left out.
+    /// Parses interval notation, ignoring malformed parts and indexes not below `completions`.
     pub fn parse(text: &str, completions: i32) -> Indexes {
         let mut indexes = Indexes::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -34,23 +35,23 @@ impl Indexes {
         self.0.splice(start..end, [(first, last)]);
     }
 
-    /// This set and one more index.
+    /// Adds an index.
     pub fn add(&mut self, index: i32) {
         self.insert(index, index);
     }
 
-    /// Whether an index is in the set.
-    pub fn has(&self, index: i32) -> bool {
+    /// Returns whether the set contains `index`.
+    pub fn contains(&self, index: i32) -> bool {
         let at = self.0.partition_point(|&(_, last)| last < index);
         self.0.get(at).is_some_and(|&(first, _)| first <= index)
     }
 
-    /// How many there are.
+    /// Returns the number of indexes.
     pub fn total(&self) -> i32 {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// How many of `other` are in this set.
+    /// Returns the size of the intersection with `other`.
     pub fn total_common(&self, other: &Indexes) -> i32 {
         let overlaps = self.0.iter().flat_map(|a| other.0.iter().map(move |b| (a.0.max(b.0), a.1.min(b.1))));
         overlaps.filter(|(first, last)| first <= last).map(|(first, last)| last - first + 1).sum()
@@ -63,7 +64,7 @@ impl fmt::Display for Indexes {
             if position > 0 {
                 f.write_str(",")?;
             }
-            // As upstream: two neighbours are listed, only three or more make a range.
+            // Match upstream: a range needs at least three consecutive indexes.
             match last - first {
                 0 => write!(f, "{first}")?,
                 1 => write!(f, "{first},{last}")?,
@@ -97,7 +98,7 @@ mod tests {
     #[test]
     fn membership_and_overlap() {
         let indexes = Indexes::parse("1,3-5,7", 10);
-        let found: Vec<i32> = (0..10).filter(|&index| indexes.has(index)).collect();
+        let found: Vec<i32> = (0..10).filter(|&index| indexes.contains(index)).collect();
         assert_eq!(found, [1, 3, 4, 5, 7]);
         assert_eq!(indexes.total_common(&Indexes::parse("0-3,7-9", 10)), 3);
     }

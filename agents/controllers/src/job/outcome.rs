@@ -1,39 +1,40 @@
-//! Whether a Job is over, and how its conditions say so.
+//! Job completion and failure criteria, and the conditions that report them.
 
 use client::k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use jiff::Timestamp;
 
-use super::pods::is_failed;
-use super::policy::{self, Failure};
-use super::{Turn, is_finished};
-use crate::action::Action;
-use crate::pods::seconds_between;
+use super::indexes::Indexes;
+use super::pod_state::is_failed;
+use super::policy::{self, FailureEffect};
+use super::sync::JobSync;
+use crate::framework::action::Action;
+use crate::util::pod::seconds_between;
 
 const SUCCESS_CRITERIA_MET: &str = "SuccessCriteriaMet";
 const FAILURE_TARGET: &str = "FailureTarget";
 
-/// How a Job ends. It is first said that it will end so, in a condition of its own; the final
-/// condition follows when all pods are gone and counted.
+/// The outcome of a Job. An interim condition (`SuccessCriteriaMet` or `FailureTarget`) reports it first; the
+/// terminal condition follows once all pods have terminated and been counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
-    /// Whether it succeeded.
+pub struct Outcome {
+    /// Whether the Job succeeded.
     pub success: bool,
-    /// One word.
+    /// The CamelCase reason.
     pub reason: String,
-    /// A sentence.
+    /// The human-readable message.
     pub message: String,
 }
 
-impl Verdict {
-    fn failure(reason: &str, message: &str) -> Verdict {
-        Verdict { success: false, reason: reason.to_owned(), message: message.to_owned() }
+impl Outcome {
+    fn failure(reason: &str, message: &str) -> Outcome {
+        Outcome { success: false, reason: reason.to_owned(), message: message.to_owned() }
     }
 
-    /// All completions were reached.
-    pub(super) fn reached() -> Verdict {
-        Verdict {
+    /// Returns the outcome of a Job that has reached its completion count.
+    pub(super) fn reached() -> Outcome {
+        Outcome {
             success: true,
             reason: "CompletionsReached".to_owned(),
             message: "Reached expected number of succeeded pods".to_owned(),
@@ -53,51 +54,51 @@ fn is_true<'a>(status: &'a JobStatus, type_: &str) -> Option<&'a JobCondition> {
     status.conditions.iter().flatten().find(|c| c.type_ == type_ && c.status == "True")
 }
 
-/// What is said about the Job's end already, or can be said now; `None` if it goes on.
-pub(super) fn verdict(turn: &Turn<'_>) -> Option<Verdict> {
+/// Returns the outcome that is already recorded or can be determined now, or `None` if the Job continues.
+pub(super) fn determine(sync: &JobSync<'_>) -> Option<Outcome> {
     for (type_, success) in [(SUCCESS_CRITERIA_MET, true), (FAILURE_TARGET, false)] {
-        if let Some(condition) = is_true(&turn.status, type_) {
-            return Some(Verdict {
+        if let Some(condition) = is_true(&sync.status, type_) {
+            return Some(Outcome {
                 success,
                 reason: condition.reason.clone().unwrap_or_default(),
                 message: condition.message.clone().unwrap_or_default(),
             });
         }
     }
-    let judged = turn.pods.iter().filter(|pod| is_failed(turn.spec, pod));
-    let fatal = judged.map(|pod| policy::judge(turn.spec, pod)).find_map(|failure| match failure {
-        Failure::FailsJob(message) => Some(message),
+    let effect = sync.pods.iter().filter(|pod| is_failed(sync.spec, pod));
+    let fatal = effect.map(|pod| policy::evaluate(sync.spec, pod)).find_map(|failure| match failure {
+        FailureEffect::FailsJob(message) => Some(message),
         _ => None,
     });
     if let Some(message) = fatal {
-        return Some(Verdict::failure("PodFailurePolicy", &message));
+        return Some(Outcome::failure("PodFailurePolicy", &message));
     }
-    let limit = turn.spec.backoff_limit.unwrap_or(6);
-    if turn.failed > limit || restarts_exceed(turn, limit) {
-        return Some(Verdict::failure("BackoffLimitExceeded", "Job has reached the specified backoff limit"));
+    let limit = sync.spec.backoff_limit.unwrap_or(6);
+    if sync.failed > limit || restarts_exceed(sync, limit) {
+        return Some(Outcome::failure("BackoffLimitExceeded", "Job has reached the specified backoff limit"));
     }
-    if is_past_deadline(turn) {
-        return Some(Verdict::failure("DeadlineExceeded", "Job was active longer than specified deadline"));
+    if is_past_deadline(sync) {
+        return Some(Outcome::failure("DeadlineExceeded", "Job was active longer than specified deadline"));
     }
-    let failed_indexes = turn.failed_indexes.as_ref().map_or(0, super::Indexes::total);
-    if turn.spec.max_failed_indexes.is_some_and(|max| failed_indexes > max) {
+    let failed_indexes = sync.failed_indexes.as_ref().map_or(0, Indexes::total);
+    if sync.spec.max_failed_indexes.is_some_and(|max| failed_indexes > max) {
         let message = "Job has exceeded the specified maximal number of failed indexes";
-        return Some(Verdict::failure("MaxFailedIndexesExceeded", message));
+        return Some(Outcome::failure("MaxFailedIndexesExceeded", message));
     }
-    if failed_indexes > 0 && failed_indexes + turn.succeeded_indexes.total() >= turn.completions() {
-        return Some(Verdict::failure("FailedIndexes", "Job has failed indexes"));
+    if failed_indexes > 0 && failed_indexes + sync.succeeded_indexes.total() >= sync.completions() {
+        return Some(Outcome::failure("FailedIndexes", "Job has failed indexes"));
     }
-    if !turn.is_indexed() {
+    if !sync.is_indexed() {
         return None;
     }
-    let policy = turn.spec.success_policy.as_ref();
-    let message = policy::success_rule(policy, turn.completions(), &turn.succeeded_indexes)?;
-    Some(Verdict { success: true, reason: "SuccessPolicy".to_owned(), message })
+    let policy = sync.spec.success_policy.as_ref();
+    let message = policy::success_rule(policy, sync.completions(), &sync.succeeded_indexes)?;
+    Some(Outcome { success: true, reason: "SuccessPolicy".to_owned(), message })
 }
 
-/// Pods that restart their containers in place count those restarts.
-fn restarts_exceed(turn: &Turn<'_>, limit: i32) -> bool {
-    let template = turn.spec.template.spec.as_ref();
+/// Returns whether container restarts under `restartPolicy: OnFailure` have reached the backoff limit.
+fn restarts_exceed(sync: &JobSync<'_>, limit: i32) -> bool {
+    let template = sync.spec.template.spec.as_ref();
     if template.and_then(|spec| spec.restart_policy.as_deref()) != Some("OnFailure") {
         return false;
     }
@@ -107,34 +108,35 @@ fn restarts_exceed(turn: &Turn<'_>, limit: i32) -> bool {
             status.map(|status| status.init_container_statuses.iter().chain(&status.container_statuses));
         all.into_iter().flatten().flatten().map(|container| container.restart_count).sum()
     };
-    let unfinished = turn.pods.iter().filter(|pod| matches!(crate::pods::phase(pod), "Running" | "Pending"));
+    let unfinished =
+        sync.pods.iter().filter(|pod| matches!(crate::util::pod::phase(pod), "Running" | "Pending"));
     let sum: i32 = unfinished.map(|pod| restarts(pod)).sum();
     if limit == 0 { sum > 0 } else { sum >= limit }
 }
 
-fn is_past_deadline(turn: &Turn<'_>) -> bool {
-    let (Some(seconds), Some(Time(started))) = (turn.spec.active_deadline_seconds, &turn.status.start_time)
+fn is_past_deadline(sync: &JobSync<'_>) -> bool {
+    let (Some(seconds), Some(Time(started))) = (sync.spec.active_deadline_seconds, &sync.status.start_time)
     else {
         return false;
     };
-    !turn.is_suspended() && seconds_between(*started, turn.now) >= seconds
+    !sync.is_suspended() && seconds_between(*started, sync.now) >= seconds
 }
 
-/// Whether enough pods succeeded and none runs.
-pub(super) fn is_complete(turn: &Turn<'_>) -> bool {
-    let enough = match turn.spec.completions {
-        // One success tells that the work is done; the others may finish theirs.
-        None => turn.succeeded > 0,
-        Some(completions) => turn.succeeded >= completions,
+/// Returns whether enough pods have succeeded and none is active.
+pub(super) fn is_complete(sync: &JobSync<'_>) -> bool {
+    let enough = match sync.spec.completions {
+        // Work queue Job: one success means that the work is done, but active pods may finish.
+        None => sync.succeeded > 0,
+        Some(completions) => sync.succeeded >= completions,
     };
-    enough && turn.active.is_empty()
+    enough && sync.active.is_empty()
 }
 
-/// Sets a condition; `false` is not said of one that was never true. The answer is whether it changed.
-fn set(turn: &mut Turn<'_>, type_: &str, status: &str, reason: &str, message: &str) -> bool {
-    let now = turn.now;
-    let conditions = turn.status.conditions.get_or_insert_default();
-    let fresh = JobCondition {
+/// Sets a condition and returns whether it changed. A missing condition is not added with status `False`.
+fn set(sync: &mut JobSync<'_>, type_: &str, status: &str, reason: &str, message: &str) -> bool {
+    let now = sync.now;
+    let conditions = sync.status.conditions.get_or_insert_default();
+    let updated = JobCondition {
         type_: type_.to_owned(),
         status: status.to_owned(),
         reason: Some(reason.to_owned()),
@@ -143,54 +145,56 @@ fn set(turn: &mut Turn<'_>, type_: &str, status: &str, reason: &str, message: &s
         last_transition_time: Some(Time(now)),
     };
     match conditions.iter_mut().find(|condition| condition.type_ == type_) {
-        Some(old) if old.status == status && old.reason == fresh.reason && old.message == fresh.message => {
+        Some(old)
+            if old.status == status && old.reason == updated.reason && old.message == updated.message =>
+        {
             false
         }
         Some(old) => {
-            *old = fresh;
+            *old = updated;
             true
         }
         None if status == "False" => false,
         None => {
-            conditions.push(fresh);
+            conditions.push(updated);
             true
         }
     }
 }
 
-/// Says that the Job is suspended, or no longer.
-pub(super) fn note_suspension(turn: &mut Turn<'_>) -> Option<Action> {
-    if turn.is_suspended() {
-        if !set(turn, "Suspended", "True", "JobSuspended", "Job suspended") {
+/// Updates the `Suspended` condition, and returns an event if it changed.
+pub(super) fn sync_suspension(sync: &mut JobSync<'_>) -> Option<Action> {
+    if sync.is_suspended() {
+        if !set(sync, "Suspended", "True", "JobSuspended", "Job suspended") {
             return None;
         }
-        turn.status.start_time = None;
-        return Some(Action::normal(turn.job, "Suspended", "Job suspended".to_owned()));
+        sync.status.start_time = None;
+        return Some(Action::normal(sync.job, "Suspended", "Job suspended".to_owned()));
     }
-    if !set(turn, "Suspended", "False", "JobResumed", "Job resumed") {
+    if !set(sync, "Suspended", "False", "JobResumed", "Job resumed") {
         return None;
     }
-    // The deadline counts from here: a Job does not age while it is suspended.
-    turn.status.start_time = Some(Time(turn.now));
-    Some(Action::normal(turn.job, "Resumed", "Job resumed".to_owned()))
+    // Reset the start time so that time spent suspended does not count toward the deadline.
+    sync.status.start_time = Some(Time(sync.now));
+    Some(Action::normal(sync.job, "Resumed", "Job resumed".to_owned()))
 }
 
-/// Says how the Job will end, and when all pods are gone and counted, that it has.
-pub(super) fn note(turn: &mut Turn<'_>, verdict: &Verdict, nothing_to_release: bool) {
-    let was_said = is_true(&turn.status, verdict.interim()).is_some();
-    set(turn, verdict.interim(), "True", &verdict.reason, &verdict.message);
-    let all_counted = turn.uncounted_succeeded.is_empty() && turn.uncounted_failed.is_empty();
-    let all_gone = turn.active.is_empty() && turn.terminating == 0;
-    if was_said && nothing_to_release && all_counted && all_gone {
-        set(turn, verdict.last(), "True", &verdict.reason, &verdict.message);
-        if verdict.success {
-            turn.status.completion_time = Some(Time(turn.now));
+/// Sets the interim condition, and the terminal one once all pods have terminated and been counted.
+pub(super) fn record(sync: &mut JobSync<'_>, outcome: &Outcome, no_pending_removals: bool) {
+    let was_recorded = is_true(&sync.status, outcome.interim()).is_some();
+    set(sync, outcome.interim(), "True", &outcome.reason, &outcome.message);
+    let all_counted = sync.uncounted_succeeded.is_empty() && sync.uncounted_failed.is_empty();
+    let all_gone = sync.active.is_empty() && sync.terminating == 0;
+    if was_recorded && no_pending_removals && all_counted && all_gone {
+        set(sync, outcome.last(), "True", &outcome.reason, &outcome.message);
+        if outcome.success {
+            sync.status.completion_time = Some(Time(sync.now));
         }
     }
 }
 
-/// The event about a Job that has just ended.
-pub(super) fn news(before: &Job, after: &JobStatus) -> Option<Action> {
+/// Returns the event for a Job that finished in this sync.
+pub(super) fn finished_event(before: &Job, after: &JobStatus) -> Option<Action> {
     if is_finished(before) {
         return None;
     }
@@ -208,7 +212,7 @@ pub(super) fn news(before: &Job, after: &JobStatus) -> Option<Action> {
     Some(Action::warning(before, reason, message))
 }
 
-/// Why a Job can fail.
+/// The reasons for which a Job can fail.
 const REASONS: [&str; 5] = [
     "BackoffLimitExceeded",
     "DeadlineExceeded",
@@ -217,7 +221,18 @@ const REASONS: [&str; 5] = [
     "PodFailurePolicy",
 ];
 
-/// When a Job was over, if it is.
+/// Returns when the Job finished.
 pub fn finished_at(job: &Job) -> Option<Timestamp> {
-    super::finished_condition(job)?.last_transition_time.as_ref().map(|Time(at)| *at)
+    finished_condition(job)?.last_transition_time.as_ref().map(|Time(at)| *at)
+}
+
+/// Returns whether a Job has completed or failed.
+pub fn is_finished(job: &Job) -> bool {
+    finished_condition(job).is_some()
+}
+
+/// Returns the `Complete` or `Failed` condition, if it is true.
+pub fn finished_condition(job: &Job) -> Option<&JobCondition> {
+    let conditions = job.status.as_ref()?.conditions.as_deref()?;
+    conditions.iter().find(|c| matches!(c.type_.as_str(), "Complete" | "Failed") && c.status == "True")
 }

@@ -1,4 +1,4 @@
-//! What a Job's rules say about a pod that failed and about indexes that succeeded.
+//! Pod failure policy (KEP-3329) and success policy (KEP-3998) of Jobs.
 
 use client::k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement,
@@ -8,29 +8,29 @@ use client::k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use super::indexes::Indexes;
 
-/// What a failed pod means.
+/// The effect of a pod failure under the pod failure policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// One more failure.
+pub enum FailureEffect {
+    /// The failure counts toward the backoff limit.
     Counts,
-    /// Nothing: it is replaced.
+    /// The failure is ignored and the pod is replaced.
     Ignored,
-    /// Its index has failed for good.
+    /// The pod's index fails permanently.
     FailsIndex,
-    /// The Job has failed, and why.
+    /// The Job fails with this message.
     FailsJob(String),
 }
 
-impl Failure {
-    /// Whether it goes into the count of failures.
+impl FailureEffect {
+    /// Returns whether the failure counts toward `status.failed`.
     pub fn is_counted(&self) -> bool {
-        *self != Failure::Ignored
+        *self != FailureEffect::Ignored
     }
 }
 
-/// What the first matching rule says of a failed pod; without one it counts.
-pub fn judge(spec: &JobSpec, pod: &Pod) -> Failure {
-    let Some(PodFailurePolicy { rules }) = &spec.pod_failure_policy else { return Failure::Counts };
+/// Applies the first matching rule to a failed pod. If none matches, the failure is counted.
+pub fn evaluate(spec: &JobSpec, pod: &Pod) -> FailureEffect {
+    let Some(PodFailurePolicy { rules }) = &spec.pod_failure_policy else { return FailureEffect::Counts };
     for (index, rule) in rules.iter().enumerate() {
         let message = match &rule.on_exit_codes {
             Some(codes) => exit_code_match(codes, pod, &rule.action, index),
@@ -38,13 +38,13 @@ pub fn judge(spec: &JobSpec, pod: &Pod) -> Failure {
         };
         let Some(message) = message else { continue };
         return match rule.action.as_str() {
-            "Ignore" => Failure::Ignored,
-            "FailIndex" => Failure::FailsIndex,
-            "FailJob" => Failure::FailsJob(message),
-            _ => Failure::Counts,
+            "Ignore" => FailureEffect::Ignored,
+            "FailIndex" => FailureEffect::FailsIndex,
+            "FailJob" => FailureEffect::FailsJob(message),
+            _ => FailureEffect::Counts,
         };
     }
-    Failure::Counts
+    FailureEffect::Counts
 }
 
 fn identity(pod: &Pod) -> String {
@@ -95,7 +95,7 @@ fn condition_match(
     ))
 }
 
-/// Which rule says that the Job has succeeded enough, if one does.
+/// Returns a message that identifies the first satisfied success policy rule, if any.
 pub fn success_rule(policy: Option<&SuccessPolicy>, completions: i32, succeeded: &Indexes) -> Option<String> {
     let rules = policy.map(|policy| policy.rules.as_slice()).unwrap_or_default();
     if completions == 0 {
@@ -118,10 +118,10 @@ mod tests {
 
     use super::*;
 
-    fn check(rules: Value, expected: Failure) {
+    fn check(rules: Value, expected: FailureEffect) {
         let spec: JobSpec =
             serde_json::from_value(json!({"podFailurePolicy": {"rules": rules}, "template": {}}))
-                .expect("a JobSpec");
+                .expect("valid JobSpec");
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "p", "namespace": "ns"},
             "status": {
@@ -133,8 +133,8 @@ mod tests {
                 ],
             },
         }))
-        .expect("a Pod");
-        assert_eq!(judge(&spec, &pod), expected);
+        .expect("valid Pod");
+        assert_eq!(evaluate(&spec, &pod), expected);
     }
 
     fn codes(action: &str, operator: &str, values: &[i32]) -> Value {
@@ -146,19 +146,20 @@ mod tests {
         let message = "Container main for pod ns/p failed with exit code 42 matching FailJob rule at index 1";
         let disrupted =
             json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
-        check(json!([]), Failure::Counts);
+        check(json!([]), FailureEffect::Counts);
         check(json!([codes("Ignore", "In", &[1]), codes("FailJob", "In", &[42])]), {
-            Failure::FailsJob(message.to_owned())
+            FailureEffect::FailsJob(message.to_owned())
         });
-        check(json!([codes("FailIndex", "NotIn", &[1])]), Failure::FailsIndex);
-        check(json!([codes("FailIndex", "NotIn", &[42]), disrupted]), Failure::Ignored);
-        check(json!([codes("Count", "In", &[42]), codes("FailJob", "In", &[42])]), Failure::Counts);
+        check(json!([codes("FailIndex", "NotIn", &[1])]), FailureEffect::FailsIndex);
+        check(json!([codes("FailIndex", "NotIn", &[42]), disrupted]), FailureEffect::Ignored);
+        check(json!([codes("Count", "In", &[42]), codes("FailJob", "In", &[42])]), FailureEffect::Counts);
     }
 
     #[test]
-    fn success_needs_the_named_indexes_or_so_many() {
+    fn success_policy_matches_indexes_or_count() {
         let check = |rule: Value, succeeded: &str, met: bool| {
-            let policy: SuccessPolicy = serde_json::from_value(json!({"rules": [rule]})).expect("a policy");
+            let policy: SuccessPolicy =
+                serde_json::from_value(json!({"rules": [rule]})).expect("valid policy");
             let found = success_rule(Some(&policy), 10, &Indexes::parse(succeeded, 10));
             assert_eq!(found.is_some(), met, "{policy:?} with {succeeded}");
         };

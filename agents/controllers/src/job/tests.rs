@@ -1,17 +1,18 @@
 use serde_json::Value;
 
+use super::pod_state::TRACKING_FINALIZER;
 use super::*;
 
-/// A Job, its pods, and a server and kubelets that do what they are told.
-struct Play {
+/// A fake API server and kubelet that hold one Job and its pods.
+struct Cluster {
     job: Value,
     pods: Vec<Value>,
-    made: usize,
-    ends: Ends,
+    created: usize,
+    backoff: BackoffRecord,
     now: i64,
 }
 
-fn play(spec: Value) -> Play {
+fn cluster(spec: Value) -> Cluster {
     let mut job = json!({
         "metadata": {"name": "work", "namespace": "ns", "uid": "j"},
         "spec": {
@@ -24,26 +25,25 @@ fn play(spec: Value) -> Play {
     for (key, value) in spec.as_object().into_iter().flatten() {
         job["spec"][key] = value.clone();
     }
-    Play { job, pods: Vec::new(), made: 0, ends: Ends::default(), now: 1000 }
+    Cluster { job, pods: Vec::new(), created: 0, backoff: BackoffRecord::default(), now: 1000 }
 }
 
-impl Play {
-    fn plan(&mut self) -> Planned {
-        let job: Job = serde_json::from_value(self.job.clone()).expect("a Job");
+impl Cluster {
+    fn plan(&mut self) -> Plan {
+        let job: Job = serde_json::from_value(self.job.clone()).expect("valid Job");
         let pods = self
             .pods
             .iter()
-            .map(|pod| Arc::new(serde_json::from_value(pod.clone()).expect("a Pod")))
+            .map(|pod| Arc::new(serde_json::from_value(pod.clone()).expect("valid Pod")))
             .collect();
         plan(
-            &View { job: &job, pods, now: Timestamp::from_second(self.now).expect("a time") },
-            &mut self.ends,
+            &View { job: &job, pods, now: Timestamp::from_second(self.now).expect("valid timestamp") },
+            &mut self.backoff,
         )
     }
 
-    /// Plays until nothing is left to do; the answer is the reasons of events and what was planned
-    /// last.
-    fn settle(&mut self) -> (Vec<&'static str>, Planned) {
+    /// Applies plans until there are no more actions. Returns the event reasons and the last plan.
+    fn converge(&mut self) -> (Vec<&'static str>, Plan) {
         let mut events = Vec::new();
         for _ in 0..50 {
             let planned = self.plan();
@@ -54,34 +54,34 @@ impl Play {
                 self.apply(action, &mut events);
             }
         }
-        panic!("does not settle: {}", self.job["status"]);
+        panic!("did not converge: {}", self.job["status"]);
     }
 
     fn apply(&mut self, action: Action, events: &mut Vec<&'static str>) {
         match action {
-            Action::Together(all) => all.into_iter().for_each(|action| self.apply(action, events)),
+            Action::Batch(all) => all.into_iter().for_each(|action| self.apply(action, events)),
             Action::Event { reason, .. } => events.push(reason),
             Action::Update { subresource: "status", object, .. } => {
                 self.job["status"] = object["status"].clone();
             }
             Action::CreateNew { mut object, .. } => {
-                let name = format!("p{}", self.made);
-                self.made += 1;
+                let name = format!("p{}", self.created);
+                self.created += 1;
                 object["metadata"]["name"] = json!(name);
                 object["metadata"]["uid"] = json!(name);
                 object["status"] = json!({"phase": "Running"});
                 self.pods.push(object);
             }
-            Action::Patch { at, patch, .. } => {
-                self.pod(&at.name)["metadata"]["finalizers"] = patch["metadata"]["finalizers"].clone();
+            Action::Patch { target, patch, .. } => {
+                self.pod(&target.name)["metadata"]["finalizers"] = patch["metadata"]["finalizers"].clone();
                 self.sweep();
             }
-            Action::Delete { at, .. } => {
-                self.pod(&at.name)["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:16:40Z");
-                self.pod(&at.name)["status"]["phase"] = json!("Failed");
+            Action::Delete { target, .. } => {
+                self.pod(&target.name)["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:16:40Z");
+                self.pod(&target.name)["status"]["phase"] = json!("Failed");
                 self.sweep();
             }
-            other => panic!("not expected: {other:?}"),
+            other => panic!("unexpected action: {other:?}"),
         }
     }
 
@@ -96,9 +96,9 @@ impl Play {
         found.unwrap_or_else(|| panic!("no pod {name}"))
     }
 
-    /// Ends a pod's container.
+    /// Terminates a pod's container with an exit code.
     fn exits(&mut self, name: &str, code: i32) {
-        let finished_at = Timestamp::from_second(self.now).expect("a time");
+        let finished_at = Timestamp::from_second(self.now).expect("valid timestamp");
         self.pod(name)["status"] = json!({
             "phase": if code == 0 { "Succeeded" } else { "Failed" },
             "containerStatuses": [{"name": "c", "restartCount": 0, "ready": false, "image": "", "imageID": "",
@@ -126,209 +126,223 @@ impl Play {
 
 #[test]
 fn a_job_runs_to_completion_and_every_pod_is_counted_once() {
-    let mut play = play(json!({"parallelism": 2, "completions": 3}));
-    assert_eq!(play.settle().0, [""; 0]);
-    assert_eq!(play.running(), ["p0", "p1"]);
-    assert_eq!(play.status("startTime"), "1970-01-01T00:16:40Z");
-    play.exits("p0", 0);
-    play.settle();
-    assert_eq!(play.running(), ["p1", "p2"]);
-    assert_eq!((play.status("succeeded"), play.status("active")), (json!(1), json!(2)));
-    play.exits("p1", 0);
-    play.exits("p2", 0);
-    assert_eq!(play.settle().0, ["Completed"]);
+    let mut cluster = cluster(json!({"parallelism": 2, "completions": 3}));
+    assert_eq!(cluster.converge().0, [""; 0]);
+    assert_eq!(cluster.running(), ["p0", "p1"]);
+    assert_eq!(cluster.status("startTime"), "1970-01-01T00:16:40Z");
+    cluster.exits("p0", 0);
+    cluster.converge();
+    assert_eq!(cluster.running(), ["p1", "p2"]);
+    assert_eq!((cluster.status("succeeded"), cluster.status("active")), (json!(1), json!(2)));
+    cluster.exits("p1", 0);
+    cluster.exits("p2", 0);
+    assert_eq!(cluster.converge().0, ["Completed"]);
     assert_eq!(
-        play.conditions(),
+        cluster.conditions(),
         ["SuccessCriteriaMet=True CompletionsReached", "Complete=True CompletionsReached"]
     );
-    assert_eq!(play.status("succeeded"), 3);
-    assert_eq!(play.status("uncountedTerminatedPods"), json!({}));
-    assert_eq!(play.status("completionTime"), "1970-01-01T00:16:40Z");
-    assert!(play.pods.iter().all(|pod| pod["metadata"]["finalizers"] == json!([])), "all are let go");
+    assert_eq!(cluster.status("succeeded"), 3);
+    assert_eq!(cluster.status("uncountedTerminatedPods"), json!({}));
+    assert_eq!(cluster.status("completionTime"), "1970-01-01T00:16:40Z");
+    assert!(
+        cluster.pods.iter().all(|pod| pod["all finalizers must be removed"]["finalizers"] == json!([])),
+        "all are let go"
+    );
 }
 
 #[test]
-fn failures_are_tried_again_after_a_pause_until_the_limit() {
-    let mut play = play(json!({"backoffLimit": 1}));
-    play.settle();
-    play.exits("p0", 1);
-    let (_, planned) = play.settle();
-    assert_eq!((play.running().len(), planned.again_after), (0, Some(Duration::from_secs(10))));
-    play.now += 10;
-    play.settle();
-    assert_eq!(play.running(), ["p1"]);
-    play.exits("p1", 1);
-    assert_eq!(play.settle().0, ["BackoffLimitExceeded"]);
+fn failures_are_retried_with_backoff_until_the_limit() {
+    let mut cluster = cluster(json!({"backoffLimit": 1}));
+    cluster.converge();
+    cluster.exits("p0", 1);
+    let (_, planned) = cluster.converge();
+    assert_eq!((cluster.running().len(), planned.requeue_after), (0, Some(Duration::from_secs(10))));
+    cluster.now += 10;
+    cluster.converge();
+    assert_eq!(cluster.running(), ["p1"]);
+    cluster.exits("p1", 1);
+    assert_eq!(cluster.converge().0, ["BackoffLimitExceeded"]);
     assert_eq!(
-        play.conditions(),
+        cluster.conditions(),
         ["FailureTarget=True BackoffLimitExceeded", "Failed=True BackoffLimitExceeded"]
     );
-    assert_eq!((play.status("failed"), play.status("active")), (json!(2), Value::Null));
+    assert_eq!((cluster.status("failed"), cluster.status("active")), (json!(2), Value::Null));
 }
 
 #[test]
 fn an_indexed_job_has_a_pod_for_each_index() {
-    let mut play = play(json!({"parallelism": 5, "completions": 3, "completionMode": "Indexed"}));
-    play.settle();
-    let pod = play.pod("p1").clone();
+    let mut cluster = cluster(json!({"parallelism": 5, "completions": 3, "completionMode": "Indexed"}));
+    cluster.converge();
+    let pod = cluster.pod("p1").clone();
     assert_eq!(pod["metadata"]["generateName"], "work-1-");
-    assert_eq!(pod["metadata"]["labels"][pods::COMPLETION_INDEX], "1");
-    assert_eq!(pod["metadata"]["annotations"][pods::COMPLETION_INDEX], "1");
+    assert_eq!(pod["metadata"]["labels"][pod_state::COMPLETION_INDEX], "1");
+    assert_eq!(pod["metadata"]["annotations"][pod_state::COMPLETION_INDEX], "1");
     assert_eq!(pod["spec"]["hostname"], "work-1");
     assert_eq!(
         pod["spec"]["containers"][0]["env"],
         json!([{"name": "JOB_COMPLETION_INDEX", "valueFrom": {"fieldRef":
             {"fieldPath": "metadata.labels['batch.kubernetes.io/job-completion-index']"}}}])
     );
-    play.exits("p0", 0);
-    play.exits("p2", 0);
-    play.settle();
-    assert_eq!((play.status("completedIndexes"), play.status("succeeded")), (json!("0,2"), json!(2)));
-    assert_eq!(play.running(), ["p1"]);
-    play.exits("p1", 0);
-    play.settle();
-    assert_eq!(play.status("completedIndexes"), "0-2");
-    assert_eq!(play.conditions().last().map(String::as_str), Some("Complete=True CompletionsReached"));
+    cluster.exits("p0", 0);
+    cluster.exits("p2", 0);
+    cluster.converge();
+    assert_eq!((cluster.status("completedIndexes"), cluster.status("succeeded")), (json!("0,2"), json!(2)));
+    assert_eq!(cluster.running(), ["p1"]);
+    cluster.exits("p1", 0);
+    cluster.converge();
+    assert_eq!(cluster.status("completedIndexes"), "0-2");
+    assert_eq!(cluster.conditions().last().map(String::as_str), Some("Complete=True CompletionsReached"));
 }
 
 #[test]
-fn each_index_has_its_own_limit() {
+fn backoff_limit_applies_per_index() {
     let spec = json!({"parallelism": 2, "completions": 2, "completionMode": "Indexed",
         "backoffLimitPerIndex": 1, "backoffLimit": i32::MAX, "maxFailedIndexes": 1});
-    let mut play = play(spec);
-    play.settle();
-    play.exits("p0", 1);
-    let (_, planned) = play.settle();
-    assert_eq!(planned.again_after, Some(Duration::from_secs(10)));
-    assert_eq!(play.status("failed"), Value::Null, "the pod keeps its index's failures until it is replaced");
-    play.now += 10;
-    play.settle();
-    assert_eq!(play.pod("p2")["metadata"]["annotations"]["batch.kubernetes.io/job-index-failure-count"], "1");
-    assert_eq!(play.status("failed"), 1);
-    play.exits("p2", 1);
-    play.settle();
-    assert_eq!((play.status("failedIndexes"), play.running()), (json!("0"), vec!["p1".to_owned()]));
-    play.exits("p1", 0);
-    assert_eq!(play.settle().0, ["FailedIndexes"]);
-    assert_eq!(play.status("completedIndexes"), "1");
+    let mut cluster = cluster(spec);
+    cluster.converge();
+    cluster.exits("p0", 1);
+    let (_, planned) = cluster.converge();
+    assert_eq!(planned.requeue_after, Some(Duration::from_secs(10)));
+    assert_eq!(
+        cluster.status("failed"),
+        Value::Null,
+        "the failed pod must stay uncounted until it is replaced"
+    );
+    cluster.now += 10;
+    cluster.converge();
+    assert_eq!(
+        cluster.pod("p2")["metadata"]["annotations"]["batch.kubernetes.io/job-index-failure-count"],
+        "1"
+    );
+    assert_eq!(cluster.status("failed"), 1);
+    cluster.exits("p2", 1);
+    cluster.converge();
+    assert_eq!((cluster.status("failedIndexes"), cluster.running()), (json!("0"), vec!["p1".to_owned()]));
+    cluster.exits("p1", 0);
+    assert_eq!(cluster.converge().0, ["FailedIndexes"]);
+    assert_eq!(cluster.status("completedIndexes"), "1");
 }
 
 #[test]
-fn a_rule_fails_the_job_at_once_and_its_pods_go() {
+fn fail_job_rule_fails_the_job_and_deletes_its_pods() {
     let rules = json!([{"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}}]);
-    let mut play = play(json!({"parallelism": 2, "completions": 4, "podFailurePolicy": {"rules": rules}}));
-    play.settle();
-    play.exits("p0", 42);
-    assert_eq!(play.settle().0, ["PodFailurePolicy"]);
-    assert_eq!(play.conditions(), ["FailureTarget=True PodFailurePolicy", "Failed=True PodFailurePolicy"]);
-    assert_eq!((play.status("failed"), play.running().len()), (json!(2), 0));
+    let mut cluster =
+        cluster(json!({"parallelism": 2, "completions": 4, "podFailurePolicy": {"rules": rules}}));
+    cluster.converge();
+    cluster.exits("p0", 42);
+    assert_eq!(cluster.converge().0, ["PodFailurePolicy"]);
+    assert_eq!(cluster.conditions(), ["FailureTarget=True PodFailurePolicy", "Failed=True PodFailurePolicy"]);
+    assert_eq!((cluster.status("failed"), cluster.running().len()), (json!(2), 0));
 }
 
 #[test]
 fn ignored_failures_do_not_count() {
     let rules = json!([{"action": "Ignore", "onExitCodes": {"operator": "In", "values": [7]}}]);
-    let mut play = play(json!({"backoffLimit": 0, "podFailurePolicy": {"rules": rules}}));
-    play.settle();
-    play.exits("p0", 7);
-    play.settle();
-    play.now += 10;
-    play.settle();
-    assert_eq!((play.running(), play.status("failed")), (vec!["p1".to_owned()], Value::Null));
+    let mut cluster = cluster(json!({"backoffLimit": 0, "podFailurePolicy": {"rules": rules}}));
+    cluster.converge();
+    cluster.exits("p0", 7);
+    cluster.converge();
+    cluster.now += 10;
+    cluster.converge();
+    assert_eq!((cluster.running(), cluster.status("failed")), (vec!["p1".to_owned()], Value::Null));
 }
 
 #[test]
-fn enough_successes_end_the_job() {
+fn success_policy_completes_the_job() {
     let policy = json!({"rules": [{"succeededIndexes": "1"}]});
-    let mut play = play(
+    let mut cluster = cluster(
         json!({"parallelism": 3, "completions": 3, "completionMode": "Indexed", "successPolicy": policy}),
     );
-    play.settle();
-    play.exits("p1", 0);
-    assert_eq!(play.settle().0, ["Completed"]);
-    assert_eq!(play.conditions(), ["SuccessCriteriaMet=True SuccessPolicy", "Complete=True SuccessPolicy"]);
-    assert_eq!((play.status("succeeded"), play.running().len()), (json!(1), 0));
-}
-
-#[test]
-fn a_suspended_job_has_no_pods_and_starts_anew() {
-    let mut play = play(json!({"suspend": true, "activeDeadlineSeconds": 60}));
-    assert_eq!(play.settle().0, ["Suspended"]);
-    assert_eq!((play.made, play.status("startTime")), (0, Value::Null));
-    play.job["spec"]["suspend"] = json!(false);
-    play.now += 500;
-    let (events, planned) = play.settle();
-    assert_eq!((events, play.made), (vec!["Resumed"], 1));
-    assert_eq!(planned.again_after, Some(Duration::from_secs(60)));
-    play.job["spec"]["suspend"] = json!(true);
-    assert_eq!(play.settle().0, ["Suspended"]);
-    assert_eq!(play.running().len(), 0);
-    play.job["spec"]["suspend"] = json!(false);
-    play.settle();
-    play.now += 60;
-    assert_eq!(play.settle().0, ["DeadlineExceeded"]);
-}
-
-#[test]
-fn pods_that_a_job_gives_up_have_not_failed() {
-    let mut play = play(json!({"parallelism": 3, "completions": 9, "backoffLimit": 0}));
-    play.settle();
-    play.job["spec"]["parallelism"] = json!(1);
-    play.settle();
-    assert_eq!((play.running().len(), play.status("failed")), (1, Value::Null));
-    let mut slow = play.pods[0].clone();
-    play.job["spec"]["suspend"] = json!(true);
-    assert_eq!(play.settle().0, ["Suspended"]);
+    cluster.converge();
+    cluster.exits("p1", 0);
+    assert_eq!(cluster.converge().0, ["Completed"]);
     assert_eq!(
-        (play.pods.len(), play.status("failed"), play.status("startTime")),
+        cluster.conditions(),
+        ["SuccessCriteriaMet=True SuccessPolicy", "Complete=True SuccessPolicy"]
+    );
+    assert_eq!((cluster.status("succeeded"), cluster.running().len()), (json!(1), 0));
+}
+
+#[test]
+fn suspension_deletes_pods_and_resets_start_time() {
+    let mut cluster = cluster(json!({"suspend": true, "activeDeadlineSeconds": 60}));
+    assert_eq!(cluster.converge().0, ["Suspended"]);
+    assert_eq!((cluster.created, cluster.status("startTime")), (0, Value::Null));
+    cluster.job["spec"]["suspend"] = json!(false);
+    cluster.now += 500;
+    let (events, planned) = cluster.converge();
+    assert_eq!((events, cluster.created), (vec!["Resumed"], 1));
+    assert_eq!(planned.requeue_after, Some(Duration::from_secs(60)));
+    cluster.job["spec"]["suspend"] = json!(true);
+    assert_eq!(cluster.converge().0, ["Suspended"]);
+    assert_eq!(cluster.running().len(), 0);
+    cluster.job["spec"]["suspend"] = json!(false);
+    cluster.converge();
+    cluster.now += 60;
+    assert_eq!(cluster.converge().0, ["DeadlineExceeded"]);
+}
+
+#[test]
+fn scaled_down_pods_do_not_count_as_failed() {
+    let mut cluster = cluster(json!({"parallelism": 3, "completions": 9, "backoffLimit": 0}));
+    cluster.converge();
+    cluster.job["spec"]["parallelism"] = json!(1);
+    cluster.converge();
+    assert_eq!((cluster.running().len(), cluster.status("failed")), (1, Value::Null));
+    let mut slow = cluster.pods[0].clone();
+    cluster.job["spec"]["suspend"] = json!(true);
+    assert_eq!(cluster.converge().0, ["Suspended"]);
+    assert_eq!(
+        (cluster.pods.len(), cluster.status("failed"), cluster.status("startTime")),
         (0, Value::Null, Value::Null)
     );
     slow["metadata"]["finalizers"] = json!([]);
     slow["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:16:40Z");
-    play.pods.push(slow);
-    play.job["spec"]["suspend"] = json!(false);
-    assert_eq!(play.settle().0, ["Resumed"]);
-    assert_eq!(play.made, 4, "no pause for a pod that still ends");
+    cluster.pods.push(slow);
+    cluster.job["spec"]["suspend"] = json!(false);
+    assert_eq!(cluster.converge().0, ["Resumed"]);
+    assert_eq!(cluster.created, 4, "a pod that is still terminating must not cause backoff");
 }
 
 #[test]
 fn without_completions_one_success_is_enough() {
-    let mut play = play(json!({"parallelism": 2, "completions": null}));
-    play.settle();
-    play.exits("p0", 0);
-    play.settle();
-    assert_eq!((play.running(), play.conditions().len()), (vec!["p1".to_owned()], 0));
-    play.exits("p1", 1);
-    assert_eq!(play.settle().0, ["Completed"]);
+    let mut cluster = cluster(json!({"parallelism": 2, "completions": null}));
+    cluster.converge();
+    cluster.exits("p0", 0);
+    cluster.converge();
+    assert_eq!((cluster.running(), cluster.conditions().len()), (vec!["p1".to_owned()], 0));
+    cluster.exits("p1", 1);
+    assert_eq!(cluster.converge().0, ["Completed"]);
 }
 
 #[test]
-fn only_pods_that_ended_are_replaced_if_asked() {
-    let check = |policy: &str, made: usize| {
-        let mut play = play(json!({"podReplacementPolicy": policy}));
-        play.settle();
-        play.pod("p0")["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:16:40Z");
-        play.settle();
-        play.now += 20;
-        play.settle();
-        assert_eq!(play.made, made, "{policy}");
-        assert_eq!(play.status("terminating"), json!(i32::from(policy == "Failed")));
+fn replacement_policy_failed_waits_for_termination() {
+    let check = |policy: &str, created: usize| {
+        let mut cluster = cluster(json!({"podReplacementPolicy": policy}));
+        cluster.converge();
+        cluster.pod("p0")["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:16:40Z");
+        cluster.converge();
+        cluster.now += 20;
+        cluster.converge();
+        assert_eq!(cluster.created, created, "{policy}");
+        assert_eq!(cluster.status("terminating"), json!(i32::from(policy == "Failed")));
     };
     check("TerminatingOrFailed", 2);
     check("Failed", 1);
 }
 
 #[test]
-fn pods_of_a_job_that_is_gone_are_let_go() {
+fn finalizer_is_removed_from_pods_of_a_deleted_job() {
     let pod: Pod = serde_json::from_value(json!({"metadata": {
-        "name": "p", "namespace": "ns", "uid": "p", "finalizers": ["own", TRACKING],
+        "name": "p", "namespace": "ns", "uid": "p", "finalizers": ["own", TRACKING_FINALIZER],
         "ownerReferences": [{"apiVersion": "batch/v1", "kind": "Job", "name": "work", "uid": "old",
             "controller": true}],
     }}))
-    .expect("a Pod");
+    .expect("valid Pod");
     let pods = [Arc::new(pod)];
     let actions = release_orphans(&ObjectKey::new("ns", "work"), Some("new"), &pods);
     let [Action::VerifyAbsent { .. }, Action::Patch { patch, .. }] = &actions[..] else {
-        panic!("not let go: {actions:?}")
+        panic!("expected finalizer removal, got {actions:?}")
     };
     assert_eq!(patch["metadata"]["finalizers"], json!(["own"]));
     assert_eq!(release_orphans(&ObjectKey::new("ns", "work"), Some("old"), &pods), []);
@@ -337,46 +351,46 @@ fn pods_of_a_job_that_is_gone_are_let_go() {
 #[test]
 fn pods_are_tracked_as_long_as_the_job_controls_them() {
     let check = |labels: Value, owners: Value, finalizers: Value, expected: Value| {
-        let mut play = play(json!({}));
-        play.pods = vec![json!({
+        let mut cluster = cluster(json!({}));
+        cluster.pods = vec![json!({
             "metadata": {"name": "p", "namespace": "ns", "uid": "p", "labels": labels,
                 "ownerReferences": owners, "finalizers": finalizers},
             "spec": {"containers": []}, "status": {"phase": "Running"},
         })];
-        let planned = play.plan();
+        let planned = cluster.plan();
         let [Action::Patch { patch, .. }] = &planned.actions[..] else { panic!("{planned:?}") };
         assert_eq!(patch["metadata"]["finalizers"], expected);
     };
     let ours =
         json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "work", "uid": "j", "controller": true}]);
-    check(json!({"job": "work"}), json!([]), json!(["own"]), json!(["own", TRACKING]));
-    check(json!({"job": "other"}), ours, json!(["own", TRACKING]), json!(["own"]));
+    check(json!({"job": "work"}), json!([]), json!(["own"]), json!(["own", TRACKING_FINALIZER]));
+    check(json!({"job": "other"}), ours, json!(["own", TRACKING_FINALIZER]), json!(["own"]));
 }
 
 #[test]
-fn a_pod_that_was_evicted_and_is_gone_is_replaced_after_a_pause() {
-    let mut play = play(json!({}));
-    play.settle();
-    for (name, pause) in [("p0", 10), ("p1", 20)] {
-        play.exits(name, 137);
-        play.pod(name)["metadata"]["deletionTimestamp"] = json!(Timestamp::UNIX_EPOCH);
-        assert_eq!(play.settle().1.again_after, Some(Duration::from_secs(pause)));
-        assert!(play.pods.is_empty());
-        play.now += pause.cast_signed();
-        play.settle();
+fn evicted_pod_is_replaced_with_backoff() {
+    let mut cluster = cluster(json!({}));
+    cluster.converge();
+    for (name, delay) in [("p0", 10), ("p1", 20)] {
+        cluster.exits(name, 137);
+        cluster.pod(name)["metadata"]["deletionTimestamp"] = json!(Timestamp::UNIX_EPOCH);
+        assert_eq!(cluster.converge().1.requeue_after, Some(Duration::from_secs(delay)));
+        assert!(cluster.pods.is_empty());
+        cluster.now += delay.cast_signed();
+        cluster.converge();
     }
 }
 
 #[test]
-fn a_pod_is_counted_also_if_the_next_one_is_refused() {
-    let mut play = play(json!({"completions": 2}));
-    play.settle();
-    play.exits("p0", 0);
+fn pod_is_counted_even_if_next_creation_is_rejected() {
+    let mut cluster = cluster(json!({"completions": 2}));
+    cluster.converge();
+    cluster.exits("p0", 0);
     let creates =
-        |step: &Action| matches!(step, Action::Together(all) if matches!(all[0], Action::CreateNew { .. }));
+        |step: &Action| matches!(step, Action::Batch(all) if matches!(all[0], Action::CreateNew { .. }));
     for _ in 0..2 {
-        let done = play.plan().actions.into_iter().take_while(|step| !creates(step));
-        done.for_each(|step| play.apply(step, &mut Vec::new()));
+        let done = cluster.plan().actions.into_iter().take_while(|step| !creates(step));
+        done.for_each(|step| cluster.apply(step, &mut Vec::new()));
     }
-    assert_eq!(play.status("succeeded"), 1);
+    assert_eq!(cluster.status("succeeded"), 1);
 }

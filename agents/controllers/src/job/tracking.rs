@@ -1,4 +1,4 @@
-//! Counting pods that ended, each exactly once.
+//! Exactly-once counting of terminated pods using finalizers (KEP-2307).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,58 +7,40 @@ use client::k8s_openapi::api::batch::v1::{Job, UncountedTerminatedPods};
 use client::k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::outcome::Verdict;
-use super::pods::is_failed;
-use super::{TRACKING, Turn, policy};
-use crate::action::{Action, Target};
-use crate::pods::{count_i32, phase, positive};
+use super::outcome::Outcome;
+use super::pod_state::{TRACKING_FINALIZER, is_failed, is_tracked, remove_finalizer};
+use super::policy;
+use super::sync::JobSync;
+use crate::framework::action::Action;
+use crate::util::pod::{count_i32, phase, positive};
 
-/// At most so many pods are on their way into the counts at once, so that the status stays small.
+/// The maximum number of uncounted pods at a time, which bounds the size of the status.
 const UNCOUNTED_MAX: usize = 500;
 
-/// Whether a pod is not counted yet.
-pub fn is_tracked(pod: &Pod) -> bool {
-    pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == TRACKING)
-}
-
-/// Takes the finalizer off.
-pub fn release(pod: &Pod) -> Action {
-    let finalizers: Vec<&String> =
-        pod.metadata.finalizers.iter().flatten().filter(|finalizer| *finalizer != TRACKING).collect();
-    Action::Patch {
-        at: Target::of(pod),
-        subresource: "",
-        patch: json!({"metadata": {
-            "uid": pod.metadata.uid,
-            "resourceVersion": pod.metadata.resource_version,
-            "finalizers": finalizers,
-        }}),
-    }
-}
-
-/// A change of who controls a pod changes who counts it, too: the finalizer comes and goes with it.
-pub(super) fn with_control(job: &Job, pods: &[Arc<Pod>], mut change: Action) -> Action {
-    if let Action::Patch { at, patch, .. } = &mut change {
+/// Extends an adoption or release patch so that it also adds or removes the tracking finalizer.
+pub(super) fn with_finalizer(job: &Job, pods: &[Arc<Pod>], mut change: Action) -> Action {
+    if let Action::Patch { target, patch, .. } = &mut change {
         let owners = patch["metadata"]["ownerReferences"].as_array().cloned().unwrap_or_default();
-        let is_ours = owners.iter().any(|owner| owner["uid"].as_str() == job.metadata.uid.as_deref());
-        let pod = pods.iter().find(|pod| pod.metadata.name.as_deref() == Some(at.name.as_str()));
+        let is_managed = owners.iter().any(|owner| owner["uid"].as_str() == job.metadata.uid.as_deref());
+        let pod = pods.iter().find(|pod| pod.metadata.name.as_deref() == Some(target.name.as_str()));
         let present = pod.and_then(|pod| pod.metadata.finalizers.clone()).unwrap_or_default();
-        let others = present.into_iter().filter(|finalizer| finalizer != TRACKING);
-        let finalizers: Vec<String> = others.chain(is_ours.then(|| TRACKING.to_owned())).collect();
+        let others = present.into_iter().filter(|finalizer| finalizer != TRACKING_FINALIZER);
+        let finalizers: Vec<String> =
+            others.chain(is_managed.then(|| TRACKING_FINALIZER.to_owned())).collect();
         patch["metadata"]["finalizers"] = json!(finalizers);
     }
     change
 }
 
-/// Moves those that lost their finalizer from the uncounted into the counts.
-pub(super) fn settle(turn: &mut Turn<'_>) {
-    let tracked: BTreeSet<&str> = turn
+/// Moves pods whose finalizer has been removed from the uncounted lists into the counters.
+pub(super) fn flush_uncounted(sync: &mut JobSync<'_>) {
+    let tracked: BTreeSet<&str> = sync
         .pods
         .iter()
         .filter(|pod| is_tracked(pod))
         .filter_map(|pod| pod.metadata.uid.as_deref())
         .collect();
-    let uncounted = turn.status.uncounted_terminated_pods.take().unwrap_or_default();
+    let uncounted = sync.status.uncounted_terminated_pods.take().unwrap_or_default();
     let split = |uids: Option<Vec<String>>| -> (BTreeSet<String>, usize) {
         let (waiting, settled): (Vec<String>, Vec<String>) =
             uids.unwrap_or_default().into_iter().partition(|uid| tracked.contains(uid.as_str()));
@@ -69,73 +51,74 @@ pub(super) fn settle(turn: &mut Turn<'_>) {
     let add = |count: &mut Option<i32>, more: usize| {
         *count = positive(count.unwrap_or(0) + count_i32(more));
     };
-    add(&mut turn.status.succeeded, succeeded);
-    add(&mut turn.status.failed, failed);
-    turn.uncounted_succeeded = waiting_succeeded;
-    turn.uncounted_failed = waiting_failed;
-    write_uncounted(turn);
+    add(&mut sync.status.succeeded, succeeded);
+    add(&mut sync.status.failed, failed);
+    sync.uncounted_succeeded = waiting_succeeded;
+    sync.uncounted_failed = waiting_failed;
+    write_uncounted(sync);
 }
 
-fn write_uncounted(turn: &mut Turn<'_>) {
+fn write_uncounted(sync: &mut JobSync<'_>) {
     let list = |uids: &BTreeSet<String>| {
         Some(uids.iter().cloned().collect::<Vec<_>>()).filter(|all| !all.is_empty())
     };
-    turn.status.uncounted_terminated_pods = Some(UncountedTerminatedPods {
-        succeeded: list(&turn.uncounted_succeeded),
-        failed: list(&turn.uncounted_failed),
+    sync.status.uncounted_terminated_pods = Some(UncountedTerminatedPods {
+        succeeded: list(&sync.uncounted_succeeded),
+        failed: list(&sync.uncounted_failed),
     });
 }
 
-/// Names pods that ended as uncounted. The answer takes their finalizers off, once that is written.
-pub(super) fn track(turn: &mut Turn<'_>, verdict: Option<&Verdict>) -> Vec<Action> {
-    let mut releases = Vec::new();
+/// Adds terminated pods to the uncounted lists. Returns the finalizer removals, which must run after the
+/// status update.
+pub(super) fn track(sync: &mut JobSync<'_>, outcome: Option<&Outcome>) -> Vec<Action> {
+    let mut removals = Vec::new();
     let mut new_indexes = Vec::new();
-    let tracked: Vec<Arc<Pod>> = turn.pods.iter().filter(|pod| is_tracked(pod)).cloned().collect();
+    let tracked: Vec<Arc<Pod>> = sync.pods.iter().filter(|pod| is_tracked(pod)).cloned().collect();
     for pod in tracked {
-        let failed = is_failed(turn.spec, &pod);
-        if !may_release(turn, &pod, failed, verdict) {
+        let failed = is_failed(sync.spec, &pod);
+        if !may_remove_finalizer(sync, &pod, failed, outcome) {
             continue;
         }
-        releases.push(release(&pod));
+        removals.push(remove_finalizer(&pod));
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let index = turn.index_of(&pod);
-        if phase(&pod) == "Succeeded" && !turn.uncounted_failed.contains(&uid) {
-            if !turn.is_indexed() {
-                turn.uncounted_succeeded.insert(uid);
-            } else if let Some(index) = index.filter(|index| !turn.counted_indexes.has(*index)) {
+        let index = sync.index_of(&pod);
+        if phase(&pod) == "Succeeded" && !sync.uncounted_failed.contains(&uid) {
+            if !sync.is_indexed() {
+                sync.uncounted_succeeded.insert(uid);
+            } else if let Some(index) = index.filter(|index| !sync.counted_indexes.contains(*index)) {
                 new_indexes.push(index);
             }
-        } else if failed || verdict.is_some_and(|verdict| !verdict.success) {
-            // When the Job has failed, whatever still runs has failed with it.
-            if turn.is_countable(&pod) && policy::judge(turn.spec, &pod).is_counted() {
-                turn.uncounted_failed.insert(uid);
+        } else if failed || outcome.is_some_and(|outcome| !outcome.success) {
+            // When the Job fails, pods that are still running count as failed.
+            if sync.is_countable(&pod) && policy::evaluate(sync.spec, &pod).is_counted() {
+                sync.uncounted_failed.insert(uid);
             }
         }
-        let on_the_way = new_indexes.len() + turn.uncounted_succeeded.len() + turn.uncounted_failed.len();
-        if on_the_way >= UNCOUNTED_MAX {
+        let uncounted = new_indexes.len() + sync.uncounted_succeeded.len() + sync.uncounted_failed.len();
+        if uncounted >= UNCOUNTED_MAX {
             break;
         }
     }
-    if turn.is_indexed() {
-        // The index itself tells that its success is counted.
-        let mut counted = turn.counted_indexes.clone();
+    if sync.is_indexed() {
+        // For Indexed Jobs, `completedIndexes` records which successes are counted.
+        let mut counted = sync.counted_indexes.clone();
         new_indexes.into_iter().for_each(|index| counted.add(index));
-        turn.status.succeeded = positive(counted.total());
-        turn.status.completed_indexes = Some(counted.to_string()).filter(|text| !text.is_empty());
-        turn.status.failed_indexes = turn.failed_indexes.as_ref().map(ToString::to_string);
+        sync.status.succeeded = positive(counted.total());
+        sync.status.completed_indexes = Some(counted.to_string()).filter(|text| !text.is_empty());
+        sync.status.failed_indexes = sync.failed_indexes.as_ref().map(ToString::to_string);
     }
-    write_uncounted(turn);
-    releases
+    write_uncounted(sync);
+    removals
 }
 
-fn may_release(turn: &Turn<'_>, pod: &Pod, failed: bool, verdict: Option<&Verdict>) -> bool {
-    let is_deleted = turn.job.metadata.deletion_timestamp.is_some();
-    if is_deleted || verdict.is_some() || phase(pod) == "Succeeded" {
+fn may_remove_finalizer(sync: &JobSync<'_>, pod: &Pod, failed: bool, outcome: Option<&Outcome>) -> bool {
+    let is_deleted = sync.job.metadata.deletion_timestamp.is_some();
+    if is_deleted || outcome.is_some() || phase(pod) == "Succeeded" {
         return true;
     }
-    let is_waiting = turn
+    let is_waiting = sync
         .index_of(pod)
-        .and_then(|index| turn.waiting.get(&index))
+        .and_then(|index| sync.waiting.get(&index))
         .is_some_and(|waiting| waiting.metadata.uid == pod.metadata.uid);
     failed && !is_waiting
 }

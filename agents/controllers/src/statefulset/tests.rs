@@ -2,7 +2,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::*;
 
-struct Play {
+struct Cluster {
     set: Value,
     pods: Vec<Arc<Pod>>,
     revisions: Vec<Arc<ControllerRevision>>,
@@ -10,7 +10,7 @@ struct Play {
     log: Vec<String>,
 }
 
-fn play(replicas: i32, policy: &str, strategy: Value) -> Play {
+fn cluster(replicas: i32, policy: &str, strategy: Value) -> Cluster {
     let set = json!({
         "metadata": {"name": "db", "namespace": "ns", "uid": "db", "generation": 1},
         "spec": {
@@ -22,14 +22,14 @@ fn play(replicas: i32, policy: &str, strategy: Value) -> Play {
             },
         },
     });
-    Play { set, pods: Vec::new(), revisions: Vec::new(), claims: BTreeMap::new(), log: Vec::new() }
+    Cluster { set, pods: Vec::new(), revisions: Vec::new(), claims: BTreeMap::new(), log: Vec::new() }
 }
 
-impl Play {
-    /// Plays until nothing is left to do; the answer is what happened to pods.
-    fn settle(&mut self) -> Vec<String> {
+impl Cluster {
+    /// Applies plans until there are no more actions, and returns the pod creations and deletions.
+    fn converge(&mut self) -> Vec<String> {
         for _ in 0..60 {
-            let set: StatefulSet = serde_json::from_value(self.set.clone()).expect("a StatefulSet");
+            let set: StatefulSet = serde_json::from_value(self.set.clone()).expect("valid StatefulSet");
             let planned = plan(&View {
                 set: &set,
                 pods: self.pods.clone(),
@@ -43,91 +43,94 @@ impl Play {
             }
             planned.actions.into_iter().for_each(|action| self.apply(action));
         }
-        panic!("does not settle: {:?}", self.log);
+        panic!("did not converge: {:?}", self.log);
     }
 
     fn apply(&mut self, action: Action) {
         match action {
-            Action::CreateNew { at, object } if at.plural == "controllerrevisions" => {
-                self.revisions.push(Arc::new(serde_json::from_value(object).expect("a revision")));
+            Action::CreateNew { target, object } if target.plural == "controllerrevisions" => {
+                self.revisions.push(Arc::new(serde_json::from_value(object).expect("valid revision")));
             }
             Action::CreateNew { mut object, .. } => {
-                let name = object["metadata"]["name"].as_str().expect("a name").to_owned();
-                let image = object["spec"]["containers"][0]["image"].as_str().expect("an image");
+                let name = object["metadata"]["name"].as_str().expect("valid name").to_owned();
+                let image = object["spec"]["containers"][0]["image"].as_str().expect("valid image");
                 self.log.push(format!("+{name} {image}"));
                 object["metadata"]["uid"] = json!(format!("uid of {name}"));
                 object["status"] =
                     json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
-                self.pods.push(Arc::new(serde_json::from_value(object).expect("a Pod")));
+                self.pods.push(Arc::new(serde_json::from_value(object).expect("valid Pod")));
             }
-            Action::Delete { at, .. } => {
-                self.log.push(format!("-{}", at.name));
-                self.pods.retain(|pod| pod.metadata.name.as_deref() != Some(&at.name));
+            Action::Delete { target, .. } => {
+                self.log.push(format!("-{}", target.name));
+                self.pods.retain(|pod| pod.metadata.name.as_deref() != Some(&target.name));
             }
             Action::Create { object, .. } => {
-                let name = object["metadata"]["name"].as_str().expect("a name").to_owned();
-                let claim = serde_json::from_value(object).expect("a claim");
+                let name = object["metadata"]["name"].as_str().expect("valid name").to_owned();
+                let claim = serde_json::from_value(object).expect("valid claim");
                 self.claims.insert(name, Arc::new(claim));
             }
-            Action::Patch { at, patch, .. } if at.plural == "controllerrevisions" => {
+            Action::Patch { target, patch, .. } if target.plural == "controllerrevisions" => {
                 let named =
-                    self.revisions.iter_mut().find(|one| one.metadata.name.as_ref() == Some(&at.name));
-                Arc::make_mut(named.expect("it is there")).metadata.owner_references =
-                    serde_json::from_value(patch["metadata"]["ownerReferences"].clone()).expect("owners");
+                    self.revisions.iter_mut().find(|one| one.metadata.name.as_ref() == Some(&target.name));
+                Arc::make_mut(named.expect("revision exists")).metadata.owner_references =
+                    serde_json::from_value(patch["metadata"]["ownerReferences"].clone())
+                        .expect("valid owners");
             }
-            Action::Patch { at, patch, .. } => {
-                let mut claim = json!(self.claims[&at.name]);
+            Action::Patch { target, patch, .. } => {
+                let mut claim = json!(self.claims[&target.name]);
                 claim["metadata"]["ownerReferences"] = patch["metadata"]["ownerReferences"].clone();
-                self.claims.insert(at.name, Arc::new(serde_json::from_value(claim).expect("a claim")));
+                self.claims
+                    .insert(target.name, Arc::new(serde_json::from_value(claim).expect("valid claim")));
             }
             Action::Update { object, .. } => self.set["status"] = object["status"].clone(),
-            other => panic!("not expected: {other:?}"),
+            other => panic!("unexpected action: {other:?}"),
         }
     }
 }
 
 #[test]
-fn pods_come_in_order_and_go_in_reverse() {
-    let mut play = play(3, "OrderedReady", Value::Null);
-    assert_eq!(play.settle(), ["+db-0 one", "+db-1 one", "+db-2 one"]);
-    assert_eq!(play.set["status"]["readyReplicas"], 3);
-    play.set["spec"]["replicas"] = json!(1);
-    assert_eq!(play.settle(), ["-db-2", "-db-1"]);
+fn pods_are_created_in_order_and_deleted_in_reverse() {
+    let mut cluster = cluster(3, "OrderedReady", Value::Null);
+    assert_eq!(cluster.converge(), ["+db-0 one", "+db-1 one", "+db-2 one"]);
+    assert_eq!(cluster.set["status"]["readyReplicas"], 3);
+    cluster.set["spec"]["replicas"] = json!(1);
+    assert_eq!(cluster.converge(), ["-db-2", "-db-1"]);
 }
 
 #[test]
-fn what_is_broken_goes_once_all_below_it_works() {
-    let mut play = play(3, "OrderedReady", Value::Null);
-    play.settle();
-    let set_ready = |play: &mut Play, index: usize, ready: &str| {
-        let mut pod = json!(play.pods[index]);
+fn unhealthy_condemned_pod_waits_for_lower_ordinals() {
+    let mut cluster = cluster(3, "OrderedReady", Value::Null);
+    cluster.converge();
+    let set_ready = |cluster: &mut Cluster, index: usize, ready: &str| {
+        let mut pod = json!(cluster.pods[index]);
         pod["status"]["conditions"][0]["status"] = json!(ready);
-        play.pods[index] = Arc::new(serde_json::from_value(pod).expect("a Pod"));
+        cluster.pods[index] = Arc::new(serde_json::from_value(pod).expect("valid Pod"));
     };
-    set_ready(&mut play, 1, "False");
-    set_ready(&mut play, 2, "False");
-    play.set["spec"]["replicas"] = json!(1);
-    assert_eq!(play.settle(), [] as [String; 0]);
-    set_ready(&mut play, 2, "True");
-    assert_eq!(play.settle(), ["-db-2", "-db-1"]);
+    set_ready(&mut cluster, 1, "False");
+    set_ready(&mut cluster, 2, "False");
+    cluster.set["spec"]["replicas"] = json!(1);
+    assert_eq!(cluster.converge(), [] as [String; 0]);
+    set_ready(&mut cluster, 2, "True");
+    assert_eq!(cluster.converge(), ["-db-2", "-db-1"]);
 }
 
 #[test]
-fn a_pod_names_its_revision_and_one_with_the_hash_alone_stays() {
-    let mut play = play(2, "OrderedReady", Value::Null);
-    play.settle();
-    let labels = play.pods[0].metadata.labels.clone().unwrap_or_default();
-    assert_eq!(json!(labels[REVISION_HASH]), play.set["status"]["updateRevision"]);
-    for pod in &mut play.pods {
+fn revision_label_matches_by_name_or_hash() {
+    let mut cluster = cluster(2, "OrderedReady", Value::Null);
+    cluster.converge();
+    let labels = cluster.pods[0].metadata.labels.clone().unwrap_or_default();
+    assert_eq!(json!(labels[REVISION_HASH]), cluster.set["status"]["updateRevision"]);
+    for pod in &mut cluster.pods {
         let labels = Arc::make_mut(pod).metadata.labels.get_or_insert_default();
-        labels.insert(REVISION_HASH.to_owned(), hash_of(&play.revisions[0]));
+        labels.insert(REVISION_HASH.to_owned(), hash_of(&cluster.revisions[0]));
     }
-    assert_eq!(play.settle(), [] as [String; 0]);
-    assert_eq!(play.set["status"]["updatedReplicas"], 2);
+    assert_eq!(cluster.converge(), [] as [String; 0]);
+    assert_eq!(cluster.set["status"]["updatedReplicas"], 2);
 }
 
-fn owners(play: &Play) -> Vec<(&str, Vec<&str>)> {
-    play.claims
+fn owners(cluster: &Cluster) -> Vec<(&str, Vec<&str>)> {
+    cluster
+        .claims
         .iter()
         .map(|(name, claim)| {
             let owners = claim.metadata.owner_references.iter().flatten();
@@ -137,17 +140,17 @@ fn owners(play: &Play) -> Vec<(&str, Vec<&str>)> {
 }
 
 #[test]
-fn claims_go_with_whom_the_policy_says() {
+fn claim_owners_follow_the_retention_policy() {
     let check = |when_deleted: &str, when_scaled: &str, whole: &[&str], surplus: &[&str]| {
-        let mut play = play(2, "OrderedReady", Value::Null);
-        play.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
-        play.set["spec"]["persistentVolumeClaimRetentionPolicy"] =
+        let mut cluster = cluster(2, "OrderedReady", Value::Null);
+        cluster.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
+        cluster.set["spec"]["persistentVolumeClaimRetentionPolicy"] =
             json!({"whenDeleted": when_deleted, "whenScaled": when_scaled});
-        play.settle();
-        assert_eq!(owners(&play), [("data-db-0", whole.to_vec()), ("data-db-1", whole.to_vec())]);
-        play.set["spec"]["replicas"] = json!(1);
-        assert_eq!(play.settle(), ["-db-1"]);
-        assert_eq!(owners(&play), [("data-db-0", whole.to_vec()), ("data-db-1", surplus.to_vec())]);
+        cluster.converge();
+        assert_eq!(owners(&cluster), [("data-db-0", whole.to_vec()), ("data-db-1", whole.to_vec())]);
+        cluster.set["spec"]["replicas"] = json!(1);
+        assert_eq!(cluster.converge(), ["-db-1"]);
+        assert_eq!(owners(&cluster), [("data-db-0", whole.to_vec()), ("data-db-1", surplus.to_vec())]);
     };
     check("Retain", "Retain", &[], &[]);
     check("Delete", "Retain", &["db"], &["db"]);
@@ -156,16 +159,16 @@ fn claims_go_with_whom_the_policy_says() {
 }
 
 fn check_update(strategy: Value, expected: &[&str], complete: bool) {
-    let mut play = play(2, "OrderedReady", strategy);
-    play.settle();
-    play.set["spec"]["template"]["spec"]["containers"][0]["image"] = json!("two");
-    assert_eq!(play.settle(), expected);
-    let status = &play.set["status"];
+    let mut cluster = cluster(2, "OrderedReady", strategy);
+    cluster.converge();
+    cluster.set["spec"]["template"]["spec"]["containers"][0]["image"] = json!("two");
+    assert_eq!(cluster.converge(), expected);
+    let status = &cluster.set["status"];
     assert_eq!(status["currentRevision"] == status["updateRevision"], complete);
 }
 
 #[test]
-fn a_new_template_replaces_pods_from_the_highest() {
+fn rolling_update_starts_at_the_highest_ordinal() {
     check_update(Value::Null, &["-db-1", "+db-1 two", "-db-0", "+db-0 two"], true);
     let partition = json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 1}});
     check_update(partition, &["-db-1", "+db-1 two"], false);
@@ -175,64 +178,64 @@ fn a_new_template_replaces_pods_from_the_highest() {
 }
 
 #[test]
-fn a_pod_that_waits_for_a_claim_that_is_gone_gets_another() {
-    let mut play = play(2, "OrderedReady", Value::Null);
-    play.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
-    play.settle();
-    play.claims.clear();
-    assert_eq!(play.settle(), [] as [String; 0]);
-    assert!(play.claims.is_empty(), "what runs has its volume");
-    let mut pending = play.pods[1].as_ref().clone();
+fn deleted_claim_is_recreated_for_a_pending_pod() {
+    let mut cluster = cluster(2, "OrderedReady", Value::Null);
+    cluster.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
+    cluster.converge();
+    cluster.claims.clear();
+    assert_eq!(cluster.converge(), [] as [String; 0]);
+    assert!(cluster.claims.is_empty(), "claims must not be recreated for running pods");
+    let mut pending = cluster.pods[1].as_ref().clone();
     pending.status.get_or_insert_default().phase = Some("Pending".to_owned());
-    play.pods[1] = Arc::new(pending);
-    play.settle();
-    assert_eq!(play.claims.keys().collect::<Vec<_>>(), ["data-db-1"]);
+    cluster.pods[1] = Arc::new(pending);
+    cluster.converge();
+    assert_eq!(cluster.claims.keys().collect::<Vec<_>>(), ["data-db-1"]);
 }
 
 #[test]
-fn no_pod_begins_with_a_claim_that_leaves() {
-    let mut play = play(2, "OrderedReady", Value::Null);
-    play.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
-    play.set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenScaled": "Delete"});
-    play.settle();
-    play.set["spec"]["replicas"] = json!(1);
-    assert_eq!(play.settle(), ["-db-1"]);
-    // The claim is still there, and goes with the pod that is gone.
-    play.set["spec"]["replicas"] = json!(2);
-    assert_eq!(play.settle(), [] as [String; 0]);
-    play.claims.remove("data-db-1");
-    assert_eq!(play.settle(), ["+db-1 one"]);
+fn pod_creation_waits_for_terminating_claim() {
+    let mut cluster = cluster(2, "OrderedReady", Value::Null);
+    cluster.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
+    cluster.set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenScaled": "Delete"});
+    cluster.converge();
+    cluster.set["spec"]["replicas"] = json!(1);
+    assert_eq!(cluster.converge(), ["-db-1"]);
+    // The claim still exists but is owned by the deleted pod.
+    cluster.set["spec"]["replicas"] = json!(2);
+    assert_eq!(cluster.converge(), [] as [String; 0]);
+    cluster.claims.remove("data-db-1");
+    assert_eq!(cluster.converge(), ["+db-1 one"]);
 
-    let mut leaving = play.claims["data-db-0"].as_ref().clone();
-    leaving.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
-    play.claims.insert("data-db-0".to_owned(), Arc::new(leaving));
-    play.pods.retain(|pod| pod.metadata.name.as_deref() != Some("db-0"));
-    assert_eq!(play.settle(), [] as [String; 0]);
-    play.claims.remove("data-db-0");
-    assert_eq!(play.settle(), ["+db-0 one"]);
+    let mut terminating = cluster.claims["data-db-0"].as_ref().clone();
+    terminating.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+    cluster.claims.insert("data-db-0".to_owned(), Arc::new(terminating));
+    cluster.pods.retain(|pod| pod.metadata.name.as_deref() != Some("db-0"));
+    assert_eq!(cluster.converge(), [] as [String; 0]);
+    cluster.claims.remove("data-db-0");
+    assert_eq!(cluster.converge(), ["+db-0 one"]);
 }
 
 #[test]
-fn what_is_orphaned_is_left_alone_and_adopted_by_the_next_set() {
-    let mut play = play(1, "OrderedReady", Value::Null);
-    play.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
-    play.set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenDeleted": "Delete"});
-    play.settle();
-    play.set["metadata"]["deletionTimestamp"] = json!(Timestamp::UNIX_EPOCH);
-    play.claims.values_mut().for_each(|claim| Arc::make_mut(claim).metadata.owner_references = None);
-    play.settle();
-    assert_eq!(owners(&play), [("data-db-0", Vec::new())]);
-    Arc::make_mut(&mut play.revisions[0]).metadata.owner_references = None;
-    play.settle();
-    play.set["metadata"]["deletionTimestamp"] = Value::Null;
-    assert_eq!((play.settle().len(), play.revisions.len()), (0, 1));
+fn terminating_set_does_not_readopt_orphans() {
+    let mut cluster = cluster(1, "OrderedReady", Value::Null);
+    cluster.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
+    cluster.set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenDeleted": "Delete"});
+    cluster.converge();
+    cluster.set["metadata"]["deletionTimestamp"] = json!(Timestamp::UNIX_EPOCH);
+    cluster.claims.values_mut().for_each(|claim| Arc::make_mut(claim).metadata.owner_references = None);
+    cluster.converge();
+    assert_eq!(owners(&cluster), [("data-db-0", Vec::new())]);
+    Arc::make_mut(&mut cluster.revisions[0]).metadata.owner_references = None;
+    cluster.converge();
+    cluster.set["metadata"]["deletionTimestamp"] = Value::Null;
+    assert_eq!((cluster.converge().len(), cluster.revisions.len()), (0, 1));
 }
 
 #[test]
-fn a_broken_pod_does_not_hold_up_the_template_that_mends_it() {
-    let mut play = play(2, "Parallel", json!({"rollingUpdate": {"maxUnavailable": 1}}));
-    play.settle();
-    Arc::make_mut(&mut play.pods[0]).status = None;
-    play.set["spec"]["template"]["spec"]["containers"][0]["image"] = json!("two");
-    assert_eq!(play.settle(), ["-db-0", "+db-0 two", "-db-1", "+db-1 two"]);
+fn unhealthy_pod_does_not_block_an_update() {
+    let mut cluster = cluster(2, "Parallel", json!({"rollingUpdate": {"maxUnavailable": 1}}));
+    cluster.converge();
+    Arc::make_mut(&mut cluster.pods[0]).status = None;
+    cluster.set["spec"]["template"]["spec"]["containers"][0]["image"] = json!("two");
+    assert_eq!(cluster.converge(), ["-db-0", "+db-0 two", "-db-1", "+db-1 two"]);
 }

@@ -1,4 +1,5 @@
-//! A claim and a volume that suits it come to name each other.
+//! Volume binder: binds each PersistentVolumeClaim to a matching PersistentVolume. The upstream counterpart
+//! is `syncClaim` in `pkg/controller/volume/persistentvolume`.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,17 +16,18 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{claim_phase, patch, patch_status, provision, volume_phase};
-use crate::action::{Action, ActionError, Answer};
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::{Queue, keys_of, queue_changed};
+use crate::framework::action::{Action, ActionError, Response};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{enqueue_on_change, keys_of};
 
-/// A claim that waits is looked at again this often, as upstream does.
+/// The resync period for pending claims. Matches upstream.
 const RESYNC: Duration = Duration::from_secs(15);
-/// The annotations of the class for claims that name none.
+/// The annotations that mark a default StorageClass.
 const IS_DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
-/// See the module. Keys are claims.
+/// The volume binder. Keys identify claims.
 pub struct VolumeBinder {
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
@@ -34,7 +36,7 @@ pub struct VolumeBinder {
 }
 
 impl VolumeBinder {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> VolumeBinder {
         VolumeBinder {
             claims: informers.of(),
@@ -50,21 +52,21 @@ impl Controller for VolumeBinder {
         "persistentvolume-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.claims), Cached::new(&self.volumes), Cached::new(&self.classes)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.claims), CacheRef::new(&self.volumes), CacheRef::new(&self.classes)]
     }
 
     fn watch(&self, queue: &Queue) {
-        queue_changed(&self.claims, queue);
+        enqueue_on_change(&self.claims, queue);
         let (own, claims) = (queue.clone(), self.claims.clone());
         self.volumes.on_change(move |change| {
             let Some(volume) = change.latest() else { return };
             match volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
-                Some(holder) => own.add(ObjectKey::new(
-                    holder.namespace.unwrap_or_default(),
-                    holder.name.unwrap_or_default(),
+                Some(claim_ref) => own.add(ObjectKey::new(
+                    claim_ref.namespace.unwrap_or_default(),
+                    claim_ref.name.unwrap_or_default(),
                 )),
-                // It is free: any claim that waits may be the one for it.
+                // An available volume may match any unbound claim.
                 None => {
                     for claim in claims.list().iter().filter(|claim| claim_phase(claim) != "Bound") {
                         own.add(ObjectKey::of(claim.as_ref()));
@@ -78,8 +80,8 @@ impl Controller for VolumeBinder {
         keys_of(&self.claims)
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
-        let Some(claim) = self.claims.get(key) else { return Planned::default() };
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let Some(claim) = self.claims.get(key) else { return Plan::default() };
         let class = self.classes.get(&ObjectKey::new("", class_of(&claim)));
         let node = annotation(&claim, SELECTED_NODE).map(|name| self.nodes.get(&ObjectKey::new("", name)));
         let default_class = default_class(&self.classes.list());
@@ -92,19 +94,19 @@ impl Controller for VolumeBinder {
         })
     }
 
-    fn answered(
+    fn on_result(
         &self,
         key: &ObjectKey,
         action: &Action,
-        answer: Result<&Answer, &ActionError>,
+        result: Result<&Response, &ActionError>,
     ) -> Option<Action> {
-        let Action::Create { at, object } = action else { return None };
-        if at.plural != "persistentvolumes" {
+        let Action::Create { target, object } = action else { return None };
+        if !target.is("", "persistentvolumes") {
             return None;
         }
         let claim = self.claims.get(key)?;
         let volume = object["metadata"]["name"].as_str().unwrap_or_default();
-        Some(match answer {
+        Some(match result {
             Ok(_) => {
                 let message = format!("Successfully provisioned volume {volume}");
                 Action::normal(claim.as_ref(), "ProvisioningSucceeded", message)
@@ -117,22 +119,22 @@ impl Controller for VolumeBinder {
     }
 }
 
-/// What a decision about a claim is made from.
+/// The inputs for syncing a claim.
 #[derive(Debug)]
 pub struct View<'a> {
     /// The claim.
     pub claim: &'a PersistentVolumeClaim,
     /// All volumes.
     pub volumes: Vec<Arc<PersistentVolume>>,
-    /// The claim's class, if there is one of that name.
+    /// The claim's StorageClass, if it exists.
     pub class: Option<&'a StorageClass>,
-    /// The name of the class for claims that name none.
+    /// The name of the default StorageClass.
     pub default_class: Option<String>,
-    /// The node that was chosen for its first pod, if one was; `None` inside if it is gone.
+    /// The node selected by the scheduler, if any; `Some(None)` if that node no longer exists.
     pub node: Option<Option<Arc<Node>>>,
 }
 
-/// The youngest of the default classes, which new claims get, too.
+/// Returns the newest default StorageClass, which is also the one that admission assigns.
 fn default_class(classes: &[Arc<StorageClass>]) -> Option<String> {
     let marked = classes.iter().filter(|class| {
         let mut annotations = class.metadata.annotations.iter().flatten();
@@ -144,14 +146,14 @@ fn default_class(classes: &[Arc<StorageClass>]) -> Option<String> {
     marked.max_by_key(key)?.metadata.name.clone()
 }
 
-/// Whether a claim says which class it wants; with an empty name it wants none.
+/// Returns whether a claim specifies a class. An empty name explicitly requests none.
 fn names_class(claim: &PersistentVolumeClaim) -> bool {
     annotation(claim, CLASS).is_some()
         || claim.spec.as_ref().is_some_and(|spec| spec.storage_class_name.is_some())
 }
 
-/// What to do about a claim.
-pub fn plan(view: &View<'_>) -> Planned {
+/// Returns the actions that sync a claim.
+pub fn plan(view: &View<'_>) -> Plan {
     let claim = view.claim;
     let by_name =
         |name: &str| view.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name));
@@ -160,12 +162,12 @@ pub fn plan(view: &View<'_>) -> Planned {
         return check_bound(claim, by_name(named).map(AsRef::as_ref)).into();
     }
     if claim.metadata.deletion_timestamp.is_some() {
-        return Planned::default();
+        return Plan::default();
     }
     if named.is_empty() {
         return find(view);
     }
-    // A user has chosen the volume.
+    // The claim is pre-bound to a specific volume.
     match by_name(named) {
         Some(volume) if is_reserved_for(volume, claim) => bind(volume, claim).into(),
         Some(volume) if volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none()) => {
@@ -190,8 +192,8 @@ pub fn plan(view: &View<'_>) -> Planned {
     }
 }
 
-fn wait(actions: Vec<Action>) -> Planned {
-    Planned { actions, again_after: Some(RESYNC) }
+fn wait(actions: Vec<Action>) -> Plan {
+    Plan { actions, requeue_after: Some(RESYNC) }
 }
 
 fn pending(claim: &PersistentVolumeClaim) -> Vec<Action> {
@@ -201,22 +203,22 @@ fn pending(claim: &PersistentVolumeClaim) -> Vec<Action> {
     vec![patch_status(claim, json!({"phase": "Pending"}))]
 }
 
-/// Finds or makes a volume.
-fn find(view: &View<'_>) -> Planned {
+/// Binds the claim to a matching volume, or provisions one.
+fn find(view: &View<'_>) -> Plan {
     let claim = view.claim;
     let waits =
         view.class.and_then(|class| class.volume_binding_mode.as_deref()) == Some("WaitForFirstConsumer");
     let node = view.node.clone().flatten();
-    // What is held for the claim is bound wherever its first pod goes; what is free, where it does.
-    let held = best_volume(claim, &view.volumes, None, true);
-    let found = match held {
+    // A pre-bound volume is bound regardless of the selected node; others must be accessible from it.
+    let reserved = best_volume(claim, &view.volumes, None, true);
+    let found = match reserved {
         None if !waits || node.is_some() => best_volume(claim, &view.volumes, node.as_deref(), false),
-        held => held,
+        reserved => reserved,
     };
     if let Some(volume) = found {
         return bind(&volume, claim).into();
     }
-    // There may have been no default class yet when the claim was made.
+    // Assign the default class retroactively: there may have been none when the claim was created.
     if let Some(name) = view.default_class.as_ref().filter(|_| !names_class(claim)) {
         return vec![patch(claim, json!({"spec": {"storageClassName": name}}))].into();
     }
@@ -235,18 +237,18 @@ fn find(view: &View<'_>) -> Planned {
             let message = "waiting for first consumer to be created before binding";
             actions.push(event("WaitForFirstConsumer", message));
         }
-        (Some(class), _) => actions.extend(provision::make(claim, class, &view.node)),
+        (Some(class), _) => actions.extend(provision::provision(claim, class, &view.node)),
     }
     wait(actions)
 }
 
-/// Makes claim and volume name each other. Each step is left out where it is done already.
+/// Binds a volume and a claim to each other, skipping the steps that are already done.
 fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Vec<Action> {
     let mut actions = Vec::new();
-    let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
-    if holder.as_ref().is_none_or(|holder| holder.uid != claim.metadata.uid) {
+    let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
+    if claim_ref.as_ref().is_none_or(|claim_ref| claim_ref.uid != claim.metadata.uid) {
         let mut change = json!({"metadata": {}, "spec": {"claimRef": reference(claim)}});
-        if holder.is_none() {
+        if claim_ref.is_none() {
             change["metadata"]["annotations"] = json!({BOUND_BY_CONTROLLER: "yes"});
         }
         actions.push(patch(volume, change));
@@ -283,7 +285,7 @@ fn reference(claim: &PersistentVolumeClaim) -> Value {
     })
 }
 
-/// A claim that was bound once either still is, or has lost its data.
+/// Verifies an existing binding, and marks the claim `Lost` if the binding is broken.
 fn check_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Vec<Action> {
     let lost = |reason, message: &str| {
         if claim_phase(claim) == "Lost" {
@@ -328,7 +330,7 @@ mod tests {
         for (key, value) in spec.as_object().into_iter().flatten() {
             claim["spec"][key] = value.clone();
         }
-        serde_json::from_value(claim).expect("a claim")
+        serde_json::from_value(claim).expect("valid claim")
     }
 
     fn volume(name: &str, spec: Value, phase: &str) -> Arc<PersistentVolume> {
@@ -340,29 +342,29 @@ mod tests {
         for (key, value) in spec.as_object().into_iter().flatten() {
             volume["spec"][key] = value.clone();
         }
-        Arc::new(serde_json::from_value(volume).expect("a volume"))
+        Arc::new(serde_json::from_value(volume).expect("valid volume"))
     }
 
     fn class(provisioner: &str, mode: &str) -> StorageClass {
         serde_json::from_value(json!({
             "metadata": {"name": "c"}, "provisioner": provisioner, "volumeBindingMode": mode,
         }))
-        .expect("a class")
+        .expect("valid class")
     }
 
-    /// Each action in a word.
-    fn told(planned: &Planned) -> Vec<String> {
-        let word = |action: &Action| match action {
-            Action::Patch { at, subresource: "status", patch, .. } => {
-                format!("{}={}", at.name, patch["status"]["phase"].as_str().unwrap_or_default())
+    /// Returns a short description of each planned action.
+    fn describe_plan(planned: &Plan) -> Vec<String> {
+        let describe = |action: &Action| match action {
+            Action::Patch { target, subresource: "status", patch, .. } => {
+                format!("{}={}", target.name, patch["status"]["phase"].as_str().unwrap_or_default())
             }
-            Action::Patch { at, patch, .. } => {
+            Action::Patch { target, patch, .. } => {
                 format!(
                     "{} names {}",
-                    at.name,
+                    target.name,
                     match &patch["spec"]["claimRef"] {
                         Value::Null => &patch["spec"]["volumeName"],
-                        holder => &holder["name"],
+                        claim_ref => &claim_ref["name"],
                     }
                 )
             }
@@ -370,9 +372,9 @@ mod tests {
             Action::Create { object, .. } => {
                 format!("+{}", object["metadata"]["name"].as_str().unwrap_or_default())
             }
-            other => panic!("not expected: {other:?}"),
+            other => panic!("unexpected action: {other:?}"),
         };
-        planned.actions.iter().map(word).collect()
+        planned.actions.iter().map(describe).collect()
     }
 
     fn check(
@@ -384,11 +386,14 @@ mod tests {
     ) {
         let node = node.map(|name| {
             let labels = json!({"kubernetes.io/hostname": name});
-            let folder = json!({LOCAL_PATH_DIR: "/data"});
-            let node = json!({"metadata": {"name": name, "labels": labels, "annotations": folder}});
-            (name != "gone").then(|| Arc::new(serde_json::from_value(node).expect("a Node")))
+            let dir = json!({LOCAL_PATH_DIR: "/data"});
+            let node = json!({"metadata": {"name": name, "labels": labels, "annotations": dir}});
+            (name != "gone").then(|| Arc::new(serde_json::from_value(node).expect("valid Node")))
         });
-        assert_eq!(told(&plan(&View { claim, volumes, class, default_class: None, node })), expected);
+        assert_eq!(
+            describe_plan(&plan(&View { claim, volumes, class, default_class: None, node })),
+            expected
+        );
     }
 
     #[test]
@@ -401,25 +406,25 @@ mod tests {
             None,
             &all,
         );
-        let held = json!({"claimRef": {"namespace": "ns", "name": "data", "uid": "u"}});
+        let reserved = json!({"claimRef": {"namespace": "ns", "name": "data", "uid": "u"}});
         let rest = &all[1..];
         check(
             &claim(json!({}), json!({}), "Pending"),
-            vec![volume("v", held.clone(), "Available")],
+            vec![volume("v", reserved.clone(), "Available")],
             None,
             None,
             rest,
         );
         let settled = json!({BIND_COMPLETED: "yes"});
         let bound = claim(json!({"volumeName": "v"}), settled.clone(), "Pending");
-        check(&bound, vec![volume("v", held, "Bound")], None, None, &["data=Bound"]);
+        check(&bound, vec![volume("v", reserved, "Bound")], None, None, &["data=Bound"]);
         check(&bound, vec![], None, None, &["data=Lost", "ClaimLost"]);
         let other = json!({"claimRef": {"namespace": "ns", "name": "other", "uid": "o"}});
         check(&bound, vec![volume("v", other, "Bound")], None, None, &["data=Lost", "ClaimMisbound"]);
     }
 
     #[test]
-    fn without_a_volume_a_claim_waits() {
+    fn claim_without_matching_volume_stays_pending() {
         check(&claim(json!({}), json!({}), ""), vec![], None, None, &["data=Pending", "FailedBinding"]);
         let of_class = claim(json!({"storageClassName": "c"}), json!({}), "Pending");
         check(&of_class, vec![], None, None, &["ProvisioningFailed"]);
@@ -428,9 +433,9 @@ mod tests {
         check(&of_class, free(), Some(&waiting), None, &["WaitForFirstConsumer"]);
         let all = ["v names \"data\"", "v=Bound", "data names \"v\"", "data=Bound"];
         check(&of_class, free(), Some(&waiting), Some("n"), &all);
-        let held = json!({"claimRef": {"namespace": "ns", "name": "data"}});
-        check(&of_class, vec![volume("v", held, "Available")], Some(&waiting), None, &all);
-        // Another claim was faster: the node is taken back.
+        let reserved = json!({"claimRef": {"namespace": "ns", "name": "data"}});
+        check(&of_class, vec![volume("v", reserved, "Available")], Some(&waiting), None, &all);
+        // Another claim took the volume, so the selected node is cleared.
         let chosen = claim(json!({"storageClassName": "c"}), json!({SELECTED_NODE: "n"}), "Pending");
         check(&chosen, vec![], Some(&waiting), Some("n"), &["data names null"]);
         let other = class("example.com/elsewhere", "Immediate");
@@ -438,13 +443,13 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_without_a_class_gets_a_default_that_came_later() {
+    fn default_class_is_assigned_retroactively() {
         let class = |name: &str, day: u8, mark: &str| {
             let class = json!({"provisioner": "p", "metadata": {
                 "name": name, "creationTimestamp": format!("2026-01-0{day}T00:00:00Z"),
                 "annotations": {IS_DEFAULT[0]: mark},
             }});
-            Arc::new(serde_json::from_value(class).expect("a class"))
+            Arc::new(serde_json::from_value(class).expect("valid class"))
         };
         let classes = [class("old", 1, "true"), class("new", 2, "true"), class("plain", 3, "false")];
         let default_class = default_class(&classes);
@@ -461,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn the_local_path_provisioner_makes_a_folder_on_the_chosen_node() {
+    fn local_path_provisions_on_the_selected_node() {
         let of_class = claim(json!({"storageClassName": "c"}), json!({}), "Pending");
         let local = class(LOCAL_PATH, "WaitForFirstConsumer");
         check(&of_class, vec![], Some(&local), None, &["WaitForFirstConsumer"]);

@@ -1,4 +1,5 @@
-//! Claims for the ephemeral volumes of pods: made from the pod's own template, gone with the pod.
+//! Ephemeral volume controller: creates the pod-owned claims of generic ephemeral volumes. The upstream
+//! counterpart is `pkg/controller/volume/ephemeral`.
 
 use std::sync::Arc;
 
@@ -8,20 +9,20 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::action::{Action, Target};
-use crate::ownership::{controller_reference, is_controlled_by};
-use crate::pods::{is_ending, is_finished};
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::Queue;
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::controller_ref::{controller_reference, is_controlled_by};
+use crate::framework::expectations::CacheRef;
+use crate::util::pod::{is_finished, is_terminating};
 
-/// See the module. Keys are pods.
+/// The ephemeral volume controller. Keys identify pods.
 pub struct EphemeralVolumeController {
     pods: Informer<Pod>,
     claims: Informer<PersistentVolumeClaim>,
 }
 
 impl EphemeralVolumeController {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> EphemeralVolumeController {
         EphemeralVolumeController { pods: informers.of(), claims: informers.of() }
     }
@@ -31,7 +32,7 @@ fn has_ephemeral(pod: &Pod) -> bool {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| volume.ephemeral.is_some())
 }
 
-/// The pods of a namespace that want a claim of this name for themselves.
+/// Returns the pods that have an ephemeral volume and use a claim with this name.
 fn waiting_for(claim: &str, in_namespace: &[Arc<Pod>]) -> Vec<ObjectKey> {
     let wants = |pod: &&Arc<Pod>| has_ephemeral(pod) && claim_names(pod).iter().any(|name| name == claim);
     in_namespace.iter().filter(wants).map(|pod| ObjectKey::of(pod.as_ref())).collect()
@@ -42,16 +43,16 @@ impl Controller for EphemeralVolumeController {
         "ephemeral_volume"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.pods), Cached::new(&self.claims)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.pods), CacheRef::new(&self.claims)]
     }
 
     fn watch(&self, queue: &Queue) {
         let (own, pods) = (queue.clone(), self.pods.clone());
         self.claims.on_change(move |change| {
-            // A pod may wait for the name, which an earlier one of its own name had.
-            if let (Some(gone), None) = (&change.old, &change.new) {
-                let key = ObjectKey::of(gone.as_ref());
+            // A pod may be waiting for the claim of a previous pod with the same name to be deleted.
+            if let (Some(deleted), None) = (&change.old, &change.new) {
+                let key = ObjectKey::of(deleted.as_ref());
                 for pod in waiting_for(&key.name, &pods.list_in(&key.namespace)) {
                     own.add(pod);
                 }
@@ -72,16 +73,16 @@ impl Controller for EphemeralVolumeController {
         pods.iter().filter(|pod| has_ephemeral(pod)).map(|pod| ObjectKey::of(pod.as_ref())).collect()
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
-        let Some(pod) = self.pods.get(key) else { return Planned::default() };
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let Some(pod) = self.pods.get(key) else { return Plan::default() };
         let find = |name: &str| self.claims.get(&ObjectKey::new(&key.namespace, name)).as_deref().cloned();
         plan(&pod, &find).into()
     }
 }
 
-/// Makes the claims that a pod lacks.
+/// Creates a pod's missing ephemeral claims.
 pub fn plan(pod: &Pod, claim: &dyn Fn(&str) -> Option<PersistentVolumeClaim>) -> Vec<Action> {
-    if is_ending(pod) || is_finished(pod) {
+    if is_terminating(pod) || is_finished(pod) {
         return Vec::new();
     }
     let meta = &pod.metadata;
@@ -94,7 +95,7 @@ pub fn plan(pod: &Pod, claim: &dyn Fn(&str) -> Option<PersistentVolumeClaim>) ->
         };
         let name = format!("{}-{}", meta.name.as_deref().unwrap_or_default(), volume.name);
         match claim(&name) {
-            Some(there) if is_controlled_by(&there, uid) => {}
+            Some(existing) if is_controlled_by(&existing, uid) => {}
             Some(_) => {
                 let message = format!(
                     "PVC {namespace}/{name} was not created for pod {namespace}/{}: pod is not owner",
@@ -105,7 +106,7 @@ pub fn plan(pod: &Pod, claim: &dyn Fn(&str) -> Option<PersistentVolumeClaim>) ->
             None => {
                 let labels = template.metadata.clone().unwrap_or_default();
                 actions.push(Action::Create {
-                    at: Target::new("v1", "persistentvolumeclaims", &namespace, ""),
+                    target: Target::new("v1", "persistentvolumeclaims", &namespace, ""),
                     object: json!({
                         "apiVersion": "v1", "kind": "PersistentVolumeClaim",
                         "metadata": {
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_gets_its_own_claim_once() {
+    fn ephemeral_claim_is_created_once() {
         let template =
             json!({"metadata": {"labels": {"l": "1"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
         let pod: Pod = serde_json::from_value(json!({
@@ -135,15 +136,17 @@ mod tests {
             "spec": {"containers": [], "volumes": [
                 {"name": "v", "ephemeral": {"volumeClaimTemplate": template}}, {"name": "e", "emptyDir": {}}]},
         }))
-        .expect("a Pod");
+        .expect("valid Pod");
         let actions = plan(&pod, &|_| None);
-        let [Action::Create { object, .. }] = &actions[..] else { panic!("not one claim: {actions:?}") };
+        let [Action::Create { object, .. }] = &actions[..] else {
+            panic!("expected one claim, got {actions:?}")
+        };
         assert_eq!(
             (&object["metadata"]["name"], &object["metadata"]["labels"]),
             (&json!("p-v"), &json!({"l": "1"}))
         );
-        let made: PersistentVolumeClaim = serde_json::from_value(object.clone()).expect("a claim");
-        assert_eq!(plan(&pod, &|_| Some(made.clone())), []);
+        let created: PersistentVolumeClaim = serde_json::from_value(object.clone()).expect("valid claim");
+        assert_eq!(plan(&pod, &|_| Some(created.clone())), []);
         let foreign = plan(&pod, &|_| Some(PersistentVolumeClaim::default()));
         assert!(
             matches!(foreign[..], [Action::Event { reason: "EphemeralBindingFailed", .. }]),

@@ -1,4 +1,6 @@
-//! Volumes that are bound, and claims that pods use, stay until they are not.
+//! Storage object in use protection: removes the protection finalizers from volumes and claims that are no
+//! longer in use. The upstream counterparts are `pvprotection` and `pvcprotection` in
+//! `pkg/controller/volume`.
 
 use std::sync::Arc;
 
@@ -10,23 +12,24 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::{patch, volume_phase};
-use crate::action::Action;
-use crate::pods::node_name;
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::{Queue, keys_of, queue_changed};
+use crate::framework::action::Action;
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::util::pod::node_name;
 
-/// The finalizer of a volume that is bound.
+/// The finalizer that protects a bound volume.
 pub const VOLUME: &str = "kubernetes.io/pv-protection";
-/// The finalizer of a claim that is used.
+/// The finalizer that protects a claim in use.
 pub const CLAIM: &str = "kubernetes.io/pvc-protection";
 
-/// Lets volumes go that are not bound.
+/// The controller that removes the finalizer from deleted volumes that are not bound.
 pub struct VolumeProtection {
     volumes: Informer<PersistentVolume>,
 }
 
 impl VolumeProtection {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> VolumeProtection {
         VolumeProtection { volumes: informers.of() }
     }
@@ -37,19 +40,19 @@ impl Controller for VolumeProtection {
         "pv-protection-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.volumes)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.volumes)]
     }
 
     fn watch(&self, queue: &Queue) {
-        queue_changed(&self.volumes, queue);
+        enqueue_on_change(&self.volumes, queue);
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
         keys_of(&self.volumes)
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let volume = self.volumes.get(key);
         let release =
             volume.and_then(|volume| protect(volume.as_ref(), VOLUME, volume_phase(&volume) == "Bound"));
@@ -57,14 +60,14 @@ impl Controller for VolumeProtection {
     }
 }
 
-/// Lets claims go that no pod uses.
+/// The controller that removes the finalizer from deleted claims that no pod uses.
 pub struct ClaimProtection {
     claims: Informer<PersistentVolumeClaim>,
     pods: Informer<Pod>,
 }
 
 impl ClaimProtection {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> ClaimProtection {
         ClaimProtection { claims: informers.of(), pods: informers.of() }
     }
@@ -75,16 +78,16 @@ impl Controller for ClaimProtection {
         "pvc-protection-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.claims), Cached::new(&self.pods)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.claims), CacheRef::new(&self.pods)]
     }
 
     fn watch(&self, queue: &Queue) {
-        queue_changed(&self.claims, queue);
+        enqueue_on_change(&self.claims, queue);
         let queue = queue.clone();
         self.pods.on_change(move |change| {
-            let is_over = change.new.as_ref().is_none_or(|pod| is_shut_down(pod));
-            if let Some(pod) = change.latest().filter(|_| is_over) {
+            let is_done = change.new.as_ref().is_none_or(|pod| is_shut_down(pod));
+            if let Some(pod) = change.latest().filter(|_| is_done) {
                 let namespace = pod.metadata.namespace.clone().unwrap_or_default();
                 claim_names(pod).into_iter().for_each(|name| queue.add(ObjectKey::new(&namespace, name)));
             }
@@ -95,43 +98,43 @@ impl Controller for ClaimProtection {
         keys_of(&self.claims)
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(claim) = self.claims.get(key).filter(|claim| claim.metadata.deletion_timestamp.is_some())
         else {
-            return Planned::default();
+            return Plan::default();
         };
         let is_used = is_used(&claim, &self.pods.list_in(&key.namespace));
         protect(claim.as_ref(), CLAIM, is_used).into_iter().collect::<Vec<_>>().into()
     }
 }
 
-/// Whether a pod uses a claim. One without a node does not yet: its kubelet would refuse a claim that
-/// is being deleted.
+/// Returns whether any pod uses a claim. Unscheduled pods do not count, because a kubelet would reject a
+/// claim that is being deleted.
 pub fn is_used(claim: &PersistentVolumeClaim, in_namespace: &[Arc<Pod>]) -> bool {
     let mut bound = in_namespace.iter().filter(|pod| !node_name(pod).is_empty());
     bound.any(|pod| {
         let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         volumes.any(|volume| {
-            // A pod that is over may itself wait for the claims that were made for it to go.
+            // A shut-down pod may itself be waiting for its ephemeral claims to be deleted.
             let is_its_own = || is_owned_by_pod(claim, pod) && !is_shut_down(pod);
             claim_name(pod, volume) == claim.metadata.name && (volume.ephemeral.is_none() || is_its_own())
         })
     })
 }
 
-/// Whether a pod runs nothing any more, and only finalizers keep its object.
+/// Returns whether a pod has stopped and is kept only by finalizers.
 fn is_shut_down(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some() && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
-/// Takes the finalizer off an object that is being deleted and not used.
+/// Removes the finalizer from an object that is being deleted and is not in use.
 pub fn protect<K: Resource<DynamicType = ()>>(object: &K, finalizer: &str, is_used: bool) -> Option<Action> {
     let finalizers = object.meta().finalizers.clone().unwrap_or_default();
-    let is_held = finalizers.iter().any(|held| held == finalizer);
-    if object.meta().deletion_timestamp.is_none() || !is_held || is_used {
+    let has_finalizer = finalizers.iter().any(|present| present == finalizer);
+    if object.meta().deletion_timestamp.is_none() || !has_finalizer || is_used {
         return None;
     }
-    let rest: Vec<&String> = finalizers.iter().filter(|held| *held != finalizer).collect();
+    let rest: Vec<&String> = finalizers.iter().filter(|present| *present != finalizer).collect();
     Some(patch(object, json!({"metadata": {"finalizers": rest}})))
 }
 
@@ -142,18 +145,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_stays() {
+    fn finalizer_is_kept_while_in_use() {
         let check = |deleted: bool, used: bool, released: bool| {
             let mut volume: PersistentVolume =
                 serde_json::from_value(json!({"metadata": {"name": "v", "finalizers": ["own", VOLUME]}}))
-                    .expect("a volume");
+                    .expect("valid volume");
             if deleted {
                 volume.metadata.deletion_timestamp =
                     Some(client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(Timestamp::UNIX_EPOCH));
             }
             let left = protect(&volume, VOLUME, used).map(|action| match action {
                 Action::Patch { patch, .. } => patch["metadata"]["finalizers"].clone(),
-                other => panic!("not a patch: {other:?}"),
+                other => panic!("expected a patch, got {other:?}"),
             });
             assert_eq!(left, released.then(|| json!(["own"])));
         };
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_on_a_node_uses_its_claims() {
+    fn only_scheduled_pods_use_their_claims() {
         let check = |claim: &str, node: &str, more: Value, expected: bool| {
             let volumes = json!([
                 {"name": "a", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "b", "ephemeral": {}},
@@ -173,18 +176,18 @@ mod tests {
             for (key, value) in more.as_object().into_iter().flatten() {
                 pod["metadata"][key] = value.clone();
             }
-            let pod: Arc<Pod> = Arc::new(serde_json::from_value(pod).expect("a Pod"));
+            let pod: Arc<Pod> = Arc::new(serde_json::from_value(pod).expect("valid Pod"));
             let owner =
                 json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "p", "controller": true});
             let claim = json!({"metadata": {"name": claim, "ownerReferences": [owner]}});
-            let claim: PersistentVolumeClaim = serde_json::from_value(claim).expect("a claim");
+            let claim: PersistentVolumeClaim = serde_json::from_value(claim).expect("valid claim");
             assert_eq!(is_used(&claim, &[pod]), expected, "{node} {more}");
         };
         check("data", "n", json!({}), true);
         check("data", "", json!({}), false);
         check("other", "n", json!({}), false);
         check("p-b", "n", json!({}), true);
-        // An earlier pod of the name had it.
+        // The claim belongs to a previous pod with the same name.
         check("p-b", "n", json!({"uid": "new"}), false);
         let over = json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 0});
         check("p-b", "n", over.clone(), false);

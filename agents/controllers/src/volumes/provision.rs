@@ -1,7 +1,8 @@
-//! The embedded provisioner: a volume is a folder on the node where its first pod goes.
+//! Dynamic provisioning. The built-in local-path provisioner backs a volume with a directory on the node
+//! selected for its first pod, like `rancher/local-path-provisioner`.
 //!
-//! The kubelet makes the folder when it first mounts the volume, for every user to write to, and removes it
-//! when [`super::reclaim`] asks.
+//! The kubelet creates the directory, world-writable, on first mount, and removes it when [`super::reclaim`]
+//! requests that.
 
 use std::sync::Arc;
 
@@ -13,21 +14,21 @@ use client::volume_claims::{
 use serde_json::{Value, json};
 
 use super::{PROVISIONER, PROVISIONER_BETA, patch};
-use crate::action::{Action, Target};
+use crate::framework::action::{Action, Target};
 
-/// The annotation of a volume with the node that it is on.
+/// The volume annotation that names the node holding the directory.
 pub const ON_NODE: &str = "xebec.io/node";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// Why no volume can be made.
+/// The reason why a volume cannot be provisioned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Refusal {
+enum ProvisionError {
     #[error("configuration error, no node was specified")]
     NoNode,
-    #[error("node {0:?} does not exist any more")]
+    #[error("node {0:?} no longer exists")]
     NodeGone(String),
-    #[error("node {0:?} has no folder for local-path volumes")]
-    NoFolder(String),
+    #[error("node {0:?} has no directory for local-path volumes")]
+    NoDirectory(String),
     #[error("Only support ReadWriteOnce and ReadWriteOncePod access modes")]
     AccessModes,
     #[error("claim.Spec.Selector is not supported")]
@@ -36,8 +37,8 @@ enum Refusal {
     Block,
 }
 
-/// Makes a volume for a claim, or says who else has to.
-pub fn make(
+/// Provisions a local-path volume for a claim, or annotates the claim for an external provisioner.
+pub fn provision(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     node: &Option<Option<Arc<Node>>>,
@@ -45,7 +46,8 @@ pub fn make(
     let mut actions = Vec::new();
     let provisioner = class.provisioner.as_str();
     if provisioner == NO_PROVISIONER {
-        // What was free on the chosen node went to another claim: the scheduler has to choose anew.
+        // Another claim took the volume on the selected node. Clear the selection so that the pod is
+        // rescheduled.
         if annotation(claim, SELECTED_NODE).is_some() {
             return vec![patch(claim, json!({"metadata": {"annotations": {SELECTED_NODE: Value::Null}}}))];
         }
@@ -58,15 +60,15 @@ pub fn make(
             annotations[name] = json!(provisioner);
         }
     }
-    let made = if provisioner == LOCAL_PATH { Some(local_path(claim, class, node)) } else { None };
-    // The scheduler chooses another node for a claim without one.
-    if matches!(made, Some(Err(Refusal::NodeGone(_)))) {
+    let created = if provisioner == LOCAL_PATH { Some(local_path(claim, class, node)) } else { None };
+    // Clearing the annotation makes the scheduler select another node.
+    if matches!(created, Some(Err(ProvisionError::NodeGone(_)))) {
         annotations[SELECTED_NODE] = Value::Null;
     }
     if annotations != json!({}) {
         actions.push(patch(claim, json!({"metadata": {"annotations": annotations}})));
     }
-    match made {
+    match created {
         None => {
             let message = format!(
                 "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by \
@@ -75,9 +77,9 @@ pub fn make(
             );
             actions.push(Action::normal(claim, "ExternalProvisioning", message));
         }
-        Some(Err(refusal)) => {
+        Some(Err(error)) => {
             let name = class.metadata.name.as_deref().unwrap_or_default();
-            let message = format!("failed to provision volume with StorageClass {name:?}: {refusal}");
+            let message = format!("failed to provision volume with StorageClass {name:?}: {error}");
             actions.push(Action::warning(claim, "ProvisioningFailed", message));
         }
         Some(Ok(volume)) => {
@@ -85,8 +87,10 @@ pub fn make(
             let message =
                 format!("External provisioner is provisioning volume for claim \"{namespace}/{name}\"");
             actions.push(Action::normal(claim, "Provisioning", message));
-            actions
-                .push(Action::Create { at: Target::new("v1", "persistentvolumes", "", ""), object: volume });
+            actions.push(Action::Create {
+                target: Target::new("v1", "persistentvolumes", "", ""),
+                object: volume,
+            });
         }
     }
     actions
@@ -101,28 +105,30 @@ fn local_path(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     node: &Option<Option<Arc<Node>>>,
-) -> Result<Value, Refusal> {
+) -> Result<Value, ProvisionError> {
     let spec = claim.spec.clone().unwrap_or_default();
     if spec.selector.is_some() {
-        return Err(Refusal::Selector);
+        return Err(ProvisionError::Selector);
     }
     if spec.volume_mode.as_deref() == Some("Block") {
-        return Err(Refusal::Block);
+        return Err(ProvisionError::Block);
     }
     let modes = spec.access_modes.unwrap_or_default();
     if !modes.iter().all(|mode| matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod")) {
-        return Err(Refusal::AccessModes);
+        return Err(ProvisionError::AccessModes);
     }
     let node = match node {
-        None => return Err(Refusal::NoNode),
+        None => return Err(ProvisionError::NoNode),
         Some(None) => {
-            return Err(Refusal::NodeGone(annotation(claim, SELECTED_NODE).unwrap_or_default().to_owned()));
+            return Err(ProvisionError::NodeGone(
+                annotation(claim, SELECTED_NODE).unwrap_or_default().to_owned(),
+            ));
         }
         Some(Some(node)) => node,
     };
     let node_name = node.metadata.name.as_deref().unwrap_or_default();
-    let folder = node.metadata.annotations.as_ref().and_then(|all| all.get(LOCAL_PATH_DIR));
-    let folder = folder.ok_or_else(|| Refusal::NoFolder(node_name.to_owned()))?;
+    let dir = node.metadata.annotations.as_ref().and_then(|all| all.get(LOCAL_PATH_DIR));
+    let dir = dir.ok_or_else(|| ProvisionError::NoDirectory(node_name.to_owned()))?;
     let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME));
     let hostname = label.map_or(node_name, String::as_str);
     let (namespace, claim_name) = identity(claim);
@@ -139,7 +145,7 @@ fn local_path(
                 "namespace": namespace, "name": claim_name, "uid": claim.metadata.uid,
             },
             "hostPath": {
-                "path": format!("{folder}/{name}_{namespace}_{claim_name}"),
+                "path": format!("{dir}/{name}_{namespace}_{claim_name}"),
                 "type": "DirectoryOrCreate",
             },
             "nodeAffinity": {"required": {"nodeSelectorTerms": [
@@ -163,16 +169,16 @@ mod tests {
             "metadata": {"name": "data", "namespace": "ns", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
         }))
-        .expect("a claim");
+        .expect("valid claim");
         let class = serde_json::from_value(json!({
             "metadata": {"name": "local-path"}, "provisioner": LOCAL_PATH, "reclaimPolicy": "Retain",
         }))
-        .expect("a class");
+        .expect("valid class");
         let node = serde_json::from_value(json!({"metadata": {
             "name": "n", "labels": {HOSTNAME: "host-n"}, "annotations": {LOCAL_PATH_DIR: "/data/local-path"},
         }}));
-        let volume =
-            local_path(&claim, &class, &Some(Some(Arc::new(node.expect("a Node"))))).expect("a volume");
+        let volume = local_path(&claim, &class, &Some(Some(Arc::new(node.expect("valid Node")))))
+            .expect("valid volume");
         let spec = &volume["spec"];
         assert_eq!(volume["metadata"]["name"], "pvc-u");
         assert_eq!(volume["metadata"]["annotations"], json!({PROVISIONED_BY: LOCAL_PATH, ON_NODE: "n"}));
@@ -187,12 +193,12 @@ mod tests {
     }
 
     #[test]
-    fn provisioners_of_every_age_learn_that_a_volume_is_theirs() {
+    fn claim_gets_current_and_beta_provisioner_annotations() {
         let claim = json!({"metadata": {"name": "data", "namespace": "ns"}});
-        let claim = serde_json::from_value(claim).expect("a claim");
+        let claim = serde_json::from_value(claim).expect("valid claim");
         let class = json!({"metadata": {"name": "c"}, "provisioner": "example.com/p"});
-        let class = serde_json::from_value(class).expect("a class");
-        let actions = make(&claim, &class, &None);
+        let class = serde_json::from_value(class).expect("valid class");
+        let actions = provision(&claim, &class, &None);
         let Some(Action::Patch { patch, .. }) = actions.first() else { panic!("{actions:?}") };
         let expected = json!({
             "volume.kubernetes.io/storage-provisioner": "example.com/p",

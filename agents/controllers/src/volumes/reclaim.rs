@@ -1,4 +1,5 @@
-//! What becomes of a volume: free, bound, or without the claim that it was for.
+//! Volume phases and reclaim policies. The upstream counterpart is `syncVolume` in
+//! `pkg/controller/volume/persistentvolume`.
 
 use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use client::volume_claims::{
@@ -10,16 +11,17 @@ use serde_json::{Value, json};
 
 use super::provision::ON_NODE;
 use super::{patch, patch_status, volume_phase};
-use crate::action::{Action, Target};
-use crate::reconcile::{Cached, Controller, Planned};
-use crate::workload::{Queue, keys_of, queue_changed};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{enqueue_on_change, keys_of};
 
-/// The annotation of a volume whose node has been asked to remove its folder.
-const REMOVAL_ASKED: &str = "xebec.io/removal-asked";
-/// A node is asked for so many folders at a time; an annotation must stay small.
-const FOLDERS_MAX: usize = 100;
+/// The volume annotation that records that its node was asked to remove the directory.
+const REMOVAL_REQUESTED: &str = "xebec.io/removal-asked";
+/// The maximum number of pending directory removals per node, which bounds the annotation's size.
+const PENDING_REMOVALS_MAX: usize = 100;
 
-/// See the module. Keys are volumes.
+/// The volume reclaim controller. Keys identify volumes.
 pub struct VolumeReclaimer {
     volumes: Informer<PersistentVolume>,
     claims: Informer<PersistentVolumeClaim>,
@@ -27,7 +29,7 @@ pub struct VolumeReclaimer {
 }
 
 impl VolumeReclaimer {
-    /// Over the shared caches.
+    /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> VolumeReclaimer {
         VolumeReclaimer { volumes: informers.of(), claims: informers.of(), nodes: informers.of() }
     }
@@ -38,12 +40,12 @@ impl Controller for VolumeReclaimer {
         "persistentvolume-controller"
     }
 
-    fn caches(&self) -> Vec<Cached> {
-        vec![Cached::new(&self.volumes), Cached::new(&self.claims), Cached::new(&self.nodes)]
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.volumes), CacheRef::new(&self.claims), CacheRef::new(&self.nodes)]
     }
 
     fn watch(&self, queue: &Queue) {
-        queue_changed(&self.volumes, queue);
+        enqueue_on_change(&self.volumes, queue);
         let own = queue.clone();
         self.claims.on_change(move |change| {
             for claim in [&change.old, &change.new].into_iter().flatten() {
@@ -59,7 +61,7 @@ impl Controller for VolumeReclaimer {
                 change.new.as_ref().is_some_and(|now| dirs_to_remove(now) == dirs_to_remove(before));
             let name = before.metadata.name.as_deref();
             for volume in volumes.list().iter().filter(|_| !is_same) {
-                if place(volume).map(|(node, _)| node) == name {
+                if location(volume).map(|(node, _)| node) == name {
                     queue.add(ObjectKey::of(volume.as_ref()));
                 }
             }
@@ -70,27 +72,29 @@ impl Controller for VolumeReclaimer {
         keys_of(&self.volumes)
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Planned {
-        let Some(volume) = self.volumes.get(key) else { return Planned::default() };
-        let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
-        let claim = holder.and_then(|holder| {
-            self.claims
-                .get(&ObjectKey::new(holder.namespace.unwrap_or_default(), holder.name.unwrap_or_default()))
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let Some(volume) = self.volumes.get(key) else { return Plan::default() };
+        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
+        let claim = claim_ref.and_then(|claim_ref| {
+            self.claims.get(&ObjectKey::new(
+                claim_ref.namespace.unwrap_or_default(),
+                claim_ref.name.unwrap_or_default(),
+            ))
         });
-        let node = place(&volume).and_then(|(node, _)| self.nodes.get(&ObjectKey::new("", node)));
+        let node = location(&volume).and_then(|(node, _)| self.nodes.get(&ObjectKey::new("", node)));
         plan(&volume, claim.as_deref(), node.as_deref()).into()
     }
 }
 
-/// The node of a local-path volume, and the name of its folder there.
-fn place(volume: &PersistentVolume) -> Option<(&str, &str)> {
+/// Returns the node and directory name of a local-path volume.
+fn location(volume: &PersistentVolume) -> Option<(&str, &str)> {
     annotation(volume, PROVISIONED_BY).filter(|by| *by == LOCAL_PATH)?;
     let path = &volume.spec.as_ref()?.host_path.as_ref()?.path;
     Some((annotation(volume, ON_NODE)?, path.rsplit_once('/')?.1))
 }
 
-/// What to do about a volume. `claim` is the one of the name that it is held for, `node` the one that a
-/// local-path volume is on.
+/// Returns the actions that sync a volume. `claim` is the claim named by its `claimRef`, and `node` is the
+/// node of a local-path volume.
 pub fn plan(
     volume: &PersistentVolume,
     claim: Option<&PersistentVolumeClaim>,
@@ -102,26 +106,27 @@ pub fn plan(
         }
         vec![patch_status(volume, json!({"phase": wanted}))]
     };
-    let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
-    let Some(holder) = holder else { return phase("Available") };
-    let Some(uid) = holder.uid.filter(|uid| !uid.is_empty()) else {
-        // Kept for a claim of this name, whichever comes.
+    let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
+    let Some(claim_ref) = claim_ref else { return phase("Available") };
+    let Some(uid) = claim_ref.uid.filter(|uid| !uid.is_empty()) else {
+        // The volume is pre-bound by name only.
         return phase("Available");
     };
     let claim = claim.filter(|claim| claim.metadata.uid.as_deref() == Some(uid.as_str()));
     let Some(claim) = claim else {
         if !matches!(volume_phase(volume), "Released" | "Failed") {
-            let (namespace, name) = (holder.namespace.unwrap_or_default(), holder.name.unwrap_or_default());
-            // The cache of claims may be behind that of volumes.
-            let at = Target::new("v1", "persistentvolumeclaims", namespace, name);
-            let mut actions = vec![Action::VerifyAbsent { at, uid }];
-            // A volume that was deleted before its claim goes once it is released: nobody would know of its
-            // folder then.
-            let is_last_moment =
+            let (namespace, name) =
+                (claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
+            // The claim cache may lag behind the volume cache.
+            let target = Target::new("v1", "persistentvolumeclaims", namespace, name);
+            let mut actions = vec![Action::VerifyAbsent { target, uid }];
+            // A volume deleted before its claim disappears as soon as it is released, so this is the last
+            // chance to remove its directory.
+            let is_last_chance =
                 volume.metadata.deletion_timestamp.is_some() && policy(volume) == Some("Delete");
-            if let (Some((_, folder)), Some(node)) = (place(volume).filter(|_| is_last_moment), node) {
-                let Some(asked) = ask(node, folder) else { return Vec::new() };
-                actions.extend(asked);
+            if let (Some((_, dir)), Some(node)) = (location(volume).filter(|_| is_last_chance), node) {
+                let Some(requested) = request_removal(node, dir) else { return Vec::new() };
+                actions.extend(requested);
             }
             actions.push(patch_status(volume, json!({"phase": "Released"})));
             return actions;
@@ -130,13 +135,13 @@ pub fn plan(
     };
     let named = volume_name(claim);
     if named.is_empty() {
-        // The binder is at it.
+        // Binding is in progress.
         return Vec::new();
     }
     if volume.metadata.name.as_deref() == Some(named) {
         return phase("Bound");
     }
-    // The claim has another volume.
+    // The claim is bound to a different volume.
     if annotation(volume, PROVISIONED_BY) == Some(LOCAL_PATH) {
         return if volume_phase(volume) == "Released" { reclaim(volume, node) } else { phase("Released") };
     }
@@ -155,7 +160,7 @@ fn policy(volume: &PersistentVolume) -> Option<&str> {
     volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref()
 }
 
-/// Carries out the reclaim policy of a volume whose claim is gone.
+/// Applies the reclaim policy of a released volume.
 fn reclaim(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
     if volume.metadata.deletion_timestamp.is_some() {
         return Vec::new();
@@ -166,7 +171,7 @@ fn reclaim(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
     };
     match policy(volume) {
         Some("Delete") => {}
-        // It is deprecated, and upstream knows it for two kinds of volumes only.
+        // `Recycle` is deprecated, and upstream supports it for only two volume types.
         Some("Recycle") if volume_phase(volume) != "Failed" => {
             return failed("VolumeFailedRecycle", "No recycler plugin found for the volume!".to_owned());
         }
@@ -174,7 +179,7 @@ fn reclaim(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
     }
     match annotation(volume, PROVISIONED_BY) {
         Some(LOCAL_PATH) => remove(volume, node),
-        // Its own provisioner removes it.
+        // The external provisioner deletes the volume.
         Some(_) => Vec::new(),
         None if volume_phase(volume) == "Failed" => Vec::new(),
         None => {
@@ -187,34 +192,34 @@ fn reclaim(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
     }
 }
 
-/// Has the folder removed, then the volume. With the node its folders are gone.
+/// Requests removal of the directory, then deletes the volume. If the node is gone, so is the directory.
 fn remove(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
-    let (Some((_, folder)), Some(node)) = (place(volume), node) else {
+    let (Some((_, dir)), Some(node)) = (location(volume), node) else {
         return vec![Action::delete(volume, "")];
     };
-    let is_asked = annotation(volume, REMOVAL_ASKED).is_some();
-    match (is_asked, dirs_to_remove(node).contains(&folder)) {
+    let is_requested = annotation(volume, REMOVAL_REQUESTED).is_some();
+    match (is_requested, dirs_to_remove(node).contains(&dir)) {
         (true, true) => Vec::new(),
         (true, false) => vec![Action::delete(volume, "")],
         (false, _) => {
-            let Some(mut actions) = ask(node, folder) else { return Vec::new() };
-            actions.push(patch(volume, json!({"metadata": {"annotations": {REMOVAL_ASKED: "yes"}}})));
+            let Some(mut actions) = request_removal(node, dir) else { return Vec::new() };
+            actions.push(patch(volume, json!({"metadata": {"annotations": {REMOVAL_REQUESTED: "yes"}}})));
             actions
         }
     }
 }
 
-/// Has a node remove a folder. `None`: it is asked for too many already; when it has removed one, its volumes
-/// are looked at again.
-fn ask(node: &Node, folder: &str) -> Option<Vec<Action>> {
+/// Asks a node to remove a directory. Returns `None` if too many removals are pending; the node's volumes are
+/// requeued when one completes.
+fn request_removal(node: &Node, dir: &str) -> Option<Vec<Action>> {
     let mut listed = dirs_to_remove(node);
-    if listed.contains(&folder) {
+    if listed.contains(&dir) {
         return Some(Vec::new());
     }
-    if listed.len() >= FOLDERS_MAX {
+    if listed.len() >= PENDING_REMOVALS_MAX {
         return None;
     }
-    listed.push(folder);
+    listed.push(dir);
     let names = json!({REMOVE_DIRS: listed.join(",")});
     Some(vec![patch(node, json!({"metadata": {"annotations": names}}))])
 }
@@ -226,15 +231,15 @@ mod tests {
     fn check(volume: Value, claim: Option<(&str, &str)>, expected: &[&str]) {
         let mut object = json!({"metadata": {"name": "v", "uid": "v"}});
         for (key, value) in volume.as_object().into_iter().flatten() {
-            let place = if key == "annotations" { &mut object["metadata"] } else { &mut object };
-            place[key] = value.clone();
+            let location = if key == "annotations" { &mut object["metadata"] } else { &mut object };
+            location[key] = value.clone();
         }
-        let volume = serde_json::from_value(object).expect("a volume");
+        let volume = serde_json::from_value(object).expect("valid volume");
         let claim = claim.map(|(uid, named)| {
             let claim = json!({"metadata": {"name": "data", "namespace": "ns", "uid": uid}, "spec": {"volumeName": named}});
-            serde_json::from_value(claim).expect("a claim")
+            serde_json::from_value(claim).expect("valid claim")
         });
-        let word = |action: &Action| match action {
+        let describe = |action: &Action| match action {
             Action::Patch { subresource: "status", patch, .. } => {
                 patch["status"]["phase"].as_str().unwrap_or_default().to_owned()
             }
@@ -242,16 +247,16 @@ mod tests {
             Action::Delete { .. } => "deleted".to_owned(),
             Action::VerifyAbsent { .. } => "verified".to_owned(),
             Action::Event { reason, .. } => (*reason).to_owned(),
-            other => panic!("not expected: {other:?}"),
+            other => panic!("unexpected action: {other:?}"),
         };
-        let told: Vec<String> = plan(&volume, claim.as_ref(), None).iter().map(word).collect();
-        assert_eq!(told, expected);
+        let described: Vec<String> = plan(&volume, claim.as_ref(), None).iter().map(describe).collect();
+        assert_eq!(described, expected);
     }
 
-    fn held(policy: &str, phase: &str, annotations: Value) -> Value {
-        let holder = json!({"namespace": "ns", "name": "data", "uid": "u"});
+    fn reserved(policy: &str, phase: &str, annotations: Value) -> Value {
+        let claim_ref = json!({"namespace": "ns", "name": "data", "uid": "u"});
         json!({
-            "spec": {"claimRef": holder, "persistentVolumeReclaimPolicy": policy},
+            "spec": {"claimRef": claim_ref, "persistentVolumeReclaimPolicy": policy},
             "status": {"phase": phase}, "annotations": annotations,
         })
     }
@@ -260,29 +265,29 @@ mod tests {
     fn phases_follow_the_claim() {
         check(json!({}), None, &["Available"]);
         check(json!({"status": {"phase": "Available"}}), None, &[]);
-        check(held("Retain", "Available", json!({})), Some(("u", "v")), &["Bound"]);
-        check(held("Retain", "Available", json!({})), Some(("u", "")), &[]);
-        check(held("Retain", "Bound", json!({})), Some(("other", "v")), &["verified", "Released"]);
-        check(held("Retain", "Bound", json!({})), None, &["verified", "Released"]);
+        check(reserved("Retain", "Available", json!({})), Some(("u", "v")), &["Bound"]);
+        check(reserved("Retain", "Available", json!({})), Some(("u", "")), &[]);
+        check(reserved("Retain", "Bound", json!({})), Some(("other", "v")), &["verified", "Released"]);
+        check(reserved("Retain", "Bound", json!({})), None, &["verified", "Released"]);
         let ours = json!({BOUND_BY_CONTROLLER: "yes"});
-        check(held("Retain", "Bound", ours), Some(("u", "other")), &["{\"claimRef\":null}"]);
+        check(reserved("Retain", "Bound", ours), Some(("u", "other")), &["{\"claimRef\":null}"]);
     }
 
     #[test]
-    fn the_reclaim_policy_is_carried_out() {
-        let made = |by: &str| json!({PROVISIONED_BY: by});
-        check(held("Retain", "Released", made(LOCAL_PATH)), None, &[]);
-        check(held("Delete", "Released", made(LOCAL_PATH)), None, &["deleted"]);
-        check(held("Delete", "Released", made("example.com/x")), None, &[]);
-        check(held("Delete", "Released", json!({})), None, &["Failed", "VolumeFailedDelete"]);
-        check(held("Delete", "Failed", json!({})), None, &[]);
-        check(held("Recycle", "Released", json!({})), None, &["Failed", "VolumeFailedRecycle"]);
-        check(held("Recycle", "Failed", json!({})), None, &[]);
+    fn reclaim_policy_is_applied() {
+        let created = |by: &str| json!({PROVISIONED_BY: by});
+        check(reserved("Retain", "Released", created(LOCAL_PATH)), None, &[]);
+        check(reserved("Delete", "Released", created(LOCAL_PATH)), None, &["deleted"]);
+        check(reserved("Delete", "Released", created("example.com/x")), None, &[]);
+        check(reserved("Delete", "Released", json!({})), None, &["Failed", "VolumeFailedDelete"]);
+        check(reserved("Delete", "Failed", json!({})), None, &[]);
+        check(reserved("Recycle", "Released", json!({})), None, &["Failed", "VolumeFailedRecycle"]);
+        check(reserved("Recycle", "Failed", json!({})), None, &[]);
     }
 
     #[test]
-    fn the_folder_goes_before_the_volume() {
-        let check = |asked: bool, listed: Option<&str>, expected: &[&str]| {
+    fn directory_is_removed_before_the_volume() {
+        let check = |requested: bool, listed: Option<&str>, expected: &[&str]| {
             let mut volume = json!({
                 "metadata": {"name": "pvc-u", "uid": "v", "annotations": {PROVISIONED_BY: LOCAL_PATH, ON_NODE: "n"}},
                 "spec": {"claimRef": {"namespace": "ns", "name": "data", "uid": "u"},
@@ -290,25 +295,25 @@ mod tests {
                     "hostPath": {"path": "/data/pvc-u_ns_data"}},
                 "status": {"phase": "Released"},
             });
-            if asked {
-                volume["metadata"]["annotations"][REMOVAL_ASKED] = json!("yes");
+            if requested {
+                volume["metadata"]["annotations"][REMOVAL_REQUESTED] = json!("yes");
             }
-            let volume = serde_json::from_value(volume).expect("a volume");
+            let volume = serde_json::from_value(volume).expect("valid volume");
             let node = listed.map(|listed| {
                 let annotations = json!({REMOVE_DIRS: listed});
                 let node = json!({"metadata": {"name": "n", "annotations": annotations}});
-                serde_json::from_value::<Node>(node).expect("a Node")
+                serde_json::from_value::<Node>(node).expect("valid Node")
             });
-            let word = |action: &Action| match action {
-                Action::Patch { at, patch, .. } if at.plural == "nodes" => {
+            let describe = |action: &Action| match action {
+                Action::Patch { target, patch, .. } if target.plural == "nodes" => {
                     patch["metadata"]["annotations"][REMOVE_DIRS].as_str().unwrap_or_default().to_owned()
                 }
                 Action::Patch { .. } => "asked".to_owned(),
                 Action::Delete { .. } => "deleted".to_owned(),
-                other => panic!("not expected: {other:?}"),
+                other => panic!("unexpected action: {other:?}"),
             };
-            let told: Vec<String> = plan(&volume, None, node.as_ref()).iter().map(word).collect();
-            assert_eq!(told, expected, "{asked} {listed:?}");
+            let described: Vec<String> = plan(&volume, None, node.as_ref()).iter().map(describe).collect();
+            assert_eq!(described, expected, "{requested} {listed:?}");
         };
         check(false, Some(""), &["pvc-u_ns_data", "asked"]);
         check(false, Some("other"), &["other,pvc-u_ns_data", "asked"]);
@@ -319,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_deleted_before_its_claim_leaves_no_folder() {
+    fn directory_is_removed_when_volume_is_deleted_before_its_claim() {
         let check = |policy: &str, expected: &[&str]| {
             let volume = json!({
                 "metadata": {"name": "pvc-u", "uid": "v", "deletionTimestamp": "2026-01-01T00:00:00Z",
@@ -328,20 +333,20 @@ mod tests {
                     "persistentVolumeReclaimPolicy": policy, "hostPath": {"path": "/data/pvc-u_ns_data"}},
                 "status": {"phase": "Bound"},
             });
-            let volume = serde_json::from_value(volume).expect("a volume");
-            let node: Node = serde_json::from_value(json!({"metadata": {"name": "n"}})).expect("a Node");
-            let word = |action: &Action| match action {
+            let volume = serde_json::from_value(volume).expect("valid volume");
+            let node: Node = serde_json::from_value(json!({"metadata": {"name": "n"}})).expect("valid Node");
+            let describe = |action: &Action| match action {
                 Action::VerifyAbsent { .. } => "verified".to_owned(),
-                Action::Patch { at, patch, .. } if at.plural == "nodes" => {
+                Action::Patch { target, patch, .. } if target.plural == "nodes" => {
                     patch["metadata"]["annotations"][REMOVE_DIRS].as_str().unwrap_or_default().to_owned()
                 }
                 Action::Patch { patch, .. } => {
                     patch["status"]["phase"].as_str().unwrap_or_default().to_owned()
                 }
-                other => panic!("not expected: {other:?}"),
+                other => panic!("unexpected action: {other:?}"),
             };
-            let told: Vec<String> = plan(&volume, None, Some(&node)).iter().map(word).collect();
-            assert_eq!(told, expected, "{policy}");
+            let described: Vec<String> = plan(&volume, None, Some(&node)).iter().map(describe).collect();
+            assert_eq!(described, expected, "{policy}");
         };
         check("Delete", &["verified", "pvc-u_ns_data", "Released"]);
         check("Retain", &["verified", "Released"]);

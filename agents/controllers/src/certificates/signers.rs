@@ -1,0 +1,133 @@
+//! Validation and auto-approval rules of the built-in `kubernetes.io/*` CSR signers. The upstream
+//! counterparts are `signer` and `approver` in `pkg/controller/certificates`.
+
+use std::collections::BTreeSet;
+
+use client::k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+
+/// The subject and subject alternative names (SANs) of a PKCS#10 request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CsrSubject {
+    /// The common name, which is the user name.
+    pub common_name: String,
+    /// The organizations, which are the user's groups.
+    pub organizations: Vec<String>,
+    /// The DNS SANs.
+    pub dns_names: Vec<String>,
+    /// The IP address SANs.
+    pub addresses: Vec<String>,
+    /// Whether the request has email or URI SANs.
+    pub has_other_names: bool,
+}
+
+const NODES: &str = "system:nodes";
+const NODE_USER: &str = "system:node:";
+const BOOTSTRAPPERS: &str = "system:bootstrappers";
+
+/// A built-in signer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Signer {
+    /// `kubernetes.io/kube-apiserver-client`: API client certificates.
+    Client,
+    /// `kubernetes.io/kube-apiserver-client-kubelet`: kubelet client certificates.
+    KubeletClient,
+    /// `kubernetes.io/kubelet-serving`: kubelet serving certificates.
+    KubeletServing,
+    /// `kubernetes.io/legacy-unknown`: requests that predate signer names.
+    LegacyUnknown,
+}
+
+impl Signer {
+    /// Parses a signer name. Returns `None` if the signer is not built in.
+    pub fn of(name: &str) -> Option<Signer> {
+        match name.strip_prefix("kubernetes.io/")? {
+            "kube-apiserver-client" => Some(Signer::Client),
+            "kube-apiserver-client-kubelet" => Some(Signer::KubeletClient),
+            "kubelet-serving" => Some(Signer::KubeletServing),
+            "legacy-unknown" => Some(Signer::LegacyUnknown),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether clients use `name` to reach the API server. A node with a serving certificate for such a
+/// name could impersonate the API server and capture credentials.
+pub fn is_api_server_name(name: &str) -> bool {
+    matches!(name, "localhost" | "kubernetes" | "kubernetes.default")
+        || name.starts_with("kubernetes.default.")
+}
+
+/// Returns the approval message if the request qualifies for auto-approval.
+pub fn approval(
+    signer: Signer,
+    request: &CertificateSigningRequest,
+    subject: &CsrSubject,
+) -> Option<&'static str> {
+    let usages = request.spec.usages.clone().unwrap_or_default();
+    check(signer, subject, &usages).ok()?;
+    let is_in = |wanted: &str| {
+        let groups = request.spec.groups.iter().flatten();
+        groups.into_iter().any(|group| group == wanted || group.starts_with(&format!("{wanted}:")))
+    };
+    let is_self_request =
+        is_in(NODES) && request.spec.username.as_deref() == Some(subject.common_name.as_str());
+    match signer {
+        Signer::KubeletClient if is_self_request => {
+            Some("Auto approving self kubelet client certificate after SubjectAccessReview.")
+        }
+        Signer::KubeletClient => is_in(BOOTSTRAPPERS)
+            .then_some("Auto approving kubelet client certificate after SubjectAccessReview."),
+        // Upstream does not auto-approve serving certificates because it cannot verify who owns an address.
+        // Masters need only the node name, which can be verified.
+        Signer::KubeletServing => {
+            let name = subject.common_name.strip_prefix(NODE_USER)?;
+            let names_itself = subject.dns_names == [name] && subject.addresses.is_empty();
+            (is_self_request && names_itself && !is_api_server_name(name))
+                .then_some("Auto approving kubelet serving certificate for its own name.")
+        }
+        Signer::Client | Signer::LegacyUnknown => None,
+    }
+}
+
+/// Validates a request against the signer's constraints.
+pub fn check(signer: Signer, subject: &CsrSubject, usages: &[String]) -> Result<(), String> {
+    let require = |holds: bool, cause: &str| if holds { Ok(()) } else { Err(cause.to_owned()) };
+    let given: BTreeSet<&str> = usages.iter().map(String::as_str).collect();
+    let require_node_subject = || {
+        require(subject.organizations == [NODES], "subject organization is not system:nodes")?;
+        require(
+            subject.common_name.starts_with(NODE_USER),
+            "subject common name does not begin with system:node: ",
+        )
+    };
+    let exactly = |auth: &str| {
+        let allowed = ["digital signature", "key encipherment", auth];
+        let complete = given.contains("digital signature") && given.contains(auth);
+        let cause = format!("usages did not match [digital signature key encipherment {auth}]");
+        require(complete && given.iter().all(|usage| allowed.contains(usage)), &cause)
+    };
+    match signer {
+        Signer::LegacyUnknown => Ok(()),
+        Signer::Client => {
+            let is_master = subject.organizations.iter().any(|group| group == "system:masters");
+            require(!is_master, "subject organization system:masters is not allowed")?;
+            let allowed = ["client auth", "digital signature", "key encipherment"];
+            let fits = given.contains("client auth") && given.iter().all(|usage| allowed.contains(usage));
+            require(fits, "usages did not match [client auth digital signature key encipherment]")
+        }
+        Signer::KubeletClient => {
+            require_node_subject()?;
+            require(subject.dns_names.is_empty(), "DNS subjectAltNames are not allowed")?;
+            require(subject.addresses.is_empty(), "IP subjectAltNames are not allowed")?;
+            require(!subject.has_other_names, "Email and URI subjectAltNames are not allowed")?;
+            exactly("client auth")
+        }
+        Signer::KubeletServing => {
+            require_node_subject()?;
+            let names_a_server = !subject.dns_names.is_empty() || !subject.addresses.is_empty();
+            require(names_a_server, "subject dnsnames and ips are empty: at least one is required")?;
+            require(!subject.has_other_names, "Email and URI subjectAltNames are not allowed")?;
+            exactly("server auth")
+        }
+    }
+}

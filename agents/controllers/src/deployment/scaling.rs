@@ -1,0 +1,137 @@
+//! ReplicaSet sizing for rolling updates and proportional scaling. The upstream counterparts are `rolling.go`
+//! and `sync.go` in `pkg/controller/deployment`.
+
+use std::sync::Arc;
+
+use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+
+use super::replica_sets::{DESIRED, MAX, ReplicaSets, annotated, available, replicas};
+use super::strategy::{desired, is_rolling, max_surge, max_unavailable};
+
+/// A ReplicaSet and its new size.
+pub type Resize = (Arc<ReplicaSet>, i32);
+
+/// Returns the size that the new ReplicaSet may be scaled to from its current size.
+pub fn new_set_size(deployment: &Deployment, sets: &ReplicaSets, present: i32) -> i32 {
+    let total = desired(deployment);
+    if !is_rolling(deployment) {
+        return total;
+    }
+    let pods: i32 = sets.all().map(|set| replicas(set)).sum();
+    let capacity = total + max_surge(deployment) - pods;
+    if capacity <= 0 { present } else { present + capacity.min(total - present) }
+}
+
+/// Scales down old ReplicaSets: unhealthy replicas first, then healthy ones as far as `maxUnavailable`
+/// allows.
+pub fn scale_down_old(deployment: &Deployment, new: &ReplicaSet, sets: &ReplicaSets) -> Vec<Resize> {
+    // The status of a ReplicaSet that was just scaled down still counts the pods being deleted.
+    let available = |set: &ReplicaSet| available(set).min(replicas(set));
+    let min_available = desired(deployment) - max_unavailable(deployment);
+    let pods: i32 = sets.all().map(|set| replicas(set)).sum();
+    let new_unavailable = replicas(new) - available(new);
+    let removable = pods - min_available - new_unavailable;
+    if removable <= 0 {
+        return Vec::new();
+    }
+    let mut sizes: Vec<i32> = sets.old.iter().map(|set| replicas(set)).collect();
+    let mut cleaned = 0;
+    for (set, size) in sets.old.iter().zip(&mut sizes) {
+        let unhealthy = *size - available(set);
+        let taken = unhealthy.min(removable - cleaned);
+        if *size > 0 && taken > 0 {
+            *size -= taken;
+            cleaned += taken;
+        }
+    }
+    let mut spare = sets.all().map(|set| available(set)).sum::<i32>() - min_available;
+    for size in &mut sizes {
+        let taken = (*size).min(spare).max(0);
+        *size -= taken;
+        spare -= taken;
+    }
+    resized(&sets.old, sizes)
+}
+
+/// Scales all old ReplicaSets to zero.
+pub fn scale_old_to_zero(sets: &ReplicaSets) -> Vec<Resize> {
+    resized(&sets.old, vec![0; sets.old.len()])
+}
+
+fn resized(sets: &[Arc<ReplicaSet>], sizes: Vec<i32>) -> Vec<Resize> {
+    let pairs = sets.iter().cloned().zip(sizes);
+    pairs.filter(|(set, size)| replicas(set) != *size).collect()
+}
+
+/// Returns whether `spec.replicas` has changed since the ReplicaSets were last scaled.
+pub fn was_scaled(deployment: &Deployment, sets: &ReplicaSets) -> bool {
+    let total = i64::from(desired(deployment));
+    sets.active().iter().any(|set| annotated(set, DESIRED).is_some_and(|before| before != total))
+}
+
+/// Distributes a change of `spec.replicas` proportionally across the active ReplicaSets. The result may
+/// include unchanged sizes, whose annotations still need updating.
+pub fn scale_proportionally(deployment: &Deployment, sets: &ReplicaSets) -> Vec<Resize> {
+    let total = desired(deployment);
+    let mut active = sets.active();
+    if active.len() <= 1 {
+        let only = active.pop().or_else(|| sets.new.clone()).or_else(|| sets.old.last().cloned());
+        return only.filter(|set| replicas(set) != total).map(|set| (set, total)).into_iter().collect();
+    }
+    if sets.new.as_ref().is_some_and(|new| is_saturated(new, total)) {
+        return scale_old_to_zero(sets);
+    }
+    if !is_rolling(deployment) {
+        return Vec::new();
+    }
+    let pods: i32 = active.iter().map(|set| replicas(set)).sum();
+    let allowed = if total > 0 { total + max_surge(deployment) } else { 0 };
+    let to_add = allowed - pods;
+    active.sort_by(|a, b| {
+        let age = a.metadata.creation_timestamp.cmp(&b.metadata.creation_timestamp);
+        replicas(b).cmp(&replicas(a)).then(if to_add > 0 { age.reverse() } else { age })
+    });
+    let mut added = 0;
+    let mut sizes = Vec::new();
+    for set in &active {
+        let left = to_add - added;
+        let share = share(deployment, set);
+        let share = if left == 0 {
+            0
+        } else if to_add > 0 {
+            share.min(left)
+        } else {
+            share.max(left)
+        };
+        added += share;
+        sizes.push(replicas(set) + share);
+    }
+    if let Some(first) = sizes.first_mut() {
+        *first = (*first + to_add - added).max(0);
+    }
+    active.into_iter().zip(sizes).collect()
+}
+
+fn is_saturated(set: &ReplicaSet, total: i32) -> bool {
+    replicas(set) == total && annotated(set, DESIRED) == Some(i64::from(total)) && available(set) == total
+}
+
+fn share(deployment: &Deployment, set: &ReplicaSet) -> i32 {
+    let total = desired(deployment);
+    let size = replicas(set);
+    if total == 0 {
+        return -size;
+    }
+    let in_status = || {
+        let replicas = deployment.status.as_ref().and_then(|status| status.replicas);
+        replicas.map(i64::from).unwrap_or(0)
+    };
+    let before = annotated(set, MAX).unwrap_or_else(in_status);
+    if before == 0 {
+        return 0;
+    }
+    let scaled = i64::from(size) * i64::from(total + max_surge(deployment));
+    // Round half up.
+    let target = (2 * scaled + before).div_euclid(2 * before);
+    i32::try_from(target).unwrap_or(i32::MAX) - size
+}

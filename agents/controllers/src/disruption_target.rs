@@ -1,0 +1,129 @@
+//! Resets the `DisruptionTarget` condition of pods that were not deleted after all. The upstream counterpart
+//! is `syncStalePodDisruption` in `pkg/controller/disruption`.
+
+use std::time::Duration;
+
+use client::k8s_openapi::api::core::v1::Pod;
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use client::{Informer, Informers, ObjectKey};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::util::pod::{condition, is_finished, is_terminating, seconds_between};
+
+/// The age at which the condition becomes stale, in seconds.
+const STALE_SECONDS: i64 = 120;
+const TYPE: &str = "DisruptionTarget";
+
+/// The controller for stale `DisruptionTarget` conditions. Keys identify pods.
+pub struct StaleDisruptionController {
+    pods: Informer<Pod>,
+}
+
+impl StaleDisruptionController {
+    /// Creates the controller on the shared informers.
+    pub fn new(informers: &Informers) -> StaleDisruptionController {
+        StaleDisruptionController { pods: informers.of() }
+    }
+}
+
+/// Returns when `DisruptionTarget` was set, unless the pod is already terminating or finished.
+fn disrupted_since(pod: &Pod) -> Option<Timestamp> {
+    // A termination started by the kubelet is never abandoned.
+    let target = condition(pod, TYPE).filter(|target| {
+        target.status == "True" && target.reason.as_deref() != Some("TerminationByKubelet")
+    })?;
+    let Time(at) = target.last_transition_time.as_ref()?;
+    (!is_terminating(pod) && !is_finished(pod)).then_some(*at)
+}
+
+impl Controller for StaleDisruptionController {
+    fn name(&self) -> &'static str {
+        "controllermanager"
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.pods)]
+    }
+
+    fn watch(&self, queue: &Queue) {
+        let queue = queue.clone();
+        self.pods.on_change(move |change| {
+            if let Some(pod) = change.new.as_ref().filter(|pod| disrupted_since(pod).is_some()) {
+                queue.add(ObjectKey::of(pod.as_ref()));
+            }
+        });
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        let pods = self.pods.list();
+        let waiting = pods.iter().filter(|pod| disrupted_since(pod).is_some());
+        waiting.map(|pod| ObjectKey::of(pod.as_ref())).collect()
+    }
+
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        self.pods.get(key).map(|pod| plan(&pod, now)).unwrap_or_default()
+    }
+}
+
+/// Sets the condition to `False` once it is stale.
+pub fn plan(pod: &Pod, now: Timestamp) -> Plan {
+    let Some(at) = disrupted_since(pod) else { return Plan::default() };
+    let left = STALE_SECONDS - seconds_between(at, now);
+    if let Some(left) = u64::try_from(left).ok().filter(|left| *left > 0) {
+        return Plan { actions: Vec::new(), requeue_after: Some(Duration::from_secs(left)) };
+    }
+    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let conditions: Vec<Value> = conditions
+        .map(|condition| {
+            let mut condition = json!(condition);
+            if condition["type"] == TYPE {
+                condition["status"] = json!("False");
+                condition["lastTransitionTime"] = json!(Time(now));
+            }
+            condition
+        })
+        .collect();
+    vec![Action::Patch {
+        target: Target::of(pod),
+        subresource: "status",
+        patch: json!({
+            "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
+            "status": {"conditions": conditions},
+        }),
+    }]
+    .into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_condition_is_reset() {
+        let check = |reason: &str, phase: &str, second: i64, again: Option<u64>, is_reset: bool| {
+            let pod: Pod = serde_json::from_value(json!({
+                "metadata": {"name": "p", "namespace": "ns"},
+                "status": {"phase": phase, "conditions": [
+                    {"type": "Ready", "status": "True"},
+                    {"type": TYPE, "status": "True", "reason": reason,
+                        "lastTransitionTime": "1970-01-01T00:00:00Z"}]},
+            }))
+            .expect("valid Pod");
+            let planned = plan(&pod, Timestamp::from_second(second).expect("valid timestamp"));
+            assert_eq!(planned.requeue_after.map(|left| left.as_secs()), again);
+            let status = planned.actions.first().map(|action| match action {
+                Action::Patch { patch, .. } => patch["status"]["conditions"][1]["status"].clone(),
+                other => panic!("expected a patch, got {other:?}"),
+            });
+            assert_eq!(status, is_reset.then(|| json!("False")));
+        };
+        check("EvictionByEvictionAPI", "Running", 100, Some(20), false);
+        check("EvictionByEvictionAPI", "Running", 120, None, true);
+        check("EvictionByEvictionAPI", "Failed", 120, None, false);
+        check("TerminationByKubelet", "Running", 120, None, false);
+    }
+}

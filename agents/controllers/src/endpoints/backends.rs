@@ -1,0 +1,152 @@
+//! Pod selection and target port resolution for Services. The upstream counterpart is
+//! `k8s.io/endpointslice/util`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use client::k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
+use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use client::{Change, Informer, ObjectKey};
+
+use crate::framework::controller::Queue;
+use crate::util::pod::is_finished;
+
+/// A Service port resolved against one pod.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Port {
+    /// The Service port's name; empty if unnamed.
+    pub name: String,
+    /// `TCP`, `UDP` or `SCTP`.
+    pub protocol: String,
+    /// The port number on the pod.
+    pub port: i32,
+    /// The application protocol, such as `kubernetes.io/h2c`.
+    pub app_protocol: Option<String>,
+}
+
+/// Returns whether the Service's endpoints are derived from a selector.
+pub fn has_selector(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| {
+        spec.selector.as_ref().is_some_and(|selector| !selector.is_empty())
+            && spec.type_.as_deref() != Some("ExternalName")
+    })
+}
+
+/// Returns whether the Service is headless.
+pub fn is_headless(service: &Service) -> bool {
+    service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None")
+}
+
+/// Returns whether `publishNotReadyAddresses` is set.
+pub fn publishes_not_ready(service: &Service) -> bool {
+    service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) == Some(true)
+}
+
+fn selects(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool {
+    let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    has_selector(service)
+        && selector
+            .into_iter()
+            .flatten()
+            .all(|(key, value)| labels.and_then(|all| all.get(key)) == Some(value))
+}
+
+/// Returns the pods that a Service selects, excluding terminated ones.
+pub fn selected(service: &Service, in_namespace: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    let chosen =
+        in_namespace.iter().filter(|pod| selects(service, pod.metadata.labels.as_ref()) && !is_finished(pod));
+    chosen.cloned().collect()
+}
+
+/// Returns the pod's IP in the given family.
+pub fn address(pod: &Pod, ipv6: bool) -> Option<String> {
+    let status = pod.status.as_ref()?;
+    let listed = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
+    let mut all = listed.chain(status.pod_ip.as_deref()).filter(|ip| !ip.is_empty());
+    all.find(|ip| ip.contains(':') == ipv6).map(str::to_owned)
+}
+
+/// Resolves the Service's ports against a pod, omitting named ports that the pod does not define.
+pub fn ports(service: &Service, pod: &Pod) -> Vec<Port> {
+    let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
+    let mut resolved: Vec<Port> = ports
+        .iter()
+        .filter_map(|port| {
+            let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
+            Some(Port {
+                name: port.name.clone().unwrap_or_default(),
+                port: target_port(port, &protocol, pod)?,
+                protocol,
+                app_protocol: port.app_protocol.clone(),
+            })
+        })
+        .collect();
+    resolved.sort();
+    resolved
+}
+
+fn target_port(port: &ServicePort, protocol: &str, pod: &Pod) -> Option<i32> {
+    match port.target_port.clone().unwrap_or(IntOrString::Int(port.port)) {
+        IntOrString::Int(0) => Some(port.port),
+        IntOrString::Int(number) => Some(number),
+        IntOrString::String(name) => {
+            let spec = pod.spec.as_ref()?;
+            let sidecars = spec
+                .init_containers
+                .iter()
+                .flatten()
+                .filter(|container| container.restart_policy.as_deref() == Some("Always"));
+            let mut named = spec
+                .containers
+                .iter()
+                .chain(sidecars)
+                .flat_map(|container| container.ports.iter().flatten())
+                .filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
+            named.find(|port| port.name.as_deref() == Some(name.as_str())).map(|port| port.container_port)
+        }
+    }
+}
+
+/// Returns the pod's hostname if it should get a DNS record under the Service.
+pub fn hostname(service: &Service, pod: &Pod) -> Option<String> {
+    let spec = pod.spec.as_ref()?;
+    let is_member = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
+    spec.hostname.clone().filter(|hostname| is_member && !hostname.is_empty())
+}
+
+/// Enqueues a Service when it or one of its pods changes.
+pub(super) fn watch(services: &Informer<Service>, pods: &Informer<Pod>, queue: &Queue) {
+    let own = queue.clone();
+    services.on_change(move |change| {
+        if let Some(service) = change.latest() {
+            own.add(ObjectKey::of(service.as_ref()));
+        }
+    });
+    let (queue, services) = (queue.clone(), services.clone());
+    pods.on_change(move |change: &Change<Pod>| {
+        let Some(pod) = change.latest().filter(|_| affects_endpoints(change)) else { return };
+        for service in services.list_in(pod.metadata.namespace.as_deref().unwrap_or_default()) {
+            let affected = [&change.old, &change.new]
+                .into_iter()
+                .flatten()
+                .any(|pod| selects(&service, pod.metadata.labels.as_ref()));
+            if affected {
+                queue.add(ObjectKey::of(service.as_ref()));
+            }
+        }
+    });
+}
+
+/// Returns whether a pod change can affect endpoints. Most cannot.
+fn affects_endpoints(change: &Change<Pod>) -> bool {
+    let (Some(old), Some(new)) = (&change.old, &change.new) else { return true };
+    let relevant_fields = |pod: &Pod| {
+        (
+            (is_finished(pod), crate::util::pod::is_ready(pod), crate::util::pod::is_terminating(pod)),
+            (address(pod, false), address(pod, true)),
+            (pod.metadata.labels.clone(), pod.metadata.uid.clone()),
+            crate::util::pod::node_name(pod).to_owned(),
+        )
+    };
+    relevant_fields(old) != relevant_fields(new)
+}

@@ -1,0 +1,131 @@
+//! Deletes the content of a namespace. The upstream counterpart is `pkg/controller/namespace/deletion`.
+//!
+//! Every attempt reads discovery afresh, so a kind that was registered a moment ago cannot be missed.
+
+use client::discovery::{ApiResource, discover};
+use client::kube::Client;
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::framework::action::{ActionError, ContentReport, Target};
+use crate::framework::request::{JSON, RequestError, get, send};
+
+/// Deletes all objects in `namespace`. Other kinds are deleted only once no pods remain, because pods depend on
+/// them.
+///
+/// Fails only if the leader lease is lost. Other failures are recorded in the report and do not stop the
+/// deletion of other resources.
+pub(super) async fn delete_all(client: &Client, namespace: &str) -> Result<ContentReport, ActionError> {
+    let mut report = ContentReport::default();
+    let pods = ApiResource {
+        group: String::new(),
+        version: "v1".to_owned(),
+        kind: "Pod".to_owned(),
+        plural: "pods".to_owned(),
+        is_namespaced: true,
+        verbs: vec!["deletecollection".to_owned()],
+    };
+    delete_resource(client, namespace, &pods, &mut report).await?;
+    if !report.is_empty() {
+        return Ok(report);
+    }
+    let discovery = discover(client).await;
+    report.discovery_failures.extend(discovery.failures.into_iter().map(|failure| failure.name));
+    for resource in discovery.resources.iter().filter(|resource| is_deletable(resource)) {
+        if resource.group_resource() != pods.group_resource() {
+            delete_resource(client, namespace, resource, &mut report).await?;
+        }
+    }
+    Ok(report)
+}
+
+fn is_deletable(resource: &ApiResource) -> bool {
+    resource.is_namespaced && resource.supports(&["list", "delete"])
+}
+
+/// The number of objects listed per attempt. Any others are handled by the next attempt.
+const PAGE_SIZE: usize = 500;
+
+async fn delete_resource(
+    client: &Client,
+    namespace: &str,
+    resource: &ApiResource,
+    report: &mut ContentReport,
+) -> Result<(), ActionError> {
+    let target = |name: &str| Target::new(resource.api_version(), resource.plural.clone(), namespace, name);
+    let collection = target("").path();
+    let first_page = format!("{collection}?limit={PAGE_SIZE}");
+    let list = || get(client, &first_page);
+    let name = format!("{}.{}", resource.plural, resource.group);
+    let Ok(before) = list().await else {
+        report.deletion_failures.push(name);
+        return Ok(());
+    };
+    let before = items(&before);
+    if before.is_empty() {
+        return Ok(());
+    }
+    let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background"});
+    let paths = if resource.supports(&["deletecollection"]) {
+        vec![collection.clone()]
+    } else {
+        before
+            .iter()
+            .filter_map(|item| item["metadata"]["name"].as_str())
+            .map(|name| target(name).path())
+            .collect()
+    };
+    let mut failed = false;
+    for path in paths {
+        match send(client, Method::DELETE, &path, JSON, Some(&options)).await {
+            Ok(_) | Err(RequestError::Status { code: 404, .. }) => {}
+            Err(RequestError::Status { code: 412, .. }) => return Err(ActionError::Fenced),
+            Err(_) => failed = true,
+        }
+    }
+    let Ok(after) = list().await else {
+        report.deletion_failures.push(name);
+        return Ok(());
+    };
+    if failed {
+        report.deletion_failures.push(name.clone());
+    }
+    let after = items(&after);
+    if !after.is_empty() {
+        report.remaining.insert(name, after.len());
+    }
+    for item in after {
+        let finalizers = item["metadata"]["finalizers"].as_array().map(Vec::as_slice).unwrap_or_default();
+        for finalizer in finalizers.iter().filter_map(Value::as_str) {
+            *report.finalizers.entry(finalizer.to_owned()).or_default() += 1;
+        }
+    }
+    Ok(())
+}
+
+fn items(list: &Value) -> &[Value] {
+    list["items"].as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_namespaced_resources_with_list_and_delete_are_deleted() {
+        let check = |is_namespaced: bool, verbs: &[&str]| {
+            is_deletable(&ApiResource {
+                group: "apps".to_owned(),
+                version: "v1".to_owned(),
+                kind: "Deployment".to_owned(),
+                plural: "deployments".to_owned(),
+                is_namespaced,
+                verbs: verbs.iter().map(|verb| (*verb).to_owned()).collect(),
+            })
+        };
+        assert!(check(true, &["delete", "deletecollection", "list"]));
+        assert!(!check(true, &["get", "update"]));
+        assert!(!check(true, &["create"]));
+        assert!(!check(false, &["delete", "list"]));
+    }
+}

@@ -1,0 +1,70 @@
+//! Untyped JSON requests to the API server. Using one type for all kinds keeps the executor non-generic.
+
+use client::kube::Client;
+use http::{Method, Request};
+use serde_json::Value;
+
+use super::action::ActionError;
+
+pub(super) const JSON: &str = "application/json";
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestError {
+    /// The API server responded with a failure `Status`.
+    #[error("{message}")]
+    Status {
+        code: u16,
+        /// The machine-readable reason, such as `NotFound`.
+        reason: String,
+        message: String,
+        /// Whether the status details name an object.
+        names_object: bool,
+    },
+    /// The request could not be sent, or the response could not be read.
+    #[error("{0}")]
+    Transport(String),
+}
+
+impl RequestError {
+    /// Classifies the error. `request` is the method and path, for the message.
+    pub(super) fn into_action_error(self, request: String) -> ActionError {
+        match self {
+            RequestError::Status { code: 409, reason, .. } if reason == "AlreadyExists" => {
+                ActionError::Exists { request }
+            }
+            RequestError::Status { code: 409, .. } => ActionError::Conflict { request },
+            RequestError::Status { code: 412, .. } => ActionError::Fenced,
+            RequestError::Status { code, message, .. } => ActionError::Failed { request, code, message },
+            RequestError::Transport(message) => ActionError::Failed { request, code: 0, message },
+        }
+    }
+}
+
+pub(super) async fn get(client: &Client, path: &str) -> Result<Value, RequestError> {
+    send(client, Method::GET, path, JSON, None).await
+}
+
+pub(super) async fn send(
+    client: &Client,
+    method: Method,
+    path: &str,
+    content_type: &str,
+    body: Option<&Value>,
+) -> Result<Value, RequestError> {
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("content-type", content_type)
+        .body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())
+        .map_err(|error| RequestError::Transport(error.to_string()))?;
+    match client.request::<Value>(request).await {
+        Ok(object) => Ok(object),
+        Err(client::kube::Error::Api(status)) => Err(RequestError::Status {
+            code: status.code,
+            reason: status.reason.clone(),
+            message: status.message.clone(),
+            names_object: status.details.as_ref().is_some_and(|details| !details.name.is_empty()),
+        }),
+        Err(error) => Err(RequestError::Transport(error.to_string())),
+    }
+}

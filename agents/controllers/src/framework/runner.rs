@@ -1,0 +1,186 @@
+//! The worker loop that runs controllers under the leader lease. The upstream counterparts are each controller's
+//! `Run` and `processNextWorkItem`.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::kube::Client;
+use client::{HeldLease, ObjectKey, Recorder, catch_panic, while_held};
+use jiff::Timestamp;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::action::{Action, ActionError, Response, Target};
+use super::controller::{Controller, Plan, Queue};
+use super::executor::Executor;
+use super::expectations::{CacheRef, Expectations};
+
+/// The number of keys that each controller syncs concurrently.
+const WORKERS: usize = 4;
+const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay after a conflict. An immediate retry would read the same stale cache.
+const CONFLICT_DELAY: Duration = Duration::from_millis(20);
+
+/// Creates a client whose writes carry the given term as their fence.
+pub type FencedClient = Arc<dyn Fn(HeldLease) -> Client + Send + Sync>;
+
+/// Runs controllers until the sender of `lease` is dropped.
+///
+/// Work queues accept keys only while this master holds the leader lease, so they stay empty on the other
+/// masters. The caller remains responsible for stopping the informers.
+pub async fn run(
+    controllers: Vec<Arc<dyn Controller>>,
+    client: FencedClient,
+    lease: watch::Receiver<Option<HeldLease>>,
+) {
+    let mut tasks = JoinSet::new();
+    for controller in &controllers {
+        let (controller, client) = (controller.clone(), client.clone());
+        let queue = Queue::default();
+        queue.close();
+        controller.watch(&queue);
+        tasks.spawn(while_held(lease.clone(), move |held| {
+            run_term(controller.clone(), queue.clone(), client(held), held)
+        }));
+    }
+    // Dropping the set aborts the background tasks.
+    let _background: JoinSet<()> =
+        controllers.iter().filter_map(|controller| controller.background_task()).collect();
+    while tasks.join_next().await.is_some() {}
+}
+
+async fn run_term(controller: Arc<dyn Controller>, queue: Queue, client: Client, held: HeldLease) {
+    let caches = controller.caches();
+    let revision = held.since_resource_version.max(1);
+    while !caches.iter().all(|cache| cache.synced_version() >= revision) {
+        tokio::time::sleep(CACHE_POLL_INTERVAL).await;
+    }
+    controller.reset();
+    controller.set_lease_revision(revision);
+    // Open the queue before listing keys, so that no change falls between the two.
+    let opened = queue.clone();
+    let _open = opened.open();
+    for key in controller.keys() {
+        queue.add(key);
+    }
+    let recorder = Recorder::new(client.clone(), controller.name(), "");
+    let expectations = Expectations::default();
+    let term = Arc::new(Term { controller, queue, client, recorder, caches, expectations });
+    let mut workers = JoinSet::new();
+    for _ in 0..WORKERS {
+        let term = term.clone();
+        workers.spawn(async move {
+            loop {
+                let item = term.queue.take().await;
+                if catch_panic(term.sync(item.key())).await.is_err() {
+                    let (controller, key) = (term.controller.name(), item.key());
+                    tracing::error!(controller, %key, "sync panicked; retrying");
+                    term.queue.retry(key.clone());
+                }
+                item.finish();
+            }
+        });
+    }
+    while workers.join_next().await.is_some() {}
+}
+
+/// The state of one controller during one term.
+struct Term {
+    controller: Arc<dyn Controller>,
+    queue: Queue,
+    client: Client,
+    recorder: Recorder,
+    caches: Vec<CacheRef>,
+    expectations: Expectations,
+}
+
+impl Term {
+    async fn sync(&self, key: &ObjectKey) {
+        if !self.expectations.are_satisfied(key) {
+            self.queue.add_after(key.clone(), CACHE_POLL_INTERVAL);
+            return;
+        }
+        let now = Timestamp::now();
+        let Some(plan) = try_plan(self.controller.as_ref(), key, now) else {
+            tracing::error!(controller = self.controller.name(), %key, "planning panicked; retrying");
+            self.queue.retry(key.clone());
+            return;
+        };
+        let on_result = |action: &Action, result: Result<&Response, &ActionError>| {
+            if let Ok(response) = result {
+                self.expectations.record(key, action, response, &|target| self.cache_for(target));
+            }
+            self.controller.on_result(key, action, result)
+        };
+        let executor =
+            Executor { client: &self.client, recorder: &self.recorder, now, on_result: &on_result };
+        match executor.execute(&plan.actions).await {
+            Ok(()) => {
+                self.queue.forget(key);
+                if let Some(delay) = plan.requeue_after {
+                    self.queue.add_after(key.clone(), delay);
+                }
+            }
+            Err(error) => self.requeue(key, &error),
+        }
+    }
+
+    fn cache_for(&self, target: &Target) -> Option<CacheRef> {
+        let fixed = self.caches.iter().find(|cache| cache.holds(target));
+        fixed.cloned().or_else(|| self.controller.dynamic_cache(target))
+    }
+
+    fn requeue(&self, key: &ObjectKey, error: &ActionError) {
+        let controller = self.controller.name();
+        match error {
+            ActionError::Conflict { .. } | ActionError::Present { .. } | ActionError::Fenced => {
+                tracing::debug!(controller, %key, %error, "plan is outdated; requeuing");
+                self.queue.add_after(key.clone(), CONFLICT_DELAY);
+            }
+            ActionError::Exists { .. } => self.queue.retry(key.clone()),
+            ActionError::Failed { .. } => {
+                tracing::warn!(controller, %key, %error, "sync failed; retrying");
+                self.queue.retry(key.clone());
+            }
+        }
+    }
+}
+
+/// Plans a sync and returns `None` on panic, so that one bad object cannot stop the whole controller.
+fn try_plan(controller: &dyn Controller, key: &ObjectKey, now: Timestamp) -> Option<Plan> {
+    // State shared between plans is behind locks and stays consistent across a panic.
+    catch_unwind(AssertUnwindSafe(|| controller.plan(key, now))).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A controller that panics on the key `bad`.
+    struct Panicking;
+
+    impl Controller for Panicking {
+        fn name(&self) -> &'static str {
+            "panicking"
+        }
+        fn caches(&self) -> Vec<CacheRef> {
+            Vec::new()
+        }
+        fn watch(&self, _: &Queue) {}
+        fn keys(&self) -> Vec<ObjectKey> {
+            Vec::new()
+        }
+        fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+            assert_ne!(key.name, "bad");
+            Plan::default()
+        }
+    }
+
+    #[test]
+    fn panic_on_one_key_does_not_affect_others() {
+        let plan = |name: &str| try_plan(&Panicking, &ObjectKey::new("ns", name), Timestamp::UNIX_EPOCH);
+        assert_eq!(plan("bad"), None);
+        assert_eq!(plan("good"), Some(Plan::default()));
+    }
+}

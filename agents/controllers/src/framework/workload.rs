@@ -1,0 +1,213 @@
+//! A generic controller for workloads: kinds whose objects control pods or other dependents.
+//!
+//! [`WorkloadController`] owns the informers and event handlers, and delegates each sync to a [`Reconciler`].
+
+use std::sync::Arc;
+
+use client::informer::Kind;
+use client::k8s_openapi::api::core::v1::Pod;
+use client::kube::Resource;
+use client::{Informer, Informers, ObjectKey};
+use jiff::Timestamp;
+
+use crate::framework::action::{Action, ActionError, Response};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::controller_ref::controller_of;
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{controller_key, enqueue_controller_on_change, enqueue_on_change, keys_of};
+use crate::framework::key_state::KeyState;
+
+/// A kind whose objects control dependents of kind `P`.
+pub trait Workload<P: Kind = Pod>: Kind {
+    /// Returns whether this workload may adopt an orphan.
+    fn may_adopt(&self, dependent: &P) -> bool;
+}
+
+/// The informers for a workload kind and for its dependents.
+pub struct Workloads<O, P = Pod> {
+    owners: Informer<O>,
+    dependents: Informer<P>,
+}
+
+impl<O, P> Clone for Workloads<O, P> {
+    fn clone(&self) -> Self {
+        Workloads { owners: self.owners.clone(), dependents: self.dependents.clone() }
+    }
+}
+
+impl<O: Workload<P>, P: Kind> Workloads<O, P> {
+    fn new(informers: &Informers) -> Workloads<O, P> {
+        Workloads { owners: informers.of(), dependents: informers.of() }
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.owners), CacheRef::new(&self.dependents)]
+    }
+
+    /// Enqueues a workload when it, one of its dependents, or an orphan that it may adopt changes.
+    fn watch(&self, queue: &Queue) {
+        enqueue_on_change(&self.owners, queue);
+        enqueue_controller_on_change::<O, P>(&self.dependents, queue);
+        let (queue, owners) = (queue.clone(), self.owners.clone());
+        self.dependents.on_change(move |change| {
+            let Some(dependent) =
+                change.new.as_ref().filter(|dependent| controller_of(dependent.as_ref()).is_none())
+            else {
+                return;
+            };
+            let candidates = owners.list_in(dependent.meta().namespace.as_deref().unwrap_or_default());
+            for owner in candidates.iter().filter(|owner| owner.may_adopt(dependent)) {
+                queue.add(ObjectKey::of(owner.as_ref()));
+            }
+        });
+    }
+
+    /// Enqueues every workload.
+    pub fn enqueue_all(&self, queue: &Queue) {
+        keys_of(&self.owners).into_iter().for_each(|key| queue.add(key));
+    }
+
+    /// Returns the workloads in a namespace.
+    pub fn list_in(&self, namespace: &str) -> Vec<Arc<O>> {
+        self.owners.list_in(namespace)
+    }
+
+    /// Returns the dependent with this key.
+    pub fn dependent(&self, key: &ObjectKey) -> Option<Arc<P>> {
+        self.dependents.get(key)
+    }
+}
+
+/// The kind-specific logic of a [`WorkloadController`].
+pub trait Reconciler: Sized + Send + Sync + 'static {
+    /// The workload kind.
+    type Owner: Workload<Self::Dependent>;
+    /// The kind of its dependents.
+    type Dependent: Kind;
+    /// The in-memory state kept for each workload during a term; `()` for none.
+    type State: Clone + Send + 'static;
+    /// The controller name used in events and logs.
+    const NAME: &'static str;
+
+    /// Creates the reconciler on the shared informers.
+    fn new(informers: &Informers) -> Self;
+
+    /// Returns the caches that plans read, other than those of the workload and its dependents.
+    fn caches(&self) -> Vec<CacheRef> {
+        Vec::new()
+    }
+
+    /// Registers event handlers on those additional caches.
+    fn watch(&self, _workloads: &Workloads<Self::Owner, Self::Dependent>, _queue: &Queue) {}
+
+    /// Discards in-memory state at the start of a term.
+    fn reset(&self) {}
+
+    /// Plans the sync of one workload.
+    fn plan(&self, input: SyncInput<'_, Self>) -> Plan;
+
+    /// Plans the cleanup after a workload has been deleted.
+    fn plan_deleted(&self, _key: &ObjectKey, _parts: Vec<Arc<Self::Dependent>>) -> Plan {
+        Plan::default()
+    }
+
+    /// Handles the result of an action. May update the state and return a follow-up action, usually an event.
+    fn on_result(
+        &self,
+        _owner: &Self::Owner,
+        _note: &mut Option<Self::State>,
+        _action: &Action,
+        _answer: Result<&Response, &ActionError>,
+    ) -> Option<Action> {
+        None
+    }
+}
+
+/// The inputs for syncing one workload.
+pub struct SyncInput<'a, R: Reconciler> {
+    /// All workloads of the kind.
+    pub workloads: &'a Workloads<R::Owner, R::Dependent>,
+    /// The workload.
+    pub owner: &'a R::Owner,
+    /// All objects of the dependent kind in its namespace, regardless of owner.
+    pub dependents: Vec<Arc<R::Dependent>>,
+    /// Its in-memory state.
+    pub state: Option<R::State>,
+    /// The current time.
+    pub now: Timestamp,
+}
+
+/// The controller for one workload kind.
+pub struct WorkloadController<R: Reconciler> {
+    workloads: Workloads<R::Owner, R::Dependent>,
+    states: KeyState<R::State>,
+    reconciler: R,
+}
+
+impl<R: Reconciler> WorkloadController<R> {
+    /// Creates the controller on the shared informers.
+    pub fn new(informers: &Informers) -> WorkloadController<R> {
+        WorkloadController {
+            workloads: Workloads::new(informers),
+            states: KeyState::default(),
+            reconciler: R::new(informers),
+        }
+    }
+}
+
+impl<R: Reconciler> Controller for WorkloadController<R> {
+    fn name(&self) -> &'static str {
+        R::NAME
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        let mut caches = self.workloads.caches();
+        caches.extend(self.reconciler.caches());
+        caches
+    }
+
+    fn watch(&self, queue: &Queue) {
+        self.workloads.watch(queue);
+        self.reconciler.watch(&self.workloads, queue);
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        let mut keys = keys_of(&self.workloads.owners);
+        // A deleted workload may have left dependents that need cleanup.
+        let dependents = self.workloads.dependents.list();
+        keys.extend(dependents.iter().filter_map(|dependent| controller_key::<R::Owner>(dependent.meta())));
+        keys
+    }
+
+    fn reset(&self) {
+        self.states.clear();
+        self.reconciler.reset();
+    }
+
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        let (workloads, dependents) = (&self.workloads, self.workloads.dependents.list_in(&key.namespace));
+        match workloads.owners.get(key) {
+            Some(owner) => {
+                let state = self.states.get(key);
+                self.reconciler.plan(SyncInput { workloads, owner: &owner, dependents, state, now })
+            }
+            None => {
+                self.states.forget(key);
+                self.reconciler.plan_deleted(key, dependents)
+            }
+        }
+    }
+
+    fn on_result(
+        &self,
+        key: &ObjectKey,
+        action: &Action,
+        result: Result<&Response, &ActionError>,
+    ) -> Option<Action> {
+        let owner = self.workloads.owners.get(key)?;
+        let mut state = self.states.get(key);
+        let event = self.reconciler.on_result(&owner, &mut state, action, result);
+        self.states.set(key, state);
+        event
+    }
+}

@@ -1,0 +1,511 @@
+//! HorizontalPodAutoscaler (HPA) controller: scales a workload to match its resource metrics. The upstream
+//! counterpart is `pkg/controller/podautoscaler`.
+//!
+//! [`replica_calculator`] computes a replica count from the metrics, [`behavior`] stabilizes and rate-limits
+//! it, and [`plan`] applies it.
+//!
+//! # Not supported
+//! Custom resources as scale targets, and custom or external metrics. Those metrics APIs cannot be registered
+//! yet, so such autoscalers report the same errors as upstream does without them.
+
+pub mod behavior;
+mod custom_metrics;
+pub mod replica_calculator;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::informer::Kind;
+use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
+use client::k8s_openapi::api::autoscaling::v2::{
+    HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus, MetricSpec,
+    MetricTarget,
+};
+use client::k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
+use client::quantity;
+use client::{Informer, Informers, ObjectKey};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::controller_ref::{api_group, selects, workload_selector};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::keys_of;
+use crate::framework::key_state::KeyState;
+use behavior::History;
+use custom_metrics::MetricError;
+use replica_calculator::{CalculatorInput, MetricGoal, Proposal, propose, samples};
+
+/// The sync period of each autoscaler.
+const SYNC_PERIOD: Duration = Duration::from_secs(15);
+/// The delay between fetching metrics and acting on them.
+const IMMEDIATELY: Duration = Duration::from_millis(1);
+
+/// The HorizontalPodAutoscaler controller.
+pub struct HorizontalPodAutoscalerController {
+    autoscalers: Informer<HorizontalPodAutoscaler>,
+    pods: Informer<Pod>,
+    deployments: Informer<Deployment>,
+    sets: Informer<ReplicaSet>,
+    stateful: Informer<StatefulSet>,
+    controllers: Informer<ReplicationController>,
+    states: KeyState<HpaState>,
+}
+
+/// The in-memory state of one autoscaler.
+#[derive(Clone, Debug, Default)]
+struct HpaState {
+    /// The pod metrics fetched for the next sync.
+    metrics: Option<Result<Arc<Value>, String>>,
+    history: History,
+}
+
+impl HorizontalPodAutoscalerController {
+    /// Creates the controller on the shared informers.
+    pub fn new(informers: &Informers) -> HorizontalPodAutoscalerController {
+        HorizontalPodAutoscalerController {
+            autoscalers: informers.of(),
+            pods: informers.of(),
+            deployments: informers.of(),
+            sets: informers.of(),
+            stateful: informers.of(),
+            controllers: informers.of(),
+            states: KeyState::default(),
+        }
+    }
+
+    /// Resolves the autoscaler's `scaleTargetRef`.
+    fn scaled(&self, namespace: &str, autoscaler: &HorizontalPodAutoscaler) -> Option<ScaleTarget> {
+        fn find<K: Kind>(
+            cache: &Informer<K>,
+            key: &ObjectKey,
+            read: impl Fn(&K) -> Option<(Option<i32>, LabelSelector)>,
+        ) -> Option<ScaleTarget> {
+            let found = cache.get(key)?;
+            let (replicas, selector) = read(&found)?;
+            Some(ScaleTarget {
+                target: Target::of(found.as_ref()),
+                replicas: replicas.unwrap_or(1),
+                selector,
+            })
+        }
+        let target = &autoscaler.spec.scale_target_ref;
+        let key = ObjectKey::new(namespace, target.name.clone());
+        // `apiVersion` is optional in a scale target reference.
+        let group = target.api_version.as_deref().filter(|version| !version.is_empty()).map(api_group);
+        match (group, target.kind.as_str()) {
+            (Some("apps") | None, "Deployment") => find(&self.deployments, &key, |found| {
+                found.spec.as_ref().map(|spec| (spec.replicas, spec.selector.clone()))
+            }),
+            (Some("apps") | None, "ReplicaSet") => find(&self.sets, &key, |found| {
+                found.spec.as_ref().map(|spec| (spec.replicas, spec.selector.clone()))
+            }),
+            (Some("apps") | None, "StatefulSet") => find(&self.stateful, &key, |found| {
+                found.spec.as_ref().map(|spec| (spec.replicas, spec.selector.clone()))
+            }),
+            (Some("") | None, "ReplicationController") => find(&self.controllers, &key, |found| {
+                let spec = found.spec.as_ref()?;
+                let selector = LabelSelector { match_labels: spec.selector.clone(), match_expressions: None };
+                Some((spec.replicas, selector))
+            }),
+            _ => None,
+        }
+    }
+}
+
+impl HorizontalPodAutoscalerController {
+    /// Returns the names of all autoscalers whose targets select any of `pods`.
+    fn competitors(&self, namespace: &str, pods: &[Arc<Pod>]) -> Vec<String> {
+        let mut names = Vec::new();
+        for autoscaler in self.autoscalers.list_in(namespace) {
+            let scaled = self.scaled(namespace, &autoscaler);
+            let selector = scaled.as_ref().map(|scaled| &scaled.selector);
+            if pods.iter().any(|pod| selects(selector, pod.as_ref())) {
+                names.extend(autoscaler.metadata.name.clone());
+            }
+        }
+        names.sort();
+        names
+    }
+}
+
+impl Controller for HorizontalPodAutoscalerController {
+    fn name(&self) -> &'static str {
+        "horizontal-pod-autoscaler"
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![
+            CacheRef::new(&self.autoscalers),
+            CacheRef::new(&self.pods),
+            CacheRef::new(&self.deployments),
+            CacheRef::new(&self.sets),
+            CacheRef::new(&self.stateful),
+            CacheRef::new(&self.controllers),
+        ]
+    }
+
+    fn watch(&self, queue: &Queue) {
+        let queue = queue.clone();
+        self.autoscalers.on_change(move |change| {
+            // Ignore status-only updates, which this controller writes itself.
+            let spec = |autoscaler: &Arc<HorizontalPodAutoscaler>| autoscaler.spec.clone();
+            if change.old.as_ref().map(spec) != change.new.as_ref().map(spec)
+                && let Some(autoscaler) = change.latest()
+            {
+                queue.add(ObjectKey::of(autoscaler.as_ref()));
+            }
+        });
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        keys_of(&self.autoscalers)
+    }
+
+    fn reset(&self) {
+        self.states.clear();
+    }
+
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        let Some(autoscaler) = self.autoscalers.get(key) else {
+            self.states.forget(key);
+            return Plan::default();
+        };
+        let mut state = self.states.get(key).unwrap_or_default();
+        let metrics = match state.metrics.take() {
+            Some(metrics) => metrics,
+            None if reads_metrics(&autoscaler) => {
+                let path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{}/pods", key.namespace);
+                return Plan { actions: vec![Action::Read { path }], requeue_after: Some(IMMEDIATELY) };
+            }
+            None => Err(String::new()),
+        };
+        let scaled = self.scaled(&key.namespace, &autoscaler);
+        let mut pods = self.pods.list_in(&key.namespace);
+        pods.retain(|pod| selects(scaled.as_ref().map(|scaled| &scaled.selector), pod.as_ref()));
+        let competitors = self.competitors(&key.namespace, &pods);
+        let view = View { autoscaler: &autoscaler, scaled, pods, competitors, metrics, now };
+        let actions = plan(&view, &mut state.history);
+        self.states.set(key, Some(state));
+        Plan { actions, requeue_after: Some(SYNC_PERIOD) }
+    }
+
+    fn on_result(
+        &self,
+        key: &ObjectKey,
+        action: &Action,
+        result: Result<&Response, &ActionError>,
+    ) -> Option<Action> {
+        match (action, result) {
+            (Action::Read { .. }, Ok(result)) => {
+                let metrics = match result {
+                    Response::Object(list) => Ok(Arc::new(list.clone())),
+                    Response::ReadFailed(cause) => Err(cause.clone()),
+                    _ => return None,
+                };
+                let history = self.states.get(key).unwrap_or_default().history;
+                self.states.set(key, Some(HpaState { metrics: Some(metrics), history }));
+                None
+            }
+            (Action::Patch { subresource: "scale", patch, .. }, Err(ActionError::Failed { message, .. })) => {
+                let autoscaler = self.autoscalers.get(key)?;
+                let text = format!("New size: {}; error: {message}", patch["spec"]["replicas"]);
+                Some(Action::warning(autoscaler.as_ref(), "FailedRescale", text))
+            }
+            _ => None,
+        }
+    }
+}
+
+fn reads_metrics(autoscaler: &HorizontalPodAutoscaler) -> bool {
+    let mut metrics = autoscaler.spec.metrics.iter().flatten();
+    metrics.any(|metric| metric.resource.is_some() || metric.container_resource.is_some())
+}
+
+/// The workload that an autoscaler scales.
+#[derive(Clone, Debug)]
+pub struct ScaleTarget {
+    /// The workload's location in the API.
+    pub target: Target,
+    /// The workload's `spec.replicas`.
+    pub replicas: i32,
+    /// The workload's pod selector.
+    pub selector: LabelSelector,
+}
+
+/// The inputs for syncing an autoscaler.
+#[derive(Debug)]
+pub struct View<'a> {
+    /// The autoscaler.
+    pub autoscaler: &'a HorizontalPodAutoscaler,
+    /// The scale target, if it exists.
+    pub scaled: Option<ScaleTarget>,
+    /// The target's pods.
+    pub pods: Vec<Arc<Pod>>,
+    /// The names of all autoscalers whose targets select any of these pods.
+    pub competitors: Vec<String>,
+    /// The namespace's PodMetricsList, or the error from fetching it.
+    pub metrics: Result<Arc<Value>, String>,
+    /// The current time.
+    pub now: Timestamp,
+}
+
+/// Returns the actions that sync an autoscaler, and records the recommendation in `history`.
+pub fn plan(view: &View<'_>, history: &mut History) -> Vec<Action> {
+    let autoscaler = view.autoscaler;
+    let spec = &autoscaler.spec;
+    let mut sync = HpaSync {
+        view,
+        status: HorizontalPodAutoscalerStatus {
+            observed_generation: autoscaler.metadata.generation,
+            ..autoscaler.status.clone().unwrap_or_default()
+        },
+        actions: Vec::new(),
+    };
+    let Some(scaled) = &view.scaled else {
+        let target = &spec.scale_target_ref;
+        let (kind, name) = (&target.kind, &target.name);
+        let cause = format!("{kind} {name:?} not found");
+        let message = format!("the HPA controller was unable to get the target's current scale: {cause}");
+        sync.condition("AbleToScale", "False", "FailedGetScale", message);
+        sync.actions.push(Action::warning(autoscaler, "FailedGetScale", cause));
+        return sync.finish();
+    };
+    let message = "the HPA controller was able to get the target's current scale";
+    sync.condition("AbleToScale", "True", "SucceededGetScale", message.to_owned());
+    let current = scaled.replicas;
+    sync.status.current_replicas = Some(current);
+    let (min, max) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
+    let (desired, reason) = if current == 0 && min != 0 {
+        let message = "scaling is disabled since the replica count of the target is zero";
+        sync.condition("ScalingActive", "False", "ScalingDisabled", message.to_owned());
+        (0, String::new())
+    } else if current > max {
+        (max, "Current number of replicas above Spec.MaxReplicas".to_owned())
+    } else if current < min {
+        (min, "Current number of replicas below Spec.MinReplicas".to_owned())
+    } else {
+        match sync.compute_replicas(scaled, history) {
+            Some(decided) => decided,
+            None => return sync.finish(),
+        }
+    };
+    sync.status.desired_replicas = desired;
+    if desired != current {
+        sync.rescale(scaled, desired, &reason);
+        history.record_scale(view.now, current, desired);
+    }
+    sync.finish()
+}
+
+struct HpaSync<'a> {
+    view: &'a View<'a>,
+    status: HorizontalPodAutoscalerStatus,
+    actions: Vec<Action>,
+}
+
+/// The result of evaluating one metric.
+struct MetricResult {
+    proposal: Proposal,
+    name: String,
+    current: Value,
+}
+
+impl HpaSync<'_> {
+    fn condition(&mut self, type_: &str, status: &str, reason: &str, message: String) {
+        let conditions = self.status.conditions.get_or_insert_default();
+        let since = conditions.iter().find(|c| c.type_ == type_ && c.status == status);
+        let since = since.and_then(|condition| condition.last_transition_time.clone());
+        let updated = HorizontalPodAutoscalerCondition {
+            type_: type_.to_owned(),
+            status: status.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message),
+            last_transition_time: since.or(Some(Time(self.view.now))),
+        };
+        match conditions.iter_mut().find(|condition| condition.type_ == type_) {
+            Some(old) => *old = updated,
+            None => conditions.push(updated),
+        }
+    }
+
+    /// Returns the desired replica count and the reason for it, or `None` if it cannot be computed.
+    fn compute_replicas(&mut self, scaled: &ScaleTarget, history: &mut History) -> Option<(i32, String)> {
+        let spec = &self.view.autoscaler.spec;
+        if self.view.competitors.len() > 1 {
+            self.report_ambiguous_selector(scaled);
+            return None;
+        }
+        let metrics = spec.metrics.clone().unwrap_or_default();
+        let mut best: Option<MetricResult> = None;
+        let mut first_error: Option<MetricError> = None;
+        let mut invalid = 0;
+        let mut currents = Vec::new();
+        for metric in &metrics {
+            match self.read(metric, scaled) {
+                Ok(reading) => {
+                    currents.push(reading.current.clone());
+                    if best.as_ref().is_none_or(|best| best.proposal.replicas < reading.proposal.replicas) {
+                        best = Some(reading);
+                    }
+                }
+                Err(cause) => {
+                    invalid += 1;
+                    self.actions.push(Action::warning(
+                        self.view.autoscaler,
+                        cause.reason,
+                        cause.message.clone(),
+                    ));
+                    first_error.get_or_insert(cause);
+                }
+            }
+        }
+        self.status.current_metrics = serde_json::from_str(&json!(currents).to_string()).ok();
+        let current = scaled.replicas;
+        // Scaling down is unsafe while some metrics are unavailable.
+        let is_safe = |best: &MetricResult| invalid == 0 || best.proposal.replicas >= current;
+        let Some(best) = best.filter(is_safe) else {
+            let cause = first_error?;
+            let text = format!("the HPA was unable to compute the replica count: {}", cause.message);
+            self.condition("ScalingActive", "False", cause.reason, text);
+            let message = format!(
+                "invalid metrics ({invalid} invalid out of {}), first error is: {}: {}",
+                metrics.len(),
+                cause.operation,
+                cause.message
+            );
+            self.actions.push(Action::warning(self.view.autoscaler, "FailedComputeMetricsReplicas", message));
+            return None;
+        };
+        let message =
+            format!("the HPA was able to successfully calculate a replica count from {}", best.name);
+        self.condition("ScalingActive", "True", "ValidMetricFound", message);
+        let limited = behavior::limit(spec, history, current, best.proposal.replicas, self.view.now);
+        self.condition("AbleToScale", "True", limited.stabilized.0, limited.stabilized.1.to_owned());
+        let (status, reason, message) = limited.limit;
+        self.condition("ScalingLimited", status, reason, message.to_owned());
+        let reason = if limited.replicas > current {
+            format!("{} above target", best.name)
+        } else {
+            "All metrics below target".to_owned()
+        };
+        Some((limited.replicas, reason))
+    }
+
+    /// Reports pods that are selected by several autoscalers, which would undo each other's changes.
+    fn report_ambiguous_selector(&mut self, scaled: &ScaleTarget) {
+        let namespace = self.view.autoscaler.metadata.namespace.as_deref().unwrap_or_default();
+        let competitors: Vec<String> =
+            self.view.competitors.iter().map(|name| format!("{{{name} {namespace}}}")).collect();
+        let selector = workload_selector(&scaled.selector).map(|selector| selector.to_string());
+        let message = format!(
+            "pods by selector {} are controlled by multiple HPAs: [{}]",
+            selector.unwrap_or_default(),
+            competitors.join(" ")
+        );
+        for reason in ["AmbiguousSelector", "FailedComputeMetricsReplicas"] {
+            self.actions.push(Action::warning(self.view.autoscaler, reason, message.clone()));
+        }
+        self.condition("ScalingActive", "False", "AmbiguousSelector", message);
+    }
+
+    fn read(&self, metric: &MetricSpec, scaled: &ScaleTarget) -> Result<MetricResult, MetricError> {
+        let (resource, container, target) = match (&metric.resource, &metric.container_resource) {
+            (Some(source), _) => (source.name.as_str(), None, &source.target),
+            (None, Some(source)) => (source.name.as_str(), Some(source.container.as_str()), &source.target),
+            (None, None) => return Err(custom_metrics::unavailable(metric, &self.view.autoscaler.metadata)),
+        };
+        let reason =
+            if container.is_some() { "FailedGetContainerResourceMetric" } else { "FailedGetResourceMetric" };
+        let operation = match container {
+            None => format!("failed to get {resource} resource metric value"),
+            Some(_) => format!("failed to get {resource} container metric value"),
+        };
+        let goal = goal(target).ok_or_else(|| MetricError {
+            reason,
+            operation: operation.clone(),
+            message: format!(
+                "invalid resource metric source: neither an average utilization target nor an average value target \
+                 was set for {resource}"
+            ),
+        })?;
+        let kind = if matches!(goal, MetricGoal::Utilization(_)) { "utilization" } else { "usage" };
+        let metric_error = |cause: String| MetricError {
+            reason,
+            operation: operation.clone(),
+            message: format!("failed to get {resource} {kind}: {cause}"),
+        };
+        let list = self.view.metrics.as_ref().map_err(|cause| {
+            metric_error(format!(
+                "unable to get metrics for resource {resource}: unable to fetch metrics from resource metrics API: {cause}"
+            ))
+        })?;
+        let proposal = propose(&CalculatorInput {
+            current: scaled.replicas,
+            resource,
+            container,
+            goal,
+            tolerance: behavior::tolerance(self.view.autoscaler.spec.behavior.as_ref()),
+            pods: &self.view.pods,
+            samples: samples(list, resource, container),
+            now: self.view.now,
+        })
+        .map_err(&metric_error)?;
+        let average = format_quantity(resource, proposal.average);
+        let current = json!({"averageUtilization": proposal.utilization, "averageValue": average});
+        let name = match (container, proposal.utilization) {
+            (Some(container), Some(_)) => {
+                format!(
+                    "{resource} container resource utilization (percentage of request) of container {container}"
+                )
+            }
+            (Some(_), None) => format!("{resource} container resource"),
+            (None, Some(_)) => format!("{resource} resource utilization (percentage of request)"),
+            (None, None) => format!("{resource} resource"),
+        };
+        let current = match container {
+            Some(container) => json!({"type": "ContainerResource", "containerResource":
+                {"name": resource, "container": container, "current": current}}),
+            None => json!({"type": "Resource", "resource": {"name": resource, "current": current}}),
+        };
+        Ok(MetricResult { proposal, name, current })
+    }
+
+    fn rescale(&mut self, scaled: &ScaleTarget, desired: i32, reason: &str) {
+        self.actions.push(Action::Patch {
+            target: scaled.target.clone(),
+            subresource: "scale",
+            patch: json!({"spec": {"replicas": desired}}),
+        });
+        let message = format!("New size: {desired}; reason: {reason}");
+        self.actions.push(Action::normal(self.view.autoscaler, "SuccessfulRescale", message));
+        let message = format!("the HPA controller was able to update the target scale to {desired}");
+        self.condition("AbleToScale", "True", "SucceededRescale", message);
+        self.status.last_scale_time = Some(Time(self.view.now));
+    }
+
+    /// Appends the status update last, because it reports the preceding actions.
+    fn finish(mut self) -> Vec<Action> {
+        if Some(&self.status) != self.view.autoscaler.status.as_ref() {
+            self.actions.push(Action::status(self.view.autoscaler, json!(self.status)));
+        }
+        self.actions
+    }
+}
+
+fn goal(target: &MetricTarget) -> Option<MetricGoal> {
+    let value = target.average_value.as_ref().and_then(quantity::milli).filter(|value| *value > 0);
+    let percent = target.average_utilization.filter(|percent| *percent > 0);
+    value.map(MetricGoal::AverageValue).or(percent.map(MetricGoal::Utilization))
+}
+
+/// Formats a value in milli-units as a quantity.
+fn format_quantity(resource: &str, milli: i64) -> Quantity {
+    let is_whole = resource != "cpu" || milli % 1000 == 0;
+    Quantity(if is_whole { (milli / 1000).to_string() } else { format!("{milli}m") })
+}

@@ -1,0 +1,6 @@
+//! Helpers for the API objects that several controllers manage.
+
+pub mod history;
+pub mod int_or_percent;
+pub mod pod;
+pub mod template_hash;

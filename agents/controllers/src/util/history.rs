@@ -1,0 +1,150 @@
+//! Pod template history stored in ControllerRevisions. The upstream counterpart is `pkg/controller/history`.
+
+use std::sync::Arc;
+
+use client::k8s_openapi::api::apps::v1::ControllerRevision;
+use client::k8s_openapi::api::core::v1::PodTemplateSpec;
+use client::kube::Resource;
+use serde_json::{Value, json};
+
+use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::controller_ref::{controller_reference, is_controlled_by};
+use crate::util::template_hash::hash;
+
+/// The label that identifies the revision a pod was created from.
+pub const REVISION_HASH: &str = "controller-revision-hash";
+
+/// The result of looking up the revision of the current template.
+#[derive(Debug)]
+pub enum Current {
+    /// The revision exists and is the newest.
+    Known {
+        /// The revision of the current template.
+        revision: Arc<ControllerRevision>,
+        /// The other revisions, oldest first.
+        older: Vec<Arc<ControllerRevision>>,
+    },
+    /// The revision must first be created or renumbered by this action.
+    ToWrite(Action),
+}
+
+fn snapshot(template: &PodTemplateSpec) -> Value {
+    let mut template = json!(template);
+    template["$patch"] = json!("replace");
+    json!({"spec": {"template": template}})
+}
+
+/// Returns the revision's hash label.
+pub fn hash_of(revision: &ControllerRevision) -> String {
+    let labels = revision.metadata.labels.as_ref();
+    labels.and_then(|labels| labels.get(REVISION_HASH)).cloned().unwrap_or_default()
+}
+
+/// Returns the pod template stored in a revision.
+pub fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
+    let mut template = revision.data.as_ref()?.0.get("spec")?.get("template")?.clone();
+    template.as_object_mut()?.remove("$patch");
+    // Decoding from text shares the informers' instantiation of the large `PodSpec` deserializer, whereas
+    // `from_value` would compile a second copy.
+    serde_json::from_str(&template.to_string()).ok()
+}
+
+/// Finds the revision of `template` among those that `owner` controls. `collisions` is mixed into the name of
+/// a new revision.
+pub fn current<O: Resource<DynamicType = ()>>(
+    owner: &O,
+    template: &PodTemplateSpec,
+    in_namespace: &[Arc<ControllerRevision>],
+    collisions: Option<i32>,
+) -> Current {
+    let uid = owner.meta().uid.clone().unwrap_or_default();
+    let mut own: Vec<Arc<ControllerRevision>> =
+        in_namespace.iter().filter(|revision| is_controlled_by(revision.as_ref(), &uid)).cloned().collect();
+    own.sort_by_key(|revision| (revision.revision, revision.metadata.name.clone()));
+    let data = snapshot(template);
+    let newest = own.last().map_or(0, |revision| revision.revision);
+    let equal = own.iter().rposition(|revision| template_of(revision).as_ref() == Some(template));
+    if let Some(position) = equal {
+        let revision = own.remove(position);
+        if revision.revision == newest {
+            return Current::Known { revision, older: own };
+        }
+        // A rollback renumbers the old revision to make it the newest.
+        return Current::ToWrite(Action::Patch {
+            target: Target::of(revision.as_ref()),
+            subresource: "",
+            patch: json!({
+                "metadata": {"resourceVersion": revision.metadata.resource_version},
+                "revision": newest + 1,
+            }),
+        });
+    }
+    let hash = hash(format!("{data}{}", collisions.unwrap_or(0)).as_bytes());
+    let name = owner.meta().name.clone().unwrap_or_default();
+    let namespace = owner.meta().namespace.clone().unwrap_or_default();
+    let mut labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
+    labels.insert(REVISION_HASH.to_owned(), hash.clone());
+    Current::ToWrite(Action::CreateNew {
+        target: Target::new("apps/v1", "controllerrevisions", &namespace, ""),
+        object: json!({
+            "apiVersion": "apps/v1",
+            "kind": "ControllerRevision",
+            "metadata": {
+                "name": format!("{name}-{hash}"),
+                "namespace": namespace,
+                "labels": labels,
+                // Includes the change cause shown by `kubectl rollout history`.
+                "annotations": owner.meta().annotations,
+                "ownerReferences": [controller_reference(owner)],
+            },
+            "data": data,
+            "revision": newest + 1,
+        }),
+    })
+}
+
+/// Deletes the oldest unused revisions beyond `limit`.
+pub fn truncate(
+    older: &[Arc<ControllerRevision>],
+    is_used: impl Fn(&ControllerRevision) -> bool,
+    limit: i32,
+) -> Vec<Action> {
+    let unused: Vec<_> = older.iter().filter(|revision| !is_used(revision)).collect();
+    let surplus = unused.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+    unused.into_iter().take(surplus).map(|revision| Action::delete(revision.as_ref(), "")).collect()
+}
+
+/// Counts a name collision for a new revision, so that the next sync generates a different name.
+pub fn record_collision(
+    collisions: &mut Option<i32>,
+    action: &Action,
+    result: Result<&Response, &ActionError>,
+) {
+    if let (Action::CreateNew { target, .. }, Err(ActionError::Exists { .. })) = (action, result)
+        && target.is("apps", "controllerrevisions")
+    {
+        *collisions = Some(collisions.unwrap_or(0) + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use client::k8s_openapi::api::apps::v1::DaemonSet;
+
+    use super::*;
+
+    #[test]
+    fn revision_copies_the_change_cause() {
+        let annotations = json!({"kubernetes.io/change-cause": "a new image"});
+        let set: DaemonSet = serde_json::from_value(json!({
+            "metadata": {"name": "ds", "namespace": "ns", "uid": "ds", "annotations": annotations},
+        }))
+        .expect("valid DaemonSet");
+        let Current::ToWrite(Action::CreateNew { object, .. }) =
+            current(&set, &PodTemplateSpec::default(), &[], None)
+        else {
+            panic!("expected a new revision")
+        };
+        assert_eq!(object["metadata"]["annotations"], annotations);
+    }
+}

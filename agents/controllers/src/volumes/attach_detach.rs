@@ -1,0 +1,568 @@
+//! Attach/detach controller: maintains one VolumeAttachment for each CSI volume and each node that uses it.
+//! The driver's external-attacher performs the attachment. The upstream counterpart is
+//! `pkg/controller/volume/attachdetach`.
+//!
+//! # Not supported
+//! Waiting for an unmount before detaching. Upstream waits while the node lists the volume in
+//! `status.volumesInUse`: for at most six minutes on an unhealthy node, and not at all on an out-of-service
+//! one. This kubelet does not mount CSI volumes, so that list is always empty and pods with such volumes
+//! never start. It is therefore safe to detach as soon as no pod on the node uses the volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use client::k8s_openapi::api::core::v1::{
+    AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+};
+use client::k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeError};
+use client::volume_claims::{claim_names, volume_name};
+use client::{Informer, Informers, ObjectKey};
+use jiff::Timestamp;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::{claim_phase, patch_status};
+use crate::framework::action::{Action, Target};
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::keys_of;
+use crate::util::pod::{is_finished, is_terminating, node_name};
+
+/// The controller that creates and deletes VolumeAttachments. Keys identify volumes, which serializes the
+/// decisions for each volume across nodes.
+pub struct VolumeAttacher {
+    volumes: Informer<PersistentVolume>,
+    claims: Informer<PersistentVolumeClaim>,
+    pods: Informer<Pod>,
+    attachments: Informer<VolumeAttachment>,
+    drivers: Informer<CSIDriver>,
+}
+
+impl VolumeAttacher {
+    /// Creates the controller on the shared informers.
+    pub fn new(informers: &Informers) -> VolumeAttacher {
+        VolumeAttacher {
+            volumes: informers.of(),
+            claims: informers.of(),
+            pods: informers.of(),
+            attachments: informers.of(),
+            drivers: informers.of(),
+        }
+    }
+}
+
+impl Controller for VolumeAttacher {
+    fn name(&self) -> &'static str {
+        "attachdetach-controller"
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![
+            CacheRef::new(&self.volumes),
+            CacheRef::new(&self.claims),
+            CacheRef::new(&self.pods),
+            CacheRef::new(&self.attachments),
+            CacheRef::new(&self.drivers),
+        ]
+    }
+
+    fn watch(&self, queue: &Queue) {
+        // Enqueue only CSI volumes.
+        let (own, volumes) = (queue.clone(), self.volumes.clone());
+        let enqueue_volume = move |volume: &str| {
+            let key = ObjectKey::new("", volume);
+            if volumes.get(&key).is_some_and(|volume| csi(&volume).is_some()) {
+                own.add(key);
+            }
+        };
+        let enqueue = enqueue_volume.clone();
+        self.volumes.on_change(move |change| {
+            if let Some(volume) = &change.new {
+                enqueue(volume.metadata.name.as_deref().unwrap_or_default());
+            }
+        });
+        let enqueue = enqueue_volume.clone();
+        self.claims.on_change(move |change| {
+            if let Some(claim) = change.latest() {
+                enqueue(volume_name(claim));
+            }
+        });
+        let enqueue = enqueue_volume.clone();
+        self.attachments.on_change(move |change| {
+            let Some(attachment) = change.latest() else { return };
+            // A deletion may unblock another node, and a new error must be reported to the pods.
+            let has_new_error =
+                |new: &VolumeAttachment| attach_error(new) != change.old.as_deref().and_then(attach_error);
+            if change.new.as_deref().is_none_or(has_new_error) {
+                enqueue(attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default());
+            }
+        });
+        let claims = self.claims.clone();
+        self.pods.on_change(move |change| {
+            let Some(pod) = change.latest() else { return };
+            if change.old.as_deref().and_then(needed_on_node)
+                == change.new.as_deref().and_then(needed_on_node)
+            {
+                return;
+            }
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            for name in claim_names(pod) {
+                if let Some(claim) = claims.get(&ObjectKey::new(namespace, name)) {
+                    enqueue_volume(volume_name(&claim));
+                }
+            }
+        });
+        let (queue, volumes) = (queue.clone(), self.volumes.clone());
+        self.drivers.on_change(move |change| {
+            let name = change.latest().and_then(|driver| driver.metadata.name.clone()).unwrap_or_default();
+            for volume in volumes.list().iter().filter(|v| csi(v).is_some_and(|csi| csi.driver == name)) {
+                queue.add(ObjectKey::of(volume.as_ref()));
+            }
+        });
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        let volumes = self.volumes.list();
+        volumes.iter().filter(|v| csi(v).is_some()).map(|v| ObjectKey::of(v.as_ref())).collect()
+    }
+
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let Some(volume) = self.volumes.get(key) else { return Plan::default() };
+        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+        let claim =
+            ObjectKey::new(claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
+        let driver = csi(&volume).and_then(|csi| self.drivers.get(&ObjectKey::new("", &csi.driver)));
+        plan(&View {
+            volume: &volume,
+            driver: driver.as_deref(),
+            claim: self.claims.get(&claim).as_deref(),
+            pods: self.pods.list_in(&claim.namespace),
+            attachments: self.attachments.list(),
+        })
+        .into()
+    }
+}
+
+/// The inputs for syncing a volume.
+#[derive(Debug)]
+pub struct View<'a> {
+    /// The volume.
+    pub volume: &'a PersistentVolume,
+    /// Its CSIDriver object, if there is one.
+    pub driver: Option<&'a CSIDriver>,
+    /// The claim that its `claimRef` points to.
+    pub claim: Option<&'a PersistentVolumeClaim>,
+    /// All pods in the claim's namespace.
+    pub pods: Vec<Arc<Pod>>,
+    /// All attachments.
+    pub attachments: Vec<Arc<VolumeAttachment>>,
+}
+
+/// Attaches a volume to the nodes that use it and detaches it from all others.
+pub fn plan(view: &View<'_>) -> Vec<Action> {
+    let Some(csi) = csi(view.volume) else { return Vec::new() };
+    let name = view.volume.metadata.name.as_deref().unwrap_or_default();
+    // Attachments with any other name were not created by this controller.
+    let is_managed = |attachment: &VolumeAttachment| {
+        attachment.spec.source.persistent_volume_name.as_deref() == Some(name)
+            && attachment.metadata.name == Some(attachment_name(csi, &attachment.spec.node_name))
+    };
+    let users = users(view);
+    let mut actions = Vec::new();
+    let mut attached = BTreeSet::new();
+    for attachment in view.attachments.iter().filter(|attachment| is_managed(attachment)) {
+        let node = attachment.spec.node_name.as_str();
+        attached.insert(node);
+        match (users.get(node), attach_error(attachment)) {
+            (Some(pods), Some(error)) => {
+                let cause = error.message.as_deref().unwrap_or_default();
+                let message = format!("AttachVolume.Attach failed for volume {name:?} : {cause}");
+                for pod in pods {
+                    actions.push(Action::warning(*pod, "FailedAttachVolume", message.clone()));
+                }
+            }
+            (None, _) if attachment.metadata.deletion_timestamp.is_none() => {
+                actions.push(Action::delete(attachment.as_ref(), ""));
+            }
+            _ => {}
+        }
+    }
+    for (node, pods) in &users {
+        if attached.contains(node) {
+            continue;
+        }
+        if is_exclusive(view.volume) && !attached.is_empty() {
+            let others = users.iter().filter(|(other, _)| attached.contains(*other));
+            let message = multi_attach_error(name, others.flat_map(|(_, pods)| pods.iter().copied()));
+            for pod in pods {
+                actions.push(Action::warning(*pod, "FailedAttachVolume", message.clone()));
+            }
+            continue;
+        }
+        attached.insert(*node);
+        actions.push(Action::Create {
+            target: Target::new("storage.k8s.io/v1", "volumeattachments", "", ""),
+            object: json!({
+                "apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment",
+                "metadata": {"name": attachment_name(csi, node)},
+                "spec": {
+                    "attacher": csi.driver, "nodeName": node, "source": {"persistentVolumeName": name},
+                },
+            }),
+        });
+    }
+    actions
+}
+
+fn csi(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+    volume.spec.as_ref()?.csi.as_ref()
+}
+
+/// Returns the attach error of a volume that is not attached.
+fn attach_error(attachment: &VolumeAttachment) -> Option<&VolumeError> {
+    attachment.status.as_ref().filter(|status| !status.attached)?.attach_error.as_ref()
+}
+
+/// Returns the VolumeAttachment name that external attachers and the upstream kubelet expect.
+fn attachment_name(csi: &CSIPersistentVolumeSource, node: &str) -> String {
+    format!("csi-{:x}", Sha256::digest(format!("{}{}{node}", csi.volume_handle, csi.driver)))
+}
+
+/// Returns the pods that need the volume attached, by node.
+fn users<'a>(view: &'a View<'_>) -> BTreeMap<&'a str, Vec<&'a Pod>> {
+    let mut users: BTreeMap<&str, Vec<&Pod>> = BTreeMap::new();
+    if view.driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
+        return users;
+    }
+    let Some(claim) = view.claim.filter(|claim| claim_phase(claim) == "Bound") else { return users };
+    let Some(name) = &claim.metadata.name else { return users };
+    if view.volume.metadata.name.as_deref() != Some(volume_name(claim)) {
+        return users;
+    }
+    for pod in view.pods.iter().filter(|pod| claim_names(pod).contains(name)) {
+        if let Some(node) = needed_on_node(pod) {
+            users.entry(node).or_default().push(pod);
+        }
+    }
+    users
+}
+
+/// Returns the node on which a pod needs its volumes, or `None` if the pod has finished or is terminating
+/// with no running containers.
+fn needed_on_node(pod: &Pod) -> Option<&str> {
+    let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let runs = containers.any(|container| container.state.as_ref().is_some_and(|s| s.running.is_some()));
+    let is_done = is_finished(pod) || (is_terminating(pod) && !runs);
+    Some(node_name(pod)).filter(|node| !node.is_empty() && !is_done)
+}
+
+/// Returns whether the access modes restrict the volume to one node.
+fn is_exclusive(volume: &PersistentVolume) -> bool {
+    let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+    modes.iter().all(|mode| mode.starts_with("ReadWriteOnce"))
+}
+
+/// Returns the multi-attach error message. Naming `others` leaks nothing, because all pods that use the
+/// volume are in the claim's namespace.
+fn multi_attach_error<'a>(volume: &str, others: impl Iterator<Item = &'a Pod>) -> String {
+    let others: Vec<&str> = others.filter_map(|pod| pod.metadata.name.as_deref()).collect();
+    let reason = if others.is_empty() {
+        "Volume is already exclusively attached to one node and can't be attached to another".to_owned()
+    } else {
+        format!("Volume is already used by pod(s) {}", others.join(", "))
+    };
+    format!("Multi-Attach error for volume {volume:?} {reason}")
+}
+
+/// The controller that maintains `status.volumesAttached` of Nodes and records attach events on pods. Keys
+/// identify nodes.
+pub struct AttachedVolumes {
+    nodes: Informer<Node>,
+    volumes: Informer<PersistentVolume>,
+    attachments: Informer<VolumeAttachment>,
+    pods: Informer<Pod>,
+}
+
+impl AttachedVolumes {
+    /// Creates the controller on the shared informers.
+    pub fn new(informers: &Informers) -> AttachedVolumes {
+        AttachedVolumes {
+            nodes: informers.of(),
+            volumes: informers.of(),
+            attachments: informers.of(),
+            pods: informers.of(),
+        }
+    }
+}
+
+impl Controller for AttachedVolumes {
+    fn name(&self) -> &'static str {
+        "attachdetach-controller"
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![
+            CacheRef::new(&self.nodes),
+            CacheRef::new(&self.volumes),
+            CacheRef::new(&self.attachments),
+            CacheRef::new(&self.pods),
+        ]
+    }
+
+    fn watch(&self, queue: &Queue) {
+        let own = queue.clone();
+        self.attachments.on_change(move |change| {
+            if let Some(attachment) = change.latest() {
+                own.add(ObjectKey::new("", &attachment.spec.node_name));
+            }
+        });
+        let queue = queue.clone();
+        self.nodes.on_change(move |change| {
+            // A recreated Node starts with an empty list.
+            if let Some(node) = &change.new
+                && change.old.as_ref().is_none_or(|old| attached_volumes(old) != attached_volumes(node))
+            {
+                queue.add(ObjectKey::of(node.as_ref()));
+            }
+        });
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        keys_of(&self.nodes)
+    }
+
+    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+        let Some(node) = self.nodes.get(key) else { return Plan::default() };
+        let find = |name: &str| self.volumes.get(&ObjectKey::new("", name));
+        let pods = |namespace: &str| self.pods.list_in(namespace);
+        plan_node_status(&node, &self.attachments.list(), &find, &pods).into()
+    }
+}
+
+fn attached_volumes(node: &Node) -> &[AttachedVolume] {
+    node.status.as_ref().and_then(|status| status.volumes_attached.as_deref()).unwrap_or_default()
+}
+
+/// Syncs a node's `status.volumesAttached`, omitting volumes that are being detached. Records an event on
+/// each pod whose volume is newly attached.
+pub fn plan_node_status(
+    node: &Node,
+    attachments: &[Arc<VolumeAttachment>],
+    volume: &dyn Fn(&str) -> Option<Arc<PersistentVolume>>,
+    pods_in: &dyn Fn(&str) -> Vec<Arc<Pod>>,
+) -> Vec<Action> {
+    let node_name = node.metadata.name.as_deref().unwrap_or_default();
+    let here = attachments.iter().filter(|attachment| {
+        attachment.spec.node_name == node_name
+            && attachment.status.as_ref().is_some_and(|status| status.attached)
+            && attachment.metadata.deletion_timestamp.is_none()
+    });
+    let found = here.filter_map(|attachment| {
+        let volume = volume(attachment.spec.source.persistent_volume_name.as_deref()?)?;
+        let csi = csi(&volume)?;
+        let name = format!("kubernetes.io/csi/{}^{}", csi.driver, csi.volume_handle);
+        Some((name, volume))
+    });
+    let found: BTreeMap<String, Arc<PersistentVolume>> = found.collect();
+    let entry = |name: &String| AttachedVolume { name: name.clone(), device_path: String::new() };
+    let attached: Vec<AttachedVolume> = found.keys().map(entry).collect();
+    if attached == attached_volumes(node) {
+        return Vec::new();
+    }
+    let attached = Some(attached).filter(|attached| !attached.is_empty());
+    let mut actions = vec![patch_status(node, json!({"volumesAttached": attached}))];
+    for (_, volume) in
+        found.iter().filter(|(name, _)| attached_volumes(node).iter().all(|old| old.name != **name))
+    {
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        // The trailing space matches upstream.
+        let message = format!("AttachVolume.Attach succeeded for volume {name:?} ");
+        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+        let claim = claim_ref.name.unwrap_or_default();
+        for pod in pods_in(&claim_ref.namespace.unwrap_or_default()) {
+            if needed_on_node(&pod) == Some(node_name) && claim_names(&pod).contains(&claim) {
+                actions.push(Action::normal(pod.as_ref(), "SuccessfulAttachVolume", message.clone()));
+            }
+        }
+    }
+    actions
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    fn volume(mode: &str) -> PersistentVolume {
+        serde_json::from_value(json!({
+            "metadata": {"name": "v"},
+            "spec": {
+                "accessModes": [mode], "csi": {"driver": "csi.example.com", "volumeHandle": "vol-1"},
+                "claimRef": {"namespace": "ns", "name": "data"},
+            },
+        }))
+        .expect("valid volume")
+    }
+
+    fn pod(name: &str, node: &str, more: Value) -> Arc<Pod> {
+        let mut pod = json!({
+            "metadata": {"name": name, "namespace": "ns"},
+            "spec": {"nodeName": node, "containers": [],
+                "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]},
+            "status": more,
+        });
+        if more["deleted"] == true {
+            pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        }
+        Arc::new(serde_json::from_value(pod).expect("valid Pod"))
+    }
+
+    fn attachment(node: &str, is_attached: bool) -> Arc<VolumeAttachment> {
+        let volume = volume("ReadWriteOnce");
+        let name = attachment_name(csi(&volume).expect("valid CSI volume"), node);
+        let attachment = json!({
+            "metadata": {"name": name},
+            "spec": {"attacher": "csi.example.com", "nodeName": node, "source": {"persistentVolumeName": "v"}},
+            "status": {"attached": is_attached},
+        });
+        Arc::new(serde_json::from_value(attachment).expect("valid VolumeAttachment"))
+    }
+
+    /// Returns a short description of each planned action.
+    fn describe_plan(
+        mode: &str,
+        attach_required: bool,
+        pods: Vec<Arc<Pod>>,
+        attached_to: &[&str],
+    ) -> Vec<String> {
+        let attachments = attached_to.iter().map(|node| attachment(node, true)).collect();
+        describe_plan_with(mode, attach_required, pods, attachments)
+    }
+
+    fn describe_plan_with(
+        mode: &str,
+        attach_required: bool,
+        pods: Vec<Arc<Pod>>,
+        attachments: Vec<Arc<VolumeAttachment>>,
+    ) -> Vec<String> {
+        let driver =
+            json!({"metadata": {"name": "csi.example.com"}, "spec": {"attachRequired": attach_required}});
+        let claim = json!({
+            "metadata": {"name": "data", "namespace": "ns"}, "spec": {"volumeName": "v"},
+            "status": {"phase": "Bound"},
+        });
+        let actions = plan(&View {
+            volume: &volume(mode),
+            driver: Some(&serde_json::from_value(driver).expect("valid CSIDriver")),
+            claim: Some(&serde_json::from_value(claim).expect("valid claim")),
+            pods,
+            attachments,
+        });
+        let names: BTreeMap<Option<String>, &str> = ["n1", "n2"]
+            .into_iter()
+            .map(|node| (attachment(node, true).metadata.name.clone(), node))
+            .collect();
+        let describe = |action: &Action| match action {
+            Action::Create { object, .. } => {
+                let created: VolumeAttachment =
+                    serde_json::from_value(object.clone()).expect("valid attachment");
+                assert_eq!(names.get(&created.metadata.name), Some(&created.spec.node_name.as_str()));
+                format!("+{}", created.spec.node_name)
+            }
+            Action::Delete { target, .. } => format!("-{}", names[&Some(target.name.clone())]),
+            Action::Event { regarding, message, .. } => {
+                format!("{}: {message}", regarding.name.as_deref().unwrap_or_default())
+            }
+            other => panic!("unexpected action: {other:?}"),
+        };
+        actions.iter().map(describe).collect()
+    }
+
+    #[test]
+    fn attachment_name_matches_upstream() {
+        let name = "csi-7f0cbc9a847afb6d66cd7c8a07cd6430de4c5dec35de8924cff09a5c92d56128";
+        assert_eq!(attachment("n1", true).metadata.name.as_deref(), Some(name));
+    }
+
+    #[test]
+    fn a_volume_is_attached_where_a_pod_uses_it() {
+        let check = |attach_required: bool, pods: Vec<Arc<Pod>>, attached_to: &[&str], expected: &[&str]| {
+            assert_eq!(describe_plan("ReadWriteOnce", attach_required, pods, attached_to), expected);
+        };
+        let plain = || pod("a", "n1", json!({}));
+        check(true, vec![plain()], &[], &["+n1"]);
+        check(true, vec![plain()], &["n1"], &[]);
+        check(true, vec![], &["n1"], &["-n1"]);
+        check(false, vec![plain()], &[], &[]);
+        check(true, vec![pod("a", "", json!({}))], &[], &[]);
+        check(true, vec![pod("a", "n1", json!({"phase": "Succeeded"}))], &["n1"], &["-n1"]);
+        check(true, vec![pod("a", "n1", json!({"deleted": true}))], &["n1"], &["-n1"]);
+        let running = json!([{"name": "c", "state": {"running": {}}}]);
+        let ending = json!({"deleted": true, "containerStatuses": running});
+        check(true, vec![pod("a", "n1", ending)], &["n1"], &[]);
+    }
+
+    #[test]
+    fn exclusive_volume_attaches_to_one_node_at_a_time() {
+        let (first, second) = (pod("a", "n1", json!({})), pod("b", "n2", json!({})));
+        let both = || vec![first.clone(), second.clone()];
+        let used = "b: Multi-Attach error for volume \"v\" Volume is already used by pod(s) a";
+        assert_eq!(describe_plan("ReadWriteOnce", true, both(), &[]), ["+n1", used]);
+        assert_eq!(describe_plan("ReadWriteOncePod", true, both(), &["n1"]), [used]);
+        assert_eq!(describe_plan("ReadWriteMany", true, both(), &["n1"]), ["+n2"]);
+        let left = "b: Multi-Attach error for volume \"v\" Volume is already exclusively attached to one node \
+                    and can't be attached to another";
+        assert_eq!(describe_plan("ReadWriteOnce", true, vec![second.clone()], &["n1"]), ["-n1", left]);
+    }
+
+    #[test]
+    fn attach_errors_are_recorded_on_pods() {
+        let mut failed = (*attachment("n1", false)).clone();
+        let message = Some("no such disk".to_owned());
+        failed.status.get_or_insert_default().attach_error =
+            Some(VolumeError { message, ..VolumeError::default() });
+        let describe_plan =
+            |pods| describe_plan_with("ReadWriteOnce", true, pods, vec![Arc::new(failed.clone())]);
+        let cause = "a: AttachVolume.Attach failed for volume \"v\" : no such disk";
+        assert_eq!(describe_plan(vec![pod("a", "n1", json!({}))]), [cause]);
+        assert_eq!(describe_plan(vec![]), ["-n1"]);
+        failed.status.get_or_insert_default().attached = true;
+        assert_eq!(attach_error(&failed), None, "an attached volume must not report an error");
+    }
+
+    #[test]
+    fn node_status_lists_attached_volumes() {
+        let check = |attached_volumes: Value,
+                     attachments: &[Arc<VolumeAttachment>],
+                     expected: Option<Value>| {
+            let node = json!({"metadata": {"name": "n1"}, "status": {"volumesAttached": attached_volumes}});
+            let node = serde_json::from_value(node).expect("valid Node");
+            let find = |_: &str| Some(Arc::new(volume("ReadWriteOnce")));
+            let pods =
+                |_: &str| ["n1", "n2"].map(|node| pod(&format!("on-{node}"), node, json!({}))).to_vec();
+            let (mut written, mut notified) = (None, Vec::new());
+            for action in plan_node_status(&node, attachments, &find, &pods) {
+                match action {
+                    Action::Patch { subresource: "status", patch, .. } => {
+                        written = Some(patch["status"]["volumesAttached"].clone());
+                    }
+                    Action::Event { regarding, reason: "SuccessfulAttachVolume", message, .. } => {
+                        assert_eq!(message, "AttachVolume.Attach succeeded for volume \"v\" ");
+                        notified.extend(regarding.name);
+                    }
+                    other => panic!("unexpected action: {other:?}"),
+                }
+            }
+            assert_eq!(written, expected);
+            // Events are recorded only for newly attached volumes.
+            let is_new = expected.is_some_and(|attached_volumes| attached_volumes != Value::Null);
+            assert_eq!(notified, if is_new { vec!["on-n1"] } else { vec![] });
+        };
+        let listed = json!([{"name": "kubernetes.io/csi/csi.example.com^vol-1", "devicePath": ""}]);
+        check(Value::Null, &[attachment("n1", true)], Some(listed.clone()));
+        check(listed.clone(), &[attachment("n1", true)], None);
+        check(listed, &[attachment("n1", false), attachment("n2", true)], Some(Value::Null));
+        check(Value::Null, &[], None);
+    }
+}
