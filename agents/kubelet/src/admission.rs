@@ -1,5 +1,5 @@
-//! Pod admission: the checks with which a node can reject a pod that is bound to it. The upstream counterpart is
-//! `pkg/kubelet/lifecycle`. Rejection under node pressure is part of the eviction manager.
+//! Pod admission: the checks with which a node can reject a pod that is bound to it. The upstream counterpart
+//! is `pkg/kubelet/lifecycle`. Rejection under node pressure is part of the eviction manager.
 
 pub(crate) mod fit;
 pub(crate) mod security;

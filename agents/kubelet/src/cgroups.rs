@@ -147,8 +147,8 @@ pub(crate) async fn run(
         match written {
             Ok(()) if !std::mem::replace(&mut enforced, true) => {
                 let message = "Updated Node Allocatable limit across pods";
-                let about = node_ref(&node.config.node_name);
-                node.events.normal(about, "NodeAllocatableEnforced", message);
+                let object_ref = node_ref(&node.config.node_name);
+                node.events.normal(object_ref, "NodeAllocatableEnforced", message);
             }
             Err(error) if !std::mem::replace(&mut warned, true) => {
                 tracing::warn!(%error, root, "failed to write pod cgroups; node allocatable is not enforced");

@@ -9,7 +9,8 @@ use crate::cri::Cri;
 use crate::pod::downward_api::NodeInfo;
 use crate::pod::object_cache::ObjectCache;
 
-/// Shared dependencies of the kubelet's components. It holds no component state, so that any module can use it.
+/// Shared dependencies of the kubelet's components. It holds no component state, so that any module can use
+/// it.
 pub(crate) struct NodeContext {
     pub(crate) config: KubeletConfig,
     pub(crate) cri: Cri,

@@ -129,14 +129,14 @@ pub(crate) async fn run(
         let met = policy::met(&thresholds, &snapshot);
         for (threshold, available) in &met {
             if manager.record_pressure(threshold.signal.pressure()) {
-                let about = node_ref(&node.config.node_name);
+                let object_ref = node_ref(&node.config.node_name);
                 let reason = match threshold.signal.pressure() {
                     Pressure::Memory => "NodeHasInsufficientMemory",
                     Pressure::Disk => "NodeHasDiskPressure",
                     Pressure::Pid => "NodeHasInsufficientPID",
                 };
                 let name = &node.config.node_name;
-                node.events.normal(about, reason, format!("Node {name} status is now: {reason}"));
+                node.events.normal(object_ref, reason, format!("Node {name} status is now: {reason}"));
                 tracing::warn!(?threshold, available, "eviction threshold met");
             }
         }

@@ -39,7 +39,7 @@ pub(crate) enum Op {
     StopContainer {
         id: String,
         grace: Duration,
-        why: String,
+        message: String,
         /// IDs of the containers that must exit before this one is signaled, within the grace period.
         after: Vec<String>,
     },
@@ -89,7 +89,7 @@ pub(crate) struct Plan {
     /// The time of the next sync if no event arrives before.
     pub(crate) resync_at: Option<Timestamp>,
     /// Whether the pod is terminal and fully stopped, so that its volumes can be released.
-    pub(crate) is_over: bool,
+    pub(crate) is_finished: bool,
 }
 
 impl Plan {
@@ -192,7 +192,7 @@ impl Planner<'_> {
         let given = self.sync_state.failed.as_ref().and_then(|failure| failure.grace);
         let mut plan = Plan { ops: self.stops(given.unwrap_or(self.grace())), ..Plan::default() };
         if plan.ops.is_empty() {
-            plan.is_over = self.observed.sandboxes.iter().all(|sandbox| !sandbox.ready);
+            plan.is_finished = self.observed.sandboxes.iter().all(|sandbox| !sandbox.ready);
             plan.ops.extend(self.sandbox_stops());
             if self.pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted")) {
                 plan.ops.extend(self.removals());
@@ -236,7 +236,7 @@ impl Planner<'_> {
         let stop = |container: &Container| Op::StopContainer {
             id: container.id.clone(),
             grace,
-            why: format!("Stopping container {}", container.name),
+            message: format!("Stopping container {}", container.name),
             after: predecessors.get(container.name.as_str()).cloned().unwrap_or_default(),
         };
         running().map(stop).collect()
@@ -330,8 +330,8 @@ impl Planner<'_> {
             match resize.actuated.spec.as_ref().map(|actuated| resize_action(actuated, self.spec, spec)) {
                 Some(ResizeAction::InPlace) => containers.push((spec.name.clone(), container.id.clone())),
                 Some(ResizeAction::Restart) => {
-                    let why = format!("Container {} resize requires restart", spec.name);
-                    self.stop_to_start(spec, container, why, plan);
+                    let message = format!("Container {} resize requires restart", spec.name);
+                    self.stop_to_start(spec, container, message, plan);
                     to_restart.push((spec, kind));
                 }
                 Some(ResizeAction::Unchanged) | None => {}
@@ -403,8 +403,8 @@ impl Planner<'_> {
             }
             State::Running => self.check_running(spec, kind, container, plan),
             State::Unknown => {
-                let why = format!("Container {} is in an unknown state, and is stopped", spec.name);
-                plan.ops.push(self.stop(spec, container, why, None));
+                let message = format!("Container {} is in an unknown state, and is stopped", spec.name);
+                plan.ops.push(self.stop(spec, container, message, None));
                 false
             }
             State::Exited(exit) => {
@@ -452,13 +452,13 @@ impl Planner<'_> {
     /// completion.
     fn check_running(&self, spec: &Spec, kind: Kind, container: &Container, plan: &mut Plan) -> bool {
         if kind != Kind::Init && is_outdated(container, spec) {
-            let why = format!("Container {} definition changed, will be restarted", spec.name);
-            self.stop_to_start(spec, container, why, plan);
+            let message = format!("Container {} definition changed, will be restarted", spec.name);
+            self.stop_to_start(spec, container, message, plan);
             self.start(spec, kind, &container.sandbox, plan);
             return false;
         }
-        if let Some((why, by)) = self.sync_state.to_kill.get(&container.id).cloned() {
-            plan.ops.push(self.stop(spec, container, why, by));
+        if let Some((message, by)) = self.sync_state.to_kill.get(&container.id).cloned() {
+            plan.ops.push(self.stop(spec, container, message, by));
             return false;
         }
         // Regular init containers cannot have probes, so they count as started immediately.
@@ -467,8 +467,8 @@ impl Planner<'_> {
 
     /// Stops a container that the same plan starts again. The step is prepended so that all such stops run
     /// concurrently.
-    fn stop_to_start(&self, spec: &Spec, container: &Container, why: String, plan: &mut Plan) {
-        plan.ops.insert(0, self.stop(spec, container, why, None));
+    fn stop_to_start(&self, spec: &Spec, container: &Container, message: String, plan: &mut Plan) {
+        plan.ops.insert(0, self.stop(spec, container, message, None));
         if !restarts(self.spec, spec, 0) {
             // Remove it, or a clean exit would be mistaken for completion if the restart is delayed.
             plan.ops.push(Op::RemoveContainer { id: container.id.clone() });
@@ -477,7 +477,7 @@ impl Planner<'_> {
 
     /// Returns a step that stops one container of a running pod. The failed probe, if any, may override the
     /// grace period.
-    fn stop(&self, spec: &Spec, container: &Container, why: String, by: Option<ProbeKind>) -> Op {
+    fn stop(&self, spec: &Spec, container: &Container, message: String, by: Option<ProbeKind>) -> Op {
         let probe = match by {
             Some(ProbeKind::Startup) => spec.startup_probe.as_ref(),
             Some(ProbeKind::Liveness) => spec.liveness_probe.as_ref(),
@@ -488,7 +488,7 @@ impl Planner<'_> {
             .or(self.spec.termination_grace_period_seconds)
             .unwrap_or(30);
         let grace = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        Op::StopContainer { id: container.id.clone(), grace, why, after: Vec::new() }
+        Op::StopContainer { id: container.id.clone(), grace, message, after: Vec::new() }
     }
 
     fn start(&self, spec: &Spec, kind: Kind, sandbox: &str, plan: &mut Plan) {

@@ -1,5 +1,5 @@
-//! Pod Lifecycle Event Generator (PLEG): detects changes of sandboxes and containers by relisting the runtime.
-//! The upstream counterpart is `pkg/kubelet/pleg`.
+//! Pod Lifecycle Event Generator (PLEG): detects changes of sandboxes and containers by relisting the
+//! runtime. The upstream counterpart is `pkg/kubelet/pleg`.
 //!
 //! The sync loop relists periodically and after each containerd event, and wakes the workers of changed pods.
 
@@ -17,7 +17,7 @@ use crate::cri::{Cri, CriError};
 use crate::pod::identity::{POD_NAME, POD_NAMESPACE, POD_UID};
 
 /// Interval between relists.
-pub(crate) const RELIST: Duration = Duration::from_secs(1);
+pub(crate) const RELIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay between a runtime event and the relist, which coalesces bursts of events.
 pub(crate) const HINT_DELAY: Duration = Duration::from_millis(20);
@@ -66,6 +66,6 @@ pub(crate) async fn listen(cri: Cri, hints: Arc<Notify>) {
                 hints.notify_one();
             }
         }
-        tokio::time::sleep(RELIST).await;
+        tokio::time::sleep(RELIST_INTERVAL).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Helpers that derive information from Pod objects: identity, container specs, resources, environment variables
-//! and the downward API.
+//! Helpers that derive information from Pod objects: identity, container specs, resources, environment
+//! variables and the downward API.
 
 pub(crate) mod downward_api;
 pub(crate) mod env;

@@ -1,4 +1,5 @@
-//! Pod workers: one task per pod that drives it to its desired state, and the sync loop that starts and wakes them.
+//! Pod workers: one task per pod that drives it to its desired state, and the sync loop that starts and wakes
+//! them.
 
 pub(crate) mod sync_loop;
 pub(crate) mod worker;

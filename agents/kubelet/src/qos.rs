@@ -104,8 +104,8 @@ pub(crate) fn pod_limits(spec: &PodSpec) -> CgroupLimits {
     let of =
         |container: &Container, limits: bool, name: &str| amount(container.resources.as_ref(), limits, name);
     let request = |container: &Container| of(container, false, "cpu").or(of(container, true, "cpu"));
-    let of_containers = || peak(spec, |container| Some(request(container).unwrap_or(0)));
-    let cpu = own(false, "cpu").or_else(of_containers).unwrap_or(0);
+    let from_containers = || peak(spec, |container| Some(request(container).unwrap_or(0)));
+    let cpu = own(false, "cpu").or_else(from_containers).unwrap_or(0);
     let limit = |name: &str| own(true, name).or_else(|| peak(spec, |container| of(container, true, name)));
     let (cpu_limit, memory_limit) = (limit("cpu"), limit("memory"));
     CgroupLimits {

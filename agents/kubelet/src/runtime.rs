@@ -1,5 +1,5 @@
-//! Runs pods on the container runtime: reads their state, builds their CRI configuration, and starts and stops
-//! them. The upstream counterpart is `pkg/kubelet/kuberuntime`.
+//! Runs pods on the container runtime: reads their state, builds their CRI configuration, and starts and
+//! stops them. The upstream counterpart is `pkg/kubelet/kuberuntime`.
 
 mod cri_config;
 mod dns;

@@ -7,7 +7,7 @@ mod attach;
 mod auth;
 mod channels;
 mod exec;
-pub(crate) mod exec_process;
+mod exec_process;
 pub(crate) mod listener;
 mod logs;
 mod metrics;

@@ -1,5 +1,5 @@
-//! Pod volumes: the volume manager and one module per volume type or mount feature. The upstream counterparts are
-//! `pkg/kubelet/volumemanager` and the plugins in `pkg/volume`.
+//! Pod volumes: the volume manager and one module per volume type or mount feature. The upstream counterparts
+//! are `pkg/kubelet/volumemanager` and the plugins in `pkg/volume`.
 
 mod atomic_writer;
 mod claim;

@@ -55,9 +55,9 @@ fn forbidden_sysctl(spec: &PodSpec) -> Option<Rejection> {
 
 fn wants_apparmor(spec: &PodSpec) -> bool {
     let pod_level = spec.security_context.as_ref().and_then(|security| security.app_armor_profile.as_ref());
-    let of_containers = all_containers(spec)
+    let from_containers = all_containers(spec)
         .filter_map(|container| container.security_context.as_ref()?.app_armor_profile.as_ref());
-    pod_level.into_iter().chain(of_containers).any(|profile| profile.type_ != "Unconfined")
+    pod_level.into_iter().chain(from_containers).any(|profile| profile.type_ != "Unconfined")
 }
 
 #[cfg(test)]

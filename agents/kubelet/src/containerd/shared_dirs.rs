@@ -1,4 +1,5 @@
-//! Tracks the host directories that all workers share, so that teardown can remove those that workers created.
+//! Tracks the host directories that all workers share, so that teardown can remove those that workers
+//! created.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};

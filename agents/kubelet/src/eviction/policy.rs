@@ -168,9 +168,9 @@ fn format_amount(signal: Signal, amount: u64) -> String {
 
 fn requests(pod: &Pod, signal: Signal) -> i128 {
     let Some(spec) = &pod.spec else { return 0 };
-    let of_containers =
+    let from_containers =
         || spec.containers.iter().map(|container| request(container.resources.as_ref(), signal)).sum();
-    amount(spec.resources.as_ref(), false, signal.resource()).unwrap_or_else(of_containers)
+    amount(spec.resources.as_ref(), false, signal.resource()).unwrap_or_else(from_containers)
 }
 
 fn request(resources: Option<&ResourceRequirements>, signal: Signal) -> i128 {

@@ -54,8 +54,8 @@ impl ImageGc {
             if let Some(to_free) = to_free(&disk, config.image_gc_high_percent, config.image_gc_low_percent) {
                 let freed = self.free(candidates, to_free).await;
                 if freed < to_free {
-                    let about = node_ref(&config.node_name);
-                    node.events.warning(about, "FreeDiskSpaceFailed", gc_failure_message(&disk, freed));
+                    let object_ref = node_ref(&config.node_name);
+                    node.events.warning(object_ref, "FreeDiskSpaceFailed", gc_failure_message(&disk, freed));
                 }
             }
             tokio::time::sleep(GC_INTERVAL).await;
@@ -77,14 +77,14 @@ impl ImageGc {
                 return Vec::new();
             }
         };
-        let of_volumes = self.volume_images().await;
+        let volume_images = self.volume_images().await;
         let used: BTreeSet<&str> = containers
             .iter()
             .flat_map(|container| {
                 let image = container.image.as_ref().map(|image| image.image.as_str());
                 image.into_iter().chain([container.image_ref.as_str()])
             })
-            .chain(of_volumes.iter().map(String::as_str))
+            .chain(volume_images.iter().map(String::as_str))
             .collect();
         let names = |image: &cri::Image| -> bool {
             let mut names = image.repo_tags.iter().chain(&image.repo_digests).chain([&image.id]);

@@ -32,7 +32,7 @@ impl ImagePuller {
         &self,
         pod: &Pod,
         spec: &Spec,
-        about: &ObjectReference,
+        object_ref: &ObjectReference,
         sandbox_config: &cri::PodSandboxConfig,
     ) -> Result<cri::Image, StartFailure> {
         let name = spec.image.as_deref().unwrap_or_default();
@@ -40,12 +40,12 @@ impl ImagePuller {
             let message = format!(
                 "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: {why}"
             );
-            self.node.events.warning(about.clone(), "InspectFailed", message.clone());
+            self.node.events.warning(object_ref.clone(), "InspectFailed", message.clone());
             return Err(StartFailure::Blocked(waiting("InvalidImageName", message)));
         }
         let failed = |text: String| {
-            self.node.events.warning(about.clone(), "Failed", text.clone());
-            self.node.events.warning(about.clone(), "Failed", "Error: ErrImagePull");
+            self.node.events.warning(object_ref.clone(), "Failed", text.clone());
+            self.node.events.warning(object_ref.clone(), "Failed", "Error: ErrImagePull");
         };
         let present = self
             .node
@@ -59,12 +59,12 @@ impl ImagePuller {
                 let message = format!(
                     "Container image {name:?} already present on machine and can be accessed by the pod"
                 );
-                self.node.events.normal(about.clone(), "Pulled", message);
+                self.node.events.normal(object_ref.clone(), "Pulled", message);
                 return Ok(image);
             }
             ("Never", None) => {
                 let message = format!("Container image {name:?} is not present with pull policy of Never");
-                self.node.events.warning(about.clone(), "ErrImageNeverPull", message.clone());
+                self.node.events.warning(object_ref.clone(), "ErrImageNeverPull", message.clone());
                 return Err(StartFailure::Blocked(waiting("ErrImageNeverPull", message)));
             }
             _ => {}
@@ -73,7 +73,7 @@ impl ImagePuller {
         // The semaphore is never closed.
         let _permit = self.pulls.acquire().await;
         let started_at = Instant::now();
-        self.node.events.normal(about.clone(), "Pulling", format!("Pulling image {name:?}"));
+        self.node.events.normal(object_ref.clone(), "Pulling", format!("Pulling image {name:?}"));
         let mut pulled = Err(String::new());
         for auth in self.credentials(pod, name).await {
             pulled = self
@@ -101,7 +101,7 @@ impl ImagePuller {
             rounded(queued_at.elapsed()),
             image.size
         );
-        self.node.events.normal(about.clone(), "Pulled", message);
+        self.node.events.normal(object_ref.clone(), "Pulled", message);
         Ok(image)
     }
 
@@ -122,8 +122,8 @@ impl ImagePuller {
                 "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
                 missing.join(", ")
             );
-            let about = PodIdentity::of(pod).reference(None);
-            self.node.events.warning(about, "FailedToRetrieveImagePullSecret", message);
+            let object_ref = PodIdentity::of(pod).reference(None);
+            self.node.events.warning(object_ref, "FailedToRetrieveImagePullSecret", message);
         }
         all.push(None);
         all

@@ -77,7 +77,7 @@ async fn check_claim_forwarding_and_debugging(
     let mut bound = json!({ "metadata": { "name": "data", "uid": "u-claim" },
         "spec": { "volumeName": "v" }, "status": { "phase": "Pending" } });
     api.put(claim, bound.clone());
-    let script = "echo from the claim >/data/index.html; /bin/busybox ls -ld /data/.. >/data/folder; \
+    let script = "echo from the claim >/data/index.html; /bin/busybox ls -ld /data/.. >/data/dir; \
                   exec /bin/busybox httpd -f -p 127.0.0.1:8080 -h /data";
     let web = pod("web", script, |spec| {
         spec["volumes"] = json!([

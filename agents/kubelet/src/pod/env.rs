@@ -228,9 +228,9 @@ fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> BTreeMa
     let mut variables = BTreeMap::new();
     for service in services {
         let name = service.metadata.name.as_deref().unwrap_or_default();
-        let of_namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-        let is_master = of_namespace == "default" && name == "kubernetes";
-        if !(is_master || (links && of_namespace == namespace)) {
+        let service_namespace = service.metadata.namespace.as_deref().unwrap_or_default();
+        let is_master = service_namespace == "default" && name == "kubernetes";
+        if !(is_master || (links && service_namespace == namespace)) {
             continue;
         }
         // A Service named `kubernetes` in the pod's own namespace takes precedence, as upstream.

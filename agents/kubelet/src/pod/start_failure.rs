@@ -18,7 +18,7 @@ pub(crate) enum StartFailure {
     /// The container started, but its postStart hook failed, so it must be killed.
     HookFailed { id: String, error: String },
     /// The runtime created the container but failed to start it. It will be observed as exited.
-    Ran(Waiting),
+    RunFailed(Waiting),
 }
 
 pub(crate) fn waiting(reason: &str, message: impl Into<String>) -> Waiting {

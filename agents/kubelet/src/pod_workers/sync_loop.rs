@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admission::fit::has_started;
 use crate::context::NodeContext;
-use crate::pleg::{self, HINT_DELAY, RELIST, Relist};
+use crate::pleg::{self, HINT_DELAY, RELIST_INTERVAL, Relist};
 use crate::pod::identity::{self, PodIdentity, runtime_uid};
 use crate::pod_workers::worker::{DesiredPod, Worker, WorkerContext};
 use crate::static_pods::{self, StaticPods};
@@ -63,7 +63,7 @@ pub(crate) async fn run(shared: Arc<WorkerContext>, pods: Informer<Pod>, stop: C
     let eviction = sync_loop.shared.eviction.clone();
     let hints = Arc::new(Notify::new());
     sync_loop.tasks.spawn(pleg::listen(sync_loop.node.cri.clone(), hints.clone()));
-    let mut relist = tokio::time::interval(RELIST);
+    let mut relist = tokio::time::interval(RELIST_INTERVAL);
     relist.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -79,7 +79,7 @@ pub(crate) async fn run(shared: Arc<WorkerContext>, pods: Informer<Pod>, stop: C
             _ = relist.tick() => sync_loop.relist().await,
             () = hints.notified() => {
                 tokio::time::sleep(HINT_DELAY).await;
-                relist.reset_at(Instant::now() + RELIST);
+                relist.reset_at(Instant::now() + RELIST_INTERVAL);
                 sync_loop.relist().await;
             }
             Some(ended) = sync_loop.tasks.join_next_with_id() => sync_loop.on_worker_exit(ended),

@@ -108,7 +108,7 @@ enum StepResult {
     Finished,
 }
 
-// The sync loop of one pod.
+// Sync and step execution.
 impl Worker {
     pub(crate) fn new(
         shared: Arc<WorkerContext>,
@@ -164,7 +164,7 @@ impl Worker {
                 Some(_) => SyncResult::Synced,
                 None => self.report(&desired, &observed, now).await,
             };
-            if termination.is_none() && !plan.is_over && self.volumes_at.elapsed() >= VOLUMES_REFRESH {
+            if termination.is_none() && !plan.is_finished && self.volumes_at.elapsed() >= VOLUMES_REFRESH {
                 let ips = self.shared.runtime.pod_ips(&desired.pod, &observed);
                 self.shared.runtime.refresh_volumes(&desired.pod, &ips, now).await;
                 self.volumes_at = Instant::now();
@@ -207,12 +207,12 @@ impl Worker {
             if reported != SyncResult::Synced {
                 resync_at = earlier(resync_at, after(now, Duration::from_secs(1)));
             }
-            if plan.is_over && !self.released {
+            if plan.is_finished && !self.released {
                 // Otherwise an evicted pod's data would keep occupying the disk.
                 self.released = self.shared.runtime.release_volumes(&desired.pod).is_ok();
             }
             let has_volumes = desired.pod.spec.as_ref().is_some_and(|spec| spec.volumes.is_some());
-            if has_volumes && termination.is_none() && !plan.is_over {
+            if has_volumes && termination.is_none() && !plan.is_finished {
                 resync_at = earlier(resync_at, after(now, VOLUMES_REFRESH));
             }
             self.wait(resync_at).await;
@@ -317,12 +317,12 @@ impl Worker {
 
     /// Drops the state of removed containers and reads the termination message of each newly exited one.
     fn update_container_state(&mut self, observed: &Observed) {
-        let here = |id: &String| observed.by_id(id).is_some();
-        self.sync_state.termination_messages.retain(|id, _| here(id));
-        self.sync_state.started.retain(here);
-        self.sync_state.ready.retain(here);
-        self.sync_state.to_kill.retain(|id, _| here(id));
-        self.sync_state.failed_hooks.retain(|id, _| here(id));
+        let exists = |id: &String| observed.by_id(id).is_some();
+        self.sync_state.termination_messages.retain(|id, _| exists(id));
+        self.sync_state.started.retain(exists);
+        self.sync_state.ready.retain(exists);
+        self.sync_state.to_kill.retain(|id, _| exists(id));
+        self.sync_state.failed_hooks.retain(|id, _| exists(id));
         for container in &observed.containers {
             let Some(exit) = container.exit() else { continue };
             self.sync_state.ready.remove(&container.id);
@@ -341,23 +341,23 @@ impl Worker {
             if before.get(name).is_some_and(|before| before.reason == waiting.reason) {
                 continue;
             }
-            let about = container_ref(pod, name);
+            let object_ref = container_ref(pod, name);
             match waiting.reason.as_str() {
                 "CrashLoopBackOff" => {
                     let message =
                         format!("Back-off restarting failed container {name} in pod {}", identity.log_name());
-                    self.node.events.warning(about, "BackOff", message);
+                    self.node.events.warning(object_ref, "BackOff", message);
                 }
                 "ImagePullBackOff" => {
                     let image = find_container(pod, name)
                         .and_then(|spec| spec.into_owned().image)
                         .unwrap_or_default();
                     self.node.events.normal(
-                        about.clone(),
+                        object_ref.clone(),
                         "BackOff",
                         format!("Back-off pulling image {image:?}"),
                     );
-                    self.node.events.warning(about, "Failed", "Error: ImagePullBackOff");
+                    self.node.events.warning(object_ref, "Failed", "Error: ImagePullBackOff");
                 }
                 _ => {}
             }
@@ -423,10 +423,10 @@ impl Worker {
         let published =
             if is_static(&desired.pod) { desired.mirror.as_deref()? } else { desired.pod.as_ref() };
         let reported = self.status_manager.last_reported(published);
-        let termination = self.terminating_since.is_some();
-        let is_over = matches!(reported.phase.as_deref(), Some("Succeeded" | "Failed"));
+        let terminating = self.terminating_since.is_some();
+        let is_finished = matches!(reported.phase.as_deref(), Some("Succeeded" | "Failed"));
         // The final status has already been reported, and the runtime has nothing to add.
-        if termination && is_over && observed.is_empty() {
+        if terminating && is_finished && observed.is_empty() {
             return None;
         }
         let status = status(&StatusInputs {
@@ -436,7 +436,7 @@ impl Worker {
             sync_state: &self.sync_state,
             waiting: &self.waiting,
             node_ip: self.node.config.node_ip,
-            terminating: termination,
+            terminating,
             now,
         });
         // Release the resources first, since the scheduler may reuse them as soon as it sees this status.
@@ -451,7 +451,7 @@ impl Worker {
         desired: &DesiredPod,
         observed: &Observed,
         ops: &[Op],
-        termination: bool,
+        terminating: bool,
     ) -> StepResult {
         let mut rest = ops;
         while let Some(first) = rest.first() {
@@ -470,7 +470,7 @@ impl Worker {
             let result = tokio::select! {
                 // Check for deletion before starting another step.
                 biased;
-                () = deletion_requested(&mut watch), if !termination => return StepResult::Progress,
+                () = deletion_requested(&mut watch), if !terminating => return StepResult::Progress,
                 result = self.step(desired, observed, first) => result,
             };
             match result {
@@ -568,7 +568,7 @@ impl Worker {
                 self.sync_state.to_kill.insert(id.clone(), ("FailedPostStartHook".to_owned(), None));
                 self.sync_state.failed_hooks.insert(id, error);
             }
-            Err(StartFailure::Ran(waiting)) => {
+            Err(StartFailure::RunFailed(waiting)) => {
                 self.sync_state.blocked.insert(name.to_owned(), (waiting, after(now, FAILED_RETRY)));
             }
         }
@@ -583,9 +583,9 @@ impl Worker {
     /// Starts the probes that running containers need and stops all others.
     fn sync_probes(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
         let running = |id: &str| observed.by_id(id).is_some_and(Container::is_running);
-        let termination = self.terminating_since.is_some();
+        let terminating = self.terminating_since.is_some();
         // During termination, readiness probes continue but startup and liveness probes stop.
-        self.probes.retain(|id, kind| running(id) && (!termination || kind == ProbeKind::Readiness));
+        self.probes.retain(|id, kind| running(id) && (!terminating || kind == ProbeKind::Readiness));
         let empty = PodSpec::default();
         let spec = pod.spec.as_ref().unwrap_or(&empty);
         let ips = self.shared.runtime.pod_ips(pod, observed);
@@ -600,9 +600,9 @@ impl Worker {
 
     fn probe(&mut self, spec: &Spec, container: &Container, ip: &str, now: Timestamp) {
         let id = &container.id;
-        let termination = self.terminating_since.is_some();
+        let terminating = self.terminating_since.is_some();
         let mut ensure = |kind, probe: &Probe, verdict| {
-            if termination && kind != ProbeKind::Readiness {
+            if terminating && kind != ProbeKind::Readiness {
                 return;
             }
             let target = Target {
@@ -639,8 +639,8 @@ impl Worker {
         let pod = self.desired.borrow().pod.clone();
         let container = self.probed_name(&pod, &id);
         if let Some(failure) = failure {
-            let about = container_ref(&pod, &container);
-            self.node.events.warning(about, "Unhealthy", format!("{} probe {failure}", kind.name()));
+            let object_ref = container_ref(&pod, &container);
+            self.node.events.warning(object_ref, "Unhealthy", format!("{} probe {failure}", kind.name()));
         }
         match (kind, verdict) {
             (ProbeKind::Startup, Some(true)) => {
@@ -654,8 +654,8 @@ impl Worker {
             }
             (ProbeKind::Startup | ProbeKind::Liveness, Some(false)) => {
                 let what = kind.name().to_lowercase();
-                let why = format!("Container {container} failed {what} probe, will be restarted");
-                self.sync_state.to_kill.insert(id, (why, Some(kind)));
+                let message = format!("Container {container} failed {what} probe, will be restarted");
+                self.sync_state.to_kill.insert(id, (message, Some(kind)));
             }
             (ProbeKind::Liveness, Some(true)) | (_, None) => {}
         }
@@ -666,9 +666,9 @@ impl Worker {
         let reported = self.status_manager.last_reported(pod);
         let statuses =
             [&reported.container_statuses, &reported.init_container_statuses].into_iter().flatten().flatten();
-        let desired = format!("containerd://{id}");
+        let full_id = format!("containerd://{id}");
         statuses
-            .filter(|status| status.container_id.as_deref() == Some(&desired))
+            .filter(|status| status.container_id.as_deref() == Some(&full_id))
             .map(|status| status.name.clone())
             .next()
             .unwrap_or_default()
@@ -698,10 +698,10 @@ impl Worker {
         }
         let generation = pod.metadata.generation;
         if !desired.gone && pod.metadata.deletion_timestamp.is_none() {
-            let about = PodIdentity::of(&pod).reference(None);
+            let object_ref = PodIdentity::of(&pod).reference(None);
             let Some(rejection) = self.shared.admission.resize(&pod) else {
                 self.node.events.normal(
-                    about,
+                    object_ref,
                     "ResizeStarted",
                     resize::message("started", &pod, generation, None),
                 );
@@ -711,7 +711,7 @@ impl Worker {
             };
             if !self.is_reported(&pod, &rejection) {
                 let message = resize::message(&rejection.reason, &pod, generation, Some(&rejection.message));
-                self.node.events.warning(about, format!("Resize{}", rejection.reason), message);
+                self.node.events.warning(object_ref, format!("Resize{}", rejection.reason), message);
             }
             self.sync_state.resize_rejection = Some(rejection);
         }
@@ -730,12 +730,12 @@ impl Worker {
     /// Actuates the allocated resources. A failure is reported in the pod's status and retried.
     async fn resize(&mut self, pod: &Pod, containers: &[(String, String)]) {
         let Some(resize) = &mut self.sync_state.resize else { return };
-        let about = PodIdentity::of(pod).reference(None);
+        let object_ref = PodIdentity::of(pod).reference(None);
         let generation = resize.generation;
         match self.shared.runtime.resize_pod(pod, resize, containers).await {
             Ok(()) => {
                 let message = resize::message("completed", pod, generation, None);
-                self.node.events.normal(about, "ResizeCompleted", message);
+                self.node.events.normal(object_ref, "ResizeCompleted", message);
                 self.sync_state.resize = None;
             }
             Err(error) => {
@@ -744,7 +744,7 @@ impl Worker {
                 let first = resize.failed.take().map(|(first, _)| first);
                 if first.is_none() {
                     let message = resize::message("error", pod, generation, Some(&error));
-                    self.node.events.warning(about, "ResizeError", message);
+                    self.node.events.warning(object_ref, "ResizeError", message);
                 }
                 resize.failed = Some((first.unwrap_or(error), after(Timestamp::now(), RESIZE_RETRY)));
             }
@@ -775,7 +775,7 @@ impl Worker {
         let ended = watch::Sender::new(BTreeSet::new());
         let (shared, ips, ended) = (&shared, &ips, &ended);
         let all = stops.iter().filter_map(|op| match op {
-            Op::StopContainer { id, grace, why, after } => {
+            Op::StopContainer { id, grace, message, after } => {
                 let container = observed.by_id(id)?;
                 Some(async move {
                     let predecessors = async {
@@ -785,7 +785,7 @@ impl Worker {
                     };
                     let stopped = shared
                         .runtime
-                        .stop_container(&desired.pod, container, *grace, ips, why, predecessors)
+                        .stop_container(&desired.pod, container, *grace, ips, message, predecessors)
                         .await;
                     if stopped {
                         ended.send_modify(|ended| {

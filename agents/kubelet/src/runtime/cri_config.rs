@@ -300,13 +300,7 @@ pub(super) mod tests {
             certificate_pem: tokio::sync::watch::channel(String::new()).1,
             client_ca_pem: String::new(),
         };
-        KubeletConfig::new(
-            "n",
-            Ipv4Addr::LOCALHOST,
-            "/root-folder",
-            Containerd::Endpoint("/s".into()),
-            server,
-        )
+        KubeletConfig::new("n", Ipv4Addr::LOCALHOST, "/root-dir", Containerd::Endpoint("/s".into()), server)
     }
 
     pub(crate) fn pod(spec: Value) -> Pod {
@@ -349,7 +343,7 @@ pub(super) mod tests {
         );
         let seccomp = context.seccomp.unwrap_or_default();
         assert_eq!(seccomp.profile_type, i32::from(ProfileType::Localhost));
-        assert_eq!(seccomp.localhost_ref, "/root-folder/seccomp/own.json");
+        assert_eq!(seccomp.localhost_ref, "/root-dir/seccomp/own.json");
         assert_eq!(context.apparmor.map(|own| own.profile_type), Some(ProfileType::Unconfined.into()));
         assert!(context.masked_paths.iter().any(|path| path == "/proc/kcore"));
     }

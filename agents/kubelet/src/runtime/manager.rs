@@ -155,15 +155,15 @@ impl RuntimeManager {
             return Err(StartFailure::Blocked(waiting("CreateContainerError", "container not found in pod")));
         };
         let spec = spec.as_ref();
-        let about = container_ref(pod, name);
+        let object_ref = container_ref(pod, name);
         let sandbox_attempt =
             observed.sandboxes.iter().find(|known| known.id == sandbox).map_or(0, |known| known.attempt);
         let sandbox_config = cri_config::sandbox(&self.node.config, pod, sandbox_attempt, &self.resolver);
-        let image = self.puller.ensure_image(pod, spec, &about, &sandbox_config).await?;
-        self.mount_images(pod, spec, &about, &sandbox_config).await?;
+        let image = self.puller.ensure_image(pod, spec, &object_ref, &sandbox_config).await?;
+        self.mount_images(pod, spec, &object_ref, &sandbox_config).await?;
 
         let error_event =
-            |text: &str| self.node.events.warning(about.clone(), "Failed", format!("Error: {text}"));
+            |text: &str| self.node.events.warning(object_ref.clone(), "Failed", format!("Error: {text}"));
         let ips: Vec<String> = self.pod_ips(pod, observed);
         let target = target(pod, observed, name);
         let configured = self.container_config(pod, spec, &ips, attempt, &image, target).await;
@@ -177,14 +177,14 @@ impl RuntimeManager {
             error_event(&error.to_string());
             StartFailure::Blocked(waiting("CreateContainerError", error.message))
         })?;
-        self.node.events.normal(about.clone(), "Created", "Container created");
+        self.node.events.normal(object_ref.clone(), "Created", "Container created");
         if let Err(error) = self.node.cri.start_container(&id).await {
             error_event(&error.to_string());
-            return Err(StartFailure::Ran(waiting("RunContainerError", error.message)));
+            return Err(StartFailure::RunFailed(waiting("RunContainerError", error.message)));
         }
         // The container has its own mounts now, so the subPath bind mounts can be released.
         drop((slot, sub_paths));
-        self.node.events.normal(about.clone(), "Started", "Container started");
+        self.node.events.normal(object_ref.clone(), "Started", "Container started");
 
         let hook = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref());
         if let Some(hook) = hook {
@@ -197,7 +197,7 @@ impl RuntimeManager {
                 let pod = PodIdentity::of(pod).log_name();
                 tracing::warn!(%error, %pod, container = name, "postStart hook failed");
                 // Hook output may be sensitive, and events are more widely readable than pods and logs.
-                self.node.events.warning(about, "FailedPostStartHook", "PostStartHook failed");
+                self.node.events.warning(object_ref, "FailedPostStartHook", "PostStartHook failed");
                 return Err(StartFailure::HookFailed { id, error });
             }
         }
@@ -209,7 +209,7 @@ impl RuntimeManager {
         &self,
         pod: &Pod,
         spec: &Spec,
-        about: &ObjectReference,
+        object_ref: &ObjectReference,
         sandbox_config: &cri::PodSandboxConfig,
     ) -> Result<(), StartFailure> {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -222,11 +222,11 @@ impl RuntimeManager {
                 image_pull_policy: source.pull_policy.clone(),
                 ..Spec::default()
             };
-            let image = self.puller.ensure_image(pod, &as_container, about, sandbox_config).await?;
+            let image = self.puller.ensure_image(pod, &as_container, object_ref, sandbox_config).await?;
             let dir = self.volumes.dir(pod, volume);
             mount_image(&self.node, &image.id, &dir).await.map_err(|why| {
                 let text = format!("failed to mount image volume {:?}: {why}", volume.name);
-                self.node.events.warning(about.clone(), "Failed", format!("Error: {text}"));
+                self.node.events.warning(object_ref.clone(), "Failed", format!("Error: {text}"));
                 StartFailure::Blocked(waiting("CreateContainerConfigError", text))
             })?;
         }
@@ -282,8 +282,8 @@ impl RuntimeManager {
     ) -> bool {
         let spec = find_container(pod, &container.name);
         let spec = spec.as_deref();
-        let about = container_ref(pod, &container.name);
-        self.node.events.normal(about.clone(), "Killing", why.to_owned());
+        let object_ref = container_ref(pod, &container.name);
+        self.node.events.normal(object_ref.clone(), "Killing", why.to_owned());
         let started = Instant::now();
         let hook = spec.and_then(|spec| Some((spec, spec.lifecycle.as_ref()?.pre_stop.as_ref()?)));
         if let Some((spec, hook)) = hook.filter(|_| !grace.is_zero()) {
@@ -295,7 +295,7 @@ impl RuntimeManager {
             if let Err(error) = result {
                 let pod = PodIdentity::of(pod).log_name();
                 tracing::warn!(%error, %pod, container = %container.name, "preStop hook failed");
-                self.node.events.warning(about.clone(), "FailedPreStopHook", "PreStopHook failed");
+                self.node.events.warning(object_ref.clone(), "FailedPreStopHook", "PreStopHook failed");
             }
         }
         // Termination order no longer applies once the grace period has expired.
@@ -304,7 +304,7 @@ impl RuntimeManager {
             if grace.is_zero() { grace } else { grace.saturating_sub(started.elapsed()).max(GRACE_MIN) };
         let stopped = self.node.cri.stop_container(&container.id, left).await;
         if let Err(error) = &stopped {
-            self.node.events.warning(about, "FailedKillPod", format!("error killing pod: {error}"));
+            self.node.events.warning(object_ref, "FailedKillPod", format!("error killing pod: {error}"));
         }
         stopped.is_ok()
     }

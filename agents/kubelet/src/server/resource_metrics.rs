@@ -1,5 +1,5 @@
-//! The `/metrics/resource` endpoint, which metrics-server scrapes. The upstream counterpart is the resource metrics
-//! collector in `pkg/kubelet/metrics/collectors`.
+//! The `/metrics/resource` endpoint, which metrics-server scrapes. The upstream counterpart is the resource
+//! metrics collector in `pkg/kubelet/metrics/collectors`.
 //!
 //! Each sample carries the time at which it was measured, from which scrapers compute CPU usage rates.
 //! `prometheus-client` cannot encode sample timestamps, so this module writes the text format directly.

@@ -418,7 +418,7 @@ fn conditions(
         }
     };
     let completed = Some("PodCompleted").filter(|_| phase == "Succeeded");
-    let unfit = |names: Vec<&str>, what: &str, reason: &str| match (phase, names.is_empty()) {
+    let not_ready = |names: Vec<&str>, what: &str, reason: &str| match (phase, names.is_empty()) {
         ("Succeeded", _) => Err(("PodCompleted".to_owned(), String::new())),
         ("Failed", _) => Err(("PodFailed".to_owned(), String::new())),
         (_, true) => Ok(()),
@@ -451,7 +451,7 @@ fn conditions(
     let sidecars = inits.iter().filter(|status| sidecar_names.contains(&status.name.as_str()));
     let unready: Vec<&str> =
         sidecars.chain(mains).filter(|status| !status.ready).map(|status| status.name.as_str()).collect();
-    let containers = unfit(unready, "unready", "ContainersNotReady");
+    let containers = not_ready(unready, "unready", "ContainersNotReady");
     let gates: Vec<&str> =
         spec.readiness_gates.iter().flatten().map(|gate| gate.condition_type.as_str()).collect();
     let closed: Vec<String> = gates

@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn missing_directory_counts_as_removed() {
         assert!(
-            remove_all(Path::new("/no/such/folder"), vec!["pvc-1".to_owned(), "../x".to_owned()]).is_empty()
+            remove_all(Path::new("/no/such/dir"), vec!["pvc-1".to_owned(), "../x".to_owned()]).is_empty()
         );
     }
 }
