@@ -56,7 +56,7 @@ impl Registry {
         let range = Range { revision: Some(revision), limit: 1, ..Range::now(KeyRange::key(key)) };
         let read = self.store.read(&range, READ_TIMEOUT).await.map_err(|error| match error {
             ReadError::Compacted { requested, compacted } => ApiError::expired(format!(
-                "revision {requested} has been compacted: the oldest revision still there is {compacted}"
+                "revision {requested} has been compacted: the oldest available revision is {compacted}"
             )),
             error => store_errors::read_error(&error),
         })?;

@@ -366,7 +366,7 @@ mod tests {
 
     /// A frame written by the first release, which all later releases must be able to read.
     #[test]
-    fn the_first_format_stays_readable() {
+    fn format_1_stays_readable() {
         let frame = "1b0000004d50272205000000000000000400000000000000010000000100000001000000000000\
                      00020000000000000003000000000000006162630000000000";
         let bytes = hex::decode(frame).expect("valid hex");

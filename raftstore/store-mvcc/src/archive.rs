@@ -146,9 +146,9 @@ impl Archive {
     }
 
     /// Returns the values in order, from memory or history. Waits while the history is being rebuilt.
-    pub(crate) async fn fetch(&self, places: &[ValueRef]) -> Result<Vec<Packed>, HistoryError> {
-        let mut values: Vec<_> = places.iter().map(ValueRef::resident).collect();
-        let evicted = places.iter().zip(&mut values).filter_map(|(place, value)| match place {
+    pub(crate) async fn fetch(&self, refs: &[ValueRef]) -> Result<Vec<Packed>, HistoryError> {
+        let mut values: Vec<_> = refs.iter().map(ValueRef::resident).collect();
+        let evicted = refs.iter().zip(&mut values).filter_map(|(value_ref, value)| match value_ref {
             ValueRef::Old(old) if value.is_none() => Some((old.superseded_at, old, value)),
             _ => None,
         });

@@ -12,8 +12,8 @@ use crate::fields::Fields;
 use crate::packed::Packed;
 use crate::provenance::Provenance;
 
-/// A value that was overwritten or deleted at revision `superseded_at`. All views share it, so evicting it frees the
-/// memory for all of them.
+/// A value that was overwritten or deleted at revision `superseded_at`. All views share it, so evicting it
+/// frees the memory for all of them.
 #[derive(Debug)]
 pub(crate) struct OldValue {
     key: Arc<[u8]>,

@@ -158,11 +158,11 @@ impl SnapshotWriter {
     /// Encodes the base frame that starts at `from`, and returns the key at which the next one starts.
     async fn base(&mut self, from: Bytes) -> Result<(Vec<u8>, Option<Bytes>), HistoryError> {
         let mut out = vec![BASE];
-        let (places, next) = self.base_places(from.clone());
+        let (refs, next) = self.base_refs(from.clone());
         if self.ahead.is_empty() {
-            self.fetch_ahead(from, Self::base_places).await?;
+            self.fetch_ahead(from, Self::base_refs).await?;
         }
-        for kv in self.ahead.drain(..places.len()) {
+        for kv in self.ahead.drain(..refs.len()) {
             codec::put_key_value(&mut out, &kv.fields());
         }
         Ok((out, next))
@@ -175,39 +175,39 @@ impl SnapshotWriter {
         mut from: At,
         frame: impl Fn(&Self, At) -> (Vec<ValueRef>, Option<At>),
     ) -> Result<(), HistoryError> {
-        let mut places = Vec::new();
+        let mut refs = Vec::new();
         for _ in 0..FRAMES_AHEAD {
             let (more, next) = frame(self, from);
-            places.extend(more);
+            refs.extend(more);
             let Some(next) = next else { break };
             from = next;
             yield_now().await;
         }
-        self.ahead = self.view.archive().fetch(&places).await?.into();
+        self.ahead = self.view.archive().fetch(&refs).await?.into();
         Ok(())
     }
 
-    fn base_places(&self, from: Bytes) -> (Vec<ValueRef>, Option<Bytes>) {
+    fn base_refs(&self, from: Bytes) -> (Vec<ValueRef>, Option<Bytes>) {
         let state = self.view.state();
-        let (mut places, mut bytes) = (Vec::new(), 0);
-        let Some(at) = base_revision(state.compacted) else { return (places, None) };
+        let (mut refs, mut bytes) = (Vec::new(), 0);
+        let Some(at) = base_revision(state.compacted) else { return (refs, None) };
         for value in state.values_at(&KeyRange { start: from, end: None }, at) {
             if bytes >= self.frame_bytes as u64 {
-                return (places, Some(Bytes::copy_from_slice(value.key())));
+                return (refs, Some(Bytes::copy_from_slice(value.key())));
             }
             bytes += value.bytes();
-            places.push(value.place());
+            refs.push(value.value_ref());
         }
-        (places, None)
+        (refs, None)
     }
 
     /// Encodes the records frame that starts at `from`, and returns the revision at which the next one
     /// starts.
     async fn records(&mut self, from: Revision) -> Result<(Vec<u8>, Option<Revision>), HistoryError> {
         let mut out = vec![RECORDS];
-        let (records, next) = self.some_records(from);
-        if self.ahead.is_empty() && !self.record_places(from).0.is_empty() {
-            self.fetch_ahead(from, Self::record_places).await?;
+        let (records, next) = self.records_for_frame(from);
+        if self.ahead.is_empty() && !self.record_refs(from).0.is_empty() {
+            self.fetch_ahead(from, Self::record_refs).await?;
         }
         for (revision, record) in &records {
             codec::put_u64(&mut out, revision.0);
@@ -229,13 +229,13 @@ impl SnapshotWriter {
         Ok((out, next))
     }
 
-    fn record_places(&self, from: Revision) -> (Vec<ValueRef>, Option<Revision>) {
-        let (records, next) = self.some_records(from);
+    fn record_refs(&self, from: Revision) -> (Vec<ValueRef>, Option<Revision>) {
+        let (records, next) = self.records_for_frame(from);
         let changes = records.iter().flat_map(|(_, record)| record.changes.iter());
         (changes.filter_map(Change::put).collect(), next)
     }
 
-    fn some_records(&self, from: Revision) -> (Vec<(Revision, Record)>, Option<Revision>) {
+    fn records_for_frame(&self, from: Revision) -> (Vec<(Revision, Record)>, Option<Revision>) {
         let (mut records, mut bytes) = (Vec::new(), 0);
         for (revision, record) in self.view.records_in(from..) {
             if bytes >= self.frame_bytes as u64 {

@@ -168,7 +168,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    pub(crate) fn place(self) -> ValueRef {
+    pub(crate) fn value_ref(self) -> ValueRef {
         match self {
             Value::Live(kv) => ValueRef::Resident(kv.clone()),
             Value::Old(old) => ValueRef::Old(Arc::clone(old)),
@@ -332,7 +332,7 @@ impl State {
     /// Reads a range at an old, readable revision. Returns the result without its values, and references to
     /// them.
     pub(crate) fn range_old(&self, range: &Range, revision: Revision) -> (RangeResult, Vec<ValueRef>) {
-        let found = Found::collect(range, self.values_at(&range.range, revision), Value::place);
+        let found = Found::collect(range, self.values_at(&range.range, revision), Value::value_ref);
         let result =
             RangeResult { count: found.count, more: found.more, kvs: Vec::new(), revision: self.revision };
         (result, found.values)

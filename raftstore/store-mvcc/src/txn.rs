@@ -105,9 +105,9 @@ impl State {
                         ReadError::FutureRevision { requested, current } => {
                             WriteError::FutureRevision { requested, current }
                         }
-                        ReadError::NoQuorum(why) | ReadError::Unavailable(why) | ReadError::Stopped(why) => {
-                            WriteError::Stopped(why)
-                        }
+                        ReadError::NoQuorum(reason)
+                        | ReadError::Unavailable(reason)
+                        | ReadError::Stopped(reason) => WriteError::Stopped(reason),
                     })?;
                 }
                 Step::Op(Op::Delete { .. } | Op::Get { .. } | Op::Read(_) | Op::Txn(_)) => {}

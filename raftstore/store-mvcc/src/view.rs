@@ -201,8 +201,8 @@ impl View {
     /// been evicted to history. See [`View::read`].
     pub fn range(&self, range: &Range) -> Result<RangeResult, ReadError> {
         let Some(revision) = self.old_revision(range)? else { return Ok(self.state.range_now(range)) };
-        let (result, places) = self.state.range_old(range, revision);
-        let kvs: Option<Vec<_>> = places.iter().map(|place| Some(place.resident()?.unpack())).collect();
+        let (result, refs) = self.state.range_old(range, revision);
+        let kvs: Option<Vec<_>> = refs.iter().map(|value_ref| Some(value_ref.resident()?.unpack())).collect();
         let kvs = kvs.ok_or_else(|| ReadError::Unavailable(format!("revision {revision} is on disk")))?;
         Ok(RangeResult { kvs, ..result })
     }
@@ -211,8 +211,8 @@ impl View {
     /// rebuild.
     pub async fn read(&self, range: &Range) -> Result<RangeResult, ReadError> {
         let Some(revision) = self.old_revision(range)? else { return Ok(self.state.range_now(range)) };
-        let (result, places) = self.state.range_old(range, revision);
-        match self.fetch(&places).await {
+        let (result, refs) = self.state.range_old(range, revision);
+        match self.fetch(&refs).await {
             Ok(kvs) => Ok(RangeResult { kvs, ..result }),
             Err(HistoryError::Gone(compacted)) => {
                 Err(ReadError::Compacted { requested: revision, compacted })
@@ -221,8 +221,8 @@ impl View {
         }
     }
 
-    async fn fetch(&self, places: &[ValueRef]) -> Result<Vec<Arc<KeyValue>>, HistoryError> {
-        Ok(self.archive.fetch(places).await?.iter().map(Packed::unpack).collect())
+    async fn fetch(&self, refs: &[ValueRef]) -> Result<Vec<Arc<KeyValue>>, HistoryError> {
+        Ok(self.archive.fetch(refs).await?.iter().map(Packed::unpack).collect())
     }
 
     /// Checks that the requested revision is readable, and returns it unless it is the latest.
@@ -273,14 +273,14 @@ impl View {
     ) -> Result<Arc<[Event]>, HistoryError> {
         let changes: Vec<&Change> =
             record.changes.iter().filter(|change| range.contains(change.key())).collect();
-        let mut places = Vec::new();
+        let mut refs = Vec::new();
         for change in &changes {
-            places.push(
+            refs.push(
                 change.put().unwrap_or_else(|| ValueRef::Resident(Packed::tombstone(change.key(), revision))),
             );
-            places.extend(change.prev.as_ref().map(|old| ValueRef::Old(Arc::clone(old))));
+            refs.extend(change.prev.as_ref().map(|old| ValueRef::Old(Arc::clone(old))));
         }
-        let mut values = self.fetch(&places).await?.into_iter();
+        let mut values = self.fetch(&refs).await?.into_iter();
         let mut next = || values.next().expect("invariant: one value was fetched per reference");
         let event = |change: &&Change| Event {
             kind: change.kind(),
@@ -293,8 +293,8 @@ impl View {
     /// Returns the keys as of just before the compacted revision, in key order.
     pub async fn base(&self) -> Result<Vec<Arc<KeyValue>>, HistoryError> {
         let Some(at) = base_revision(self.state.compacted) else { return Ok(Vec::new()) };
-        let places: Vec<ValueRef> = self.state.values_at(&KeyRange::all(), at).map(Value::place).collect();
-        self.fetch(&places).await
+        let refs: Vec<ValueRef> = self.state.values_at(&KeyRange::all(), at).map(Value::value_ref).collect();
+        self.fetch(&refs).await
     }
 
     /// Returns a batch of revisions starting at `first`, or at the compacted revision if that is later. The

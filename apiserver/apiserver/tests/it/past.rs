@@ -68,7 +68,7 @@ async fn what_is_compacted_is_gone_and_says_what_is_left() {
     let patience = std::time::Duration::from_secs(5);
     api.store.propose(compact, WriteContext::default(), patience).await.expect("compacted");
     let gone = api.get(&format!("{OBJECT}?asOf={made}")).await.expect(410);
-    let left = format!("the oldest revision still there is {changed}");
+    let left = format!("the oldest available revision is {changed}");
     assert!(gone["message"].as_str().is_some_and(|message| message.contains(&left)), "{gone}");
     let gone = api.get(&format!("{OBJECT}?asOf=2020-01-02T03:04:05Z")).await.expect(410);
     assert!(gone["message"].as_str().is_some_and(|message| message.contains(&left)), "{gone}");

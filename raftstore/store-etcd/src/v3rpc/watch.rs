@@ -309,7 +309,7 @@ impl<S> WatchStream<S> {
             match item {
                 WatchItem::Events { revision: of, events: all } => {
                     revision = revision.max(of);
-                    events.extend(all.iter().filter_map(|event| watch.wanted(event)));
+                    events.extend(all.iter().filter_map(|event| watch.filter_event(event)));
                 }
                 WatchItem::Progress(of) => revision = revision.max(of),
             }
@@ -363,7 +363,7 @@ impl<S> WatchStream<S> {
 }
 
 impl WatchState {
-    fn wanted(&self, event: &Event) -> Option<mvccpb::Event> {
+    fn filter_event(&self, event: &Event) -> Option<mvccpb::Event> {
         let (kind, wanted) = match event.kind {
             EventKind::Put => (mvccpb::event::EventType::Put, self.puts),
             EventKind::Delete => (mvccpb::event::EventType::Delete, self.deletes),
@@ -408,8 +408,8 @@ fn value_bytes(item: &WatchItem) -> usize {
 }
 
 /// Returns the progress notifications to send, as (watch id, revision), once all watches have reached
-/// `progress_requested`. A watch is never notified of a revision below its last event, which would rewind the Kubernetes
-/// API server's watch cache.
+/// `progress_requested`. A watch is never notified of a revision below its last event, which would rewind
+/// the Kubernetes API server's watch cache.
 fn progress(progress_requested: Revision, reported: Vec<(i64, Revision)>) -> Vec<(i64, Revision)> {
     let first = reported.first().map_or(progress_requested, |(_, revision)| *revision);
     if reported.iter().all(|(_, revision)| *revision == first) { vec![(NO_WATCH, first)] } else { reported }

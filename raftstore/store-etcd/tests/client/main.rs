@@ -500,7 +500,7 @@ async fn full_disk_raises_a_nospace_alarm() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_member_without_a_quorum_is_alive_but_has_no_leader() -> TestResult {
+async fn member_without_quorum_is_live_but_unhealthy() -> TestResult {
     let absent = Member {
         id: MemberId(8),
         name: "two".into(),

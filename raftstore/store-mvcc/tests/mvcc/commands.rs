@@ -56,7 +56,7 @@ fn fence_from_another_term_rejects_the_write() {
 }
 
 #[test]
-fn a_view_does_not_change() {
+fn view_is_immutable() {
     let mut mvcc = Mvcc::new();
     let reader = mvcc.reader();
     apply(&mut mvcc, &txn(vec![put("k", "1")])).expect("put");

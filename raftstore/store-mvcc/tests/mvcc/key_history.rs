@@ -54,7 +54,7 @@ fn lines(history: &KeyHistory) -> Vec<String> {
 }
 
 #[test]
-fn a_key_has_a_history_with_authors() {
+fn key_history_records_authors() {
     let mvcc = sample();
     let all = history(&mvcc, 0);
     assert_eq!(lines(&all), ["2 put 1 ann", "4 put 3 ann", "5 delete 0 cat", "6 put 4 ann", "8 put 5 bob"]);

@@ -54,7 +54,7 @@ fn snapshot_restores_from_any_chunk_size() {
 }
 
 #[test]
-fn the_empty_store_has_a_snapshot() {
+fn empty_store_snapshot_round_trips() {
     let (restored, _) = read(&bytes_of(&Mvcc::new()), 1).expect("valid snapshot");
     assert_eq!(restored.view().revision(), Revision::EMPTY);
 }

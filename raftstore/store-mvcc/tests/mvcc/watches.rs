@@ -72,7 +72,7 @@ fn check_revisions(watch: &mut Watch, expected: &[u64]) {
 }
 
 #[test]
-fn a_watch_starts_in_the_past_now_or_in_the_future() {
+fn watch_starts_at_past_current_or_future_revision() {
     let mut store = Fixture::new();
     for key in ["a", "b", "a", "b"] {
         store.put(key);
@@ -89,7 +89,7 @@ fn a_watch_starts_in_the_past_now_or_in_the_future() {
 }
 
 #[test]
-fn a_watch_of_the_empty_store_waits_for_the_first_revision() {
+fn watch_on_empty_store_waits_for_the_first_revision() {
     let mut store = Fixture::new();
     let mut watch = store.watch(KeyRange::all(), Some(1));
     assert_eq!(poll(&mut watch), None);
@@ -214,7 +214,7 @@ fn watch_resumes_after_snapshot_install() {
 }
 
 #[test]
-fn a_stopped_hub_ends_all_watches() {
+fn stopped_hub_ends_all_watches() {
     let store = Fixture::new();
     let mut watch = store.watch(KeyRange::all(), None);
     store.hub.stop("shutting down");
