@@ -33,20 +33,6 @@ pub fn encode(registry: &Registry) -> String {
     text
 }
 
-#[doc(hidden)]
-pub fn render(status: &crate::StoreStatus) -> String {
-    let (mut registry, status) = (Registry::default(), status.clone());
-    register_collector(&mut registry, move |scrape| store::collect(scrape, &status));
-    encode(&registry)
-}
-
-#[doc(hidden)]
-pub fn render_process() -> String {
-    let mut registry = Registry::default();
-    register_process(&mut registry);
-    encode(&registry)
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

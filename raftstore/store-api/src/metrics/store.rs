@@ -17,7 +17,7 @@ pub fn register(registry: &mut Registry, store: StoreHandle) {
     register_collector(registry, move |scrape| collect(scrape, &store.status()));
 }
 
-pub(super) fn collect(scrape: &mut Scrape<'_>, status: &StoreStatus) -> fmt::Result {
+fn collect(scrape: &mut Scrape<'_>, status: &StoreStatus) -> fmt::Result {
     collect_raft(scrape, status)?;
     collect_mvcc(scrape, status)?;
     collect_disk(scrape, status)?;
