@@ -1,27 +1,27 @@
-//! The histogram that openraft counts its batches with.
+//! A minimal replacement for the `base2histogram` crate, which openraft uses for its batch size statistics.
 //!
-//! It stands in for the crate of the same name: that one computes, at its first use, the tables of all
-//! sixteen precisions that it offers, which took 27 MB in every master, and openraft uses one of them.
-//! Here a bucket is computed when a value comes. What openraft names is here and nothing else.
+//! On first use, the original precomputes lookup tables for all sixteen of its precisions, which cost 27 MB
+//! in every master although openraft uses only one. This version computes the bucket for each value, and
+//! implements only the API that openraft calls.
 //!
 //! # Buckets
-//! Values below 4 have a bucket each. Above, each power of two is divided into four buckets, so that a
-//! value is known to within a quarter of itself.
+//! Each value below 4 has its own bucket. Above that, each power of two is split into four buckets, so the
+//! relative error is below 25%.
 //!
-//! Example. 11 is `0b1011`: the highest bit says 8 to 15, the next two bits (`01`) say the second
-//! quarter, 10 to 11.
+//! Example: 11 is `0b1011`. The highest bit selects the range 8 to 15, and the next two bits (`01`) select
+//! its second quarter, 10 to 11.
 
 use std::fmt::{self, Display, Formatter};
 use std::marker::PhantomData;
 
-/// Buckets to a power of two.
+/// Number of buckets per power of two.
 const GROUP: usize = 4;
-/// The bits that tell the buckets of a group apart.
+/// Number of bits that select a bucket within a group.
 const GROUP_BITS: u32 = GROUP.trailing_zeros();
-/// Buckets of all `u64` values: those below [`GROUP`], and a group for each higher bit.
+/// Total number of buckets for `u64`: one per value below [`GROUP`], and one group per higher bit.
 const BUCKETS: usize = GROUP * (u64::BITS - GROUP_BITS + 1) as usize;
 
-/// Counts of values by bucket. The parameter is there for the sake of openraft's code.
+/// A log-linear histogram. The type parameter exists only for compatibility with the original API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
@@ -29,42 +29,43 @@ pub struct Histogram<T = ()> {
 }
 
 impl<T> Histogram<T> {
-    /// No values yet.
+    /// Creates an empty histogram.
     pub fn new() -> Histogram<T> {
         Histogram { counts: Vec::new(), marker: PhantomData }
     }
 
-    /// Counts a value.
+    /// Records a value.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts a value `times` times.
+    /// Records a value `times` times.
     pub fn record_n(&mut self, value: u64, times: u64) {
-        // Most histograms of a Raft node never see a value: the first one makes the buckets.
+        // Allocate lazily, since most of a Raft node's histograms never record a value.
         self.counts.resize(BUCKETS, 0);
         if let Some(count) = self.counts.get_mut(bucket_of(value)) {
             *count = count.saturating_add(times);
         }
     }
 
-    /// How many values were counted.
+    /// Returns the number of recorded values.
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// The least value of the bucket below or in which this part of all values lies; 0 without values.
-    pub fn percentile(&self, part: f64) -> u64 {
-        let rank = (part * self.total() as f64).ceil().max(1.0) as u64;
+    /// Returns the lower bound of the bucket that contains the quantile `quantile`, or 0 if the histogram is
+    /// empty.
+    pub fn percentile(&self, quantile: f64) -> u64 {
+        let rank = (quantile * self.total() as f64).ceil().max(1.0) as u64;
         let mut below = 0;
         let found = self.counts.iter().position(|count| {
             below += count;
             below >= rank
         });
-        found.map_or(0, least_value_of)
+        found.map_or(0, lower_bound)
     }
 
-    /// The percentiles that are looked at.
+    /// Returns a summary of common percentiles.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
             samples: self.total(),
@@ -95,17 +96,17 @@ fn bucket_of(value: u64) -> usize {
     GROUP * (group as usize + 1) + quarter
 }
 
-fn least_value_of(bucket: usize) -> u64 {
+fn lower_bound(bucket: usize) -> u64 {
     match (bucket / GROUP).checked_sub(1) {
         None => bucket as u64,
         Some(group) => ((GROUP + bucket % GROUP) as u64) << group,
     }
 }
 
-/// Some percentiles of a histogram.
+/// A percentile summary of a histogram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many values were counted.
+    /// The number of recorded values.
     pub samples: u64,
     /// The 0.1th percentile.
     pub p0_1: u64,
@@ -132,19 +133,19 @@ impl Display for PercentileStats {
     }
 }
 
-/// Histograms under one another, one line each.
+/// A text summary of several histograms, one per line.
 #[derive(Clone, Debug)]
 pub struct AsciiChart<T = ()> {
     rows: Vec<(String, Histogram<T>)>,
 }
 
 impl<T> AsciiChart<T> {
-    /// A chart without rows.
+    /// Creates an empty chart.
     pub fn new() -> AsciiChart<T> {
         AsciiChart { rows: Vec::new() }
     }
 
-    /// The same chart with one row more.
+    /// Adds a row to the chart.
     #[must_use]
     pub fn add(mut self, name: &str, histogram: Histogram<T>) -> AsciiChart<T> {
         self.rows.push((name.to_owned(), histogram));
@@ -171,20 +172,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_lies_in_the_bucket_whose_least_value_is_at_most_a_quarter_below() {
+    fn bucket_lower_bound_is_within_a_quarter_of_the_value() {
         let mut values: Vec<u64> = (0..5000).collect();
         values.extend((0..64).flat_map(|bit| [(1_u64 << bit) - 1, 1 << bit, (1 << bit) + 1]));
         values.push(u64::MAX);
         for value in values {
-            let least = least_value_of(bucket_of(value));
-            assert!(least <= value && value - least <= value / 5, "{value} in the bucket from {least}");
-            assert_eq!(bucket_of(least), bucket_of(value), "{value}");
+            let lower = lower_bound(bucket_of(value));
+            assert!(
+                lower <= value && value - lower <= value / 5,
+                "{value} is in the bucket that starts at {lower}"
+            );
+            assert_eq!(bucket_of(lower), bucket_of(value), "{value}");
         }
         assert_eq!(bucket_of(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
-    fn percentiles_are_those_of_what_was_counted() {
+    fn percentiles_match_recorded_values() {
         let mut histogram: Histogram = Histogram::new();
         assert_eq!(histogram.percentile_stats().p99, 0);
         (1..=99).for_each(|value| histogram.record(value));
