@@ -97,7 +97,7 @@ mod tests {
             let token = ContinueToken { revision, until, start: "ns/a\0".into() };
             assert_eq!(ContinueToken::decode(&token.encode()), Ok(token));
         }
-        for text in ["rubbish", "", "e30"] {
+        for text in ["garbage", "", "e30"] {
             assert_eq!(ContinueToken::decode(text).map_err(|error| error.code), Err(400), "{text:?}");
         }
     }

@@ -1,4 +1,4 @@
-//! A server and a client of it.
+//! Test harness: an API server and an in-process client.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -20,17 +20,17 @@ use tower::Service;
 
 use crate::store::TestStore;
 
-/// A server with its bootstrap objects, and the administrator's way in.
+/// A bootstrapped server and a client with administrator rights.
 pub(crate) struct Api {
     pub(crate) server: ApiServer,
     pub(crate) store: StoreHandle,
     pub(crate) catalog: SharedCatalog,
-    /// The server's own certificate.
+    /// Serving certificate.
     pub(crate) certificate: CertificateDer<'static>,
     admin: InProcess,
 }
 
-/// An answer with its whole body.
+/// A response with its complete body.
 pub(crate) struct Reply {
     pub(crate) code: u16,
     pub(crate) headers: HeaderMap,
@@ -43,7 +43,7 @@ impl Reply {
             .unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&self.bytes)))
     }
 
-    /// The body, after checking the code.
+    /// Asserts the status code and returns the JSON body.
     #[track_caller]
     pub(crate) fn expect(self, code: u16) -> Value {
         assert_eq!(self.code, code, "{}", String::from_utf8_lossy(&self.bytes));
@@ -60,13 +60,13 @@ impl Api {
         Api::start_on(StoreHandle::new(Arc::new(TestStore::new())), nodes, None).await
     }
 
-    /// A server that tells who changed what.
+    /// Starts a server with an audit sink.
     pub(crate) async fn start_audited(audit: Arc<dyn AuditSink>) -> Api {
         Api::start_on(StoreHandle::new(Arc::new(TestStore::new())), None, Some(audit)).await
     }
 
-    /// Another master of the same cluster.
-    pub(crate) async fn start_beside(&self) -> Api {
+    /// Starts a second API server on the same store.
+    pub(crate) async fn start_peer(&self) -> Api {
         Api::start_on(self.store.clone(), None, None).await
     }
 
@@ -115,7 +115,7 @@ impl Api {
         panic!("not ready: {}", String::from_utf8_lossy(&api.get("/readyz?verbose").await.bytes));
     }
 
-    /// Another user's way in.
+    /// Returns a client for an unprivileged user.
     pub(crate) fn user(&self, name: &str) -> InProcess {
         self.server.in_process(UserInfo::new(name, [auth::AUTHENTICATED]))
     }
@@ -150,12 +150,12 @@ impl Api {
         send_as(&self.admin, method, path, headers, body).await
     }
 
-    /// A merge patch that succeeds.
+    /// Sends a merge patch and asserts that it succeeds.
     pub(crate) async fn merge(&self, path: &str, body: &Value) -> Value {
         self.patch(path, "application/merge-patch+json", body).await.expect(200)
     }
 
-    /// A namespace in which Pods can be created.
+    /// Creates a namespace and its default ServiceAccount, so that Pods can be created in it.
     pub(crate) async fn with_namespace(&self, name: &str) {
         let named = |name: &str| serde_json::json!({"metadata": {"name": name}});
         self.post("/api/v1/namespaces", &named(name)).await.expect(201);
@@ -163,14 +163,14 @@ impl Api {
         self.post(&accounts, &named("default")).await.expect(201);
     }
 
-    /// Writes an object into the store as it is, past all that the server does.
+    /// Writes an object directly to the store, bypassing the API server.
     pub(crate) async fn write_stored(&self, key: &'static str, object: &Value) {
         let put = Op::Put { key: key.into(), value: registry::codec::encode(object), lease: StoreLeaseId(0) };
         let txn = Txn { compare: Vec::new(), success: vec![put], failure: Vec::new() };
         self.store.txn(txn, WriteContext::default(), Duration::from_secs(1)).await.expect("writes");
     }
 
-    /// Opens a watch and answers its lines one by one.
+    /// Starts a watch and returns its event stream.
     pub(crate) async fn watch(&self, path: &str) -> Lines {
         self.watch_with(path, &[]).await
     }
@@ -211,31 +211,32 @@ async fn call(
     response
 }
 
-/// How long an event may take: machines stand still for seconds at times.
+/// Timeout for a watch event. It is generous because loaded CI machines can stall for seconds.
 const EVENT_WAIT: Duration = Duration::from_secs(60);
 
-/// The events of a watch.
+/// The event stream of a watch.
 pub(crate) struct Lines {
     body: axum::body::Body,
     buffer: Vec<u8>,
 }
 
 impl Lines {
-    /// The next event; `None` at the end of the watch.
+    /// Returns the next event, or `None` when the watch has ended.
     pub(crate) async fn next(&mut self) -> Option<Value> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).expect("a JSON line"));
             }
-            let frame =
-                tokio::time::timeout(EVENT_WAIT, self.body.frame()).await.expect("an event in time")?;
+            let frame = tokio::time::timeout(EVENT_WAIT, self.body.frame())
+                .await
+                .expect("timed out waiting for a watch event")?;
             let data = frame.expect("a frame").into_data().expect("data");
             self.buffer.extend_from_slice(&data);
         }
     }
 
-    /// `TYPE name` of the next event.
+    /// Returns the next event formatted as `TYPE name`.
     pub(crate) async fn summary(&mut self) -> String {
         match self.next().await {
             None => "END".to_owned(),

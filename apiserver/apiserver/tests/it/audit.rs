@@ -1,21 +1,22 @@
-//! The audit log: what is told of whom, and what never is.
+//! Audit events: what they record and what they must omit.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use apiserver::AuditSink;
 use async_trait::async_trait;
 use http::Method;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use crate::api::{Api, send_as};
 
-/// Keeps what it is told.
+/// An audit sink that keeps events in memory.
 #[derive(Default)]
 struct Log(Mutex<Vec<Value>>);
 
 impl Log {
     fn events(&self) -> MutexGuard<'_, Vec<Value>> {
-        self.0.lock().expect("no panic")
+        self.0.lock()
     }
 
     fn last(&self) -> Value {
@@ -33,12 +34,12 @@ impl AuditSink for Log {
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 #[tokio::test]
-async fn changes_are_told_with_who_and_what_and_without_bodies() {
+async fn writes_are_audited_without_bodies() {
     let log = Arc::new(Log::default());
     let api = Api::start_audited(log.clone()).await;
     let before = log.events().len();
     api.get(SECRETS).await.expect(200);
-    assert_eq!(log.events().len(), before, "reading is not told of");
+    assert_eq!(log.events().len(), before, "reads are not audited");
 
     let secret = json!({"metadata": {"generateName": "s-"}, "stringData": {"password": "hunter2"}});
     let agent = [("user-agent", "tester/1"), ("audit-id", "id-1")];
@@ -77,7 +78,7 @@ async fn changes_are_told_with_who_and_what_and_without_bodies() {
 }
 
 #[tokio::test]
-async fn refusals_and_impersonation_are_told_too() {
+async fn denials_and_impersonation_are_audited() {
     let log = Arc::new(Log::default());
     let api = Api::start_audited(log.clone()).await;
     let body = json!({"metadata": {"name": "a"}}).to_string();
@@ -103,7 +104,7 @@ async fn refusals_and_impersonation_are_told_too() {
 }
 
 #[tokio::test]
-async fn a_pod_that_a_namespace_refuses_is_told_with_the_reason() {
+async fn pod_security_violations_are_annotated() {
     let log = Arc::new(Log::default());
     let api = Api::start_audited(log.clone()).await;
     let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});

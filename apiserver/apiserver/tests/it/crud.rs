@@ -1,3 +1,5 @@
+//! Create, get, update and delete, with request decoding, validation, authorization and fencing.
+
 use http::Method;
 use serde_json::json;
 
@@ -31,7 +33,7 @@ async fn an_object_is_created_read_replaced_and_deleted() {
 }
 
 #[tokio::test]
-async fn a_stale_replace_is_a_conflict_and_an_equal_one_writes_nothing() {
+async fn stale_update_conflicts_and_no_op_update_writes_nothing() {
     let api = Api::start().await;
     let path = &format!("{CONFIG_MAPS}/a");
     let first = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await.expect(201);
@@ -51,7 +53,7 @@ async fn a_stale_replace_is_a_conflict_and_an_equal_one_writes_nothing() {
 }
 
 #[tokio::test]
-async fn names_are_generated_and_taken_ones_refused() {
+async fn names_are_generated_and_duplicates_rejected() {
     let api = Api::start().await;
     let generated = api.post(CONFIG_MAPS, &json!({"metadata": {"generateName": "a-"}})).await.expect(201);
     let name = generated["metadata"]["name"].as_str().unwrap_or_default();
@@ -72,16 +74,16 @@ async fn a_dry_run_writes_nothing() {
     assert_eq!(api.store.revision(), before);
     api.get(&format!("{CONFIG_MAPS}/a")).await.expect(404);
     let path = &format!("{CONFIG_MAPS}?dryRun=Some&fieldManager=a%0Ab");
-    let refused = api.post(path, &json!({"metadata": {"name": "a"}})).await.expect(422);
+    let rejected = api.post(path, &json!({"metadata": {"name": "a"}})).await.expect(422);
     assert_eq!(
-        refused["message"],
+        rejected["message"],
         "CreateOptions.meta.k8s.io \"\" is invalid: [fieldManager: Invalid value: \"a\\nb\": invalid character \
          U+000A (at position 1), dryRun: Unsupported value: [\"Some\"]: supported values: \"All\"]"
     );
 }
 
 #[tokio::test]
-async fn unknown_fields_warn_or_are_refused() {
+async fn unknown_fields_warn_or_are_rejected() {
     let api = Api::start().await;
     let body = json!({"metadata": {"name": "a"}, "dada": {}});
     let warned = api.post(CONFIG_MAPS, &body).await;
@@ -93,7 +95,7 @@ async fn unknown_fields_warn_or_are_refused() {
 }
 
 #[tokio::test]
-async fn people_get_a_line_for_each_field() {
+async fn interactive_clients_get_pretty_printed_json() {
     let api = Api::start().await;
     let created = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"k": "v"}})).await;
     let created = created.expect(201);
@@ -113,7 +115,7 @@ async fn people_get_a_line_for_each_field() {
 }
 
 #[tokio::test]
-async fn what_is_valid_but_hardly_meant_is_said() {
+async fn valid_but_suspicious_requests_get_warnings() {
     let api = Api::start().await;
     let check = |reply: &Reply, count: usize, expected: &str| {
         let warnings: Vec<_> =
@@ -130,7 +132,7 @@ async fn what_is_valid_but_hardly_meant_is_said() {
     };
     let created = api.post(jobs, &job("a", 2)).await;
     check(&created, 1, "spec.template.spec.containers[0].env[1]: hides previous definition of");
-    // Clients refuse headers that are too large.
+    // Warnings are truncated because clients reject very large headers.
     let created = api.post(jobs, &job("b", 60)).await;
     check(&created, 16, "spec.template.spec.containers[0].env[1]: hides previous definition of");
     check(&api.delete(&format!("{jobs}/a")).await, 1, "child pods are preserved by default");
@@ -141,8 +143,8 @@ async fn what_is_valid_but_hardly_meant_is_said() {
 async fn bodies_are_bounded_and_their_type_checked() {
     let api = Api::start().await;
     let large = "x".repeat(3 * 1024 * 1024 + 1);
-    let refused = api.send(Method::POST, CONFIG_MAPS, &[], &large).await.expect(413);
-    assert_eq!(refused["reason"], "RequestEntityTooLarge");
+    let rejected = api.send(Method::POST, CONFIG_MAPS, &[], &large).await.expect(413);
+    assert_eq!(rejected["reason"], "RequestEntityTooLarge");
     let yaml = "metadata: {name: a}\ndata: {k: v}\n";
     let created = api.send(Method::POST, CONFIG_MAPS, &[("content-type", "application/yaml")], yaml).await;
     assert_eq!(created.expect(201)["data"]["k"], "v");
@@ -150,9 +152,12 @@ async fn bodies_are_bounded_and_their_type_checked() {
     let created = api.send(Method::POST, CONFIG_MAPS, &[("content-type", "application/yaml")], aliases).await;
     assert_eq!(created.expect(201)["data"]["k"], "b");
     let bomb = format!("x: &x [{}]\ny: [{}]\n", "1,".repeat(2000), "*x,".repeat(2000));
-    let refused = api.send(Method::POST, CONFIG_MAPS, &[("content-type", "application/yaml")], &bomb).await;
-    let refused = refused.expect(400);
-    assert!(refused["message"].as_str().is_some_and(|text| text.contains("excessive aliasing")), "{refused}");
+    let rejected = api.send(Method::POST, CONFIG_MAPS, &[("content-type", "application/yaml")], &bomb).await;
+    let rejected = rejected.expect(400);
+    assert!(
+        rejected["message"].as_str().is_some_and(|text| text.contains("excessive aliasing")),
+        "{rejected}"
+    );
     api.send(Method::POST, CONFIG_MAPS, &[("content-type", "text/plain")], "x").await.expect(415);
     let other = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}});
     api.post(CONFIG_MAPS, &other).await.expect(400);
@@ -168,12 +173,12 @@ async fn bodies_can_be_protobuf() {
     let options = "k8s\0\n\x13\n\x02v1\x12\rDeleteOptions\x12\x05*\x03All";
     api.send(Method::DELETE, &format!("{CONFIG_MAPS}/p"), &protobuf, options).await.expect(200);
     api.get(&format!("{CONFIG_MAPS}/p")).await.expect(200);
-    let refused = api.send(Method::POST, CONFIG_MAPS, &protobuf, "k8s").await.expect(400);
-    assert!(refused["message"].as_str().unwrap_or_default().contains("unrecognized"), "{refused}");
+    let rejected = api.send(Method::POST, CONFIG_MAPS, &protobuf, "k8s").await.expect(400);
+    assert!(rejected["message"].as_str().unwrap_or_default().contains("unrecognized"), "{rejected}");
 }
 
 #[tokio::test]
-async fn what_was_stored_before_a_default_came_can_still_be_changed() {
+async fn object_stored_without_a_newer_default_can_be_updated() {
     let api = Api::start().await;
     api.with_namespace("old").await;
     let pods = "/api/v1/namespaces/old/pods";
@@ -189,7 +194,7 @@ async fn what_was_stored_before_a_default_came_can_still_be_changed() {
 }
 
 #[tokio::test]
-async fn an_object_that_could_not_be_read_again_is_not_stored() {
+async fn object_that_would_not_decode_is_rejected() {
     let api = Api::start().await;
     let revisions = "/apis/apps/v1/namespaces/default/controllerrevisions";
     let private = json!({"$serde_json::private::RawValue": "no JSON"});
@@ -198,7 +203,7 @@ async fn an_object_that_could_not_be_read_again_is_not_stored() {
 }
 
 #[tokio::test]
-async fn a_pod_waits_for_the_account_that_its_new_namespace_is_about_to_get() {
+async fn pod_admission_waits_for_the_default_service_account() {
     let api = Api::start().await;
     api.post("/api/v1/namespaces", &json!({"metadata": {"name": "new"}})).await.expect(201);
     let pod =
@@ -214,12 +219,12 @@ async fn a_pod_waits_for_the_account_that_its_new_namespace_is_about_to_get() {
 }
 
 #[tokio::test]
-async fn who_may_not_is_told_so() {
+async fn user_is_forbidden_until_bound_to_a_role() {
     let api = Api::start().await;
     let alice = api.user("alice");
-    let refused = send_as(&alice, Method::GET, CONFIG_MAPS, &[], "").await.expect(403);
+    let rejected = send_as(&alice, Method::GET, CONFIG_MAPS, &[], "").await.expect(403);
     assert_eq!(
-        refused["message"],
+        rejected["message"],
         "configmaps is forbidden: User \"alice\" cannot list resource \"configmaps\" in API group \"\" in the namespace \"default\""
     );
     let binding = json!({
@@ -236,11 +241,11 @@ async fn who_may_not_is_told_so() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    panic!("the binding has no effect");
+    panic!("the role binding never took effect");
 }
 
 #[tokio::test]
-async fn nobody_grants_what_they_do_not_hold() {
+async fn rbac_escalation_is_rejected() {
     let api = Api::start().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
     let rules =
@@ -262,18 +267,18 @@ async fn nobody_grants_what_they_do_not_hold() {
     let path = format!("{rbac}/roles");
     for _ in 0..200 {
         if send_as(&bob, Method::POST, &path, &[], &role("roles")).await.code == 201 {
-            let refused = send_as(&bob, Method::POST, &path, &[], &role("rolebindings")).await.expect(403);
-            let message = refused["message"].as_str().unwrap_or_default();
+            let rejected = send_as(&bob, Method::POST, &path, &[], &role("rolebindings")).await.expect(403);
+            let message = rejected["message"].as_str().unwrap_or_default();
             assert!(message.contains("attempting to grant RBAC permissions not currently held"), "{message}");
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    panic!("the binding has no effect");
+    panic!("the role binding never took effect");
 }
 
 #[tokio::test]
-async fn the_fence_must_be_that_of_the_present_term() {
+async fn fencing_token_must_match_the_current_term() {
     let api = Api::start().await;
     let scheduler = api.server.in_process(auth::UserInfo::new(auth::SCHEDULER, [auth::MASTERS]));
     let body = json!({"metadata": {"name": "a"}}).to_string();
@@ -292,7 +297,7 @@ async fn the_fence_must_be_that_of_the_present_term() {
 }
 
 #[tokio::test]
-async fn a_decision_on_a_certificate_stays_and_signers_take_none() {
+async fn csr_approval_is_final_and_needs_the_approval_subresource() {
     let api = Api::start().await;
     let requests = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
     let pem = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
@@ -304,8 +309,8 @@ async fn a_decision_on_a_certificate_stays_and_signers_take_none() {
         let patch = json!({"status": {"conditions": conditions}});
         api.patch(&format!("{requests}/a/{subresource}"), "application/merge-patch+json", &patch).await
     };
-    let refused = write("status", &["Approved"]).await.expect(422);
-    let message = refused["message"].as_str().unwrap_or_default();
+    let rejected = write("status", &["Approved"]).await.expect(422);
+    let message = rejected["message"].as_str().unwrap_or_default();
     assert!(message.ends_with("updates may not add a condition of type \"Approved\""), "{message}");
     let approved = write("approval", &["Approved"]).await.expect(200);
     let condition = &approved["status"]["conditions"][0];
@@ -320,7 +325,7 @@ async fn a_decision_on_a_certificate_stays_and_signers_take_none() {
 }
 
 #[tokio::test]
-async fn a_volume_says_since_when_it_is_in_its_phase() {
+async fn persistent_volume_records_its_phase_transition_time() {
     let api = Api::start().await;
     let volume = json!({"metadata": {"name": "v"}, "spec": {
         "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/v"},
@@ -329,17 +334,17 @@ async fn a_volume_says_since_when_it_is_in_its_phase() {
     let since = "lastPhaseTransitionTime";
     assert!(created["status"][since].is_string(), "{created}");
     let path = "/api/v1/persistentvolumes/v/status";
-    let told = "2020-01-01T00:00:00Z";
-    let available = api.merge(path, &json!({"status": {"phase": "Available", since: told}})).await;
-    assert_eq!(available["status"][since], told);
+    let explicit = "2020-01-01T00:00:00Z";
+    let available = api.merge(path, &json!({"status": {"phase": "Available", since: explicit}})).await;
+    assert_eq!(available["status"][since], explicit);
     let same = api.merge(path, &json!({"status": {"message": "m"}})).await;
-    assert_eq!(same["status"][since], told);
+    assert_eq!(same["status"][since], explicit);
     let bound = api.merge(path, &json!({"status": {"phase": "Bound"}})).await;
-    assert_ne!(bound["status"][since], told);
+    assert_ne!(bound["status"][since], explicit);
 }
 
 #[tokio::test]
-async fn a_part_of_a_pod_is_no_way_to_its_labels_and_it_never_becomes_a_mirror() {
+async fn pod_subresources_cannot_set_labels_or_the_mirror_annotation() {
     let api = Api::start().await;
     api.post("/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "a"}}))
         .await

@@ -1,3 +1,5 @@
+//! Deletion: finalizers, preconditions, grace periods and namespace termination.
+
 use http::Method;
 use serde_json::json;
 
@@ -6,7 +8,7 @@ use crate::api::Api;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test]
-async fn finalizers_hold_an_object_until_the_last_one_goes() {
+async fn object_is_removed_with_its_last_finalizer() {
     let api = Api::start().await;
     let path = &format!("{CONFIG_MAPS}/a");
     api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a", "finalizers": ["example.com/x"]}}))
@@ -27,8 +29,8 @@ async fn preconditions_protect_another_object_of_the_same_name() {
     let path = &format!("{CONFIG_MAPS}/a");
     let created = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await.expect(201);
     let wrong = json!({"preconditions": {"uid": "other"}}).to_string();
-    let refused = api.send(Method::DELETE, path, &[], &wrong).await.expect(409);
-    assert_eq!(refused["reason"], "Conflict");
+    let rejected = api.send(Method::DELETE, path, &[], &wrong).await.expect(409);
+    assert_eq!(rejected["reason"], "Conflict");
     let right = json!({
         "kind": "DeleteOptions", "apiVersion": "v1",
         "preconditions": {"uid": created["metadata"]["uid"], "resourceVersion": created["metadata"]["resourceVersion"]},
@@ -37,13 +39,13 @@ async fn preconditions_protect_another_object_of_the_same_name() {
 }
 
 #[tokio::test]
-async fn a_deletion_that_asks_for_what_there_is_not_deletes_nothing() {
+async fn invalid_delete_options_delete_nothing() {
     let api = Api::start().await;
     let path = &format!("{CONFIG_MAPS}/a");
     api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await.expect(201);
-    let refused = api.delete(&format!("{path}?propagationPolicy=Away")).await.expect(422);
+    let rejected = api.delete(&format!("{path}?propagationPolicy=Away")).await.expect(422);
     assert_eq!(
-        refused["message"],
+        rejected["message"],
         "DeleteOptions.meta.k8s.io \"\" is invalid: propagationPolicy: Unsupported value: \"Away\": supported \
          values: \"Foreground\", \"Background\", \"Orphan\", \"nil\""
     );
@@ -52,7 +54,7 @@ async fn a_deletion_that_asks_for_what_there_is_not_deletes_nothing() {
 }
 
 #[tokio::test]
-async fn a_collection_goes_by_selector() {
+async fn deletecollection_honors_selectors() {
     let api = Api::start().await;
     for (name, app) in [("a", "x"), ("b", "y"), ("c", "x")] {
         let body = json!({"metadata": {"name": name, "labels": {"app": app}}});
@@ -66,7 +68,7 @@ async fn a_collection_goes_by_selector() {
 }
 
 #[tokio::test]
-async fn nothing_is_made_or_deleted_in_all_namespaces_at_once() {
+async fn writes_across_all_namespaces_are_rejected() {
     let api = Api::start().await;
     let body = json!({"metadata": {"name": "a", "namespace": "default"}});
     api.post(CONFIG_MAPS, &body).await.expect(201);
@@ -79,51 +81,51 @@ async fn nothing_is_made_or_deleted_in_all_namespaces_at_once() {
 }
 
 #[tokio::test]
-async fn a_namespace_terminates_refuses_new_objects_and_is_finalized() {
+async fn terminating_namespace_rejects_creates_and_is_finalized() {
     let api = Api::start().await;
     let created = api.post("/api/v1/namespaces", &json!({"metadata": {"name": "n"}})).await.expect(201);
     assert_eq!(created["spec"]["finalizers"], json!(["kubernetes"]));
     assert_eq!(created["metadata"]["labels"]["kubernetes.io/metadata.name"], "n");
-    let going = api.delete("/api/v1/namespaces/n").await.expect(200);
-    assert_eq!(going["status"]["phase"], "Terminating");
-    let refused =
+    let terminating = api.delete("/api/v1/namespaces/n").await.expect(200);
+    assert_eq!(terminating["status"]["phase"], "Terminating");
+    let rejected =
         api.post("/api/v1/namespaces/n/configmaps", &json!({"metadata": {"name": "a"}})).await.expect(403);
     assert!(
-        refused["message"].as_str().unwrap_or_default().contains("because it is being terminated"),
-        "{refused}"
+        rejected["message"].as_str().unwrap_or_default().contains("because it is being terminated"),
+        "{rejected}"
     );
-    let mut empty = going;
+    let mut empty = terminating;
     empty["spec"]["finalizers"] = json!([]);
     api.put("/api/v1/namespaces/n/finalize", &empty).await.expect(200);
     api.get("/api/v1/namespaces/n").await.expect(404);
-    let refused =
+    let rejected =
         api.post("/api/v1/namespaces/n/configmaps", &json!({"metadata": {"name": "a"}})).await.expect(404);
-    assert_eq!(refused["message"], "namespaces \"n\" not found");
+    assert_eq!(rejected["message"], "namespaces \"n\" not found");
 }
 
 #[tokio::test]
-async fn what_was_let_in_before_its_namespace_was_deleted_does_not_come_after() {
+async fn create_that_races_with_namespace_deletion_is_rejected() {
     let api = Api::start().await;
     api.post("/api/v1/namespaces", &json!({"metadata": {"name": "n"}})).await.expect(201);
     let pod =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "busybox:1"}]}});
-    // The pod still waits for its account.
+    // The Pod's admission is still waiting for its ServiceAccount when the namespace is deleted.
     let deleted = async {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         api.delete("/api/v1/namespaces/n").await.expect(200);
         let account = json!({"metadata": {"name": "default", "namespace": "n"}});
         api.write_stored("/registry/core/serviceaccounts/n/default", &account).await;
     };
-    let (refused, ()) = tokio::join!(api.post("/api/v1/namespaces/n/pods", &pod), deleted);
-    let refused = refused.expect(403);
+    let (rejected, ()) = tokio::join!(api.post("/api/v1/namespaces/n/pods", &pod), deleted);
+    let rejected = rejected.expect(403);
     assert!(
-        refused["message"].as_str().unwrap_or_default().contains("because it is being terminated"),
-        "{refused}"
+        rejected["message"].as_str().unwrap_or_default().contains("because it is being terminated"),
+        "{rejected}"
     );
 }
 
 #[tokio::test]
-async fn a_pod_is_bound_once_and_gets_its_time_to_end() {
+async fn pod_is_bound_once_and_deleted_gracefully() {
     let api = Api::start().await;
     let pods = "/api/v1/namespaces/default/pods";
     api.post("/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}}))
@@ -139,22 +141,22 @@ async fn a_pod_is_bound_once_and_gets_its_time_to_end() {
     api.merge(&format!("{pods}/p/status"), &json!({"status": {"nominatedNodeName": "n2"}})).await;
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
     api.post(&format!("{pods}/p/binding"), &binding).await.expect(201);
-    let refused = api.post(&format!("{pods}/p/binding"), &binding).await.expect(409);
+    let rejected = api.post(&format!("{pods}/p/binding"), &binding).await.expect(409);
     assert!(
-        refused["message"].as_str().unwrap_or_default().contains("already assigned to node \"n1\""),
-        "{refused}"
+        rejected["message"].as_str().unwrap_or_default().contains("already assigned to node \"n1\""),
+        "{rejected}"
     );
-    let dying = api.delete(&format!("{pods}/p")).await.expect(200);
-    assert_eq!(dying["metadata"]["deletionGracePeriodSeconds"], 30);
-    assert_eq!(dying["spec"]["nodeName"], "n1");
-    assert!(dying["status"]["nominatedNodeName"].is_null(), "{dying}");
+    let terminating = api.delete(&format!("{pods}/p")).await.expect(200);
+    assert_eq!(terminating["metadata"]["deletionGracePeriodSeconds"], 30);
+    assert_eq!(terminating["spec"]["nodeName"], "n1");
+    assert!(terminating["status"]["nominatedNodeName"].is_null(), "{terminating}");
     api.get(&format!("{pods}/p")).await.expect(200);
     api.delete(&format!("{pods}/p?gracePeriodSeconds=0")).await.expect(200);
     api.get(&format!("{pods}/p")).await.expect(404);
 }
 
 #[tokio::test]
-async fn who_deletes_a_job_is_warned_that_its_pods_stay() {
+async fn deleting_a_job_warns_about_orphaned_pods() {
     let api = Api::start().await;
     let jobs = "/apis/batch/v1/namespaces/default/jobs";
     let pods =

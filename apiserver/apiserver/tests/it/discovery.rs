@@ -1,3 +1,5 @@
+//! Discovery, other non-resource endpoints and the review APIs.
+
 use http::Method;
 use serde_json::{Value, json};
 
@@ -41,7 +43,7 @@ async fn aggregated_discovery_is_one_document_with_an_etag() {
 }
 
 #[tokio::test]
-async fn the_server_says_what_and_how_it_is() {
+async fn version_leader_health_and_metrics_are_served() {
     let api = Api::start().await;
     let version = api.get("/version").await.expect(200);
     assert_eq!((version["major"].as_str(), version["minor"].as_str()), (Some("1"), Some("36")));
@@ -67,7 +69,7 @@ async fn the_server_says_what_and_how_it_is() {
 }
 
 #[tokio::test]
-async fn reviews_say_who_is_asking_and_what_they_may() {
+async fn self_reviews_report_identity_and_access() {
     let api = Api::start().await;
     let alice = api.user("alice");
     let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
@@ -76,8 +78,8 @@ async fn reviews_say_who_is_asking_and_what_they_may() {
     let may =
         json!({"spec": {"resourceAttributes": {"verb": "get", "resource": "pods", "namespace": "default"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-    let refused = send_as(&alice, Method::POST, path, &[], &may.to_string()).await.expect(201);
-    assert_eq!(refused["status"]["allowed"], false);
+    let rejected = send_as(&alice, Method::POST, path, &[], &may.to_string()).await.expect(201);
+    assert_eq!(rejected["status"]["allowed"], false);
     assert_eq!(api.post(path, &may).await.expect(201)["status"]["allowed"], true);
     let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     api.send(Method::POST, path, &table, &may.to_string()).await.expect(406);

@@ -1,8 +1,8 @@
-//! Every kind that can be created and listed, as the table of kinds has it: all its verbs, its
-//! subresources, its field selectors, and its rows as a Table.
+//! Exercises every built-in kind that supports create and list: its verbs, subresources, field selectors and
+//! Table output.
 //!
-//! The rows are compared with `tables.txt`. `WRITE_GOLDEN=1` in the environment writes that file anew;
-//! what then differs must be what upstream's printers say.
+//! Table output is compared with the golden file `tables.txt`. Set `WRITE_GOLDEN=1` to regenerate it, and
+//! check any differences against upstream's printers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,7 +19,7 @@ use crate::api::{Api, Lines};
 const NAMESPACE: &str = "kinds";
 const MERGE: &str = "application/merge-patch+json";
 
-/// The kinds, each with the object that `kinds` checks its rules with.
+/// Returns each kind with its example object from the `kinds` crate's tests.
 fn examples() -> Vec<(Arc<Kind>, Value)> {
     let objects: Vec<Value> =
         yaml_serde::from_str(include_str!("../../../kinds/tests/objects.yaml")).expect("YAML");
@@ -39,12 +39,12 @@ fn examples() -> Vec<(Arc<Kind>, Value)> {
         }
         found.push((Arc::clone(kind), object));
     }
-    assert!(objects.is_empty(), "not in the table: {:?}", objects.keys());
+    assert!(objects.is_empty(), "examples of unknown kinds: {:?}", objects.keys());
     found
 }
 
 /// One kind under test.
-struct Trial<'a> {
+struct KindTest<'a> {
     api: &'a Api,
     kind: &'a Kind,
     object: Value,
@@ -52,11 +52,11 @@ struct Trial<'a> {
     path: String,
 }
 
-impl<'a> Trial<'a> {
-    fn new(api: &'a Api, kind: &'a Kind, object: Value) -> Trial<'a> {
+impl<'a> KindTest<'a> {
+    fn new(api: &'a Api, kind: &'a Kind, object: Value) -> KindTest<'a> {
         let collection = collection(kind);
         let path = format!("{collection}/{}", object["metadata"]["name"].as_str().unwrap_or_default());
-        Trial { api, kind, object, collection, path }
+        KindTest { api, kind, object, collection, path }
     }
 
     fn name(&self) -> &str {
@@ -80,7 +80,7 @@ impl<'a> Trial<'a> {
         assert_eq!(self.get().await, created, "{}", self.kind.gvk);
         assert_eq!(next_of(&mut watch, "ADDED").await["metadata"]["uid"], created["metadata"]["uid"]);
         assert_eq!(self.select("limit=500").await.len(), 1, "{}", self.kind.gvk);
-        // A second Service is told first that its address is taken.
+        // For a duplicate Service, IP allocation fails before the name conflict is detected.
         let code = if self.kind.gvk.kind == "Service" { 422 } else { 409 };
         self.api.post(&self.collection, &self.object).await.expect(code);
 
@@ -111,14 +111,14 @@ impl<'a> Trial<'a> {
         self.api.watch(&format!("{}?{query}", self.collection)).await
     }
 
-    /// PUT: what changes is stored, what the server says of the object stays, and an old state is refused.
+    /// Checks that PUT stores changes, preserves server-owned metadata and rejects a stale resourceVersion.
     async fn change(&self, created: &Value) {
         let mut changed = created.clone();
         changed["metadata"]["labels"]["put"] = json!("yes");
         let updated = self.api.put(&self.path, &changed).await.expect(200);
         assert_eq!(updated["metadata"]["labels"]["put"], "yes", "{}", self.kind.gvk);
         for field in ["uid", "creationTimestamp", "generation"] {
-            // Whoever reads EndpointSlices wants to know of their labels too.
+            // Label changes increment the generation of an EndpointSlice.
             let counts_labels = self.kind.gvk.kind == "EndpointSlice" && field == "generation";
             let same = updated["metadata"][field] == created["metadata"][field];
             assert_eq!(same, !counts_labels, "{} {field}", self.kind.gvk);
@@ -148,13 +148,13 @@ impl<'a> Trial<'a> {
         }
         let managers = applied["metadata"]["managedFields"].as_array().expect("managers");
         assert!(managers.iter().any(|entry| entry["manager"] == "tester"), "{}", self.kind.gvk);
-        // Applying the same again without the label takes it away.
+        // Applying again without the label removes it.
         config["metadata"]["labels"] = json!({});
         let applied = self.api.patch(&path, "application/apply-patch+yaml", &config).await.expect(200);
         assert_eq!(applied["metadata"]["labels"].get("apply"), None, "{}", self.kind.gvk);
     }
 
-    /// The status changes through its subresource and nothing else does, and the other way round.
+    /// Checks that the status can be changed through its subresource but not through the main resource.
     async fn status(&self) {
         let wanted = &self.object["status"];
         let path = format!("{}/status", self.path);
@@ -203,11 +203,11 @@ impl<'a> Trial<'a> {
             let others = self.select(&format!("fieldSelector={field}!%3D{value}")).await;
             assert!(others.is_empty(), "{} {field}!={value}", self.kind.gvk);
         }
-        let refused = self.api.get(&format!("{}?fieldSelector=spec.nothing%3Da", self.collection)).await;
-        assert_eq!(refused.expect(400)["message"], "field label not supported: spec.nothing");
+        let rejected = self.api.get(&format!("{}?fieldSelector=spec.nothing%3Da", self.collection)).await;
+        assert_eq!(rejected.expect(400)["message"], "field label not supported: spec.nothing");
     }
 
-    /// The columns and the row of the object, for `tables.txt`.
+    /// Returns the object's Table columns and cells in the format of `tables.txt`.
     async fn table(&self) -> String {
         let accept = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json")];
         let table = self.api.send(Method::GET, &self.path, &accept, "").await.expect(200);
@@ -218,9 +218,9 @@ impl<'a> Trial<'a> {
         for (column, cell) in columns.iter().zip(cells) {
             let of = |field: &str| column[field].as_str().unwrap_or_default();
             let shown = match of("name") {
-                // What depends on the time of the test.
+                // These cells depend on the current time.
                 "Age" | "Created At" | "Last Seen" | "First Seen" | "Duration" => "(time)".to_owned(),
-                // A Job selects its Pods by its own uid.
+                // A Job's selector contains its UID.
                 "Selector" if self.kind.gvk.kind == "Job" => "(uid)".to_owned(),
                 _ => cell.as_str().map_or_else(|| cell.to_string(), str::to_owned),
             };
@@ -239,10 +239,10 @@ impl<'a> Trial<'a> {
     async fn delete(&self) {
         self.api.delete(&format!("{}?propagationPolicy=Background", self.path)).await.expect(200);
         if self.kind.gvk.kind == "Namespace" {
-            let mut going = self.get().await;
-            assert_eq!(going["status"]["phase"], "Terminating");
-            going["spec"]["finalizers"] = json!([]);
-            self.api.put(&format!("{}/finalize", self.path), &going).await.expect(200);
+            let mut terminating = self.get().await;
+            assert_eq!(terminating["status"]["phase"], "Terminating");
+            terminating["spec"]["finalizers"] = json!([]);
+            self.api.put(&format!("{}/finalize", self.path), &terminating).await.expect(200);
         }
         let gone = self.api.get(&self.path).await.expect(404);
         let resource = self.kind.group_resource();
@@ -261,7 +261,7 @@ impl<'a> Trial<'a> {
         if left.code == 404 {
             return;
         }
-        // Volumes and claims are protected from going while they are used.
+        // Volumes and claims have a protection finalizer.
         assert!(left.json()["metadata"]["deletionTimestamp"].is_string(), "{}", self.kind.gvk);
         let free = json!({"metadata": {"finalizers": null}});
         self.api.patch(&self.path, MERGE, &free).await.expect(200);
@@ -275,7 +275,7 @@ fn collection(kind: &Kind) -> String {
     format!("/{root}/{version}{namespace}/{}", kind.plural)
 }
 
-/// The object of the next event of a type; events of other types are passed over.
+/// Returns the object of the next event of type `wanted`, skipping other events.
 async fn next_of(watch: &mut Lines, wanted: &str) -> Value {
     loop {
         let event = watch.next().await.unwrap_or_else(|| panic!("the watch ended before {wanted}"));
@@ -285,33 +285,33 @@ async fn next_of(watch: &mut Lines, wanted: &str) -> Value {
     }
 }
 
-/// Whether everything that is wanted is there; the server may have added more.
-fn assert_contains(found: &Value, wanted: &Value, place: &str) {
+/// Asserts that `found` contains all fields of `wanted`. The server may have added others.
+fn assert_contains(found: &Value, wanted: &Value, field_path: &str) {
     match (found, wanted) {
         (Value::Object(_), Value::Object(fields)) => {
             for (name, value) in fields {
-                assert_contains(&found[name], value, &format!("{place}.{name}"));
+                assert_contains(&found[name], value, &format!("{field_path}.{name}"));
             }
         }
         (Value::Array(items), Value::Array(all)) => {
-            assert_eq!(items.len(), all.len(), "{place}: {found}");
+            assert_eq!(items.len(), all.len(), "{field_path}: {found}");
             for (index, (item, value)) in items.iter().zip(all).enumerate() {
-                assert_contains(item, value, &format!("{place}[{index}]"));
+                assert_contains(item, value, &format!("{field_path}[{index}]"));
             }
         }
-        _ => assert_eq!(found, wanted, "{place}"),
+        _ => assert_eq!(found, wanted, "{field_path}"),
     }
 }
 
 #[tokio::test]
-async fn every_kind_has_all_its_verbs_and_upstreams_columns() {
+async fn every_kind_supports_its_verbs_and_has_upstream_columns() {
     let api = Api::start().await;
     api.with_namespace(NAMESPACE).await;
     let mut tables = String::new();
     let mut failed = Vec::new();
     for (kind, object) in examples() {
-        // What is wrong with one kind shall not hide what is wrong with the next.
-        match AssertUnwindSafe(Trial::new(&api, &kind, object).run()).catch_unwind().await {
+        // Catch panics so that one failing kind does not hide the others.
+        match AssertUnwindSafe(KindTest::new(&api, &kind, object).run()).catch_unwind().await {
             Ok(rows) => tables.push_str(&rows),
             Err(_) => failed.push(kind.gvk.to_string()),
         }
@@ -330,7 +330,7 @@ async fn every_kind_has_all_its_verbs_and_upstreams_columns() {
 }
 
 #[tokio::test]
-async fn kinds_that_are_not_created_answer_too() {
+async fn read_only_kinds_can_be_listed_but_not_created() {
     let api = Api::start().await;
     for kind in
         Catalog::builtin().kinds().iter().filter(|kind| kind.has_verb("list") && !kind.has_verb("create"))

@@ -1,4 +1,4 @@
-//! `pods/eviction` under disruption budgets.
+//! `pods/eviction` with PodDisruptionBudgets.
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use crate::api::Api;
 const PODS: &str = "/api/v1/namespaces/app/pods";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/app/poddisruptionbudgets";
 
-/// Ready Pods `p0`, `p1`, … with the label `app=web`.
+/// Starts a server with ready Pods `p0`, `p1`, … labeled `app=web`.
 async fn with_pods(count: usize) -> Api {
     let api = Api::start().await;
     api.with_namespace("app").await;
@@ -30,7 +30,7 @@ async fn set_ready(api: &Api, pod: &str, ready: bool) {
     api.merge(&format!("{PODS}/{pod}/status"), &json!({"status": status})).await;
 }
 
-/// A budget whose status the controller has written.
+/// Creates a budget and writes its status as the disruption controller would.
 async fn with_budget(api: &Api, name: &str, spec: Value, status: Value) {
     let mut spec = spec;
     spec["selector"] = json!({"matchLabels": {"app": "web"}});
@@ -52,22 +52,22 @@ async fn evict(api: &Api, pod: &str, options: Value) -> crate::api::Reply {
     api.post(&format!("{PODS}/{pod}/eviction"), &eviction).await
 }
 
-async fn is_going(api: &Api, pod: &str) -> bool {
+async fn is_terminating(api: &Api, pod: &str) -> bool {
     let found = api.get(&format!("{PODS}/{pod}")).await;
     found.code == 404 || found.json()["metadata"].get("deletionTimestamp").is_some()
 }
 
 #[tokio::test]
-async fn a_budget_is_charged_once_for_each_pod_that_goes() {
+async fn budget_is_charged_once_per_evicted_pod() {
     let api = with_pods(3).await;
     with_budget(&api, "b", json!({"minAvailable": 1}), allowing(1)).await;
     evict(&api, "p0", json!({"dryRun": ["All"]})).await.expect(201);
-    assert!(!is_going(&api, "p0").await);
+    assert!(!is_terminating(&api, "p0").await);
     let evicted = evict(&api, "p0", json!({})).await.expect(201);
     assert_eq!(evicted["status"], "Success");
-    assert!(is_going(&api, "p0").await);
-    let going = api.get(&format!("{PODS}/p0")).await.expect(200);
-    let conditions = going["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    assert!(is_terminating(&api, "p0").await);
+    let terminating = api.get(&format!("{PODS}/p0")).await.expect(200);
+    let conditions = terminating["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let reason = conditions.iter().find(|condition| condition["type"] == "DisruptionTarget");
     assert_eq!(reason.map(|condition| &condition["reason"]), Some(&json!("EvictionByEvictionAPI")));
     let budget = api.get(&format!("{BUDGETS}/b")).await.expect(200);
@@ -75,21 +75,21 @@ async fn a_budget_is_charged_once_for_each_pod_that_goes() {
     assert!(budget["status"]["disruptedPods"]["p0"].is_string(), "{budget}");
     assert_eq!(budget["status"]["conditions"][0]["reason"], "InsufficientPods");
 
-    let refused = evict(&api, "p1", json!({})).await.expect(429);
-    assert_eq!(refused["reason"], "TooManyRequests");
-    assert_eq!(refused["message"], "Cannot evict pod as it would violate the pod's disruption budget.");
+    let rejected = evict(&api, "p1", json!({})).await.expect(429);
+    assert_eq!(rejected["reason"], "TooManyRequests");
+    assert_eq!(rejected["message"], "Cannot evict pod as it would violate the pod's disruption budget.");
     let cause = json!({
         "reason": "DisruptionBudget",
         "message": "The disruption budget b needs 1 healthy pods and has 2 currently",
     });
-    assert_eq!(refused["details"]["causes"], json!([cause]));
-    assert!(!is_going(&api, "p1").await);
-    // A Pod that goes already needs no second disruption.
+    assert_eq!(rejected["details"]["causes"], json!([cause]));
+    assert!(!is_terminating(&api, "p1").await);
+    // Evicting a terminating Pod consumes no disruption.
     evict(&api, "p0", json!({})).await.expect(201);
 }
 
 #[tokio::test]
-async fn an_empty_selector_covers_every_pod_and_none_covers_nothing() {
+async fn empty_selector_matches_all_pods_and_missing_selector_none() {
     let api = with_pods(1).await;
     let budget = |name: &str, spec: Value| json!({"metadata": {"name": name}, "spec": spec});
     api.post(BUDGETS, &budget("none", json!({"minAvailable": 1}))).await.expect(201);
@@ -99,9 +99,9 @@ async fn an_empty_selector_covers_every_pod_and_none_covers_nothing() {
 }
 
 #[tokio::test]
-async fn evictions_at_once_never_share_a_disruption() {
+async fn concurrent_evictions_never_exceed_the_budget() {
     let api = with_pods(12).await;
-    let other = api.start_beside().await;
+    let other = api.start_peer().await;
     with_budget(&api, "b", json!({"minAvailable": 1}), allowing(3)).await;
     let codes = join_all((0..12).map(|index| {
         let master = if index % 2 == 0 { &api } else { &other };
@@ -110,15 +110,15 @@ async fn evictions_at_once_never_share_a_disruption() {
     .await;
     assert_eq!(codes.iter().filter(|code| **code == 201).count(), 3, "{codes:?}");
     assert!(codes.iter().all(|code| matches!(code, 201 | 429)), "{codes:?}");
-    let mut going = 0;
+    let mut terminating = 0;
     for index in 0..12 {
-        going += usize::from(is_going(&api, &format!("p{index}")).await);
+        terminating += usize::from(is_terminating(&api, &format!("p{index}")).await);
     }
-    assert_eq!(going, 3);
+    assert_eq!(terminating, 3);
 }
 
 #[tokio::test]
-async fn a_pod_that_is_not_ready_may_go_as_its_budget_says() {
+async fn unready_pods_follow_the_unhealthy_pod_eviction_policy() {
     let api = with_pods(2).await;
     set_ready(&api, "p0", false).await;
     set_ready(&api, "p1", false).await;
@@ -138,20 +138,20 @@ async fn a_pod_that_is_not_ready_may_go_as_its_budget_says() {
 }
 
 #[tokio::test]
-async fn a_budget_that_is_not_up_to_date_says_so_and_two_are_an_error() {
+async fn stale_or_overlapping_budgets_block_eviction() {
     let api = with_pods(1).await;
     with_budget(&api, "b", json!({"minAvailable": 1}), allowing(1)).await;
     api.merge(&format!("{BUDGETS}/b"), &json!({"spec": {"minAvailable": 0}})).await;
-    let refused = evict(&api, "p0", json!({})).await.expect(429);
-    assert_eq!(refused["details"]["retryAfterSeconds"], 10);
+    let rejected = evict(&api, "p0", json!({})).await.expect(429);
+    assert_eq!(rejected["details"]["retryAfterSeconds"], 10);
     assert_eq!(
-        refused["details"]["causes"][0]["message"],
+        rejected["details"]["causes"][0]["message"],
         "The disruption budget b is still being processed by the server."
     );
     with_budget(&api, "c", json!({"minAvailable": 1}), allowing(1)).await;
-    let refused = evict(&api, "p0", json!({})).await.expect(500);
+    let rejected = evict(&api, "p0", json!({})).await.expect(500);
     assert_eq!(
-        refused["message"],
+        rejected["message"],
         "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
     );
     api.delete(BUDGETS).await.expect(200);

@@ -1,3 +1,5 @@
+//! Lists: selectors, pagination, consistency and response formats.
+
 use http::Method;
 use serde_json::{Value, json};
 use store_api::{Command, WriteContext};
@@ -6,7 +8,7 @@ use crate::api::Api;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/one/configmaps";
 
-async fn with_five() -> Api {
+async fn with_five_config_maps() -> Api {
     let api = Api::start().await;
     for namespace in ["one", "one0"] {
         api.post("/api/v1/namespaces", &json!({"metadata": {"name": namespace}})).await.expect(201);
@@ -26,20 +28,20 @@ fn names(list: &Value) -> String {
 
 #[tokio::test]
 async fn a_namespace_lists_its_own_objects_only() {
-    let api = with_five().await;
+    let api = with_five_config_maps().await;
     let list = api.get(CONFIG_MAPS).await.expect(200);
     assert_eq!((list["kind"].as_str(), names(&list).as_str()), (Some("ConfigMapList"), "a b c d e"));
     let even = api.get(&format!("{CONFIG_MAPS}?labelSelector=parity%3Deven")).await.expect(200);
     assert_eq!(names(&even), "a c e");
     let named = api.get(&format!("{CONFIG_MAPS}?fieldSelector=metadata.name%3Db")).await.expect(200);
     assert_eq!(names(&named), "b");
-    let refused = api.get(&format!("{CONFIG_MAPS}?fieldSelector=spec.x%3Db")).await.expect(400);
-    assert_eq!(refused["message"], "field label not supported: spec.x");
+    let rejected = api.get(&format!("{CONFIG_MAPS}?fieldSelector=spec.x%3Db")).await.expect(400);
+    assert_eq!(rejected["message"], "field label not supported: spec.x");
 }
 
 #[tokio::test]
-async fn pages_are_of_one_revision() {
-    let api = with_five().await;
+async fn pages_share_one_revision() {
+    let api = with_five_config_maps().await;
     let first = api.get(&format!("{CONFIG_MAPS}?limit=2")).await.expect(200);
     assert_eq!(names(&first), "a b");
     assert_eq!(first["metadata"]["remainingItemCount"], 3);
@@ -52,7 +54,7 @@ async fn pages_are_of_one_revision() {
     let third = api.get(&format!("{CONFIG_MAPS}?limit=2&continue={token}")).await.expect(200);
     assert_eq!(names(&third), "e");
     assert_eq!(third["metadata"].get("continue"), None);
-    api.get(&format!("{CONFIG_MAPS}?continue=rubbish")).await.expect(400);
+    api.get(&format!("{CONFIG_MAPS}?continue=garbage")).await.expect(400);
 
     let odd = api.get(&format!("{CONFIG_MAPS}?limit=1&labelSelector=parity%3Dodd")).await.expect(200);
     assert_eq!(names(&odd), "b");
@@ -61,7 +63,7 @@ async fn pages_are_of_one_revision() {
 
 #[tokio::test]
 async fn an_old_revision_is_readable_until_it_is_compacted() {
-    let api = with_five().await;
+    let api = with_five_config_maps().await;
     let first = api.get(&format!("{CONFIG_MAPS}?limit=1")).await.expect(200);
     let revision = first["metadata"]["resourceVersion"].as_str().expect("a revision").to_owned();
     api.delete(&format!("{CONFIG_MAPS}/e")).await.expect(200);
@@ -83,7 +85,7 @@ async fn an_old_revision_is_readable_until_it_is_compacted() {
 
 #[tokio::test]
 async fn tables_and_metadata_are_views_of_the_same_objects() {
-    let api = with_five().await;
+    let api = with_five_config_maps().await;
     let accept = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json")];
     let table = api.send(Method::GET, CONFIG_MAPS, &accept, "").await.expect(200);
     assert_eq!(table["kind"], "Table");
@@ -103,8 +105,8 @@ async fn tables_and_metadata_are_views_of_the_same_objects() {
 }
 
 #[tokio::test]
-async fn others_get_their_turn_while_many_objects_are_looked_into() {
-    let api = with_five().await;
+async fn large_lists_yield_to_other_tasks() {
+    let api = with_five_config_maps().await;
     for index in 0..80 {
         api.post(CONFIG_MAPS, &json!({"metadata": {"name": format!("f{index}")}})).await.expect(201);
     }
@@ -122,8 +124,8 @@ async fn others_get_their_turn_while_many_objects_are_looked_into() {
 }
 
 #[tokio::test]
-async fn large_answers_are_compressed_for_those_who_read_it() {
-    let api = with_five().await;
+async fn large_responses_are_compressed_if_the_client_accepts_gzip() {
+    let api = with_five_config_maps().await;
     let body = json!({"metadata": {"name": "large"}, "data": {"k": "v".repeat(200_000)}});
     api.post(CONFIG_MAPS, &body).await.expect(201);
     let small = api.send(Method::GET, &format!("{CONFIG_MAPS}/a"), &[("accept-encoding", "gzip")], "").await;

@@ -1,22 +1,23 @@
-//! The API server over a store in memory, asked as a client would ask it.
+//! Integration tests of the API server's HTTP interface, on an in-memory store.
 
 mod api;
 mod store;
 
-mod access;
 mod audit;
+mod authorization;
+mod bootstrap;
+mod conversion;
 mod crud;
 mod deletion;
 mod discovery;
+mod dynamic_kinds;
 mod every_kind;
 mod eviction;
+mod history;
 mod lists;
-mod past;
+mod metrics_api;
+mod node_proxy;
 mod patches;
 mod quota;
-mod roles;
 mod services;
-mod tunnel;
-mod usage;
-mod versions;
 mod watches;

@@ -1,3 +1,5 @@
+//! Patches, server-side apply, and the status and scale subresources.
+
 use http::Method;
 use serde_json::{Value, json};
 
@@ -21,7 +23,7 @@ fn deployment() -> Value {
 }
 
 #[tokio::test]
-async fn json_and_merge_patches_change_what_they_say() {
+async fn json_and_merge_patches_are_applied() {
     let api = Api::start().await;
     let created =
         api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"k": "v", "l": "m"}})).await;
@@ -60,23 +62,23 @@ async fn a_strategic_patch_merges_lists_by_key() {
 }
 
 #[tokio::test]
-async fn a_patch_that_leads_to_no_object_is_refused_and_shown() {
+async fn patch_with_an_invalid_result_is_rejected_and_quoted() {
     let api = Api::start().await;
     api.post(DEPLOYMENTS, &deployment()).await.expect(201);
     let path = &format!("{DEPLOYMENTS}/web");
     let patch = json!({"spec": {"replicas": "x"}});
-    let refused = api.patch(path, "application/strategic-merge-patch+json", &patch).await.expect(422);
+    let rejected = api.patch(path, "application/strategic-merge-patch+json", &patch).await.expect(422);
     assert_eq!(
-        refused["details"]["causes"][0]["message"],
+        rejected["details"]["causes"][0]["message"],
         "Invalid value: \"map[spec:map[replicas:x]]\": json: cannot unmarshal string into Go struct field \
          DeploymentSpec.spec.replicas of type int32"
     );
     let strict = &format!("{path}?fieldValidation=Strict");
     let unknown = json!({"spec": {"replica": 3}});
-    let refused = api.patch(strict, "application/merge-patch+json", &unknown).await.expect(422);
-    let message = refused["message"].as_str().unwrap_or_default();
+    let rejected = api.patch(strict, "application/merge-patch+json", &unknown).await.expect(422);
+    let message = rejected["message"].as_str().unwrap_or_default();
     assert!(message.ends_with(r#": strict decoding error: unknown field "spec.replica""#), "{message}");
-    // Nobody wants none because the number came as text.
+    // A replica count of the wrong type must not be read as zero.
     api.patch(&format!("{path}/scale"), "application/merge-patch+json", &patch).await.expect(422);
     assert_eq!(api.get(path).await.expect(200)["spec"]["replicas"], 2);
 }
@@ -113,19 +115,19 @@ async fn apply_creates_owns_and_conflicts() {
 }
 
 #[tokio::test]
-async fn what_creates_by_the_way_needs_the_permission_to_create() {
+async fn create_on_update_requires_the_create_permission() {
     let api = Api::start().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
     let rules = json!([{
         "apiGroups": ["", "coordination.k8s.io"], "resources": ["configmaps", "leases"],
         "verbs": ["get", "patch", "update"],
     }]);
-    api.post(&format!("{rbac}/roles"), &json!({"metadata": {"name": "mender"}, "rules": rules}))
+    api.post(&format!("{rbac}/roles"), &json!({"metadata": {"name": "editor"}, "rules": rules}))
         .await
         .expect(201);
     let binding = json!({
-        "metadata": {"name": "mender"},
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "mender"},
+        "metadata": {"name": "editor"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "editor"},
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "bob"}],
     });
     api.post(&format!("{rbac}/rolebindings"), &binding).await.expect(201);
@@ -143,8 +145,8 @@ async fn what_creates_by_the_way_needs_the_permission_to_create() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    let refused = send_as(&bob, Method::PATCH, &path("new"), &apply, &config("new")).await.expect(403);
-    let message = refused["message"].as_str().unwrap_or_default();
+    let rejected = send_as(&bob, Method::PATCH, &path("new"), &apply, &config("new")).await.expect(403);
+    let message = rejected["message"].as_str().unwrap_or_default();
     assert!(message.contains("cannot create resource \"configmaps\""), "{message}");
 
     let lease = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l";
@@ -156,7 +158,7 @@ async fn what_creates_by_the_way_needs_the_permission_to_create() {
 }
 
 #[tokio::test]
-async fn status_and_scale_change_their_part_only() {
+async fn status_and_scale_change_only_their_fields() {
     let api = Api::start().await;
     api.post(DEPLOYMENTS, &deployment()).await.expect(201);
     let patch = json!({"spec": {"replicas": 9}, "status": {"replicas": 2, "observedGeneration": 1}});

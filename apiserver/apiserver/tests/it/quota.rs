@@ -1,4 +1,4 @@
-//! ResourceQuotas: what is charged, what is refused, and that no race exceeds one.
+//! ResourceQuota charging and enforcement, including under concurrent writes.
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use crate::api::Api;
 const PODS: &str = "/api/v1/namespaces/limited/pods";
 const QUOTAS: &str = "/api/v1/namespaces/limited/resourcequotas";
 
-/// A namespace with a quota whose status the controller has written.
+/// Starts a server with a namespace and a quota whose status is already computed.
 async fn limited(hard: Value, scopes: Value) -> Api {
     let api = Api::start().await;
     api.with_namespace("limited").await;
@@ -39,12 +39,12 @@ fn pod(name: &str, resources: Value) -> Value {
     })
 }
 
-async fn refused(api: &Api, path: &str, body: &Value, message: &str) {
+async fn assert_forbidden(api: &Api, path: &str, body: &Value, message: &str) {
     assert_eq!(api.post(path, body).await.expect(403)["message"], message);
 }
 
 #[tokio::test]
-async fn a_pod_is_charged_what_it_asks_for() {
+async fn pod_is_charged_its_requests_and_limits() {
     let hard =
         json!({"pods": "2", "requests.cpu": "1", "limits.memory": "1Gi", "count/pods": "9", "services": "1"});
     let api = limited(hard, json!({})).await;
@@ -58,21 +58,29 @@ async fn a_pod_is_charged_what_it_asks_for() {
 
     let message = "pods \"b\" is forbidden: exceeded quota: q, requested: limits.memory=1Gi,requests.cpu=500m, \
                    used: limits.memory=256Mi,requests.cpu=600m, limited: limits.memory=1Gi,requests.cpu=1";
-    refused(&api, PODS, &pod("b", resources("500m", "1Gi")), message).await;
+    assert_forbidden(&api, PODS, &pod("b", resources("500m", "1Gi")), message).await;
     let message =
         "pods \"b\" is forbidden: failed quota: q: must specify limits.memory for: c; requests.cpu for: c";
-    refused(&api, PODS, &pod("b", json!({})), message).await;
+    assert_forbidden(&api, PODS, &pod("b", json!({})), message).await;
     let dry = api.post(&format!("{PODS}?dryRun=All"), &pod("b", resources("100m", "1Mi"))).await;
     dry.expect(201);
-    assert_eq!(used(&api, "q").await, expected, "nothing that failed or was tried is charged");
+    assert_eq!(
+        used(&api, "rejected and dry-run creates must not be charged").await,
+        expected,
+        "nothing that failed or was tried is charged"
+    );
     api.post(PODS, &pod("a", resources("100m", "1Mi"))).await.expect(409);
-    assert_eq!(used(&api, "q").await, expected, "a name that is taken is not charged");
+    assert_eq!(
+        used(&api, "a create that conflicts must not be charged").await,
+        expected,
+        "a name that is taken is not charged"
+    );
 }
 
 #[tokio::test]
-async fn sixty_four_at_once_on_two_masters_never_exceed_a_quota() {
+async fn concurrent_creates_on_two_masters_never_exceed_a_quota() {
     let api = limited(json!({"pods": "10", "count/configmaps": "7"}), json!({})).await;
-    let other = api.start_beside().await;
+    let other = api.start_peer().await;
     let masters = [&api, &other];
     let pods = join_all((0..64).map(|index| async move {
         masters[index % 2].post(PODS, &pod(&format!("p{index}"), json!({}))).await
@@ -92,16 +100,16 @@ async fn sixty_four_at_once_on_two_masters_never_exceed_a_quota() {
     assert_eq!(used(&api, "q").await["pods"], "10");
 
     let maps = "/api/v1/namespaces/limited/configmaps";
-    let made = join_all((0..64).map(|index| async move {
+    let created = join_all((0..64).map(|index| async move {
         masters[index % 2].post(maps, &json!({"metadata": {"generateName": "m-"}})).await.code
     }))
     .await;
-    assert_eq!(made.iter().filter(|code| **code == 201).count(), 7);
+    assert_eq!(created.iter().filter(|code| **code == 201).count(), 7);
     assert_eq!(used(&api, "q").await["count/configmaps"], "7");
 }
 
 #[tokio::test]
-async fn services_and_claims_are_charged_for_what_they_become() {
+async fn services_and_claims_are_charged_on_create_and_update() {
     let hard = json!({
         "services.nodeports": "2", "services.loadbalancers": "0", "requests.storage": "3Gi",
         "persistentvolumeclaims": "5", "gold.storageclass.storage.k8s.io/requests.storage": "1Gi",
@@ -112,7 +120,7 @@ async fn services_and_claims_are_charged_for_what_they_become() {
         |kind: &str| json!({"metadata": {"name": "s"}, "spec": {"type": kind, "ports": [{"port": 80}]}});
     let message = "services \"s\" is forbidden: exceeded quota: q, requested: services.loadbalancers=1, \
                    used: services.loadbalancers=0, limited: services.loadbalancers=0";
-    refused(&api, services, &service("LoadBalancer"), message).await;
+    assert_forbidden(&api, services, &service("LoadBalancer"), message).await;
     api.post(services, &service("ClusterIP")).await.expect(201);
     assert_eq!(used(&api, "q").await["services.nodeports"], "0");
     let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 81}]);
@@ -140,7 +148,7 @@ async fn services_and_claims_are_charged_for_what_they_become() {
                    gold.storageclass.storage.k8s.io/requests.storage=1,requests.storage=1, used: \
                    gold.storageclass.storage.k8s.io/requests.storage=1Gi,requests.storage=3Gi, limited: \
                    gold.storageclass.storage.k8s.io/requests.storage=1Gi,requests.storage=3Gi";
-    refused(&api, claims, &claim("c", "gold", "1"), message).await;
+    assert_forbidden(&api, claims, &claim("c", "gold", "1"), message).await;
 }
 
 #[tokio::test]
@@ -152,29 +160,29 @@ async fn a_scoped_quota_counts_only_its_own_pods() {
         {"scopeName": "PriorityClass", "operator": "In", "values": ["high"]},
     ]}});
     add_quota(&api, "high", json!({"pods": "0"}), high).await;
-    let asks = || json!({"requests": {"cpu": "1m"}});
+    let requests = || json!({"requests": {"cpu": "1m"}});
     api.post(PODS, &pod("a", json!({}))).await.expect(201);
-    api.post(PODS, &pod("b", asks())).await.expect(201);
+    api.post(PODS, &pod("b", requests())).await.expect(201);
     let message = |name: &str, quota: &str| {
         format!(
             "pods \"{name}\" is forbidden: exceeded quota: {quota}, requested: pods=1, used: pods=1, limited: pods=1"
         )
     };
-    refused(&api, PODS, &pod("c", json!({})), &message("c", "q")).await;
-    refused(&api, PODS, &pod("c", asks()), &message("c", "long")).await;
-    let mut short = pod("c", asks());
+    assert_forbidden(&api, PODS, &pod("c", json!({})), &message("c", "q")).await;
+    assert_forbidden(&api, PODS, &pod("c", requests()), &message("c", "long")).await;
+    let mut short = pod("c", requests());
     short["spec"]["activeDeadlineSeconds"] = json!(60);
     api.post(PODS, &short).await.expect(201);
     let class = json!({"metadata": {"name": "high"}, "value": 10});
     api.post("/apis/scheduling.k8s.io/v1/priorityclasses", &class).await.expect(201);
     short["metadata"]["name"] = json!("d");
     short["spec"]["priorityClassName"] = json!("high");
-    let refusal = api.post(PODS, &short).await.expect(403);
-    assert!(refusal["message"].as_str().unwrap_or_default().contains("exceeded quota: high"), "{refusal}");
+    let rejected = api.post(PODS, &short).await.expect(403);
+    assert!(rejected["message"].as_str().unwrap_or_default().contains("exceeded quota: high"), "{rejected}");
 }
 
 #[tokio::test]
-async fn a_quota_limits_nothing_before_its_status_is_known_and_never_forgets_what_exists() {
+async fn quota_needs_a_status_and_rejects_stale_usage() {
     let api = Api::start().await;
     api.with_namespace("limited").await;
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "5"}}});
@@ -184,9 +192,9 @@ async fn a_quota_limits_nothing_before_its_status_is_known_and_never_forgets_wha
     let path = format!("{QUOTAS}/q/status");
     api.merge(&path, &status(json!({}))).await;
     let message = "pods \"b\" is forbidden: status unknown for quota: q, resources: pods";
-    refused(&api, PODS, &pod("b", json!({})), message).await;
+    assert_forbidden(&api, PODS, &pod("b", json!({})), message).await;
 
-    // An account made before the Pod existed would let one too many in.
+    // A usage computed before the Pod existed would admit one Pod too many.
     let kept = api.merge(&path, &status(json!({"pods": "0"}))).await;
     assert_eq!(kept["status"]["used"]["pods"], "1");
     api.post(PODS, &pod("b", json!({}))).await.expect(201);
@@ -199,7 +207,7 @@ async fn a_quota_limits_nothing_before_its_status_is_known_and_never_forgets_wha
 }
 
 #[tokio::test]
-async fn what_limit_ranges_add_counts_too() {
+async fn limit_range_defaults_are_charged() {
     let api = limited(json!({"requests.memory": "64Mi"}), json!({"scopes": ["NotBestEffort"]})).await;
     let range = json!({
         "metadata": {"name": "r"},
@@ -209,6 +217,6 @@ async fn what_limit_ranges_add_counts_too() {
     let created = api.post(PODS, &pod("a", json!({}))).await.expect(201);
     assert_eq!(created["status"]["qosClass"], "Burstable");
     assert_eq!(used(&api, "q").await["requests.memory"], "48Mi");
-    let refusal = api.post(PODS, &pod("b", json!({}))).await.expect(403);
-    assert!(refusal["message"].as_str().unwrap_or_default().contains("exceeded quota"), "{refusal}");
+    let rejected = api.post(PODS, &pod("b", json!({}))).await.expect(403);
+    assert!(rejected["message"].as_str().unwrap_or_default().contains("exceeded quota"), "{rejected}");
 }

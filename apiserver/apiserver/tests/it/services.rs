@@ -1,3 +1,5 @@
+//! ClusterIP and NodePort allocation.
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ fn service(name: &str, spec: Value) -> Value {
 }
 
 #[tokio::test]
-async fn the_api_has_the_first_address() {
+async fn kubernetes_service_has_the_first_address() {
     let api = Api::start().await;
     let kubernetes = api.get(&format!("{SERVICES}/kubernetes")).await.expect(200);
     assert_eq!(kubernetes["spec"]["clusterIP"], "10.96.0.1");
@@ -27,7 +29,7 @@ async fn the_api_has_the_first_address() {
 }
 
 #[tokio::test]
-async fn the_service_of_the_api_comes_back() {
+async fn deleted_kubernetes_service_is_recreated() {
     let api = Api::start().await;
     let path = format!("{SERVICES}/kubernetes");
     let before = api.get(&path).await.expect(200);
@@ -42,11 +44,11 @@ async fn the_service_of_the_api_comes_back() {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("the Service is gone for good");
+    panic!("the kubernetes Service was not recreated");
 }
 
 #[tokio::test]
-async fn no_address_is_granted_twice_and_a_deleted_service_gives_it_back() {
+async fn cluster_ips_are_unique_and_released_on_delete() {
     let api = Api::start().await;
     let taken = api.post(SERVICES, &service("a", json!({"clusterIP": "10.96.0.1"}))).await.expect(422);
     assert!(
@@ -75,7 +77,7 @@ async fn no_address_is_granted_twice_and_a_deleted_service_gives_it_back() {
 }
 
 #[tokio::test]
-async fn an_address_shows_whose_it_is_and_can_be_reserved() {
+async fn ip_address_objects_record_owners_and_reserve_ips() {
     const GROUP: &str = "/apis/networking.k8s.io/v1";
     let api = Api::start().await;
     let range = api.get(&format!("{GROUP}/servicecidrs/kubernetes")).await.expect(200);
@@ -96,7 +98,7 @@ async fn an_address_shows_whose_it_is_and_can_be_reserved() {
 }
 
 #[tokio::test]
-async fn node_ports_come_and_go_with_the_type() {
+async fn node_ports_follow_the_service_type() {
     let api = Api::start().await;
     let fixed = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30001}]});
     let created = api.post(SERVICES, &service("a", fixed.clone())).await.expect(201);
@@ -117,7 +119,7 @@ async fn node_ports_come_and_go_with_the_type() {
 }
 
 #[tokio::test]
-async fn one_port_over_two_protocols_is_one_port_on_nodes() {
+async fn same_port_with_two_protocols_shares_a_node_port() {
     let api = Api::start().await;
     let port = |protocol: &str| json!({"name": protocol.to_lowercase(), "port": 53, "protocol": protocol});
     let ports = [port("UDP"), port("TCP"), json!({"name": "metrics", "port": 9153})];
@@ -129,7 +131,7 @@ async fn one_port_over_two_protocols_is_one_port_on_nodes() {
 }
 
 #[tokio::test]
-async fn a_load_balancer_without_node_ports_can_ask_where_endpoints_are() {
+async fn load_balancer_without_node_ports_gets_a_health_check_port() {
     let api = Api::start().await;
     let spec = json!({
         "type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "externalTrafficPolicy": "Local",
@@ -152,32 +154,32 @@ async fn a_headless_service_has_no_address() {
 }
 
 #[tokio::test]
-async fn two_families_are_taken_where_one_is_enough() {
+async fn dual_stack_may_be_preferred_but_not_required() {
     let api = Api::start().await;
     let created = api.post(SERVICES, &service("p", json!({"ipFamilyPolicy": "PreferDualStack"}))).await;
     let created = created.expect(201);
     assert_eq!(created["spec"]["ipFamilyPolicy"], "PreferDualStack");
     assert_eq!(created["spec"]["ipFamilies"], json!(["IPv4"]));
-    let refused = api.post(SERVICES, &service("r", json!({"ipFamilyPolicy": "RequireDualStack"}))).await;
+    let rejected = api.post(SERVICES, &service("r", json!({"ipFamilyPolicy": "RequireDualStack"}))).await;
     assert_eq!(
-        refused.expect(422)["message"],
+        rejected.expect(422)["message"],
         "Service \"r\" is invalid: spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": this cluster is not configured for dual-stack services"
     );
-    let refused = api.post(SERVICES, &service("s", json!({"ipFamilies": ["IPv6"]}))).await.expect(422);
+    let rejected = api.post(SERVICES, &service("s", json!({"ipFamilies": ["IPv6"]}))).await.expect(422);
     assert!(
-        refused["message"]
+        rejected["message"]
             .as_str()
             .unwrap_or_default()
             .contains("spec.ipFamilies[0]: Invalid value: \"IPv6\""),
-        "{refused}"
+        "{rejected}"
     );
 }
 
 #[tokio::test]
-async fn two_masters_never_grant_the_same_address_or_port() {
+async fn two_masters_never_allocate_the_same_ip_or_port() {
     let api = Api::start().await;
-    let other = api.start_beside().await;
-    // 12 addresses are free, and 4 node ports, for 40 Services on two masters at once.
+    let other = api.start_peer().await;
+    // 40 concurrent Services on two masters compete for 12 free IPs and 4 node ports.
     let masters = [&api, &other];
     let replies = futures::future::join_all((0..40).map(|index| {
         let spec = if index % 4 == 0 { json!({"type": "NodePort"}) } else { json!({}) };
@@ -190,15 +192,15 @@ async fn two_masters_never_grant_the_same_address_or_port() {
     for reply in replies.into_iter().filter(|reply| reply.code == 201) {
         let created = reply.expect(201);
         let address = created["spec"]["clusterIP"].as_str().unwrap_or_default().to_owned();
-        assert!(addresses.insert(address), "granted twice: {created}");
+        assert!(addresses.insert(address), "allocated twice: {created}");
         if let Some(port) = created["spec"]["ports"][0]["nodePort"].as_u64() {
-            assert!(ports.insert(port), "granted twice: {created}");
+            assert!(ports.insert(port), "allocated twice: {created}");
         }
     }
     assert!(addresses.len() >= 9, "{addresses:?}");
     assert!(ports.len() <= 4, "{ports:?}");
-    // A master that starts later goes on from what is granted.
-    let third = api.start_beside().await;
+    // A master that starts later sees the existing allocations.
+    let third = api.start_peer().await;
     for index in 0..40 {
         let reply = third.post(SERVICES, &service(&format!("t{index}"), json!({}))).await;
         if reply.code != 201 {
@@ -206,7 +208,7 @@ async fn two_masters_never_grant_the_same_address_or_port() {
         }
         let created = reply.expect(201);
         let address = created["spec"]["clusterIP"].as_str().unwrap_or_default().to_owned();
-        assert!(addresses.insert(address), "granted twice: {created}");
+        assert!(addresses.insert(address), "allocated twice: {created}");
     }
     assert_eq!(addresses.len(), 12);
 }

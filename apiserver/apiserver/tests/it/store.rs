@@ -1,9 +1,9 @@
-//! A store of one member without disk or consensus: the product's state machine under a lock.
+//! A single-member store without disk or consensus: the real MVCC state machine behind a mutex.
 
-use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use store_api::status::MemberKind;
 use store_api::{
     Command, CommandOutcome, Consistency, Key, KeyHistory, LeaderLease, LogIndex, Member, MemberId,
@@ -52,7 +52,7 @@ impl Store for TestStore {
         context: WriteContext,
         _: Duration,
     ) -> Result<CommandOutcome, WriteError> {
-        let mut mvcc = self.mvcc.lock().expect("no panic");
+        let mut mvcc = self.mvcc.lock();
         let at = LogIndex(mvcc.applied().0.0 + 1);
         let written = Written { at: WrittenAt::of(SystemTime::now()), author: Some(&context.author) };
         let applied = mvcc.entry(at, TERM, |entry| entry.apply(&command, context.fence, written));
@@ -83,7 +83,7 @@ impl Store for TestStore {
     async fn revision_at(&self, time: SystemTime) -> Result<Revision, TimeError> {
         match self.reader.view().revision_at(WrittenAt::of(time), None, usize::MAX)? {
             Search::Found(revision) => Ok(revision),
-            Search::Before(_) => Err(TimeError::Stopped("the search has no limit".into())),
+            Search::Before(_) => Err(TimeError::Stopped("unbounded search ended early".into())),
         }
     }
 

@@ -1,3 +1,5 @@
+//! Watches: resuming, selectors, bookmarks and termination.
+
 use serde_json::{Value, json};
 use store_api::{Command, WriteContext};
 
@@ -15,7 +17,7 @@ async fn label(api: &Api, name: &str, labels: Value) {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_behind_its_resource_version() {
+async fn watch_resumes_after_its_resource_version() {
     let api = Api::start().await;
     let first = create(&api, "a", json!({})).await;
     create(&api, "b", json!({})).await;
@@ -43,8 +45,8 @@ async fn a_watch_for_one_name_shows_no_other_object() {
     label(&api, "a", json!({"x": "y"})).await;
     label(&api, "b", json!({"x": "y"})).await;
     assert_eq!(watch.summary().await, "MODIFIED b");
-    let refused = api.get(&format!("{one}?fieldSelector=metadata.name%3Da")).await.expect(400);
-    assert_eq!(refused["message"], "fieldSelector metadata.name doesn't match requested name");
+    let rejected = api.get(&format!("{one}?fieldSelector=metadata.name%3Da")).await.expect(400);
+    assert_eq!(rejected["message"], "fieldSelector metadata.name doesn't match requested name");
 }
 
 #[tokio::test]
@@ -79,8 +81,8 @@ async fn initial_events_end_with_a_bookmark() {
     assert_eq!(bookmark["type"], "BOOKMARK");
     assert_eq!(bookmark["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     assert_eq!(bookmark["object"]["metadata"]["resourceVersion"], api.store.revision().to_string());
-    let refused = api.get(&format!("{CONFIG_MAPS}?watch=1&sendInitialEvents=true")).await;
-    refused.expect(422);
+    let rejected = api.get(&format!("{CONFIG_MAPS}?watch=1&sendInitialEvents=true")).await;
+    rejected.expect(422);
 }
 
 #[tokio::test]
@@ -101,7 +103,7 @@ async fn a_watch_from_a_compacted_revision_ends_with_410() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_with_its_time_and_with_the_server() {
+async fn watch_ends_on_timeout_and_on_shutdown() {
     let api = Api::start().await;
     let mut short = api.watch(&format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=1")).await;
     assert_eq!(short.next().await.map(|event| event["type"].clone()), None);
@@ -112,7 +114,7 @@ async fn a_watch_ends_with_its_time_and_with_the_server() {
 }
 
 #[tokio::test]
-async fn ages_in_a_watched_table_go_on() {
+async fn ages_in_a_table_watch_advance() {
     let api = Api::start().await;
     create(&api, "a", json!({})).await;
     let accept = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];

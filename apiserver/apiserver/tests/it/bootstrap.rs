@@ -1,4 +1,4 @@
-//! Default roles and objects, when a master starts with a cluster that has them already.
+//! Reconciliation of default roles and objects when a master starts in an existing cluster.
 
 use serde_json::json;
 
@@ -8,7 +8,7 @@ const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 
 #[tokio::test]
-async fn a_start_adds_what_default_roles_lack_and_takes_nothing_away() {
+async fn startup_adds_missing_default_rules_and_keeps_custom_ones() {
     let api = Api::start().await;
     let before = api.get(&format!("{ROLES}/view")).await.expect(200);
     let extra = json!({"apiGroups": ["example.com"], "resources": ["things"], "verbs": ["get"]});
@@ -27,7 +27,7 @@ async fn a_start_adds_what_default_roles_lack_and_takes_nothing_away() {
     api.delete(&format!("{BINDINGS}/system:basic-user")).await.expect(200);
     api.post(BINDINGS, &other_role).await.expect(201);
 
-    let restarted = api.start_beside().await;
+    let restarted = api.start_peer().await;
     let after = restarted.get(&format!("{ROLES}/system:node")).await.expect(200);
     let rules = after["rules"].as_array().expect("rules");
     assert!(rules.contains(&extra), "{after}");
@@ -43,10 +43,10 @@ async fn a_start_adds_what_default_roles_lack_and_takes_nothing_away() {
 }
 
 #[tokio::test]
-async fn the_default_class_is_made_once() {
+async fn default_storage_class_is_created_only_once() {
     const CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/local-path";
     let api = Api::start().await;
     api.delete(CLASS).await.expect(200);
-    let restarted = api.start_beside().await;
+    let restarted = api.start_peer().await;
     restarted.get(CLASS).await.expect(404);
 }

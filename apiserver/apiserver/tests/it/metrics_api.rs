@@ -1,4 +1,4 @@
-//! `metrics.k8s.io`, made of what kubelets say.
+//! The resource metrics API, `metrics.k8s.io`.
 
 use std::io;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use serde_json::{Value, json};
 
 use crate::api::Api;
 
-/// Kubelets that answer their summary; `n2` does not answer at all.
+/// Fake kubelets that serve `/stats/summary`. Node `n2` is unreachable.
 #[derive(Default)]
 struct Kubelets {
-    asked: Arc<AtomicU32>,
+    scrapes: Arc<AtomicU32>,
 }
 
 #[async_trait]
 impl NodeDialer for Kubelets {
     async fn dial(&self, address: &NodeAddress) -> io::Result<Box<dyn NodeStream>> {
-        self.asked.fetch_add(1, Ordering::SeqCst);
+        self.scrapes.fetch_add(1, Ordering::SeqCst);
         if address.node == "n2" {
             return Err(io::Error::from(io::ErrorKind::ConnectionRefused));
         }
@@ -54,7 +54,7 @@ fn summary() -> Value {
 
 async fn cluster() -> (Api, Arc<AtomicU32>) {
     let kubelets = Kubelets::default();
-    let asked = Arc::clone(&kubelets.asked);
+    let scrapes = Arc::clone(&kubelets.scrapes);
     let api = Api::start_with(Some(Arc::new(kubelets))).await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     api.post(accounts, &json!({"metadata": {"name": "default"}})).await.expect(201);
@@ -74,7 +74,7 @@ async fn cluster() -> (Api, Arc<AtomicU32>) {
         let status = json!({"status": {"phase": phase}});
         api.merge(&format!("/api/v1/namespaces/default/pods/{pod}/status"), &status).await;
     }
-    (api, asked)
+    (api, scrapes)
 }
 
 fn names(list: &Value) -> Vec<&str> {
@@ -89,8 +89,8 @@ fn names(list: &Value) -> Vec<&str> {
 const BASE: &str = "/apis/metrics.k8s.io/v1beta1";
 
 #[tokio::test]
-async fn nodes_and_pods_are_shown_as_far_as_their_kubelets_answer() {
-    let (api, asked) = cluster().await;
+async fn metrics_cover_nodes_and_pods_of_reachable_kubelets() {
+    let (api, scrapes) = cluster().await;
     let nodes = api.get(&format!("{BASE}/nodes")).await.expect(200);
     assert_eq!((nodes["kind"].as_str(), names(&nodes)), (Some("NodeMetricsList"), vec!["n1"]));
     assert_eq!(nodes["items"][0]["usage"], json!({ "cpu": "250000000n", "memory": "65536Ki" }));
@@ -98,7 +98,7 @@ async fn nodes_and_pods_are_shown_as_far_as_their_kubelets_answer() {
     assert_eq!((pods["kind"].as_str(), names(&pods)), (Some("PodMetricsList"), vec!["p"]));
     assert_eq!(names(&api.get(&format!("{BASE}/pods")).await.expect(200)), ["p"]);
     assert!(names(&api.get(&format!("{BASE}/pods?labelSelector=app%3Dwaits")).await.expect(200)).is_empty());
-    assert_eq!(asked.load(Ordering::SeqCst), 2, "each kubelet is asked once for all of this");
+    assert_eq!(scrapes.load(Ordering::SeqCst), 2, "each kubelet must be scraped only once");
 
     let node = api.get(&format!("{BASE}/nodes/n1")).await.expect(200);
     assert_eq!(
@@ -116,7 +116,7 @@ async fn nodes_and_pods_are_shown_as_far_as_their_kubelets_answer() {
 }
 
 #[tokio::test]
-async fn the_group_is_discovered_in_every_form() {
+async fn group_is_in_legacy_and_aggregated_discovery() {
     let api = Api::start().await;
     let groups = api.get("/apis").await.expect(200);
     let listed = |groups: &Value| {

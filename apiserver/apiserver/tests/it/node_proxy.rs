@@ -1,4 +1,4 @@
-//! Over the real listener: TLS, a ServiceAccount's token, and a stream to a node.
+//! Tests through the real listener: TLS, ServiceAccount token authentication and proxying to kubelets.
 
 use std::io;
 use std::sync::Arc;
@@ -21,8 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::api::Api;
 
-/// A kubelet that upgrades what it is asked and sends back what it gets, in upper case, behind the
-/// path it was asked for.
+/// A fake kubelet. After an upgrade it sends the request path, then echoes its input in upper case.
 struct Echo;
 
 #[async_trait]
@@ -31,7 +30,7 @@ impl NodeDialer for Echo {
         assert_eq!((address.node.as_str(), address.host.as_str(), address.port), ("n1", "192.0.2.1", 10250));
         let (ours, theirs) = tokio::io::duplex(1024);
         tokio::spawn(async move {
-            let service = service_fn(|request: Request<hyper::body::Incoming>| async { answer(request) });
+            let service = service_fn(|request: Request<hyper::body::Incoming>| async { respond(request) });
             let connection = hyper::server::conn::http1::Builder::new();
             connection.serve_connection(TokioIo::new(theirs), service).with_upgrades().await
         });
@@ -39,7 +38,7 @@ impl NodeDialer for Echo {
     }
 }
 
-fn answer(mut request: Request<hyper::body::Incoming>) -> Result<Response<Body>, std::convert::Infallible> {
+fn respond(mut request: Request<hyper::body::Incoming>) -> Result<Response<Body>, std::convert::Infallible> {
     assert_eq!(request.headers().get("authorization"), None);
     let path = request.uri().to_string();
     if !request.headers().contains_key("upgrade") {
@@ -84,8 +83,8 @@ async fn with_pod() -> (Api, String) {
     (api, token["status"]["token"].as_str().expect("a token").to_owned())
 }
 
-/// One HTTP/1.1 request on a connection of its own; upgrades stay possible.
-async fn ask(api: &Api, token: &str, path: &str, upgrade: bool) -> Response<hyper::body::Incoming> {
+/// Sends one HTTP/1.1 request on a new connection that supports upgrades.
+async fn send_request(api: &Api, token: &str, path: &str, upgrade: bool) -> Response<hyper::body::Incoming> {
     let mut roots = RootCertStore::empty();
     roots.add(api.certificate.clone()).expect("a certificate");
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -107,25 +106,25 @@ async fn ask(api: &Api, token: &str, path: &str, upgrade: bool) -> Response<hype
     if upgrade {
         request = request.header("connection", "Upgrade").header("upgrade", "websocket");
     }
-    sender.send_request(request.body(Empty::<Bytes>::new()).expect("a request")).await.expect("an answer")
+    sender.send_request(request.body(Empty::<Bytes>::new()).expect("a request")).await.expect("a response")
 }
 
 #[tokio::test]
-async fn streams_to_a_node_are_tunnelled_byte_for_byte() {
+async fn upgraded_streams_are_tunneled_unchanged() {
     let (api, token) = with_pod().await;
     let pods = "/api/v1/namespaces/default/pods";
     for _ in 0..200 {
-        if ask(&api, &token, pods, false).await.status() == StatusCode::OK {
+        if send_request(&api, &token, pods, false).await.status() == StatusCode::OK {
             break;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let log = ask(&api, &token, &format!("{pods}/p/log?follow=true&tailLines=3"), false).await;
+    let log = send_request(&api, &token, &format!("{pods}/p/log?follow=true&tailLines=3"), false).await;
     let log = log.into_body().collect().await.expect("a body").to_bytes();
     assert_eq!(log, "log of /containerLogs/default/p/c?follow=true&tailLines=3");
 
     let path = format!("{pods}/p/exec?command=cat&stdin=true&stdout=true");
-    let mut response = ask(&api, &token, &path, true).await;
+    let mut response = send_request(&api, &token, &path, true).await;
     assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
     let mut stream = TokioIo::new(hyper::upgrade::on(&mut response).await.expect("an upgrade"));
     let expected = b"/exec/default/p/c?input=1&output=1&command=cat";
@@ -136,12 +135,12 @@ async fn streams_to_a_node_are_tunnelled_byte_for_byte() {
     let mut echo = [0; 5];
     stream.read_exact(&mut echo).await.expect("reads");
     assert_eq!(&echo, b"HELLO");
-    let log = ask(&api, &token, &format!("{pods}/p/log"), true).await;
+    let log = send_request(&api, &token, &format!("{pods}/p/log"), true).await;
     assert_eq!(log.status(), StatusCode::SWITCHING_PROTOCOLS);
 }
 
 #[tokio::test]
-async fn a_proxy_passes_on_options_and_sends_readers_of_the_root_to_the_slash() {
+async fn proxy_forwards_options_and_redirects_to_a_trailing_slash() {
     let (api, _) = with_pod().await;
     let proxy = "/api/v1/nodes/n1/proxy";
     let options = api.send(Method::OPTIONS, &format!("{proxy}/a?b=c"), &[], "").await;
@@ -153,18 +152,21 @@ async fn a_proxy_passes_on_options_and_sends_readers_of_the_root_to_the_slash() 
 }
 
 #[tokio::test]
-async fn only_the_kubelet_of_a_node_is_shown_who_the_server_is() {
+async fn client_certificate_is_presented_only_to_the_kubelet_port() {
     let (api, _) = with_pod().await;
     assert_eq!(api.get("/api/v1/nodes/n1:10250/proxy/a").await.bytes, "log of /a");
     api.post("/api/v1/nodes", &json!({"metadata": {"name": "n2"}})).await.expect(201);
     let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}});
     api.merge("/api/v1/nodes/n2/status", &status).await;
-    let refused = api.get("/api/v1/nodes/https:n2:6443/proxy/api/v1/secrets").await.expect(400);
-    assert_eq!(refused["message"], "address not allowed");
+    let rejected = api.get("/api/v1/nodes/https:n2:6443/proxy/api/v1/secrets").await.expect(400);
+    assert_eq!(rejected["message"], "address not allowed");
 }
 
 #[tokio::test]
-async fn a_request_without_credentials_is_told_so() {
+async fn invalid_token_is_unauthorized() {
     let api = Api::start().await;
-    assert_eq!(ask(&api, "not-a-token", "/api/v1/nodes", false).await.status(), StatusCode::UNAUTHORIZED);
+    assert_eq!(
+        send_request(&api, "not-a-token", "/api/v1/nodes", false).await.status(),
+        StatusCode::UNAUTHORIZED
+    );
 }

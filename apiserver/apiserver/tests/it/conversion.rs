@@ -1,4 +1,4 @@
-//! One object in two versions.
+//! Conversion between the versions of built-in kinds.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ fn autoscalers(version: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_autoscaler_of_version_1_is_one_of_version_2() {
+async fn hpa_round_trips_between_v1_and_v2() {
     let api = Api::start().await;
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
     let spec = json!({"scaleTargetRef": target, "maxReplicas": 5, "targetCPUUtilizationPercentage": 70});
@@ -28,7 +28,7 @@ async fn an_autoscaler_of_version_1_is_one_of_version_2() {
     assert_eq!(new["metadata"]["uid"], created["metadata"]["uid"]);
     assert_eq!(new["metadata"]["resourceVersion"], created["metadata"]["resourceVersion"]);
 
-    // What version 1 cannot say survives a client that knows only version 1.
+    // Fields that v1 cannot represent survive a round trip through a v1 client.
     let memory = json!({"type": "Resource", "resource": {
         "name": "memory", "target": {"type": "AverageValue", "averageValue": "100Mi"},
     }});

@@ -1,4 +1,4 @@
-//! Objects as they were, and what became of them.
+//! Point-in-time reads and object history.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -9,31 +9,32 @@ use crate::api::{Api, send_as};
 const CONFIG_MAPS: &str = "/api/v1/namespaces/one/configmaps";
 const OBJECT: &str = "/api/v1/namespaces/one/configmaps/a";
 
-/// `a` created, updated and deleted; the revisions of the first two.
-async fn with_a_past() -> (Api, [String; 2]) {
+/// Creates, updates and deletes `a`. Returns the revisions of the create and the update.
+async fn with_history() -> (Api, [String; 2]) {
     let api = Api::start().await;
     api.post("/api/v1/namespaces", &json!({"metadata": {"name": "one"}})).await.expect(201);
-    let version = |object: &Value| object["metadata"]["resourceVersion"].as_str().expect("one").to_owned();
-    let made = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"k": "1"}})).await;
-    let made = version(&made.expect(201));
+    let version =
+        |object: &Value| object["resourceVersion"]["resourceVersion"].as_str().expect("one").to_owned();
+    let created = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"k": "1"}})).await;
+    let created = version(&created.expect(201));
     let path = format!("{OBJECT}?fieldManager=tests");
     let changed = api.put(&path, &json!({"metadata": {"name": "a"}, "data": {"k": "2"}})).await;
     let changed = version(&changed.expect(200));
     api.delete(OBJECT).await.expect(200);
-    (api, [made, changed])
+    (api, [created, changed])
 }
 
 #[tokio::test]
-async fn an_object_has_a_history_that_outlives_it() {
-    let (api, [made, changed]) = with_a_past().await;
+async fn history_outlives_the_object() {
+    let (api, [created, changed]) = with_history().await;
     let history = api.get(&format!("{OBJECT}?history=true")).await.expect(200);
     assert_eq!((&history["kind"], &history["object"]["name"]), (&json!("ObjectHistory"), &json!("a")));
     let changes = history["changes"].as_array().expect("changes");
-    let told =
+    let describe =
         |change: &Value| format!("{} {} {}", change["type"], change["verb"], change["user"]).replace('"', "");
-    let lines: Vec<String> = changes.iter().map(told).collect();
+    let lines: Vec<String> = changes.iter().map(describe).collect();
     assert_eq!(lines, ["WRITTEN create admin", "WRITTEN update admin", "DELETED delete admin"]);
-    assert_eq!((&changes[0]["revision"], &changes[1]["revision"]), (&json!(made), &json!(changed)));
+    assert_eq!((&changes[0]["revision"], &changes[1]["revision"]), (&json!(created), &json!(changed)));
     assert_eq!(changes[1]["fieldManager"], "tests");
     assert!(changes.iter().all(|c| c["time"].is_string() && c["requestID"].is_string()), "{history}");
     let last = api.get(&format!("{OBJECT}?history=true&limit=1")).await.expect(200);
@@ -42,33 +43,33 @@ async fn an_object_has_a_history_that_outlives_it() {
 }
 
 #[tokio::test]
-async fn an_object_is_read_as_it_was() {
-    let (api, [made, changed]) = with_a_past().await;
-    let then = api.get(&format!("{OBJECT}?asOf={made}")).await.expect(200);
-    assert_eq!((&then["data"]["k"], &then["metadata"]["resourceVersion"]), (&json!("1"), &json!(made)));
+async fn as_of_reads_an_earlier_state() {
+    let (api, [created, changed]) = with_history().await;
+    let then = api.get(&format!("{OBJECT}?asOf={created}")).await.expect(200);
+    assert_eq!((&then["data"]["k"], &then["metadata"]["resourceVersion"]), (&json!("1"), &json!(created)));
     assert_eq!(api.get(&format!("{OBJECT}?asOf={changed}")).await.expect(200)["data"]["k"], "2");
     let history = api.get(&format!("{OBJECT}?history=true")).await.expect(200);
-    let time = |at: usize| history["changes"][at]["time"].as_str().expect("known").to_owned();
-    // Two changes may be of one millisecond: the later counts.
+    let time = |at: usize| history["timestamp"][at]["time"].as_str().expect("known").to_owned();
+    // If two changes fall in the same millisecond, the later one wins.
     let there = api.get(&format!("{OBJECT}?asOf={}", time(1))).await;
     assert!(there.code == 404 && time(2) == time(1) || there.expect(200)["data"]["k"] == "2");
     api.get(&format!("{OBJECT}?asOf={}", time(2))).await.expect(404);
     api.get(&format!("{OBJECT}?asOf=1")).await.expect(404);
-    for (wrong, says) in [("soon", "RFC 3339"), ("5&resourceVersion=5", "resourceVersion")] {
-        let refused = api.get(&format!("{OBJECT}?asOf={wrong}")).await.expect(400);
-        assert!(refused["message"].as_str().is_some_and(|message| message.contains(says)), "{refused}");
+    for (wrong, expected) in [("soon", "RFC 3339"), ("5&resourceVersion=5", "resourceVersion")] {
+        let rejected = api.get(&format!("{OBJECT}?asOf={wrong}")).await.expect(400);
+        assert!(rejected["message"].as_str().is_some_and(|message| message.contains(expected)), "{rejected}");
     }
 }
 
 #[tokio::test]
-async fn what_is_compacted_is_gone_and_says_what_is_left() {
-    let (api, [made, changed]) = with_a_past().await;
+async fn compacted_reads_report_the_oldest_revision() {
+    let (api, [created, changed]) = with_history().await;
     let revision = Revision(changed.parse().expect("a number"));
     let compact = Command::Compact { revision };
-    let patience = std::time::Duration::from_secs(5);
-    api.store.propose(compact, WriteContext::default(), patience).await.expect("compacted");
-    let gone = api.get(&format!("{OBJECT}?asOf={made}")).await.expect(410);
-    let left = format!("the oldest available revision is {changed}");
+    let timeout = std::time::Duration::from_secs(5);
+    api.store.propose(compact, WriteContext::default(), timeout).await.expect("compacted");
+    let gone = api.get(&format!("{OBJECT}?asOf={created}")).await.expect(410);
+    let left = format!("the oldest revision still there is {changed}");
     assert!(gone["message"].as_str().is_some_and(|message| message.contains(&left)), "{gone}");
     let gone = api.get(&format!("{OBJECT}?asOf=2020-01-02T03:04:05Z")).await.expect(410);
     assert!(gone["message"].as_str().is_some_and(|message| message.contains(&left)), "{gone}");
@@ -78,17 +79,17 @@ async fn what_is_compacted_is_gone_and_says_what_is_left() {
 }
 
 #[tokio::test]
-async fn the_past_is_read_by_who_may_read_the_object_today() {
-    let (api, [made, _]) = with_a_past().await;
+async fn history_requires_the_current_get_permission() {
+    let (api, [created, _]) = with_history().await;
     let bob = api.user("bob");
-    let asked = [format!("{OBJECT}?asOf={made}"), format!("{OBJECT}?history=true")];
-    let answers = async |expected: u16| {
-        for path in &asked {
+    let paths = [format!("{OBJECT}?asOf={created}"), format!("{OBJECT}?history=true")];
+    let assert_status = async |expected: u16| {
+        for path in &paths {
             let reply = send_as(&bob, Method::GET, path, &[], "").await;
             assert_eq!(reply.code, expected, "{path}: {}", String::from_utf8_lossy(&reply.bytes));
         }
     };
-    answers(403).await;
+    assert_status(403).await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/one";
     let role = |verb: &str| {
         let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "verbs": [verb]});
@@ -102,12 +103,12 @@ async fn the_past_is_read_by_who_may_read_the_object_today() {
     api.post(&format!("{rbac}/roles"), &role("list")).await.expect(201);
     api.post(&format!("{rbac}/rolebindings"), &binding).await.expect(201);
     let listed = async || send_as(&bob, Method::GET, CONFIG_MAPS, &[], "").await.code == 200;
-    eventually("the role counts", listed).await;
-    answers(403).await;
+    eventually("the role to take effect", listed).await;
+    assert_status(403).await;
     api.put(&format!("{rbac}/roles/reader"), &role("get")).await.expect(200);
-    let got = async || send_as(&bob, Method::GET, &asked[0], &[], "").await.code == 200;
-    eventually("the new rule counts", got).await;
-    answers(200).await;
+    let got = async || send_as(&bob, Method::GET, &paths[0], &[], "").await.code == 200;
+    eventually("the new rule to take effect", got).await;
+    assert_status(200).await;
 }
 
 async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
@@ -117,5 +118,5 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
-    panic!("not in time: {what}");
+    panic!("timed out waiting for {what}");
 }

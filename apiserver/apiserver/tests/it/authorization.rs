@@ -1,4 +1,4 @@
-//! Who may do what, where another way to ask could lead around the answer.
+//! Authorization of requests that could bypass a check through another path or verb.
 
 use apiserver::InProcess;
 use http::Method;
@@ -8,11 +8,11 @@ use crate::api::{Api, send_as};
 
 const OWN: &str = "/api/v1/namespaces/default";
 
-/// A user with these rules in the namespace `default`; comes back when they count.
+/// Creates a user with `rule` in the `default` namespace and waits until the authorizer has seen it.
 async fn user_with(api: &Api, name: &str, rule: Value) -> InProcess {
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
-    let sign = json!({"apiGroups": [""], "resources": ["podtemplates"], "verbs": ["list"]});
-    let role = json!({"metadata": {"name": name}, "rules": [rule, sign]});
+    let probe_rule = json!({"apiGroups": [""], "resources": ["podtemplates"], "verbs": ["list"]});
+    let role = json!({"metadata": {"name": name}, "rules": [rule, probe_rule]});
     let binding = json!({
         "metadata": {"name": name},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name},
@@ -27,11 +27,11 @@ async fn user_with(api: &Api, name: &str, rule: Value) -> InProcess {
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    panic!("the rules of {name} have no effect");
+    panic!("the role of {name} never took effect");
 }
 
 #[tokio::test]
-async fn who_owns_one_namespace_does_not_reach_the_others() {
+async fn namespace_admin_cannot_reach_other_namespaces() {
     let api = Api::start().await;
     api.post("/api/v1/namespaces", &json!({"metadata": {"name": "other"}})).await.expect(201);
     let everything = json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]});
@@ -47,7 +47,7 @@ async fn who_owns_one_namespace_does_not_reach_the_others() {
 }
 
 #[tokio::test]
-async fn who_may_only_change_objects_makes_none() {
+async fn update_permission_does_not_allow_create() {
     let api = Api::start().await;
     let rule = json!({
         "apiGroups": ["", "coordination.k8s.io"],
@@ -64,15 +64,15 @@ async fn who_may_only_change_objects_makes_none() {
         (Method::PUT, "/apis/coordination.k8s.io/v1/namespaces/default/leases/l".to_owned(), plain, lease),
     ];
     for (method, path, headers, body) in requests {
-        let refused = send_as(&editor, method.clone(), &path, headers, &body).await.expect(403);
-        let message = refused["message"].as_str().unwrap_or_default();
+        let rejected = send_as(&editor, method.clone(), &path, headers, &body).await.expect(403);
+        let message = rejected["message"].as_str().unwrap_or_default();
         assert!(message.contains("User \"editor\" cannot create resource"), "{message}");
         api.send(method, &path, headers, &body).await.expect(201);
     }
 }
 
 #[tokio::test]
-async fn who_may_only_read_runs_no_commands() {
+async fn get_permission_does_not_allow_exec() {
     let api = Api::start().await;
     let subresources = ["attach", "exec", "portforward", "log"];
     let resources = subresources.map(|subresource| format!("pods/{subresource}"));
@@ -87,7 +87,7 @@ async fn who_may_only_read_runs_no_commands() {
 }
 
 #[tokio::test]
-async fn a_node_gets_tokens_for_its_own_pods_alone() {
+async fn node_gets_tokens_only_for_its_own_pods() {
     let api = Api::start().await;
     api.with_namespace("app").await;
     let pods = "/api/v1/namespaces/app/pods";
@@ -98,25 +98,25 @@ async fn a_node_gets_tokens_for_its_own_pods_alone() {
         uids.push(pod["metadata"]["uid"].clone());
     }
     let kubelet = api.server.in_process(auth::UserInfo::new("system:node:n1", [auth::NODES]));
-    let ask = async |spec: Value| {
+    let request_token = async |spec: Value| {
         let path = "/api/v1/namespaces/app/serviceaccounts/default/token";
         send_as(&kubelet, Method::POST, path, &[], &json!({"spec": spec}).to_string()).await
     };
     let bound = |pod: &str, uid: &Value| json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": pod, "uid": uid}});
-    // The authorizer hears of the Pod a moment later.
+    // The node authorizer learns of the Pod asynchronously.
     for _ in 0..1000 {
-        if ask(bound("n1", &uids[0])).await.code == 201 {
+        if request_token(bound("n1", &uids[0])).await.code == 201 {
             break;
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    ask(bound("n1", &uids[0])).await.expect(201);
-    for (spec, why) in [
+    request_token(bound("n1", &uids[0])).await.expect(201);
+    for (spec, reason) in [
         (json!({}), "node requested token not bound to a pod"),
         (bound("n2", &uids[1]), "node requested token bound to a pod scheduled on a different node"),
     ] {
-        let refused = ask(spec).await.expect(403);
-        let expected = format!("serviceaccounts \"default\" is forbidden: {why}");
-        assert_eq!(refused["message"], expected);
+        let rejected = request_token(spec).await.expect(403);
+        let expected = format!("serviceaccounts \"default\" is forbidden: {reason}");
+        assert_eq!(rejected["message"], expected);
     }
 }
