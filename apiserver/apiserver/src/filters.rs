@@ -182,18 +182,16 @@ fn verb_label(verb: &str) -> &str {
 }
 
 fn request_labels(info: &RequestInfo, is_known: bool, code: u16, user: String) -> RequestLabels {
-    let mut request_labels =
+    let mut labels =
         RequestLabels { verb: verb_label(&info.verb).to_owned(), code, user, ..RequestLabels::default() };
     // Resources that were not served get empty labels, to bound cardinality.
     let was_served = code < 400 || (is_known && !matches!(code, 401 | 403 | 404));
     if info.is_resource && was_served {
-        request_labels.group.clone_from(&info.group);
-        request_labels.version.clone_from(&info.version);
-        request_labels.resource.clone_from(&info.resource);
-        request_labels.subresource.clone_from(&info.subresource);
-    }
-    request_labels
-}
+        labels.group.clone_from(&info.group);
+        labels.version.clone_from(&info.version);
+        labels.resource.clone_from(&info.resource);
+        labels.subresource.clone_from(&info.subresource);
+    } labels }
 
 #[cfg(test)]
 mod tests {

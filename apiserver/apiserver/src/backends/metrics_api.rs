@@ -130,7 +130,7 @@ async fn serve_metrics(backend: &MetricsBackend, server: &ServerState, call: &Ap
     let stored = call
         .catalog
         .stored_kind("", &info.resource)
-        .ok_or_else(|| ApiError::internal(format_args!("{} are not served", info.resource)))?;
+        .ok_or_else(|| ApiError::internal(format_args!("resource {} is not served", info.resource)))?;
     let objects = selected_objects(backend, server, call, stored, *namespaced).await?;
     let nodes = match *namespaced {
         true => nodes_of(server, call, &objects).await?,
@@ -206,7 +206,7 @@ async fn selected_objects(
 /// Returns the Nodes to which `pods` are bound.
 async fn nodes_of(server: &ServerState, call: &ApiCall, pods: &[Value]) -> Result<Vec<Value>, ApiError> {
     let kind =
-        call.catalog.stored_kind("", "nodes").ok_or_else(|| ApiError::internal("Nodes are not served"))?;
+        call.catalog.stored_kind("", "nodes").ok_or_else(|| ApiError::internal("resource nodes is not served"))?;
     let mut nodes =
         list_objects(server, kind, "", ListOptions { at: ReadAt::Any, ..ListOptions::default() }).await?;
     nodes.retain(|node| pods.iter().any(|pod| pod["spec"]["nodeName"] == object::name(node)));

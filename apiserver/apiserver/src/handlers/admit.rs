@@ -3,7 +3,6 @@
 use admission::{AdmissionRequest, Diagnostics, Operation};
 use apimachinery::{ApiError, GroupResource, object};
 use async_trait::async_trait;
-
 use registry::{AdmissionHook, Change, Companion, ReadAt};
 use serde_json::Value;
 

@@ -14,7 +14,7 @@ async fn with_history() -> (Api, [String; 2]) {
     let api = Api::start().await;
     api.post("/api/v1/namespaces", &json!({"metadata": {"name": "one"}})).await.expect(201);
     let version =
-        |object: &Value| object["resourceVersion"]["resourceVersion"].as_str().expect("one").to_owned();
+        |object: &Value| object["metadata"]["resourceVersion"].as_str().expect("a resourceVersion").to_owned();
     let created = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"k": "1"}})).await;
     let created = version(&created.expect(201));
     let path = format!("{OBJECT}?fieldManager=tests");
@@ -49,7 +49,7 @@ async fn as_of_reads_an_earlier_state() {
     assert_eq!((&then["data"]["k"], &then["metadata"]["resourceVersion"]), (&json!("1"), &json!(created)));
     assert_eq!(api.get(&format!("{OBJECT}?asOf={changed}")).await.expect(200)["data"]["k"], "2");
     let history = api.get(&format!("{OBJECT}?history=true")).await.expect(200);
-    let time = |at: usize| history["timestamp"][at]["time"].as_str().expect("known").to_owned();
+    let time = |at: usize| history["changes"][at]["time"].as_str().expect("a timestamp").to_owned();
     // If two changes fall in the same millisecond, the later one wins.
     let there = api.get(&format!("{OBJECT}?asOf={}", time(1))).await;
     assert!(there.code == 404 && time(2) == time(1) || there.expect(200)["data"]["k"] == "2");

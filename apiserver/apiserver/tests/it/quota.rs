@@ -65,15 +65,15 @@ async fn pod_is_charged_its_requests_and_limits() {
     let dry = api.post(&format!("{PODS}?dryRun=All"), &pod("b", resources("100m", "1Mi"))).await;
     dry.expect(201);
     assert_eq!(
-        used(&api, "rejected and dry-run creates must not be charged").await,
+        used(&api, "q").await,
         expected,
-        "nothing that failed or was tried is charged"
+        "rejected and dry-run creates must not be charged"
     );
     api.post(PODS, &pod("a", resources("100m", "1Mi"))).await.expect(409);
     assert_eq!(
-        used(&api, "a create that conflicts must not be charged").await,
+        used(&api, "q").await,
         expected,
-        "a name that is taken is not charged"
+        "a create that conflicts must not be charged"
     );
 }
 

@@ -116,7 +116,7 @@ pub(super) fn master_disk_is_full() -> Result<()> {
                 added.push(name);
             }
             let output = output.rejected()?;
-            ensure!(output.contains("the store is full, delete something first"), "{output}");
+            ensure!(output.contains("the store is full; delete objects"), "{output}");
             Ok(())
         })?;
         for master in cluster.masters()? {
