@@ -191,7 +191,9 @@ fn request_labels(info: &RequestInfo, is_known: bool, code: u16, user: String) -
         labels.version.clone_from(&info.version);
         labels.resource.clone_from(&info.resource);
         labels.subresource.clone_from(&info.subresource);
-    } labels }
+    }
+    labels
+}
 
 #[cfg(test)]
 mod tests {

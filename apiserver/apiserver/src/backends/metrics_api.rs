@@ -205,8 +205,10 @@ async fn selected_objects(
 
 /// Returns the Nodes to which `pods` are bound.
 async fn nodes_of(server: &ServerState, call: &ApiCall, pods: &[Value]) -> Result<Vec<Value>, ApiError> {
-    let kind =
-        call.catalog.stored_kind("", "nodes").ok_or_else(|| ApiError::internal("resource nodes is not served"))?;
+    let kind = call
+        .catalog
+        .stored_kind("", "nodes")
+        .ok_or_else(|| ApiError::internal("resource nodes is not served"))?;
     let mut nodes =
         list_objects(server, kind, "", ListOptions { at: ReadAt::Any, ..ListOptions::default() }).await?;
     nodes.retain(|node| pods.iter().any(|pod| pod["spec"]["nodeName"] == object::name(node)));

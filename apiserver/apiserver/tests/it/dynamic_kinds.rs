@@ -146,7 +146,12 @@ async fn discovery_and_openapi_follow_the_catalog() {
     assert_eq!(is_advertised(&api).await, [true; 5]);
     let listed = api.get(&resources).await.expect(200);
     let document = api.get(&openapi).await.expect(200);
-    let listed = listed["resources"].as_array().expect("resources"); for (kind, plural) in BUILTIN_NAMES { assert!(listed.iter().any(|resource| resource["name"] == plural && resource["kind"] == kind), "{plural}");
+    let listed = listed["resources"].as_array().expect("resources");
+    for (kind, plural) in BUILTIN_NAMES {
+        assert!(
+            listed.iter().any(|resource| resource["name"] == plural && resource["kind"] == kind),
+            "{plural}"
+        );
         assert!(
             document["paths"][format!("{resources}/namespaces/{{namespace}}/{plural}")].is_object(),
             "{plural}"

@@ -13,8 +13,9 @@ const OBJECT: &str = "/api/v1/namespaces/one/configmaps/a";
 async fn with_history() -> (Api, [String; 2]) {
     let api = Api::start().await;
     api.post("/api/v1/namespaces", &json!({"metadata": {"name": "one"}})).await.expect(201);
-    let version =
-        |object: &Value| object["metadata"]["resourceVersion"].as_str().expect("a resourceVersion").to_owned();
+    let version = |object: &Value| {
+        object["metadata"]["resourceVersion"].as_str().expect("a resourceVersion").to_owned()
+    };
     let created = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"k": "1"}})).await;
     let created = version(&created.expect(201));
     let path = format!("{OBJECT}?fieldManager=tests");

@@ -64,17 +64,9 @@ async fn pod_is_charged_its_requests_and_limits() {
     assert_forbidden(&api, PODS, &pod("b", json!({})), message).await;
     let dry = api.post(&format!("{PODS}?dryRun=All"), &pod("b", resources("100m", "1Mi"))).await;
     dry.expect(201);
-    assert_eq!(
-        used(&api, "q").await,
-        expected,
-        "rejected and dry-run creates must not be charged"
-    );
+    assert_eq!(used(&api, "q").await, expected, "rejected and dry-run creates must not be charged");
     api.post(PODS, &pod("a", resources("100m", "1Mi"))).await.expect(409);
-    assert_eq!(
-        used(&api, "q").await,
-        expected,
-        "a create that conflicts must not be charged"
-    );
+    assert_eq!(used(&api, "q").await, expected, "a create that conflicts must not be charged");
 }
 
 #[tokio::test]
