@@ -77,7 +77,7 @@ impl AuthorizerCache {
         }
     }
 
-    /// Applies changes from the store until `stop` is cancelled. If a watch fails, for example because its
+    /// Applies changes from the store until `stop` is canceled. If a watch fails, for example because its
     /// revision was compacted while this member was unreachable, the authorizer is rebuilt.
     pub(crate) async fn run(&self, registry: &Registry, stop: &CancellationToken) {
         loop {

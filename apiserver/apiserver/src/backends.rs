@@ -1,7 +1,8 @@
 //! Routing of resource requests by group-version. The upstream counterpart is `k8s.io/kube-aggregator`.
 //!
-//! A group-version is served by the [`ApiBackend`] registered for it, or else by the default backend, which serves
-//! the kinds in the catalog. Discovery is assembled from the same backends, so it always matches the routing.
+//! A group-version is served by the [`ApiBackend`] registered for it, or else by the default backend, which
+//! serves the kinds in the catalog. Discovery is assembled from the same backends, so it always matches the
+//! routing.
 
 pub(crate) mod catalog;
 pub(crate) mod metrics_api;
@@ -86,7 +87,8 @@ impl Backends {
         Ok(response)
     }
 
-    /// Returns all served groups in discovery order: those in `catalog`, then those of the registered backends.
+    /// Returns all served groups in discovery order: those in `catalog`, then those of the registered
+    /// backends.
     pub(crate) fn groups(&self, catalog: &Catalog) -> Vec<ApiGroup> {
         let to_group = |(name, versions): (&str, Vec<&str>)| ApiGroup {
             name: name.to_owned(),

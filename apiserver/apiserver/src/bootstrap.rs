@@ -14,7 +14,7 @@ const BOOTSTRAP_RETRY: Duration = Duration::from_millis(250);
 const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Creates the bootstrap objects, retrying until it succeeds, then recreates the essential ones whenever they
-/// are deleted. Runs until `stop` is cancelled.
+/// are deleted. Runs until `stop` is canceled.
 pub(crate) async fn run(server: Arc<ServerState>, stop: CancellationToken) {
     loop {
         let attempt = tokio::select! {

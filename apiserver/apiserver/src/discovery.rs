@@ -1,5 +1,6 @@
-//! API discovery documents, in both the legacy and the aggregated format (KEP-3352). They are built per request
-//! from the backends and a catalog snapshot. The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/discovery`.
+//! API discovery documents, in both the legacy and the aggregated format (KEP-3352). They are built per
+//! request from the backends and a catalog snapshot. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/endpoints/discovery`.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -84,8 +85,8 @@ impl Discovery {
         }))
     }
 
-    /// Returns the aggregated discovery response for `/api` (if `core` is set) or `/apis`, or `None` if the client
-    /// did not request that format.
+    /// Returns the aggregated discovery response for `/api` (if `core` is set) or `/apis`, or `None` if the
+    /// client did not request that format.
     pub(crate) fn aggregated(&self, headers: &HeaderMap, core: bool) -> Option<Response<Body>> {
         if !negotiate::wants_aggregated_discovery(headers) {
             return None;

@@ -5,21 +5,21 @@
 //! 2. `filters` authenticates, limits, authorizes and audits it.
 //! 3. `backends` routes a resource request by group-version, and `routes` serves all other paths (discovery,
 //!    OpenAPI, health, metrics).
-//! 4. `handlers` implements each verb generically on top of the `registry` crate. `resources` holds the handlers
-//!    that are specific to one resource, such as `pods/exec`.
+//! 4. `handlers` implements each verb generically on top of the `registry` crate. `resources` holds the
+//!    handlers that are specific to one resource, such as `pods/exec`.
 //!
 //! # Invariants
 //! - Every request passes through the same filter chain, including those from this process ([`InProcess`]).
 //! - Only TLS is served. An identity comes from a verified credential or from [`ApiServer::in_process`].
 //! - The set of kinds can change at run time. Each request resolves its kind from one catalog snapshot.
-//! - Generic code never matches on the name of a kind or resource. Special cases are properties of the kind, or
-//!   entries in the `resources` table, which is keyed by group and resource.
+//! - Generic code never matches on the name of a kind or resource. Special cases are properties of the kind,
+//!   or entries in the `resources` table, which is keyed by group and resource.
 //! - The server owns all its tasks and waits for them on shutdown.
 //! - Connections, in-flight requests and body sizes are bounded.
 //!
 //! # Out of scope
-//! Raft, files and store internals: the server uses only `store_api::StoreHandle`. Protobuf is accepted in requests
-//! but never returned, since clients that prefer it also accept JSON.
+//! Raft, files and store internals: the server uses only `store_api::StoreHandle`. Protobuf is accepted in
+//! requests but never returned, since clients that prefer it also accept JSON.
 
 mod audit;
 mod authorizer_cache;

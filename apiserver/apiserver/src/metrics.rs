@@ -1,5 +1,5 @@
-//! Prometheus metrics of the API server. `/metrics` serves one registry, which also holds the metrics of the store
-//! and the process. The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/metrics`.
+//! Prometheus metrics of the API server. `/metrics` serves one registry, which also holds the metrics of the
+//! store and the process. The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/metrics`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,8 +12,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use store_api::StoreHandle;
 
-/// Maximum number of series in `apiserver_request_total`. Requests with further label sets are counted with empty
-/// labels, so that clients cannot exhaust memory by inventing resources or users.
+/// Maximum number of series in `apiserver_request_total`. Requests with further label sets are counted with
+/// empty labels, so that clients cannot exhaust memory by inventing resources or users.
 const SERIES_MAX: usize = 8192;
 
 /// Upper bounds of the request latency buckets, in seconds.

@@ -1,6 +1,6 @@
 //! The table of built-in resources that need more than the generic handlers, keyed by group and resource. A
-//! resource that is not listed here, including any resource of the same name in another group, is served as a plain
-//! object. The upstream counterparts are the REST storage providers under `pkg/registry`.
+//! resource that is not listed here, including any resource of the same name in another group, is served as a
+//! plain object. The upstream counterparts are the REST storage providers under `pkg/registry`.
 
 mod certificate_signing_request;
 mod pod_binding;

@@ -10,9 +10,9 @@ use tokio_util::task::TaskTracker;
 pub(crate) struct Tasks {
     /// All tasks of the server, so that shutdown can wait for them.
     pub(crate) tracker: TaskTracker,
-    /// Cancelled when the server must stop accepting requests and end long-running ones.
+    /// Canceled when the server must stop accepting requests and end long-running ones.
     pub(crate) stop: CancellationToken,
-    /// Cancelled when the drain period is over and the remaining tasks must be dropped.
+    /// Canceled when the drain period is over and the remaining tasks must be dropped.
     pub(crate) abort: CancellationToken,
 }
 

@@ -1,5 +1,5 @@
-//! Conversion between stored objects and the version that a request uses. A conversion may call a webhook, so it is
-//! asynchronous and can fail. The upstream counterpart is the versioning codec in
+//! Conversion between stored objects and the version that a request uses. A conversion may call a webhook, so
+//! it is asynchronous and can fail. The upstream counterpart is the versioning codec in
 //! `k8s.io/apimachinery/pkg/runtime/serializer/versioning`.
 
 use std::slice;
@@ -29,7 +29,8 @@ fn parse(kind: &Kind, stored: &StoredObject) -> Result<Value, ApiError> {
     stored.to_untyped_value().map_err(|error| ApiError::internal(format_args!("{}: {error}", kind.plural)))
 }
 
-/// Converts untyped objects from the storage version to the version of `kind`, and sets `apiVersion` and `kind`.
+/// Converts untyped objects from the storage version to the version of `kind`, and sets `apiVersion` and
+/// `kind`.
 pub(crate) async fn from_storage(kind: &Kind, objects: &mut [Value]) -> Result<(), ApiError> {
     let api_version = kind.storage.group_version().to_string();
     for value in objects.iter_mut() {

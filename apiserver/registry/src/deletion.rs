@@ -1,8 +1,9 @@
-//! The pure decision of what a delete does to an object. The upstream counterparts are `rest.BeforeDelete` and
-//! `updateForGracefulDeletionAndFinalizers`.
+//! The pure decision of what a delete does to an object. The upstream counterparts are `rest.BeforeDelete`
+//! and `updateForGracefulDeletionAndFinalizers`.
 //!
-//! An object is removed immediately unless it has finalizers or a grace period. In that case the delete only sets
-//! `deletionTimestamp`, and the update that clears the last finalizer removes the object ([`removes_object`]).
+//! An object is removed immediately unless it has finalizers or a grace period. In that case the delete only
+//! sets `deletionTimestamp`, and the update that clears the last finalizer removes the object
+//! ([`removes_object`]).
 
 mod finalizers;
 mod graceful;
@@ -26,8 +27,8 @@ pub(crate) fn plan(kind: &Kind, current: &Value, options: &DeleteOptions, now: T
     }
 }
 
-/// Returns whether the update from `old` to `new` completes a pending deletion, because no finalizers and no grace
-/// period remain.
+/// Returns whether the update from `old` to `new` completes a pending deletion, because no finalizers and no
+/// grace period remain.
 pub(crate) fn removes_object(kind: &Kind, old: &Value, new: &Value) -> bool {
     object::deletion_timestamp(old).is_some()
         && object::deletion_grace_period_seconds(old).unwrap_or(0) == 0

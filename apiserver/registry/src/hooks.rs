@@ -1,6 +1,6 @@
-//! Storage hooks, for resources whose writes need the store or the clock and so cannot be expressed in the kind's
-//! strategy. The upstream counterparts are the `BeginCreate`, `BeginUpdate` and `AfterDelete` hooks of the generic
-//! registry. The `resources` module registers the implementations.
+//! Storage hooks, for resources whose writes need the store or the clock and so cannot be expressed in the
+//! kind's strategy. The upstream counterparts are the `BeginCreate`, `BeginUpdate` and `AfterDelete` hooks of
+//! the generic registry. The `resources` module registers the implementations.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::{codec, keys, store_errors};
 
 /// A hook that takes part in every write of one resource.
 pub(crate) trait StorageHook: Send + Sync {
-    /// Runs after validation, immediately before the transaction. It may modify `new`, and returns the operations
-    /// to commit with the object. `old` is `None` for a create, and `new` is `None` for a delete.
+    /// Runs after validation, immediately before the transaction. It may modify `new`, and returns the
+    /// operations to commit with the object. `old` is `None` for a create, and `new` is `None` for a delete.
     fn before_commit(
         &self,
         context: &HookContext<'_>,
@@ -57,8 +57,8 @@ pub(crate) struct SideOps {
 }
 
 impl SideOps {
-    /// Adds a put of `key` on the condition that it is at revision `expected`. Revision 0 requires that the key
-    /// does not exist.
+    /// Adds a put of `key` on the condition that it is at revision `expected`. Revision 0 requires that the
+    /// key does not exist.
     pub(crate) fn put_if(&mut self, key: String, expected: Revision, value: Bytes) {
         self.compare
             .push(Compare { key: key.clone().into(), target: CompareTarget::ModRevisionIs(expected) });

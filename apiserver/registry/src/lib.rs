@@ -1,21 +1,22 @@
-//! Generic storage for API objects of every kind, on top of the replicated store. The upstream counterparts are
-//! `k8s.io/apiserver/pkg/registry/generic/registry` and `k8s.io/apiserver/pkg/storage`.
+//! Generic storage for API objects of every kind, on top of the replicated store. The upstream counterparts
+//! are `k8s.io/apiserver/pkg/registry/generic/registry` and `k8s.io/apiserver/pkg/storage`.
 //!
-//! [`Registry`] implements get, list, watch, create, update and delete once, for all kinds. Per-kind behavior comes
-//! from the kind's strategy (in the `kinds` crate) and from the storage hooks registered in `resources`.
+//! [`Registry`] implements get, list, watch, create, update and delete once, for all kinds. Per-kind behavior
+//! comes from the kind's strategy (in the `kinds` crate) and from the storage hooks registered in
+//! `resources`.
 //!
 //! # Invariants
-//! - An object's resourceVersion is the store revision of its last modification. It is not stored in the object,
-//!   so equal objects have equal bytes and a no-op update writes nothing.
-//! - Each write is one transaction, conditional on the revision that was read. Anything that must change with the
-//!   object, such as an allocated IP or a charged quota, is part of the same transaction.
+//! - An object's resourceVersion is the store revision of its last modification. It is not stored in the
+//!   object, so equal objects have equal bytes and a no-op update writes nothing.
+//! - Each write is one transaction, conditional on the revision that was read. Anything that must change with
+//!   the object, such as an allocated IP or a charged quota, is part of the same transaction.
 //! - A write may start from stale local state, but it is rejected only on the basis of the latest state.
 //! - Timestamps, UIDs and generated names are chosen before a write is proposed.
 //! - Retries are bounded. When they are exhausted, the request fails with 409.
 //!
 //! # Out of scope
-//! HTTP, authorization and admission plugins (called through [`AdmissionHook`]). There is no watch cache: reads and
-//! watches are served directly from the local store member.
+//! HTTP, authorization and admission plugins (called through [`AdmissionHook`]). There is no watch cache:
+//! reads and watches are served directly from the local store member.
 //!
 //! Start reading at [`keys`], [`codec`] and [`registry`]. Each operation has its own module.
 

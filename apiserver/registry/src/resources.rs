@@ -1,5 +1,5 @@
-//! The table of built-in resources that have a storage hook. A resource that is not listed here, including any
-//! resource of the same name in another group, is stored as a plain object.
+//! The table of built-in resources that have a storage hook. A resource that is not listed here, including
+//! any resource of the same name in another group, is stored as a plain object.
 
 mod persistent_volume;
 pub(crate) mod service_allocator;

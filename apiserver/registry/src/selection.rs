@@ -1,5 +1,5 @@
-//! Label and field selector evaluation for lists and watches. The upstream counterpart is `SelectionPredicate` in
-//! `k8s.io/apiserver/pkg/storage`.
+//! Label and field selector evaluation for lists and watches. The upstream counterpart is
+//! `SelectionPredicate` in `k8s.io/apiserver/pkg/storage`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Store leases for objects with a TTL, such as Events. The store deletes an object when its lease expires. The
-//! upstream counterpart is the lease manager in `k8s.io/apiserver/pkg/storage/etcd3`.
+//! Store leases for objects with a TTL, such as Events. The store deletes an object when its lease expires.
+//! The upstream counterpart is the lease manager in `k8s.io/apiserver/pkg/storage/etcd3`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use store_api::StoreLeaseId;
 use tokio::time::Instant;
 
-/// Period during which one lease is shared by all writes with the same TTL, to keep the number of leases small.
-/// Leases are granted for the TTL plus this period, so every object lives for at least its TTL.
+/// Period during which one lease is shared by all writes with the same TTL, to keep the number of leases
+/// small. Leases are granted for the TTL plus this period, so every object lives for at least its TTL.
 pub(crate) const REUSE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The most recently granted lease for each TTL, and the time of the grant.

@@ -1,5 +1,6 @@
-//! Fencing filter. The scheduler and controllers send the Raft term of their leader lease as a fencing token with
-//! every write, and the store rejects the write if that term has ended. This has no upstream counterpart.
+//! Fencing filter. The scheduler and controllers send the Raft term of their leader lease as a fencing token
+//! with every write, and the store rejects the write if that term has ended. This has no upstream
+//! counterpart.
 
 use apimachinery::{ApiError, StatusReason};
 use auth::UserInfo;

@@ -73,7 +73,8 @@ impl ResourceRequest<'_> {
         registry::decode(kind, &stored).await
     }
 
-    /// Checks that the user also has the `create` verb, for requests of another verb that have the same effect.
+    /// Checks that the user also has the `create` verb, for requests of another verb that have the same
+    /// effect.
     pub(crate) fn authorize_create(&self) -> Result<(), ApiError> {
         let info = &self.call.info;
         let target = Target::Resource(ResourceTarget {
@@ -90,8 +91,8 @@ impl ResourceRequest<'_> {
         if decision.allowed() { Ok(()) } else { Err(auth::forbidden(&attributes, decision.reason())) }
     }
 
-    /// Prepares the object of an apply or update for creation because none exists. Fails if the user may not create
-    /// it, or if it has a UID and therefore refers to an object that was deleted.
+    /// Prepares the object of an apply or update for creation because none exists. Fails if the user may not
+    /// create it, or if it has a UID and therefore refers to an object that was deleted.
     pub(crate) fn create_on_update(&self, mut object: Value) -> Result<Value, ApiError> {
         let uid = object::uid(&object);
         if !uid.is_empty() {

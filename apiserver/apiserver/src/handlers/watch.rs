@@ -1,5 +1,5 @@
-//! The `watch` verb: streams newline-delimited events until the client disconnects, the watch times out, the kind is
-//! unregistered or replaced, or the server shuts down.
+//! The `watch` verb: streams newline-delimited events until the client disconnects, the watch times out, the
+//! kind is unregistered or replaced, or the server shuts down.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The review APIs of `authentication.k8s.io` and `authorization.k8s.io`. A create evaluates the review and returns
-//! it without persisting anything. The upstream counterparts are `pkg/registry/authentication` and
+//! The review APIs of `authentication.k8s.io` and `authorization.k8s.io`. A create evaluates the review and
+//! returns it without persisting anything. The upstream counterparts are `pkg/registry/authentication` and
 //! `pkg/registry/authorization`.
 
 use apimachinery::ApiError;

@@ -70,7 +70,7 @@ async fn compacted_reads_report_the_oldest_revision() {
     let timeout = std::time::Duration::from_secs(5);
     api.store.propose(compact, WriteContext::default(), timeout).await.expect("compacted");
     let gone = api.get(&format!("{OBJECT}?asOf={created}")).await.expect(410);
-    let left = format!("the oldest revision still there is {changed}");
+    let left = format!("the oldest available revision is {changed}");
     assert!(gone["message"].as_str().is_some_and(|message| message.contains(&left)), "{gone}");
     let gone = api.get(&format!("{OBJECT}?asOf=2020-01-02T03:04:05Z")).await.expect(410);
     assert!(gone["message"].as_str().is_some_and(|message| message.contains(&left)), "{gone}");

@@ -56,8 +56,8 @@ fn mark_as_deleting(object: &mut Value, now: Timestamp) {
     object::set_deletion_grace_period_seconds(object, Some(0));
 }
 
-/// Sets the `orphan` or `foregroundDeletion` finalizer according to the effective propagation policy. Does nothing
-/// for kinds that cannot own other objects.
+/// Sets the `orphan` or `foregroundDeletion` finalizer according to the effective propagation policy. Does
+/// nothing for kinds that cannot own other objects.
 pub(super) fn set_propagation_finalizers(
     object: &mut Value,
     options: &DeleteOptions,

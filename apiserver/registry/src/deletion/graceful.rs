@@ -6,7 +6,6 @@ use kinds::GarbageCollectionPolicy;
 use serde_json::Value;
 
 use super::finalizers::{self, DeletePlan, bump_generation};
-
 use crate::options::DeleteOptions;
 
 /// Plans the deletion of a Pod, giving its containers a grace period in which to terminate.

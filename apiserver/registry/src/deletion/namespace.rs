@@ -6,11 +6,10 @@ use kinds::GarbageCollectionPolicy;
 use serde_json::{Value, json};
 
 use super::finalizers::{DeletePlan, set_propagation_finalizers};
-
 use crate::options::DeleteOptions;
 
-/// Plans the deletion of a Namespace. It stays in the `Terminating` phase until `spec.finalizers` is empty, which
-/// gives the namespace controller time to delete its contents.
+/// Plans the deletion of a Namespace. It stays in the `Terminating` phase until `spec.finalizers` is empty,
+/// which gives the namespace controller time to delete its contents.
 pub(super) fn plan(
     current: &Value,
     options: &DeleteOptions,
