@@ -1,4 +1,5 @@
-//! Reading JSON bodies, and what field validation answers.
+//! JSON body decoding and server-side field validation (KEP-2885). The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/runtime/serializer/json`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,20 +13,20 @@ use crate::gvk::GroupVersionKind;
 use crate::schema::{DecodeIssue, IssueKind, Schema};
 use crate::status::{ApiError, quote};
 
-/// What the client wants done about fields that are unknown or there twice.
+/// The handling of unknown and duplicate fields, selected by the `fieldValidation` query parameter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FieldValidation {
-    /// Drop them without a word.
+    /// Drop them silently.
     Ignore,
-    /// Drop them and say so in a Warning header.
+    /// Drop them and return a Warning header.
     #[default]
     Warn,
-    /// Refuse the request.
+    /// Reject the request.
     Strict,
 }
 
 impl FieldValidation {
-    /// Reads the query parameter `fieldValidation`; empty means Warn.
+    /// Parses the query parameter. An empty value means `Warn`.
     pub fn parse(text: &str) -> Option<Self> {
         match text {
             "" | "Warn" => Some(Self::Warn),
@@ -36,57 +37,58 @@ impl FieldValidation {
     }
 }
 
-/// The most levels of objects and lists in a field of an object. JSON of more than 127 levels is not read again,
-/// neither here nor by most clients, and answers put lists and tables around the object.
-const LEVELS_MAX: usize = 100;
-/// `metadata` may have a few more: it says who set which field, in a tree of the same form.
-const METADATA_LEVELS_MAX: usize = 110;
-/// The most levels of a whole object.
-pub(crate) const OBJECT_LEVELS_MAX: usize = METADATA_LEVELS_MAX + 1;
-/// So begin the names of fields by which serde_json tells itself that a value is to be read in another way.
+/// Maximum nesting depth of a top-level field. serde_json and most clients cannot parse JSON deeper than 127
+/// levels, and responses wrap objects in lists and tables.
+const DEPTH_MAX: usize = 100;
+/// Maximum nesting depth of `metadata`, whose `managedFields` mirrors the structure of the object.
+const METADATA_DEPTH_MAX: usize = 110;
+/// Maximum nesting depth of a whole object.
+pub(crate) const OBJECT_DEPTH_MAX: usize = METADATA_DEPTH_MAX + 1;
+/// Prefix of the field names that serde_json reserves for special values.
 const PRIVATE_NAMES: &str = "$serde_json::private::";
-/// How many values or bytes aliases may add to what is written.
+/// Maximum number of values and bytes that alias expansion may add to a document.
 const ALIASED_MAX: usize = 100_000;
 
-/// Reads JSON. Of a field that is there twice the last one counts; all but the first are reported, up to
-/// a bound.
+/// Parses JSON. The last occurrence of a duplicate field wins, and a bounded number of duplicates is
+/// reported.
 pub fn from_slice(body: &[u8]) -> Result<(Value, Vec<DecodeIssue>), serde_json::Error> {
-    let (mut duplicates, mut room) = (BTreeSet::new(), usize::MAX);
+    let (mut duplicates, mut budget) = (BTreeSet::new(), usize::MAX);
     let mut deserializer = serde_json::Deserializer::from_slice(body);
-    let seed = Strict { trail: &LazyPath::Root, duplicates: &mut duplicates, room: &mut room };
+    let seed = Strict { parent: &LazyPath::Root, duplicates: &mut duplicates, budget: &mut budget };
     let value = seed.deserialize(&mut deserializer)?;
     deserializer.end()?;
     let issue = |path| DecodeIssue { path, kind: IssueKind::DuplicateField };
     Ok((value, duplicates.into_iter().map(issue).collect()))
 }
 
-/// Reads a value from a text of `length` bytes in which aliases stand for other parts, as in YAML: a short one could
-/// otherwise fill the memory.
+/// Deserializes a document of `length` bytes in a format with aliases, such as YAML. The expanded size is
+/// bounded, because a short document could otherwise exhaust memory.
 pub fn from_aliased<'de, D: Deserializer<'de>>(deserializer: D, length: usize) -> Result<Value, D::Error> {
     let mut duplicates = BTreeSet::new();
-    // Escapes make a text longer, but not twice as long.
-    let mut room = length.saturating_mul(2).saturating_add(ALIASED_MAX);
-    Strict { trail: &LazyPath::Root, duplicates: &mut duplicates, room: &mut room }.deserialize(deserializer)
+    // Unescaping can lengthen a string, but not double it.
+    let mut budget = length.saturating_mul(2).saturating_add(ALIASED_MAX);
+    Strict { parent: &LazyPath::Root, duplicates: &mut duplicates, budget: &mut budget }
+        .deserialize(deserializer)
 }
 
-/// Why a value could be stored and then not be read again as it was, if there is a reason.
-pub(crate) fn unreadable(value: &Value, levels_max: usize) -> Option<&'static str> {
+/// Returns the reason why a value, once stored, could not be parsed back unchanged, if there is one.
+pub(crate) fn round_trip_problem(value: &Value, depth_max: usize) -> Option<&'static str> {
     match value {
-        Value::Array(_) | Value::Object(_) if levels_max == 0 => Some("exceeded max depth"),
-        Value::Array(items) => items.iter().find_map(|item| unreadable(item, levels_max - 1)),
+        Value::Array(_) | Value::Object(_) if depth_max == 0 => Some("exceeded max depth"),
+        Value::Array(items) => items.iter().find_map(|item| round_trip_problem(item, depth_max - 1)),
         Value::Object(fields) => fields.iter().find_map(|(name, value)| {
             if name.starts_with(PRIVATE_NAMES) {
                 return Some("a field has a name that is not allowed");
             }
-            unreadable(value, levels_max - 1)
+            round_trip_problem(value, depth_max - 1)
         }),
         _ => None,
     }
 }
 
-/// Checks a value against its schema as decoding does upstream: wrong types are an error; unknown and
-/// duplicate fields are an error, warnings or nothing. The value is then pruned and brought to the form in
-/// which it is kept. Returns the warnings, or what is wrong with the value, which is then as it was.
+/// Checks a value against its schema, then prunes and canonicalizes it. A type mismatch is always an error;
+/// unknown and duplicate fields are handled according to `validation`. Returns the warnings. On error the
+/// value is unchanged.
 pub fn check_and_prune(
     value: &mut Value,
     duplicates: &[DecodeIssue],
@@ -94,17 +96,17 @@ pub fn check_and_prune(
     validation: FieldValidation,
 ) -> Result<Vec<String>, String> {
     let problem = value.as_object().into_iter().flatten().find_map(|(name, value)| {
-        unreadable(value, if name == "metadata" { METADATA_LEVELS_MAX } else { LEVELS_MAX })
+        round_trip_problem(value, if name == "metadata" { METADATA_DEPTH_MAX } else { DEPTH_MAX })
     });
-    if let Some(why) = problem {
-        return Err(why.to_owned());
+    if let Some(reason) = problem {
+        return Err(reason.to_owned());
     }
     if let Some(issue) = schema.check_types(value).first() {
         return Err(issue.to_string());
     }
     let mut warnings = Vec::new();
     if validation != FieldValidation::Ignore {
-        // Upstream keeps the order of the body, which is lost here: what is misspelt matters most.
+        // Upstream reports in document order, which is lost here, so report likely typos first.
         let unknown = schema.unknown_fields(value);
         warnings.extend(unknown.iter().chain(duplicates).map(ToString::to_string));
     }
@@ -116,30 +118,30 @@ pub fn check_and_prune(
     Ok(warnings)
 }
 
-/// 400: a body that cannot be decoded as its kind.
-pub fn cannot_be_handled(kind: &GroupVersionKind, why: impl fmt::Display) -> ApiError {
+/// Returns the 400 error for a body that cannot be decoded as its kind.
+pub fn cannot_be_handled(kind: &GroupVersionKind, reason: impl fmt::Display) -> ApiError {
     ApiError::bad_request(format!(
-        "{} in version {} cannot be handled as a {}: {why}",
+        "{} in version {} cannot be handled as a {}: {reason}",
         kind.kind,
         quote(&kind.version),
         kind.kind
     ))
 }
 
-/// No more duplicates than this are reported.
+/// Maximum number of duplicate fields that are reported.
 const DUPLICATES_MAX: usize = 64;
 
 struct Strict<'a> {
-    trail: &'a LazyPath<'a>,
+    parent: &'a LazyPath<'a>,
     duplicates: &'a mut BTreeSet<String>,
-    /// How many values and bytes of text may still come.
-    room: &'a mut usize,
+    /// The remaining budget, in values and string bytes.
+    budget: &'a mut usize,
 }
 
-/// Takes a value, and the name before it, out of what may still come.
-fn take_room<E: de::Error>(room: &mut usize, name: &str, value: &Value) -> Result<(), E> {
+/// Deducts a value and its field name from the budget.
+fn charge_budget<E: de::Error>(budget: &mut usize, name: &str, value: &Value) -> Result<(), E> {
     let taken = 1 + name.len() + value.as_str().map_or(0, str::len);
-    *room = room.checked_sub(taken).ok_or_else(|| E::custom("document contains excessive aliasing"))?;
+    *budget = budget.checked_sub(taken).ok_or_else(|| E::custom("document contains excessive aliasing"))?;
     Ok(())
 }
 
@@ -189,10 +191,11 @@ impl<'de> Visitor<'de> for Strict<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
         loop {
-            let trail = LazyPath::Item(self.trail, list.len());
-            let seed = Strict { trail: &trail, duplicates: &mut *self.duplicates, room: &mut *self.room };
+            let parent = LazyPath::Item(self.parent, list.len());
+            let seed =
+                Strict { parent: &parent, duplicates: &mut *self.duplicates, budget: &mut *self.budget };
             let Some(item) = items.next_element_seed(seed)? else { return Ok(Value::Array(list)) };
-            take_room::<A::Error>(self.room, "", &item)?;
+            charge_budget::<A::Error>(self.budget, "", &item)?;
             list.push(item);
         }
     }
@@ -200,20 +203,21 @@ impl<'de> Visitor<'de> for Strict<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         while let Some(key) = fields.next_key::<String>()? {
-            let trail = LazyPath::Field(self.trail, &key);
-            let seed = Strict { trail: &trail, duplicates: &mut *self.duplicates, room: &mut *self.room };
+            let parent = LazyPath::Field(self.parent, &key);
+            let seed =
+                Strict { parent: &parent, duplicates: &mut *self.duplicates, budget: &mut *self.budget };
             let value = fields.next_value_seed(seed)?;
-            take_room::<A::Error>(self.room, &key, &value)?;
+            charge_budget::<A::Error>(self.budget, &key, &value)?;
             match map.entry(key) {
-                Entry::Vacant(place) => {
-                    place.insert(value);
+                Entry::Vacant(slot) => {
+                    slot.insert(value);
                 }
-                Entry::Occupied(mut place) => {
+                Entry::Occupied(mut slot) => {
                     if self.duplicates.len() < DUPLICATES_MAX {
-                        let path = LazyPath::Field(self.trail, place.key()).path();
+                        let path = LazyPath::Field(self.parent, slot.key()).path();
                         self.duplicates.insert(path.to_string());
                     }
-                    place.insert(value);
+                    slot.insert(value);
                 }
             }
         }
@@ -231,20 +235,23 @@ mod tests {
         let kind = GroupVersionKind::new("apps", "v1", "Workload");
         let owned = workload();
         let warnings = check_and_prune(&mut value, &duplicates, owned.schema(), validation)
-            .map_err(|why| cannot_be_handled(&kind, why))?;
+            .map_err(|reason| cannot_be_handled(&kind, reason))?;
         Ok((value, warnings))
     }
 
-    const ODD: &str = r#"{"spec":{"foo":{},"replicas":1,"replicas":2},"data":{}}"#;
+    const UNKNOWN_AND_DUPLICATE: &str = r#"{"spec":{"foo":{},"replicas":1,"replicas":2},"data":{}}"#;
 
     #[test]
-    fn odd_fields_warn_fail_or_pass_as_asked() {
-        let (value, warnings) = decode(ODD, FieldValidation::Warn).expect("warns");
+    fn field_validation_warns_ignores_or_rejects() {
+        let (value, warnings) = decode(UNKNOWN_AND_DUPLICATE, FieldValidation::Warn).expect("warns");
         assert_eq!(warnings, ["unknown field \"spec.foo\"", "duplicate field \"spec.replicas\""]);
         assert_eq!(value, serde_json::json!({"spec": {"replicas": 2}, "data": {}}));
-        assert_eq!(decode(ODD, FieldValidation::Ignore).expect("passes").1, Vec::<String>::new());
         assert_eq!(
-            decode(ODD, FieldValidation::Strict).expect_err("fails").message,
+            decode(UNKNOWN_AND_DUPLICATE, FieldValidation::Ignore).expect("passes").1,
+            Vec::<String>::new()
+        );
+        assert_eq!(
+            decode(UNKNOWN_AND_DUPLICATE, FieldValidation::Strict).expect_err("fails").message,
             "Workload in version \"v1\" cannot be handled as a Workload: strict decoding error: unknown \
              field \"spec.foo\", duplicate field \"spec.replicas\""
         );
@@ -262,22 +269,22 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_read_again_is_refused() {
+    fn value_that_cannot_round_trip_is_rejected() {
         let check = |foo: &str, expected: Result<(), &str>| {
             let decoded = decode(&format!("{{\"spec\":{{\"foo\":{foo}}}}}"), FieldValidation::Ignore);
             let found = decoded.map(|_| ()).map_err(|error| error.message);
             let prefix = "Workload in version \"v1\" cannot be handled as a Workload: ";
-            assert_eq!(found, expected.map_err(|why| format!("{prefix}{why}")));
+            assert_eq!(found, expected.map_err(|reason| format!("{prefix}{reason}")));
         };
         let lists = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
-        check(&lists(LEVELS_MAX - 1), Ok(()));
-        check(&lists(LEVELS_MAX), Err("exceeded max depth"));
+        check(&lists(DEPTH_MAX - 1), Ok(()));
+        check(&lists(DEPTH_MAX), Err("exceeded max depth"));
         let private = r#"{"$serde_json::private::RawValue":"no JSON"}"#;
         check(private, Err("a field has a name that is not allowed"));
     }
 
     #[test]
-    fn hostile_json_is_refused() {
+    fn malicious_json_is_rejected() {
         assert!(from_slice(b"{\"a\":1} x").is_err());
         assert!(from_slice("[".repeat(100_000).as_bytes()).is_err());
         assert_eq!(from_slice(b"[1,-1,1.5,true,null,\"x\"]").expect("JSON").0[1], -1);

@@ -1,4 +1,5 @@
-//! Errors about single fields of an object, and the paths that name them.
+//! Field paths and validation errors. The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/util/validation/field`.
 
 use std::fmt;
 
@@ -12,37 +13,37 @@ use crate::status::{ApiError, quote};
 pub struct Path(String);
 
 impl Path {
-    /// A path that starts at a top-level field. Dots in `root` are taken as they are, so that
-    /// `Path::new("spec.template")` works.
+    /// Creates a path that starts at a top-level field. `root` may contain dots, as in
+    /// `Path::new("spec.template")`.
     pub fn new(root: &str) -> Self {
         Self(root.to_owned())
     }
 
-    /// The path of the object itself.
+    /// Returns the empty path, which refers to the object itself.
     pub fn root() -> Self {
         Self::default()
     }
 
-    /// A field of this object.
+    /// Appends a field name.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
-        // Validation names every field that it looks at, so this is not left to `format!`.
+        // Avoids `format!` because validation calls this for every field that it visits.
         if self.0.is_empty() { Self(name.to_owned()) } else { Self([self.0.as_str(), ".", name].concat()) }
     }
 
-    /// An item of this list.
+    /// Appends a list index.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
         Self(format!("{}[{index}]", self.0))
     }
 
-    /// A value of this map.
+    /// Appends a map key.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
         Self(format!("{}[{key}]", self.0))
     }
 
-    /// The path as text.
+    /// Returns the path as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -54,21 +55,21 @@ impl fmt::Display for Path {
     }
 }
 
-/// A path while a value is walked: it costs nothing until somebody wants it as text.
+/// A stack-allocated path for traversals. It allocates only when converted to a [`Path`].
 #[derive(Clone, Copy, Debug)]
 pub enum LazyPath<'a> {
-    /// The value itself.
+    /// The root value.
     Root,
-    /// A field of what the trail before leads to.
+    /// A field of the parent.
     Field(&'a LazyPath<'a>, &'a str),
-    /// An item of what the trail before leads to.
+    /// A list item of the parent.
     Item(&'a LazyPath<'a>, usize),
-    /// A value of the map that the trail before leads to.
+    /// A map value of the parent.
     Key(&'a LazyPath<'a>, &'a str),
 }
 
 impl LazyPath<'_> {
-    /// The path as text.
+    /// Builds the [`Path`].
     pub fn path(&self) -> Path {
         match self {
             Self::Root => Path::root(),
@@ -79,9 +80,9 @@ impl LazyPath<'_> {
     }
 }
 
-/// What is wrong with a field.
+/// The type of a field error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the variants are upstream's words and `text` prints them")]
+#[allow(missing_docs, reason = "the variants have upstream's names")]
 pub enum FieldErrorKind {
     NotFound,
     Required,
@@ -96,7 +97,7 @@ pub enum FieldErrorKind {
 }
 
 impl FieldErrorKind {
-    /// The words with which the error begins.
+    /// Returns the prefix of the error message.
     pub fn text(self) -> &'static str {
         match self {
             Self::NotFound => "Not found",
@@ -111,7 +112,7 @@ impl FieldErrorKind {
         }
     }
 
-    /// The machine-readable cause in a Status.
+    /// Returns the machine-readable cause type for a Status.
     pub fn cause_type(self) -> &'static str {
         match self {
             Self::NotFound => "FieldValueNotFound",
@@ -132,16 +133,16 @@ impl FieldErrorKind {
     }
 }
 
-/// One thing that is wrong with one field.
+/// A validation error for one field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
-    /// What sort of error it is.
+    /// The type of error.
     pub kind: FieldErrorKind,
     /// The path of the field.
     pub field: String,
-    /// The offending value, if it is shown.
+    /// The offending value, if it is part of the message.
     pub value: Option<Value>,
-    /// More about it; may be empty.
+    /// Additional detail; may be empty.
     pub detail: String,
 }
 
@@ -150,32 +151,32 @@ impl FieldError {
         Self { kind, field: path.0.clone(), value, detail: detail.into() }
     }
 
-    /// The field refers to something that does not exist.
+    /// Reports a reference to something that does not exist.
     pub fn not_found(path: &Path, value: impl Into<Value>) -> Self {
         Self::new(FieldErrorKind::NotFound, path, Some(value.into()), "")
     }
 
-    /// The field has to be set.
+    /// Reports a required field that is unset.
     pub fn required(path: &Path, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Required, path, None, detail)
     }
 
-    /// The value occurs twice where it must be unique.
+    /// Reports a value that must be unique but is not.
     pub fn duplicate(path: &Path, value: impl Into<Value>) -> Self {
         Self::new(FieldErrorKind::Duplicate, path, Some(value.into()), "")
     }
 
-    /// The value is malformed or out of range.
+    /// Reports a value that is malformed or out of range.
     pub fn invalid(path: &Path, value: impl Into<Value>, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Invalid, path, Some(value.into()), detail)
     }
 
-    /// The value has the wrong type.
+    /// Reports a value of the wrong type.
     pub fn type_invalid(path: &Path, value: impl Into<Value>, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::TypeInvalid, path, Some(value.into()), detail)
     }
 
-    /// The value is not one of a known set.
+    /// Reports a value that is not in the supported set.
     pub fn not_supported(path: &Path, value: impl Into<Value>, supported: &[&str]) -> Self {
         let detail = if supported.is_empty() {
             String::new()
@@ -186,35 +187,35 @@ impl FieldError {
         Self::new(FieldErrorKind::NotSupported, path, Some(value.into()), detail)
     }
 
-    /// The field may not be set here, or not to this.
+    /// Reports a field or value that is not permitted here.
     pub fn forbidden(path: &Path, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Forbidden, path, None, detail)
     }
 
-    /// The value has more than `max` bytes; it is not shown.
+    /// Reports a value longer than `max` bytes. The value is omitted from the message.
     pub fn too_long(path: &Path, max: usize) -> Self {
         let unit = if max == 1 { "byte" } else { "bytes" };
         Self::new(FieldErrorKind::TooLong, path, None, format!("may not be more than {max} {unit}"))
     }
 
-    /// The list has more than `max` items.
+    /// Reports a list with more than `max` items.
     pub fn too_many(path: &Path, actual: usize, max: usize) -> Self {
         let unit = if max == 1 { "item" } else { "items" };
         let detail = format!("must have at most {max} {unit}");
         Self::new(FieldErrorKind::TooMany, path, Some(Value::from(actual)), detail)
     }
 
-    /// The check itself failed.
-    pub fn internal(path: &Path, why: impl fmt::Display) -> Self {
-        Self::new(FieldErrorKind::Internal, path, None, why.to_string())
+    /// Reports a failure of the validation itself.
+    pub fn internal(path: &Path, reason: impl fmt::Display) -> Self {
+        Self::new(FieldErrorKind::Internal, path, None, reason.to_string())
     }
 
-    /// An update changed a field that may not change.
+    /// Reports a change to an immutable field.
     pub fn immutable(path: &Path, value: impl Into<Value>) -> Self {
         Self::invalid(path, value, "field is immutable")
     }
 
-    /// The text without the path.
+    /// Returns the message without the field path.
     pub fn body(&self) -> String {
         let mut text = self.kind.text().to_owned();
         if self.kind.shows_value()
@@ -240,13 +241,12 @@ impl fmt::Display for FieldError {
     }
 }
 
-/// All that is wrong with an object. It prints as one error does, or as `[first, second]`, with repeated
-/// texts left out.
+/// A list of field errors. Displays as a single error or as `[first, second]`, without repeated messages.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FieldErrors(Vec<FieldError>);
 
 impl FieldErrors {
-    /// Nothing is wrong yet.
+    /// Creates an empty list.
     pub fn new() -> Self {
         Self::default()
     }
@@ -256,29 +256,29 @@ impl FieldErrors {
         self.0.push(error);
     }
 
-    /// Adds an `Invalid value` error for each message of the checks in [`crate::names`].
+    /// Adds an `Invalid value` error for each message returned by a validator in [`crate::names`].
     pub fn push_invalid(&mut self, path: &Path, value: &str, messages: impl IntoIterator<Item = String>) {
         for message in messages {
             self.push(FieldError::invalid(path, value, message));
         }
     }
 
-    /// Whether nothing is wrong.
+    /// Returns whether there are no errors.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many errors there are.
+    /// Returns the number of errors.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// The errors in the order in which they were found.
+    /// Iterates over the errors in insertion order.
     pub fn iter(&self) -> std::slice::Iter<'_, FieldError> {
         self.0.iter()
     }
 
-    /// Success if nothing is wrong, otherwise the 422 that lists everything.
+    /// Returns `Ok` if the list is empty, and otherwise a 422 error that lists all errors.
     pub fn aggregate(self, kind: &GroupKind, name: &str) -> Result<(), ApiError> {
         if self.is_empty() { Ok(()) } else { Err(ApiError::invalid(kind, name, &self)) }
     }
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trail_becomes_a_path() {
+    fn lazy_path_converts_to_path() {
         let containers = LazyPath::Field(&LazyPath::Root, "containers");
         let first = LazyPath::Item(&containers, 0);
         let limits = LazyPath::Field(&first, "limits");
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_errors_names_each_once() {
+    fn error_list_omits_repeated_messages() {
         let f = Path::new("f");
         let errors: FieldErrors =
             [FieldError::required(&f, ""), FieldError::required(&f, ""), FieldError::forbidden(&f, "no")]

@@ -1,4 +1,5 @@
-//! How kinds and resources are named: group, version, kind, resource.
+//! Group, version, kind and resource identifiers (GVK, GVR). The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/runtime/schema`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,7 +13,7 @@ pub struct GroupVersion {
     pub version: String,
 }
 
-/// A kind in a version of a group.
+/// A group, version and kind (GVK).
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupVersionKind {
     /// The API group; empty for the core group.
@@ -23,7 +24,7 @@ pub struct GroupVersionKind {
     pub kind: String,
 }
 
-/// A resource, the plural lower-case name in URLs, in a version of a group.
+/// A group, version and resource (GVR). The resource is the lowercase plural name used in URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupVersionResource {
     /// The API group; empty for the core group.
@@ -52,18 +53,18 @@ pub struct GroupKind {
     pub kind: String,
 }
 
-/// Why an `apiVersion` could not be read.
+/// An `apiVersion` parse error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unexpected GroupVersion string: {0}")]
 pub struct ParseGroupVersionError(pub String);
 
 impl GroupVersion {
-    /// Names a version of a group.
+    /// Creates a group version.
     pub fn new(group: impl Into<String>, version: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into() }
     }
 
-    /// Reads an `apiVersion`: `v1` or `apps/v1`. The empty string is the empty group and version.
+    /// Parses an `apiVersion` such as `v1` or `apps/v1`. The empty string yields an empty group and version.
     pub fn parse(api_version: &str) -> Result<Self, ParseGroupVersionError> {
         match api_version.split_once('/') {
             None => Ok(Self::new("", api_version)),
@@ -72,12 +73,12 @@ impl GroupVersion {
         }
     }
 
-    /// A kind in this version.
+    /// Returns the GVK of `kind` in this group version.
     pub fn with_kind(&self, kind: impl Into<String>) -> GroupVersionKind {
         GroupVersionKind { group: self.group.clone(), version: self.version.clone(), kind: kind.into() }
     }
 
-    /// A resource in this version.
+    /// Returns the GVR of `resource` in this group version.
     pub fn with_resource(&self, resource: impl Into<String>) -> GroupVersionResource {
         GroupVersionResource {
             group: self.group.clone(),
@@ -105,17 +106,17 @@ impl fmt::Display for GroupVersion {
 }
 
 impl GroupVersionKind {
-    /// Names a kind.
+    /// Creates a GVK.
     pub fn new(group: impl Into<String>, version: impl Into<String>, kind: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into(), kind: kind.into() }
     }
 
-    /// The group and version alone.
+    /// Returns the group and version.
     pub fn group_version(&self) -> GroupVersion {
         GroupVersion::new(&self.group, &self.version)
     }
 
-    /// The kind without its version.
+    /// Returns the group and kind.
     pub fn group_kind(&self) -> GroupKind {
         GroupKind::new(&self.group, &self.kind)
     }
@@ -128,17 +129,17 @@ impl fmt::Display for GroupVersionKind {
 }
 
 impl GroupVersionResource {
-    /// Names a resource.
+    /// Creates a GVR.
     pub fn new(group: impl Into<String>, version: impl Into<String>, resource: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into(), resource: resource.into() }
     }
 
-    /// The group and version alone.
+    /// Returns the group and version.
     pub fn group_version(&self) -> GroupVersion {
         GroupVersion::new(&self.group, &self.version)
     }
 
-    /// The resource without its version.
+    /// Returns the group and resource.
     pub fn group_resource(&self) -> GroupResource {
         GroupResource::new(&self.group, &self.resource)
     }
@@ -151,12 +152,12 @@ impl fmt::Display for GroupVersionResource {
 }
 
 impl GroupResource {
-    /// Names a resource without a version.
+    /// Creates a group resource.
     pub fn new(group: impl Into<String>, resource: impl Into<String>) -> Self {
         Self { group: group.into(), resource: resource.into() }
     }
 
-    /// Reads `deployments.apps` or `pods`.
+    /// Parses `deployments.apps` or `pods`.
     pub fn parse(text: &str) -> Self {
         match text.split_once('.') {
             Some((resource, group)) => Self::new(group, resource),
@@ -164,7 +165,7 @@ impl GroupResource {
         }
     }
 
-    /// This resource in a version.
+    /// Returns the GVR of this resource in `version`.
     pub fn with_version(&self, version: impl Into<String>) -> GroupVersionResource {
         GroupVersionResource::new(&self.group, version, &self.resource)
     }
@@ -177,12 +178,12 @@ impl fmt::Display for GroupResource {
 }
 
 impl GroupKind {
-    /// Names a kind without a version.
+    /// Creates a group kind.
     pub fn new(group: impl Into<String>, kind: impl Into<String>) -> Self {
         Self { group: group.into(), kind: kind.into() }
     }
 
-    /// This kind in a version.
+    /// Returns the GVK of this kind in `version`.
     pub fn with_version(&self, version: impl Into<String>) -> GroupVersionKind {
         GroupVersionKind::new(&self.group, version, &self.kind)
     }
@@ -207,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn group_versions_are_read_and_printed() {
+    fn group_versions_parse_and_display() {
         for (text, group, version) in [("v1", "", "v1"), ("apps/v1", "apps", "v1"), ("", "", "")] {
             let parsed = GroupVersion::parse(text).expect("valid");
             assert_eq!((parsed.group.as_str(), parsed.version.as_str()), (group, version));

@@ -1,4 +1,5 @@
-//! A value that is an integer or a string: ports by number or name, amounts or percentages.
+//! Values that are an integer or a string, such as a port number or name, or a count or percentage. The
+//! upstream counterpart is `k8s.io/apimachinery/pkg/util/intstr`.
 
 use serde_json::Value;
 
@@ -11,13 +12,13 @@ pub enum IntOrString<'a> {
     String(&'a str),
 }
 
-/// Why an integer or percentage could not be scaled; the messages are upstream's.
+/// An error from [`IntOrString::scaled`]. The messages match upstream's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid value for IntOrString: {0}")]
 pub struct ScaleError(String);
 
 impl<'a> IntOrString<'a> {
-    /// Reads a JSON value.
+    /// Converts a JSON string or 32-bit integer.
     pub fn from_value(value: &'a Value) -> Option<Self> {
         match value {
             Value::String(text) => Some(Self::String(text)),
@@ -26,7 +27,7 @@ impl<'a> IntOrString<'a> {
         }
     }
 
-    /// The percentage of a string such as `25%`.
+    /// Returns the percentage in a string such as `25%`.
     pub fn percent(self) -> Option<i32> {
         match self {
             Self::Int(_) => None,
@@ -34,7 +35,7 @@ impl<'a> IntOrString<'a> {
         }
     }
 
-    /// The integer, or the percentage of `total` rounded up or down.
+    /// Returns the integer, or the percentage of `total` rounded up or down.
     pub fn scaled(self, total: i32, round_up: bool) -> Result<i32, ScaleError> {
         let percent = match self {
             Self::Int(value) => return Ok(value),
@@ -57,7 +58,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn percentages_are_scaled_with_the_rounding_asked_for() {
+    fn percentages_scale_with_the_requested_rounding() {
         let quarter = json!("25%");
         let quarter = IntOrString::from_value(&quarter).expect("string");
         assert_eq!(quarter.percent(), Some(25));

@@ -1,44 +1,31 @@
-//! The vocabulary of the Kubernetes API, over plain JSON values.
+//! Kind-independent building blocks of the Kubernetes API, over plain JSON values: GVKs, object metadata,
+//! name validation, Status errors, selectors, patches, schemas and body decoding. The upstream counterpart is
+//! `k8s.io/apimachinery`.
 //!
-//! Purpose: everything that API objects have in common whatever their kind: how groups and kinds are
-//! named, where metadata lives, which names are legal, what an error looks like on the wire, how a
-//! selector matches, how a patch is applied and what a schema says about a value.
+//! # Invariants
+//! - An object is a [`serde_json::Value`] with sorted maps, so serializing it yields canonical bytes
+//!   ([`object::canonical_bytes`]).
+//! - Every function is deterministic: the same arguments give the same result on every member.
+//! - User-visible messages match those of Kubernetes 1.36.
+//! - Work is bounded by the size of the input. A patch that could grow an object without bound is rejected.
 //!
-//! Invariants:
-//! - An object is a [`serde_json::Value`] whose maps are sorted, so that serialising it yields canonical
-//!   bytes ([`object::canonical_bytes`]).
-//! - Every function is deterministic: the same arguments give the same answer on every member.
-//! - Messages that users see are those of Kubernetes 1.36.
-//! - Work is bounded by the size of the input; patches that could grow it without bound are refused.
-//!
-//! Deliberately absent: I/O, async, clocks, randomness, HTTP types, and any knowledge of a particular
-//! kind. Times come in as arguments; kinds describe themselves with a [`schema::SchemaTable`].
-
-pub mod gvk;
-
-pub mod object;
-
-pub mod status;
-
-pub mod field_error;
-
-pub mod names;
-
-pub mod selector;
-
-pub use resources::quantity;
-
-pub mod int_or_string;
-
-pub mod time;
-
-pub mod schema;
+//! The crate has no I/O, async code, clock, randomness or HTTP types, and no knowledge of specific kinds.
+//! Times are passed in, and kinds are described by a [`schema::SchemaTable`].
 
 pub mod decode;
-
-pub mod protobuf;
-
+pub mod field_error;
+pub mod gvk;
+pub mod int_or_string;
+pub mod names;
+pub mod object;
 pub mod patch;
+pub mod protobuf;
+pub mod schema;
+pub mod selector;
+pub mod status;
+pub mod time;
+
+pub use resources::quantity;
 
 pub use field_error::{FieldError, FieldErrors, Path};
 pub use gvk::{GroupKind, GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource};

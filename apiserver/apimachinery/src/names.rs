@@ -1,13 +1,14 @@
-//! Which names are legal. Every check returns the messages of what is wrong; none means that it is
-//! legal. [`crate::FieldErrors::push_invalid`] turns them into field errors.
+//! Name validators. Each returns a list of error messages, which is empty for a valid name;
+//! [`crate::FieldErrors::push_invalid`] converts them to field errors. The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/util/validation`.
 
-/// The longest DNS-1123 or DNS-1035 label.
+/// Maximum length of a DNS-1123 or DNS-1035 label.
 pub const DNS_LABEL_MAX: usize = 63;
-/// The longest DNS-1123 subdomain.
+/// Maximum length of a DNS-1123 subdomain.
 pub const DNS_SUBDOMAIN_MAX: usize = 253;
-/// The longest name part of a qualified name.
+/// Maximum length of the name part of a qualified name.
 pub const QUALIFIED_NAME_MAX: usize = 63;
-/// The longest label value.
+/// Maximum length of a label value.
 pub const LABEL_VALUE_MAX: usize = 63;
 
 const LABEL_1123_FMT: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
@@ -26,7 +27,7 @@ const ENV_VAR_ERR: &str =
 const CONFIG_KEY_FMT: &str = "[-._a-zA-Z0-9]+";
 const CONFIG_KEY_ERR: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.'";
 
-/// A DNS-1123 label: names of Namespaces, containers, and the parts of host names.
+/// Validates a DNS-1123 label, as used for namespace and container names.
 pub fn dns1123_label(value: &str) -> Vec<String> {
     let mut errors = too_long(value, DNS_LABEL_MAX);
     if !is_dns_label(value, false) {
@@ -39,7 +40,7 @@ pub fn dns1123_label(value: &str) -> Vec<String> {
     errors
 }
 
-/// A DNS-1123 subdomain: the names of most objects.
+/// Validates a DNS-1123 subdomain, as used for most object names.
 pub fn dns1123_subdomain(value: &str) -> Vec<String> {
     let mut errors = too_long(value, DNS_SUBDOMAIN_MAX);
     if !is_dns_subdomain(value) {
@@ -48,7 +49,7 @@ pub fn dns1123_subdomain(value: &str) -> Vec<String> {
     errors
 }
 
-/// A DNS-1123 subdomain after `*.`: Ingress hosts.
+/// Validates a DNS-1123 subdomain prefixed with `*.`, as used for Ingress hosts.
 pub fn wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
     let mut errors = too_long(value, DNS_SUBDOMAIN_MAX);
     if !value.strip_prefix("*.").is_some_and(is_dns_subdomain) {
@@ -58,7 +59,7 @@ pub fn wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
     errors
 }
 
-/// A DNS-1035 label: names of Services before they were relaxed, and generated DNS names.
+/// Validates a DNS-1035 label, which must start with a letter.
 pub fn dns1035_label(value: &str) -> Vec<String> {
     let mut errors = too_long(value, DNS_LABEL_MAX);
     if !is_dns_label(value, true) {
@@ -67,8 +68,8 @@ pub fn dns1035_label(value: &str) -> Vec<String> {
     errors
 }
 
-/// A qualified name such as `example.com/my-key` or `my-key`: label and annotation keys, finalizers,
-/// resource names.
+/// Validates a qualified name such as `example.com/my-key` or `my-key`, as used for label and annotation
+/// keys, finalizers and resource names.
 pub fn qualified_name(value: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let mut parts = value.split('/');
@@ -78,7 +79,9 @@ pub fn qualified_name(value: &str) -> Vec<String> {
             if prefix.is_empty() {
                 errors.push("prefix part must be non-empty".to_owned());
             } else {
-                errors.extend(dns1123_subdomain(prefix).into_iter().map(|why| format!("prefix part {why}")));
+                errors.extend(
+                    dns1123_subdomain(prefix).into_iter().map(|reason| format!("prefix part {reason}")),
+                );
             }
             name
         }
@@ -96,7 +99,9 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     if name.is_empty() {
         errors.push("name part must be non-empty".into());
     } else {
-        errors.extend(too_long(name, QUALIFIED_NAME_MAX).into_iter().map(|why| format!("name part {why}")));
+        errors.extend(
+            too_long(name, QUALIFIED_NAME_MAX).into_iter().map(|reason| format!("name part {reason}")),
+        );
     }
     if !is_qualified_part(name) {
         errors.push(format!(
@@ -107,7 +112,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     errors
 }
 
-/// The value of a label.
+/// Validates a label value.
 pub fn label_value(value: &str) -> Vec<String> {
     let mut errors = too_long(value, LABEL_VALUE_MAX);
     if !value.is_empty() && !is_qualified_part(value) {
@@ -120,7 +125,7 @@ pub fn label_value(value: &str) -> Vec<String> {
     errors
 }
 
-/// A name that has to be one segment of a URL path: names of RBAC objects and custom resources' parts.
+/// Validates a name that must be usable as a URL path segment, such as the name of an RBAC object.
 pub fn path_segment_name(value: &str) -> Vec<String> {
     if matches!(value, "." | "..") {
         return vec![format!("may not be '{value}'")];
@@ -128,7 +133,7 @@ pub fn path_segment_name(value: &str) -> Vec<String> {
     path_segment_prefix(value)
 }
 
-/// The beginning of a path segment name, as in `generateName`.
+/// Validates the prefix of a path segment name, as in `generateName`.
 pub fn path_segment_prefix(value: &str) -> Vec<String> {
     ["/", "%"]
         .into_iter()
@@ -137,19 +142,19 @@ pub fn path_segment_prefix(value: &str) -> Vec<String> {
         .collect()
 }
 
-/// An identifier of C: upper and lower case letters, digits and underscores.
+/// Validates a C identifier: letters, digits and underscores, not starting with a digit.
 pub fn c_identifier(value: &str) -> Vec<String> {
     let mut bytes = value.bytes();
-    let legal = bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
+    let is_valid = bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
         && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    if legal {
+    if is_valid {
         Vec::new()
     } else {
         vec![regex_message(C_IDENTIFIER_ERR, C_IDENTIFIER_FMT, &["my_name", "MY_NAME", "MyName"])]
     }
 }
 
-/// The name of an environment variable: printable ASCII without `=`.
+/// Validates an environment variable name: printable ASCII other than `=`.
 pub fn env_var_name(value: &str) -> Vec<String> {
     if value.is_empty() {
         return vec!["environment variable name must be non-empty".into()];
@@ -160,7 +165,7 @@ pub fn env_var_name(value: &str) -> Vec<String> {
     Vec::new()
 }
 
-/// A key of a ConfigMap or Secret.
+/// Validates a ConfigMap or Secret key.
 pub fn config_map_key(value: &str) -> Vec<String> {
     let mut errors = too_long(value, DNS_SUBDOMAIN_MAX);
     if value.is_empty() || !value.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b)) {
@@ -175,7 +180,7 @@ pub fn config_map_key(value: &str) -> Vec<String> {
     errors
 }
 
-/// An IANA service name: the names of ports.
+/// Validates a port name (an IANA service name).
 pub fn port_name(value: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if value.len() > 15 {
@@ -196,19 +201,20 @@ pub fn port_name(value: &str) -> Vec<String> {
     errors
 }
 
-/// The number of a port.
+/// Validates a port number.
 pub fn port_number(port: i64) -> Vec<String> {
     if (1..=65535).contains(&port) { Vec::new() } else { vec![inclusive_range(1, 65535)] }
 }
 
-/// A domain and a path such as `example.com/controller`: signer names, IngressClass controllers.
+/// Validates a domain-prefixed path such as `example.com/controller`, as used for signer names and
+/// IngressClass controllers.
 pub fn domain_prefixed_path(value: &str) -> Vec<String> {
     match value.split_once('/') {
         _ if value.is_empty() => vec!["must not be empty".into()],
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
             let mut errors = dns1123_subdomain(domain);
-            let legal = |b: u8| b.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&b);
-            if !path.bytes().all(legal) {
+            let is_valid = |b: u8| b.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&b);
+            if !path.bytes().all(is_valid) {
                 errors.push(regex_message("Invalid path", "[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+", &[]));
             }
             errors
@@ -217,18 +223,17 @@ pub fn domain_prefixed_path(value: &str) -> Vec<String> {
     }
 }
 
-/// The message for a number outside a range.
+/// Returns the message for a number outside a range.
 pub fn inclusive_range(low: i64, high: i64) -> String {
     format!("must be between {low} and {high}, inclusive")
 }
 
-/// The message for a text of more than `max` bytes.
+/// Returns the message for a string longer than `max` bytes.
 pub fn max_length(max: usize) -> String {
     format!("must be no more than {max} bytes")
 }
 
-/// Turns the prefix of a generated name into something that can be checked as a whole name: a trailing
-/// dash is legal in a prefix because more follows.
+/// Replaces a trailing dash so that a `generateName` prefix can be validated as a complete name.
 pub fn mask_trailing_dash(prefix: &str) -> String {
     match prefix.strip_suffix('-') {
         Some(rest) if prefix.len() > 1 => format!("{rest}a"),
@@ -236,13 +241,13 @@ pub fn mask_trailing_dash(prefix: &str) -> String {
     }
 }
 
-/// What follows a generated name's prefix is five characters from this alphabet.
+/// The alphabet of a generated name's suffix.
 pub const GENERATED_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-/// How many characters follow a generated name's prefix.
+/// The length of a generated name's suffix.
 pub const GENERATED_SUFFIX_LEN: usize = 5;
 
-/// The name made of a prefix and randomness that the caller supplies. Long prefixes are cut so that the
-/// name has at most 63 characters.
+/// Builds a name from a prefix and caller-supplied randomness. A long prefix is truncated so that the name
+/// has at most 63 characters.
 pub fn generated_name(prefix: &str, random: [u32; GENERATED_SUFFIX_LEN]) -> String {
     let cut = prefix.floor_char_boundary(DNS_LABEL_MAX - GENERATED_SUFFIX_LEN);
     let suffix = random.map(|r| char::from(GENERATED_ALPHABET[r as usize % GENERATED_ALPHABET.len()]));
@@ -260,7 +265,7 @@ fn subdomain_fmt() -> String {
 fn regex_message(message: &str, format: &str, examples: &[&str]) -> String {
     let mut text = format!("{message} (");
     for (i, example) in examples.iter().enumerate() {
-        // The two blanks before "or" are upstream's.
+        // The double space before "or" matches upstream.
         text.push_str(if i == 0 { "e.g. " } else { " or " });
         text.push_str(&format!("'{example}', "));
     }
@@ -293,10 +298,10 @@ mod tests {
 
     fn check(validate: fn(&str) -> Vec<String>, good: &[&str], bad: &[&str]) {
         for value in good {
-            assert_eq!(validate(value), Vec::<String>::new(), "{value:?} should be legal");
+            assert_eq!(validate(value), Vec::<String>::new(), "{value:?} should be valid");
         }
         for value in bad {
-            assert!(!validate(value).is_empty(), "{value:?} should be refused");
+            assert!(!validate(value).is_empty(), "{value:?} should be rejected");
         }
     }
 
@@ -331,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_upstreams() {
+    fn messages_match_upstream() {
         assert_eq!(
             dns1123_label("A"),
             [

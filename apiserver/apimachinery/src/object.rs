@@ -1,23 +1,23 @@
-//! Where the parts that all objects share are found in a JSON value.
+//! Accessors for the type and object metadata of a JSON object. The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/apis/meta/v1/unstructured`.
 //!
-//! Getters answer the zero value (empty string, nothing) for what is absent, as reading a Go struct
-//! would; setters create `metadata` when it is missing and remove a field that is set to its zero value,
-//! so that canonical bytes do not depend on how an object was built. A setter on a value that is not a
-//! JSON object does nothing.
+//! Getters return the zero value for an absent field, like a Go struct. Setters create `metadata` if
+//! necessary and remove a field that is set to its zero value, so canonical bytes do not depend on how an
+//! object was built. Setters have no effect on a value that is not a JSON object.
 
 use serde_json::{Map, Value};
 
-/// The canonical JSON of a value: sorted keys, no white space. Equal values have equal bytes.
+/// Serializes a value with sorted keys and no whitespace, so that equal values have equal bytes.
 pub fn canonical_bytes(value: &Value) -> Vec<u8> {
-    serde_json::to_vec(value).expect("invariant: a JSON value serialises")
+    serde_json::to_vec(value).expect("invariant: a JSON value is serializable")
 }
 
-/// `apiVersion`, or the empty string.
+/// Returns `apiVersion`, or the empty string.
 pub fn api_version(object: &Value) -> &str {
     text(object.get("apiVersion"))
 }
 
-/// `kind`, or the empty string.
+/// Returns `kind`, or the empty string.
 pub fn kind(object: &Value) -> &str {
     text(object.get("kind"))
 }
@@ -38,12 +38,13 @@ pub fn clear_type_meta(object: &mut Value) {
     }
 }
 
-/// `metadata`, if it is an object.
+/// Returns `metadata` if it is an object.
 pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
     object.get("metadata")?.as_object()
 }
 
-/// `metadata`, created when missing; nothing when the value or its metadata is not a JSON object.
+/// Returns `metadata`, creating it if necessary. Returns `None` if the value or its metadata is not a JSON
+/// object.
 pub fn metadata_mut(object: &mut Value) -> Option<&mut Map<String, Value>> {
     let metadata = object.as_object_mut()?.entry("metadata").or_insert_with(|| Value::Object(Map::new()));
     if metadata.is_null() {
@@ -52,7 +53,7 @@ pub fn metadata_mut(object: &mut Value) -> Option<&mut Map<String, Value>> {
     metadata.as_object_mut()
 }
 
-/// `metadata.name`, or the empty string.
+/// Returns `metadata.name`, or the empty string.
 pub fn name(object: &Value) -> &str {
     metadata_text(object, "name")
 }
@@ -62,7 +63,7 @@ pub fn set_name(object: &mut Value, name: &str) {
     set_metadata_text(object, "name", name);
 }
 
-/// `metadata.generateName`, or the empty string.
+/// Returns `metadata.generateName`, or the empty string.
 pub fn generate_name(object: &Value) -> &str {
     metadata_text(object, "generateName")
 }
@@ -72,7 +73,7 @@ pub fn set_generate_name(object: &mut Value, prefix: &str) {
     set_metadata_text(object, "generateName", prefix);
 }
 
-/// `metadata.namespace`, or the empty string.
+/// Returns `metadata.namespace`, or the empty string.
 pub fn namespace(object: &Value) -> &str {
     metadata_text(object, "namespace")
 }
@@ -82,7 +83,7 @@ pub fn set_namespace(object: &mut Value, namespace: &str) {
     set_metadata_text(object, "namespace", namespace);
 }
 
-/// `metadata.uid`, or the empty string.
+/// Returns `metadata.uid`, or the empty string.
 pub fn uid(object: &Value) -> &str {
     metadata_text(object, "uid")
 }
@@ -92,7 +93,7 @@ pub fn set_uid(object: &mut Value, uid: &str) {
     set_metadata_text(object, "uid", uid);
 }
 
-/// `metadata.resourceVersion`, or the empty string.
+/// Returns `metadata.resourceVersion`, or the empty string.
 pub fn resource_version(object: &Value) -> &str {
     metadata_text(object, "resourceVersion")
 }
@@ -102,12 +103,12 @@ pub fn set_resource_version(object: &mut Value, resource_version: &str) {
     set_metadata_text(object, "resourceVersion", resource_version);
 }
 
-/// `metadata.selfLink` was retired upstream; it is removed from everything that is stored.
+/// Removes the deprecated `metadata.selfLink`, which is never stored.
 pub fn clear_self_link(object: &mut Value) {
     set_metadata_text(object, "selfLink", "");
 }
 
-/// `metadata.generation`, or 0.
+/// Returns `metadata.generation`, or 0.
 pub fn generation(object: &Value) -> i64 {
     metadata(object).and_then(|m| m.get("generation")).and_then(Value::as_i64).unwrap_or(0)
 }
@@ -118,7 +119,7 @@ pub fn set_generation(object: &mut Value, generation: i64) {
     set_metadata(object, "generation", value);
 }
 
-/// `metadata.creationTimestamp`, or the empty string.
+/// Returns `metadata.creationTimestamp`, or the empty string.
 pub fn creation_timestamp(object: &Value) -> &str {
     metadata_text(object, "creationTimestamp")
 }
@@ -128,7 +129,7 @@ pub fn set_creation_timestamp(object: &mut Value, timestamp: &str) {
     set_metadata_text(object, "creationTimestamp", timestamp);
 }
 
-/// `metadata.deletionTimestamp`, if the object is being deleted.
+/// Returns `metadata.deletionTimestamp`, if the object is being deleted.
 pub fn deletion_timestamp(object: &Value) -> Option<&str> {
     let timestamp = metadata_text(object, "deletionTimestamp");
     (!timestamp.is_empty()).then_some(timestamp)
@@ -139,7 +140,7 @@ pub fn set_deletion_timestamp(object: &mut Value, timestamp: Option<&str>) {
     set_metadata_text(object, "deletionTimestamp", timestamp.unwrap_or_default());
 }
 
-/// `metadata.deletionGracePeriodSeconds`.
+/// Returns `metadata.deletionGracePeriodSeconds`.
 pub fn deletion_grace_period_seconds(object: &Value) -> Option<i64> {
     metadata(object)?.get("deletionGracePeriodSeconds")?.as_i64()
 }
@@ -149,12 +150,12 @@ pub fn set_deletion_grace_period_seconds(object: &mut Value, seconds: Option<i64
     set_metadata(object, "deletionGracePeriodSeconds", seconds.map(Value::from));
 }
 
-/// The pairs of `metadata.labels`, sorted by key.
+/// Returns the labels, sorted by key.
 pub fn labels(object: &Value) -> impl Iterator<Item = (&str, &str)> {
     pairs(metadata(object).and_then(|m| m.get("labels")))
 }
 
-/// One label.
+/// Returns the value of a label.
 pub fn label<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     metadata(object)?.get("labels")?.get(key)?.as_str()
 }
@@ -169,12 +170,12 @@ pub fn remove_label(object: &mut Value, key: &str) {
     set_pair(object, "labels", key, None);
 }
 
-/// The pairs of `metadata.annotations`, sorted by key.
+/// Returns the annotations, sorted by key.
 pub fn annotations(object: &Value) -> impl Iterator<Item = (&str, &str)> {
     pairs(metadata(object).and_then(|m| m.get("annotations")))
 }
 
-/// One annotation.
+/// Returns the value of an annotation.
 pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     metadata(object)?.get("annotations")?.get(key)?.as_str()
 }
@@ -189,7 +190,7 @@ pub fn remove_annotation(object: &mut Value, key: &str) {
     set_pair(object, "annotations", key, None);
 }
 
-/// The strings of `metadata.finalizers`.
+/// Returns `metadata.finalizers`.
 pub fn finalizers(object: &Value) -> impl Iterator<Item = &str> {
     metadata(object)
         .and_then(|m| m.get("finalizers"))
@@ -216,13 +217,13 @@ pub struct OwnerReference<'a> {
     pub name: &'a str,
     /// The owner's UID.
     pub uid: &'a str,
-    /// Whether the owner manages this object.
+    /// Whether the owner is the managing controller.
     pub controller: bool,
     /// Whether foreground deletion of the owner waits for this object.
     pub block_owner_deletion: bool,
 }
 
-/// The entries of `metadata.ownerReferences`.
+/// Returns `metadata.ownerReferences`.
 pub fn owner_references(object: &Value) -> impl Iterator<Item = OwnerReference<'_>> {
     metadata(object)
         .and_then(|m| m.get("ownerReferences"))
@@ -239,7 +240,7 @@ pub fn owner_references(object: &Value) -> impl Iterator<Item = OwnerReference<'
         })
 }
 
-/// The owner that has `controller: true`.
+/// Returns the owner reference with `controller: true`.
 pub fn controller_of(object: &Value) -> Option<OwnerReference<'_>> {
     owner_references(object).find(|owner| owner.controller)
 }
@@ -249,7 +250,7 @@ pub fn set_owner_references(object: &mut Value, owners: Vec<Value>) {
     set_metadata(object, "ownerReferences", (!owners.is_empty()).then_some(Value::Array(owners)));
 }
 
-/// `metadata.managedFields`, or nothing.
+/// Returns `metadata.managedFields`, or an empty slice.
 pub fn managed_fields(object: &Value) -> &[Value] {
     metadata(object)
         .and_then(|m| m.get("managedFields"))
@@ -263,7 +264,7 @@ pub fn set_managed_fields(object: &mut Value, entries: Vec<Value>) {
     set_metadata(object, "managedFields", (!entries.is_empty()).then_some(Value::Array(entries)));
 }
 
-/// The value at a dotted path such as `spec.nodeName`; keys that contain dots cannot be reached.
+/// Returns the value at a dotted path such as `spec.nodeName`. Keys that contain dots are not addressable.
 pub fn get_path<'a>(object: &'a Value, dotted: &str) -> Option<&'a Value> {
     dotted.split('.').try_fold(object, |value, key| value.get(key))
 }
@@ -328,10 +329,10 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// The whole design leans on this: if a dependency ever turned `preserve_order` on, canonical bytes
-    /// would depend on the order in which fields were written.
+    /// Guards against a dependency enabling serde_json's `preserve_order` feature, which would make canonical
+    /// bytes depend on insertion order.
     #[test]
-    fn bytes_are_canonical_whatever_the_order_of_the_input() {
+    fn canonical_bytes_ignore_input_order() {
         let one: Value = serde_json::from_str(r#"{"b": {"y": 1, "x": [ ]}, "a": "z"}"#).expect("json");
         let two: Value = serde_json::from_str(r#"{"a":"z","b":{"x":[],"y":1}}"#).expect("json");
         assert_eq!(canonical_bytes(&one), canonical_bytes(&two));
@@ -343,14 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_absent_reads_as_zero() {
+    fn absent_fields_read_as_zero_values() {
         let empty = json!({});
         assert_eq!((name(&empty), generation(&empty), deletion_timestamp(&empty)), ("", 0, None));
         assert_eq!(labels(&empty).count() + finalizers(&empty).count() + owner_references(&empty).count(), 0);
     }
 
     #[test]
-    fn setting_the_zero_value_leaves_no_trace() {
+    fn setting_the_zero_value_removes_the_field() {
         let mut object = json!({"metadata": {"name": "a"}});
         let before = object.clone();
         set_label(&mut object, "app", "web");

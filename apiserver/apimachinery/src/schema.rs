@@ -1,11 +1,10 @@
-//! What is known about the shape of a kind.
+//! Structural schemas of API kinds.
 //!
-//! A [`SchemaTable`] holds the nodes of many kinds; nodes refer to each other by [`SchemaId`], so that
-//! shared types are stored once and recursive ones work. A [`Schema`] is a node together with its table:
-//! the handle that everything else takes.
+//! A [`SchemaTable`] holds the nodes of many kinds. Nodes refer to each other by [`SchemaId`], so shared
+//! types are stored once and recursive types are possible. A [`Schema`] is a handle to a node and its table.
 //!
-//! The table is the only source of list types, merge keys and the like: decoding, pruning, strategic
-//! merge and server-side apply read the same nodes.
+//! The table is the only source of list types, merge keys and similar metadata: decoding, pruning, strategic
+//! merge patch and server-side apply all read the same nodes.
 
 mod walk;
 
@@ -15,42 +14,42 @@ use serde_json::Value;
 
 pub use walk::{DecodeIssue, IssueKind};
 
-/// A node in a [`SchemaTable`].
+/// The index of a node in a [`SchemaTable`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SchemaId(u32);
 
-/// What a value may be.
+/// The type of a value.
 #[derive(Clone, Debug)]
 pub enum SchemaNode {
     /// A JSON object with known fields.
     Object(ObjectSchema),
-    /// A JSON object with arbitrary keys and values of one sort.
+    /// A JSON object with arbitrary keys and values of one type.
     Map(MapSchema),
     /// A JSON array.
     List(ListSchema),
     /// A string, number or boolean.
     Scalar(ScalarSchema),
-    /// An integer or a string, as ports and percentages are.
+    /// An integer or a string, such as a port or a percentage.
     IntOrString,
-    /// A resource quantity; written as string or number, kept as canonical string.
+    /// A resource quantity, accepted as a string or number and stored as a canonical string.
     Quantity,
-    /// Any JSON (RawExtension, JSON, FieldsV1): left as it is.
+    /// Arbitrary JSON (RawExtension, JSON, FieldsV1), which is preserved as is.
     Any,
 }
 
 /// A JSON object with known fields.
 #[derive(Clone, Debug, Default)]
 pub struct ObjectSchema {
-    /// The name of the type, such as `PodSpec`; only for messages.
+    /// The type name, such as `PodSpec`, for error messages.
     pub name: Box<str>,
     /// The known fields; [`SchemaTable::add`] sorts them by name.
     pub fields: Box<[Field]>,
-    /// What fields that are not known are; nothing if there must be none.
+    /// The schema of undeclared fields; `None` if they are not allowed.
     pub additional: Option<SchemaId>,
-    /// Whether server-side apply treats the whole as one value (`x-kubernetes-map-type: atomic`).
+    /// Whether server-side apply treats the object as a single value (`x-kubernetes-map-type: atomic`).
     pub atomic: bool,
-    /// Whether this is a whole object with its own `apiVersion`, `kind` and `metadata`
-    /// (`x-kubernetes-embedded-resource`), which are then known too.
+    /// Whether this is an embedded resource (`x-kubernetes-embedded-resource`), which implicitly declares
+    /// `apiVersion`, `kind` and `metadata`.
     pub embedded: bool,
 }
 
@@ -59,55 +58,55 @@ pub struct ObjectSchema {
 pub struct Field {
     /// The JSON name.
     pub name: Box<str>,
-    /// What its value may be.
+    /// The schema of the value.
     pub schema: SchemaId,
-    /// Whether it must be there.
+    /// Whether the field is required.
     pub required: bool,
-    /// Whether `null` is a value of its own (custom resources only) and not the same as absence.
+    /// Whether `null` is preserved rather than treated as unset (custom resources only).
     pub nullable: bool,
-    /// The value that the schema gives it when absent. For the keys of a map list it also completes the
-    /// key of an item.
+    /// The default value. For a key field of an associative list, it also completes the key of an item that
+    /// omits the field.
     pub default: Option<Box<Value>>,
 }
 
 /// A JSON object with arbitrary keys.
 #[derive(Clone, Copy, Debug)]
 pub struct MapSchema {
-    /// What each value may be.
+    /// The schema of the values.
     pub value: SchemaId,
-    /// Whether server-side apply treats the whole as one value.
+    /// Whether server-side apply treats the map as a single value.
     pub atomic: bool,
 }
 
 /// A JSON array.
 #[derive(Clone, Debug)]
 pub struct ListSchema {
-    /// What each item may be.
+    /// The schema of the items.
     pub item: SchemaId,
-    /// How server-side apply looks at it.
+    /// The list type for server-side apply.
     pub list_type: ListType,
-    /// How strategic merge patch treats it.
+    /// The strategy for strategic merge patch.
     pub patch_strategy: PatchStrategy,
-    /// The field by which strategic merge patch finds an item; empty for lists of scalars.
+    /// The merge key for strategic merge patch; empty for a list of scalars.
     pub patch_merge_key: Box<str>,
 }
 
-/// How server-side apply looks at a list.
+/// The merge semantics of a list under server-side apply (`x-kubernetes-list-type`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListType {
-    /// One value.
+    /// A single value that is replaced as a whole.
     #[default]
     Atomic,
     /// A set of scalars.
     Set,
-    /// Items found by the values of these fields.
+    /// An associative list whose items are identified by these key fields.
     Map(Box<[Box<str>]>),
 }
 
-/// How strategic merge patch treats a list.
+/// The merge semantics of a list under strategic merge patch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PatchStrategy {
-    /// The patch's list takes the place of the old one.
+    /// The list in the patch replaces the old list.
     #[default]
     Replace,
     /// The lists are merged: by the merge key, or as sets of scalars.
@@ -119,16 +118,15 @@ pub enum PatchStrategy {
 pub struct ScalarSchema {
     /// The JSON type.
     pub scalar_type: ScalarType,
-    /// A narrower format.
+    /// The OpenAPI format.
     pub format: Format,
-    /// The only strings allowed; empty if all are. [`Schema::check_types`] does not look at it: what a
-    /// wrong word answers is a matter of validation.
+    /// The allowed strings; empty if unrestricted. Validation enforces this, not [`Schema::check_types`].
     pub enum_values: Box<[Box<str>]>,
 }
 
 /// The JSON type of a scalar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the variants are OpenAPI's words")]
+#[allow(missing_docs, reason = "the variants are the OpenAPI type names")]
 pub enum ScalarType {
     String,
     Integer,
@@ -139,33 +137,33 @@ pub enum ScalarType {
 /// The formats that are checked when a body is decoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// None, or one that decoding does not look at.
+    /// No format, or one that decoding does not check.
     #[default]
     None,
-    /// An integer of 32 bits.
+    /// A 32-bit integer.
     Int32,
-    /// An integer of 64 bits.
+    /// A 64-bit integer.
     Int64,
     /// A floating-point number.
     Double,
     /// Base64.
     Byte,
-    /// RFC 3339, kept with a precision of seconds.
+    /// An RFC 3339 time, stored with second precision.
     DateTime,
-    /// RFC 3339, kept with six decimals.
+    /// An RFC 3339 time, stored with microsecond precision.
     MicroTime,
     /// A Go duration such as `1m30s`.
     Duration,
 }
 
-/// The nodes of many kinds.
+/// An arena of schema nodes, shared by many kinds.
 #[derive(Clone, Debug, Default)]
 pub struct SchemaTable {
     nodes: Vec<SchemaNode>,
 }
 
 impl SchemaTable {
-    /// An empty table.
+    /// Creates an empty table.
     pub fn new() -> Self {
         Self::default()
     }
@@ -177,15 +175,15 @@ impl SchemaTable {
         id
     }
 
-    /// Makes an id whose node is [`SchemaNode::Any`] until [`SchemaTable::set`] says otherwise: for types
-    /// that refer to themselves.
+    /// Reserves an id for a recursive type. Its node is [`SchemaNode::Any`] until [`SchemaTable::set`] is
+    /// called.
     pub fn reserve(&mut self) -> SchemaId {
         let id = u32::try_from(self.nodes.len()).expect("invariant: fewer than 2^32 schema nodes");
         self.nodes.push(SchemaNode::Any);
         SchemaId(id)
     }
 
-    /// Sets the node of an id of this table.
+    /// Replaces the node with this id.
     pub fn set(&mut self, id: SchemaId, mut node: SchemaNode) {
         if let SchemaNode::Object(object) = &mut node {
             object.fields.sort_by(|a, b| a.name.cmp(&b.name));
@@ -193,46 +191,46 @@ impl SchemaTable {
         self.nodes[id.0 as usize] = node;
     }
 
-    /// The node of an id of this table.
+    /// Returns the node with this id.
     pub fn node(&self, id: SchemaId) -> &SchemaNode {
         &self.nodes[id.0 as usize]
     }
 
-    /// The node of an id of this table, to change it: list types and merge keys are laid over a generated
-    /// table this way. Whoever adds fields keeps them sorted by name.
+    /// Returns the node with this id for modification, such as overlaying list types and merge keys on a
+    /// generated table. The caller must keep fields sorted by name.
     pub fn node_mut(&mut self, id: SchemaId) -> &mut SchemaNode {
         &mut self.nodes[id.0 as usize]
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there are no nodes.
+    /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// A handle to a node of this table.
+    /// Returns a handle to a node.
     pub fn schema(&self, id: SchemaId) -> Schema<'_> {
         Schema { table: self, id }
     }
 
-    /// Gives back memory that was reserved while the table grew.
+    /// Releases excess capacity.
     pub fn shrink_to_fit(&mut self) {
         self.nodes.shrink_to_fit();
     }
 }
 
-/// A node together with its table.
+/// A handle to a node and its table.
 #[derive(Clone, Copy, Debug)]
 pub struct Schema<'a> {
     table: &'a SchemaTable,
     id: SchemaId,
 }
 
-/// A schema that owns its table; custom resources have one each.
+/// A schema that shares ownership of its table. Each custom resource has its own table.
 #[derive(Clone, Debug)]
 pub struct OwnedSchema {
     table: Arc<SchemaTable>,
@@ -240,34 +238,34 @@ pub struct OwnedSchema {
 }
 
 impl OwnedSchema {
-    /// A node of a shared table.
+    /// Creates a schema from a node of a shared table.
     pub fn new(table: Arc<SchemaTable>, id: SchemaId) -> Self {
         Self { table, id }
     }
 
-    /// The schema.
+    /// Returns a borrowed handle.
     pub fn schema(&self) -> Schema<'_> {
         self.table.schema(self.id)
     }
 }
 
 impl<'a> Schema<'a> {
-    /// The node.
+    /// Returns the node.
     pub fn node(self) -> &'a SchemaNode {
         self.table.node(self.id)
     }
 
-    /// The id of the node.
+    /// Returns the id of the node.
     pub fn id(self) -> SchemaId {
         self.id
     }
 
-    /// Another node of the same table.
+    /// Returns a handle to another node of the same table.
     pub fn at(self, id: SchemaId) -> Schema<'a> {
         Schema { table: self.table, id }
     }
 
-    /// The schema of a field of an object, or of a key of a map.
+    /// Returns the schema of an object field or map value.
     pub fn field(self, name: &str) -> Option<Schema<'a>> {
         match self.node() {
             SchemaNode::Object(object) => match object.field(name) {
@@ -279,7 +277,7 @@ impl<'a> Schema<'a> {
         }
     }
 
-    /// The schema of the items of a list.
+    /// Returns the schema of a list's items.
     pub fn item(self) -> Option<Schema<'a>> {
         match self.node() {
             SchemaNode::List(list) => Some(self.at(list.item)),
@@ -287,15 +285,14 @@ impl<'a> Schema<'a> {
         }
     }
 
-    /// The schema at a dotted path; list items are stepped into without a name of their own, so that
-    /// `spec.containers.image` works.
+    /// Returns the schema at a dotted path. Lists are traversed implicitly, as in `spec.containers.image`.
     pub fn get_path(self, dotted: &str) -> Option<Schema<'a>> {
         dotted.split('.').try_fold(self, |schema, name| schema.item().unwrap_or(schema).field(name))
     }
 }
 
 impl ObjectSchema {
-    /// A known field.
+    /// Returns a declared field.
     pub fn field(&self, name: &str) -> Option<&Field> {
         let found = self.fields.binary_search_by(|field| field.name.as_ref().cmp(name));
         found.ok().map(|index| &self.fields[index])
@@ -303,18 +300,18 @@ impl ObjectSchema {
 }
 
 impl Field {
-    /// An optional field.
+    /// Creates an optional field.
     pub fn new(name: &str, schema: SchemaId) -> Self {
         Self { name: name.into(), schema, required: false, nullable: false, default: None }
     }
 
-    /// The same field, required.
+    /// Marks the field as required.
     #[must_use]
     pub fn required(self) -> Self {
         Self { required: true, ..self }
     }
 
-    /// The same field with a default.
+    /// Sets the default value.
     #[must_use]
     pub fn with_default(self, value: Value) -> Self {
         Self { default: Some(Box::new(value)), ..self }
@@ -322,7 +319,7 @@ impl Field {
 }
 
 impl ListSchema {
-    /// A list that is one value to every patch.
+    /// Creates a list that every patch type replaces as a whole.
     pub fn atomic(item: SchemaId) -> Self {
         Self {
             item,
@@ -332,12 +329,13 @@ impl ListSchema {
         }
     }
 
-    /// A set of scalars.
+    /// Creates a set of scalars.
     pub fn set(item: SchemaId) -> Self {
         Self { list_type: ListType::Set, patch_strategy: PatchStrategy::Merge, ..Self::atomic(item) }
     }
 
-    /// A list whose items are found by `keys`, and in strategic merge patches by `merge_key`.
+    /// Creates an associative list, keyed by `keys` for server-side apply and by `merge_key` for strategic
+    /// merge patch.
     pub fn map(item: SchemaId, keys: &[&str], merge_key: &str) -> Self {
         Self {
             item,
@@ -349,12 +347,12 @@ impl ListSchema {
 }
 
 impl ScalarSchema {
-    /// A scalar without format.
+    /// Creates a scalar without a format.
     pub fn new(scalar_type: ScalarType) -> Self {
         Self { scalar_type, format: Format::None, enum_values: Box::default() }
     }
 
-    /// The same scalar with a format.
+    /// Sets the format.
     #[must_use]
     pub fn with_format(self, format: Format) -> Self {
         Self { format, ..self }
@@ -363,13 +361,13 @@ impl ScalarSchema {
 
 #[cfg(test)]
 pub(crate) mod sample {
-    //! A small kind that has one of everything, for the tests of this crate.
+    //! A small test kind that uses every schema feature.
 
     use serde_json::json;
 
     use super::*;
 
-    /// The table and the id of the kind.
+    /// Returns the schema of the test kind.
     pub(crate) fn workload() -> OwnedSchema {
         let mut t = SchemaTable::new();
         let string = t.add(SchemaNode::Scalar(ScalarSchema::new(ScalarType::String)));
@@ -426,7 +424,7 @@ pub(crate) mod sample {
             "Strategy",
             vec![Field::new("type", string), Field::new("rollingUpdate", rolling)],
         );
-        // Refers to itself, as JSONSchemaProps does.
+        // A recursive type, like JSONSchemaProps.
         let tree = t.reserve();
         t.set(
             tree,

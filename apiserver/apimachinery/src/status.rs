@@ -1,7 +1,7 @@
-//! What a failed request answers: [`ApiError`], and `metav1.Status` made from it.
+//! API errors and their `metav1.Status` representation. The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/api/errors`.
 //!
-//! There is one constructor for each way to fail, and its text is upstream's, because clients and
-//! people match on it.
+//! There is one constructor per failure mode. Messages use upstream's wording because clients match on them.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::gvk::{GroupKind, GroupResource};
 
 /// The machine-readable reason of a Status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[allow(missing_docs, reason = "each variant is the wire word itself")]
+#[allow(missing_docs, reason = "the variants are named after their wire values")]
 pub enum StatusReason {
     Unknown,
     Unauthorized,
@@ -34,12 +34,12 @@ pub enum StatusReason {
     InternalError,
     Expired,
     ServiceUnavailable,
-    /// A write of a deposed holder of the leader lease (412); ours, not upstream's.
+    /// A write fenced by a stale leader lease term (412). Specific to Xebec.
     Fenced,
 }
 
 impl StatusReason {
-    /// The word on the wire.
+    /// Returns the wire value.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "",
@@ -73,18 +73,18 @@ impl fmt::Display for StatusReason {
     }
 }
 
-/// One cause inside a Status: a reason, a message and the field it is about.
+/// One cause in a Status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusCause {
-    /// The machine-readable cause, such as `FieldValueRequired`; it travels under the key `reason`.
+    /// The machine-readable cause type, such as `FieldValueRequired`.
     pub reason: String,
-    /// What is wrong, for people.
+    /// The human-readable description.
     pub message: String,
     /// The path of the field, or empty.
     pub field: String,
 }
 
-/// What a Status is about.
+/// The `details` of a Status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusDetails {
     /// The name of the object.
@@ -95,13 +95,13 @@ pub struct StatusDetails {
     pub kind: String,
     /// The UID of the object.
     pub uid: String,
-    /// The causes in detail.
+    /// The individual causes.
     pub causes: Vec<StatusCause>,
-    /// After how many seconds the client may try again; 0 leaves it out.
+    /// Seconds until the client may retry; omitted if 0.
     pub retry_after_seconds: u32,
 }
 
-/// A failed request: the HTTP code and everything its Status says.
+/// An API error: an HTTP status code and the contents of its Status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
@@ -109,15 +109,15 @@ pub struct ApiError {
     pub code: u16,
     /// The machine-readable reason.
     pub reason: StatusReason,
-    /// The text for people.
+    /// The human-readable message.
     pub message: String,
-    /// What the error is about.
+    /// The affected object and the causes.
     pub details: Option<Box<StatusDetails>>,
     /// A token with which an expired list can be continued inconsistently.
     pub continue_token: Option<Box<str>>,
 }
 
-/// What a request asked for, as the authorizer saw it; only for the text of [`ApiError::forbidden_request`].
+/// The authorization attributes of a request, for the message of [`ApiError::forbidden_request`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestDescription<'a> {
     /// The user's name.
@@ -126,7 +126,7 @@ pub struct RequestDescription<'a> {
     pub verb: &'a str,
     /// The API group.
     pub group: &'a str,
-    /// The resource; empty for a request that is not about a resource.
+    /// The resource; empty for a non-resource request.
     pub resource: &'a str,
     /// The subresource, or empty.
     pub subresource: &'a str,
@@ -134,17 +134,17 @@ pub struct RequestDescription<'a> {
     pub namespace: &'a str,
     /// The name of the object, or empty.
     pub name: &'a str,
-    /// The URL path of a request that is not about a resource.
+    /// The URL path of a non-resource request.
     pub path: &'a str,
 }
 
 impl ApiError {
-    /// An error of any sort, without details.
+    /// Creates an error without details.
     pub fn new(code: u16, reason: StatusReason, message: impl Into<String>) -> Self {
         Self { code, reason, message: message.into(), details: None, continue_token: None }
     }
 
-    /// The same error with other details.
+    /// Replaces the details.
     pub fn with_details(mut self, details: StatusDetails) -> Self {
         self.details = Some(Box::new(details));
         self
@@ -164,25 +164,25 @@ impl ApiError {
         self
     }
 
-    /// 404: there is no such object.
+    /// 404: the object does not exist.
     pub fn not_found(resource: &GroupResource, name: &str) -> Self {
         Self::new(404, StatusReason::NotFound, format!("{resource} {} not found", quote(name)))
             .about(resource, name)
     }
 
-    /// 404: the path names nothing that this server serves.
+    /// 404: the path is not served.
     pub fn no_such_path() -> Self {
         Self::new(404, StatusReason::NotFound, "the server could not find the requested resource")
             .with_details(StatusDetails::default())
     }
 
-    /// 409: the name is taken.
+    /// 409: an object with this name already exists.
     pub fn already_exists(resource: &GroupResource, name: &str) -> Self {
         Self::new(409, StatusReason::AlreadyExists, format!("{resource} {} already exists", quote(name)))
             .about(resource, name)
     }
 
-    /// 409: every generated name was taken.
+    /// 409: no unique name could be generated.
     pub fn generate_name_conflict(resource: &GroupResource, name: &str, retry_after_seconds: u32) -> Self {
         let message = format!(
             "{resource} {} already exists, the server was not able to generate a unique name for the object",
@@ -193,13 +193,13 @@ impl ApiError {
             .retry_after(retry_after_seconds)
     }
 
-    /// 409: the operation does not fit the object's present state.
-    pub fn conflict(resource: &GroupResource, name: &str, why: impl fmt::Display) -> Self {
-        let message = format!("Operation cannot be fulfilled on {resource} {}: {why}", quote(name));
+    /// 409: the operation conflicts with the object's current state.
+    pub fn conflict(resource: &GroupResource, name: &str, reason: impl fmt::Display) -> Self {
+        let message = format!("Operation cannot be fulfilled on {resource} {}: {reason}", quote(name));
         Self::new(409, StatusReason::Conflict, message).about(resource, name)
     }
 
-    /// 409: somebody else wrote the object first.
+    /// 409: the object was modified concurrently.
     pub fn modified(resource: &GroupResource, name: &str) -> Self {
         Self::conflict(
             resource,
@@ -208,7 +208,7 @@ impl ApiError {
         )
     }
 
-    /// 409: the UID in the preconditions is not the object's.
+    /// 409: the UID precondition failed.
     pub fn uid_mismatch(resource: &GroupResource, name: &str, wanted: &str, found: &str) -> Self {
         Self::conflict(
             resource,
@@ -217,7 +217,7 @@ impl ApiError {
         )
     }
 
-    /// 409: the resourceVersion in the preconditions is not the object's.
+    /// 409: the resourceVersion precondition failed.
     pub fn resource_version_mismatch(
         resource: &GroupResource,
         name: &str,
@@ -233,13 +233,13 @@ impl ApiError {
         )
     }
 
-    /// 409: a server-side apply meets fields of other managers.
+    /// 409: a server-side apply conflicts with other field managers.
     pub fn apply_conflict(message: impl Into<String>, causes: Vec<StatusCause>) -> Self {
         Self::new(409, StatusReason::Conflict, message)
             .with_details(StatusDetails { causes, ..StatusDetails::default() })
     }
 
-    /// 410: what was asked for is gone for good.
+    /// 410: the requested content is no longer available.
     pub fn gone(message: impl Into<String>) -> Self {
         Self::new(410, StatusReason::Gone, message)
     }
@@ -259,8 +259,8 @@ impl ApiError {
         Self::expired(format!("too old resource version: {requested} ({oldest})"))
     }
 
-    /// 410: a continue token whose revision has been compacted. With a token the client may go on, at the
-    /// price of a list that is not consistent.
+    /// 410: the revision of a continue token has been compacted. `inconsistent_token`, if given, lets the
+    /// client continue with an inconsistent list.
     pub fn expired_continue(inconsistent_token: Option<&str>) -> Self {
         let message = if inconsistent_token.is_some() {
             "The provided continue parameter is too old to display a consistent list result. You can start a \
@@ -275,7 +275,7 @@ impl ApiError {
         Self { continue_token: inconsistent_token.map(Into::into), ..Self::expired(message) }
     }
 
-    /// 422: the object is not valid.
+    /// 422: the object failed validation.
     pub fn invalid(kind: &GroupKind, name: &str, errors: &FieldErrors) -> Self {
         let causes = errors
             .iter()
@@ -298,18 +298,18 @@ impl ApiError {
         })
     }
 
-    /// 403: admission or a rule of the resource forbids it.
-    pub fn forbidden(resource: &GroupResource, name: &str, why: impl fmt::Display) -> Self {
+    /// 403: admission or a resource-specific rule rejected the request.
+    pub fn forbidden(resource: &GroupResource, name: &str, reason: impl fmt::Display) -> Self {
         let message = match (resource.resource.is_empty(), name.is_empty()) {
-            (true, _) => format!("forbidden: {why}"),
-            (false, true) => format!("{resource} is forbidden: {why}"),
-            (false, false) => format!("{resource} {} is forbidden: {why}", quote(name)),
+            (true, _) => format!("forbidden: {reason}"),
+            (false, true) => format!("{resource} is forbidden: {reason}"),
+            (false, false) => format!("{resource} {} is forbidden: {reason}", quote(name)),
         };
         Self::new(403, StatusReason::Forbidden, message).about(resource, name)
     }
 
-    /// 403: the authorizer said no; `why` may be empty.
-    pub fn forbidden_request(request: &RequestDescription<'_>, why: &str) -> Self {
+    /// 403: the authorizer denied the request. `reason` may be empty.
+    pub fn forbidden_request(request: &RequestDescription<'_>, reason: &str) -> Self {
         let mut text = format!("User {} cannot {} ", quote(request.user), request.verb);
         if request.resource.is_empty() {
             text.push_str(&format!("path {}", quote(request.path)));
@@ -325,30 +325,30 @@ impl ApiError {
                 text.push_str(&format!(" in the namespace {}", quote(request.namespace)));
             }
         }
-        if !why.is_empty() {
-            text = format!("{text}: {why}");
+        if !reason.is_empty() {
+            text = format!("{text}: {reason}");
         }
         Self::forbidden(&GroupResource::new(request.group, request.resource), request.name, text)
     }
 
-    /// 400: the request makes no sense.
+    /// 400: the request is malformed.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, StatusReason::BadRequest, message)
     }
 
-    /// 401: nobody knows who asks.
+    /// 401: the request is not authenticated.
     pub fn unauthorized() -> Self {
         Self::new(401, StatusReason::Unauthorized, "Unauthorized")
     }
 
-    /// 405: the resource does not serve this verb.
+    /// 405: the resource does not support this verb.
     pub fn method_not_supported(resource: &GroupResource, action: &str) -> Self {
         let message =
             format!("{action} is not supported on resources of kind {}", quote(&resource.to_string()));
         Self::new(405, StatusReason::MethodNotAllowed, message).about(resource, "")
     }
 
-    /// 405: the path does not serve this HTTP method.
+    /// 405: the path does not support this HTTP method.
     pub fn method_not_allowed() -> Self {
         Self::new(
             405,
@@ -358,7 +358,7 @@ impl ApiError {
         .with_details(StatusDetails::default())
     }
 
-    /// 406: no encoding that the client accepts.
+    /// 406: no supported media type is acceptable to the client.
     pub fn not_acceptable(accepted: &[&str]) -> Self {
         Self::new(
             406,
@@ -367,7 +367,7 @@ impl ApiError {
         )
     }
 
-    /// 415: the body is in no format that the server reads.
+    /// 415: the media type of the body is not supported.
     pub fn unsupported_media_type(accepted: &[&str]) -> Self {
         Self::new(
             415,
@@ -379,12 +379,12 @@ impl ApiError {
         )
     }
 
-    /// 412: the fence of the request is not the present leader lease's; never to be retried.
+    /// 412: the request's fence does not match the current leader lease. The request must not be retried.
     pub fn fenced(message: impl Into<String>) -> Self {
         Self::new(412, StatusReason::Fenced, message)
     }
 
-    /// 413: the body is too large; `limit` in bytes.
+    /// 413: the body exceeds `limit` bytes.
     pub fn request_entity_too_large(limit: usize) -> Self {
         Self::new(
             413,
@@ -393,30 +393,30 @@ impl ApiError {
         )
     }
 
-    /// 429: slow down.
+    /// 429: the client must back off and retry.
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Self {
         Self::new(429, StatusReason::TooManyRequests, message).retry_after(retry_after_seconds)
     }
 
-    /// 500: a bug or a broken part.
-    pub fn internal(why: impl fmt::Display) -> Self {
-        let message = format!("Internal error occurred: {why}");
-        let cause = StatusCause { message: why.to_string(), ..StatusCause::default() };
+    /// 500: an internal error.
+    pub fn internal(reason: impl fmt::Display) -> Self {
+        let message = format!("Internal error occurred: {reason}");
+        let cause = StatusCause { message: reason.to_string(), ..StatusCause::default() };
         Self::new(500, StatusReason::InternalError, message)
             .with_details(StatusDetails { causes: vec![cause], ..StatusDetails::default() })
     }
 
-    /// 503: not now.
+    /// 503: the service is temporarily unavailable.
     pub fn service_unavailable(message: impl Into<String>) -> Self {
         Self::new(503, StatusReason::ServiceUnavailable, message)
     }
 
-    /// 504: the outcome is not known in time.
-    pub fn timeout(why: impl fmt::Display, retry_after_seconds: u32) -> Self {
-        Self::new(504, StatusReason::Timeout, format!("Timeout: {why}")).retry_after(retry_after_seconds)
+    /// 504: the request timed out and its outcome is unknown.
+    pub fn timeout(reason: impl fmt::Display, retry_after_seconds: u32) -> Self {
+        Self::new(504, StatusReason::Timeout, format!("Timeout: {reason}")).retry_after(retry_after_seconds)
     }
 
-    /// 500 with reason ServerTimeout, as upstream has it: try again.
+    /// 500 with reason ServerTimeout, as upstream: the client should retry.
     pub fn server_timeout(resource: &GroupResource, operation: &str, retry_after_seconds: u32) -> Self {
         let message = format!(
             "The {operation} operation against {resource} could not be completed at this time, please try again."
@@ -426,7 +426,7 @@ impl ApiError {
             .retry_after(retry_after_seconds)
     }
 
-    /// 504: the client asks for a resourceVersion that this member has not reached.
+    /// 504: this member has not yet reached the requested resourceVersion.
     pub fn too_large_resource_version(wanted: u64, current: u64, retry_after_seconds: u32) -> Self {
         let mut error = Self::timeout(
             format_args!("Too large resource version: {wanted}, current: {current}"),
@@ -440,12 +440,12 @@ impl ApiError {
         error
     }
 
-    /// Whether this is an expired list or watch.
+    /// Returns whether this is a 410 error, as for an expired list or watch.
     pub fn is_expired(&self) -> bool {
         self.code == 410
     }
 
-    /// The Status object as it goes on the wire.
+    /// Returns the Status object for the response body.
     pub fn to_status_value(&self) -> Value {
         let mut metadata = Map::new();
         if let Some(token) = &self.continue_token {
@@ -501,7 +501,7 @@ impl StatusCause {
     }
 }
 
-/// The Status of a success, as DELETE answers it: `kind` is the resource.
+/// Returns the success Status of a DELETE response. Its `details.kind` is the resource name.
 pub fn success_status(resource: &GroupResource, name: &str, uid: &str) -> Value {
     let details = StatusDetails {
         name: name.to_owned(),
@@ -519,7 +519,7 @@ pub fn success_status(resource: &GroupResource, name: &str, uid: &str) -> Value 
     })
 }
 
-/// A text in double quotes as Go's `%q` prints it.
+/// Quotes a string like Go's `%q`.
 pub fn quote(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');

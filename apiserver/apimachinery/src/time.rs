@@ -1,40 +1,40 @@
-//! Times as the API writes them. There is no clock here: the seconds come in as arguments.
+//! Parsing and formatting of `metav1.Time` and `metav1.MicroTime`.
 
 use jiff::Timestamp;
 
-/// RFC 3339 in UTC with a precision of seconds, as `metav1.Time` is written: `2026-01-02T03:04:05Z`.
+/// Formats a `metav1.Time`: RFC 3339 in UTC with second precision, such as `2026-01-02T03:04:05Z`.
 pub fn format_time(unix_seconds: i64) -> String {
     let time = Timestamp::from_second(unix_seconds).unwrap_or(Timestamp::UNIX_EPOCH);
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// RFC 3339 in UTC with six decimals, as `metav1.MicroTime` is written.
+/// Formats a `metav1.MicroTime`: RFC 3339 in UTC with microsecond precision.
 pub fn format_micro_time(unix_micros: i64) -> String {
     let time = Timestamp::from_microsecond(unix_micros).unwrap_or(Timestamp::UNIX_EPOCH);
     time.strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
 }
 
-/// The seconds since 1970 of an RFC 3339 time.
+/// Parses an RFC 3339 time into Unix seconds.
 pub fn parse_time(text: &str) -> Option<i64> {
     Some(parse(text)?.as_second())
 }
 
-/// The microseconds since 1970 of an RFC 3339 time.
+/// Parses an RFC 3339 time into Unix microseconds.
 pub fn parse_micro_time(text: &str) -> Option<i64> {
     Some(parse(text)?.as_microsecond())
 }
 
-/// The time as `metav1.Time` keeps it, if it can be read.
+/// Returns the canonical `metav1.Time` form, or `None` if the time is malformed.
 pub fn canonical_time(text: &str) -> Option<String> {
     parse_time(text).map(format_time)
 }
 
-/// The time as `metav1.MicroTime` keeps it, if it can be read.
+/// Returns the canonical `metav1.MicroTime` form, or `None` if the time is malformed.
 pub fn canonical_micro_time(text: &str) -> Option<String> {
     parse_micro_time(text).map(format_micro_time)
 }
 
-/// Why a text is no time, or nothing if it is one; the empty text is the zero time.
+/// Returns the parse error message, or `None` if the time is valid. The empty string is the valid zero time.
 pub fn parse_error(text: &str) -> Option<String> {
     if text.is_empty() || parse(text).is_some() {
         return None;
@@ -44,7 +44,7 @@ pub fn parse_error(text: &str) -> Option<String> {
 }
 
 fn parse(text: &str) -> Option<Timestamp> {
-    // RFC 3339 wants the `T`, full seconds and an offset; the parser would also take less.
+    // RFC 3339 requires the `T`, seconds and an offset; jiff's parser is more lenient.
     let shaped = text.is_ascii()
         && text.len() >= 20
         && text.as_bytes()[10] == b'T'
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_rfc_3339_is_refused() {
+    fn non_rfc_3339_times_are_rejected() {
         for text in [
             "yesterday",
             "2026-01-02",

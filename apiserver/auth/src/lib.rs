@@ -1,50 +1,38 @@
-//! Who is asking, and may they? Authentication and authorization as decisions over values: a credential and what the
-//! store knows of it become a [`UserInfo`]; a user, a verb and a target become a [`Decision`].
+//! Authentication and authorization for the API server. `authn` turns credentials into a [`UserInfo`], and
+//! `authz` turns a user, verb and target into a [`Decision`]. The upstream counterparts are
+//! `k8s.io/apiserver/pkg/authentication` and `k8s.io/apiserver/pkg/authorization`.
 //!
-//! Invariants:
-//! - A credential that is wrong is refused; it never falls back to anonymous.
-//! - Deciding is synchronous and reads no clock: `now` comes in. The only waiting is for [`ObjectLookup`], which asks
-//!   whether the objects behind a token still exist.
-//! - [`Authorizer`] changes only through `upsert` and `remove`; whoever owns it feeds it from the store in revision
-//!   order.
-//! - Without an authorizer that allows, the answer is no.
+//! # Invariants
+//! - An invalid credential is rejected; it never falls back to anonymous.
+//! - Decisions are synchronous and take the current time as an argument. The only asynchronous step is
+//!   [`ObjectLookup`], which checks that the objects behind a token still exist.
+//! - [`Authorizer`] changes only through `upsert` and `remove`, which its owner calls in revision order.
+//! - A request is denied unless an authorizer allows it.
 //!
-//! Deliberately absent: HTTP (headers come in as text), TLS (rustls has verified the chain before a certificate comes
-//! here), OpenID Connect and webhook authentication.
-//!
-//! This crate alone parses JSON Web Tokens and X.509 certificates.
+//! HTTP and TLS are handled by the caller: headers arrive as strings and certificate chains are already
+//! verified. OpenID Connect and webhook authentication are not implemented.
 
-mod attributes;
 mod authn;
-mod authorizer;
-pub mod bootstrap_policy;
-mod bootstrap_token;
-mod certificate;
-mod impersonation;
-mod join_token;
-mod node;
-pub mod rbac;
+mod authz;
 pub mod reviews;
-mod service_account;
-mod token_request;
 mod user;
 
-pub use attributes::{Attributes, Decision, ResourceTarget, Target, forbidden};
-pub use authn::{
-    Authenticated, Authenticator, AuthnError, Credentials, LookupError, ObjectLookup, bearer_token,
-    is_open_to_anonymous,
+pub use authn::authenticator::{
+    Authenticated, Authenticator, AuthnError, Credentials, bearer_token, is_open_to_anonymous,
 };
-pub use authorizer::Authorizer;
-pub use bootstrap_policy::bootstrap_policy;
-pub use bootstrap_token::{BootstrapToken, BootstrapTokenError};
-pub use certificate::{CertificateError, ClientCertificate, organizations_of_request};
-pub use impersonation::Impersonation;
-pub use join_token::{JoinToken, JoinTokenError};
-pub use node::{NodeGraph, referenced_resources};
-pub use rbac::RbacIndex;
-pub use service_account::{
+pub use authn::bootstrap_token::{BootstrapToken, BootstrapTokenError};
+pub use authn::certificate::{CertificateError, ClientCertificate, organizations_of_request};
+pub use authn::impersonation::Impersonation;
+pub use authn::join_token::{JoinToken, JoinTokenError};
+pub use authn::lookup::{LookupError, ObjectLookup};
+pub use authn::service_account::{
     BoundClaims, Claims, ISSUER, KeyError, ObjectRef, TokenError, TokenSigner, TokenVerifier,
 };
+pub use authz::attributes::{Attributes, Decision, ResourceTarget, Target, forbidden};
+pub use authz::authorizer::Authorizer;
+pub use authz::bootstrap_policy::{self, bootstrap_policy};
+pub use authz::node::{NodeGraph, referenced_resources};
+pub use authz::rbac::{self, RbacIndex};
 pub use user::{
     ANONYMOUS, AUTHENTICATED, BOOTSTRAPPERS, CONTROLLER_MANAGER, MASTERS, NODE_USER_PREFIX, NODES, PROXY,
     SCHEDULER, SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, UNAUTHENTICATED, UserInfo,

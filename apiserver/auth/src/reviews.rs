@@ -1,5 +1,5 @@
-//! The reviews: questions about access and tokens that clients ask by creating an object. Each function takes the
-//! object as sent and returns it with its `status`.
+//! The review APIs of `authentication.k8s.io` and `authorization.k8s.io`. Each function takes the submitted
+//! object and returns it with its `status` filled in.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::UserInfo;
-use crate::attributes::{Attributes, Decision, ResourceTarget, Target};
-use crate::authn::Authenticator;
-use crate::rbac::{PolicyRule, RbacIndex};
+use crate::authn::authenticator::Authenticator;
+use crate::authz::attributes::{Attributes, Decision, ResourceTarget, Target};
+use crate::authz::rbac::{PolicyRule, RbacIndex};
+use crate::user::UserInfo;
 
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
-/// SelfSubjectReview: who am I?
+/// Handles a SelfSubjectReview, which returns the caller's identity.
 pub fn self_subject_review(caller: &UserInfo) -> Value {
     json!({
         "apiVersion": "authentication.k8s.io/v1",
@@ -24,26 +24,26 @@ pub fn self_subject_review(caller: &UserInfo) -> Value {
     })
 }
 
-/// SelfSubjectAccessReview: may I?
+/// Handles a SelfSubjectAccessReview, which checks an action for the caller.
 pub fn self_subject_access_review(
     review: &Value,
     caller: &UserInfo,
     authorize: impl Fn(&Attributes<'_>) -> Decision,
 ) -> Result<Value, ApiError> {
     validate_target("SelfSubjectAccessReview", &review["spec"], FieldErrors::new())?;
-    Ok(answer(review, "SelfSubjectAccessReview", caller, authorize))
+    Ok(evaluate_access(review, "SelfSubjectAccessReview", caller, authorize))
 }
 
-/// SubjectAccessReview: may they?
+/// Handles a SubjectAccessReview, which checks an action for a given user.
 pub fn subject_access_review(
     review: &Value,
     authorize: impl Fn(&Attributes<'_>) -> Decision,
 ) -> Result<Value, ApiError> {
     let user = validate_subject("SubjectAccessReview", review)?;
-    Ok(answer(review, "SubjectAccessReview", &user, authorize))
+    Ok(evaluate_access(review, "SubjectAccessReview", &user, authorize))
 }
 
-/// LocalSubjectAccessReview: may they in this namespace?
+/// Handles a LocalSubjectAccessReview, which checks an action for a given user within one namespace.
 pub fn local_subject_access_review(
     review: &Value,
     namespace: &str,
@@ -68,10 +68,10 @@ pub fn local_subject_access_review(
         ));
     }
     errors.aggregate(&GroupKind::new(AUTHORIZATION, kind), "")?;
-    Ok(answer(review, kind, &user, authorize))
+    Ok(evaluate_access(review, kind, &user, authorize))
 }
 
-/// SelfSubjectRulesReview: what may I do in this namespace?
+/// Handles a SelfSubjectRulesReview, which lists the caller's permissions in a namespace.
 pub fn self_subject_rules_review(
     review: &Value,
     caller: &UserInfo,
@@ -89,22 +89,23 @@ pub fn self_subject_rules_review(
             path_rules.push(json!({"verbs": rule.verbs, "nonResourceURLs": rule.non_resource_urls}));
         }
     }
-    if caller.in_group(crate::MASTERS) {
+    if caller.in_group(crate::user::MASTERS) {
         let all = ["*"];
         resource_rules.push(json!({"verbs": all, "apiGroups": all, "resources": all}));
         path_rules.push(json!({"verbs": all, "nonResourceURLs": all}));
     }
-    let mut reply = reply(review, "authorization.k8s.io/v1", "SelfSubjectRulesReview");
-    reply["status"] =
+    let mut response = response_for(review, "authorization.k8s.io/v1", "SelfSubjectRulesReview");
+    response["status"] =
         json!({"resourceRules": resource_rules, "nonResourceRules": path_rules, "incomplete": false});
     if caller.node_name().is_some() {
-        reply["status"]["incomplete"] = json!(true);
-        reply["status"]["evaluationError"] = json!("node authorizer does not support user rule resolution");
+        response["status"]["incomplete"] = json!(true);
+        response["status"]["evaluationError"] =
+            json!("node authorizer does not support user rule resolution");
     }
-    Ok(reply)
+    Ok(response)
 }
 
-/// TokenReview: whose token is this?
+/// Handles a TokenReview, which authenticates a bearer token.
 pub async fn token_review(
     review: &Value,
     authenticator: &Authenticator,
@@ -116,17 +117,17 @@ pub async fn token_review(
     }
     let items = review["spec"]["audiences"].as_array().map(Vec::as_slice).unwrap_or_default();
     let audiences: Vec<String> = items.iter().filter_map(|a| a.as_str().map(str::to_owned)).collect();
-    let mut reply = reply(review, "authentication.k8s.io/v1", "TokenReview");
-    reply["status"] = match authenticator.authenticate_token(token, &audiences, now).await {
+    let mut response = response_for(review, "authentication.k8s.io/v1", "TokenReview");
+    response["status"] = match authenticator.authenticate_token(token, &audiences, now).await {
         Ok(found) => json!({"authenticated": true, "user": found.user, "audiences": found.audiences}),
-        // Upstream says no more than this about tokens that it does not know.
-        Err(crate::AuthnError::UnknownToken) => json!({"user": {}}),
+        // Upstream reports no error for a token of unknown format.
+        Err(crate::authn::authenticator::AuthnError::UnknownToken) => json!({"user": {}}),
         Err(e) => json!({"user": {}, "error": e.to_string()}),
     };
-    Ok(reply)
+    Ok(response)
 }
 
-fn answer(
+fn evaluate_access(
     review: &Value,
     kind: &str,
     user: &UserInfo,
@@ -161,24 +162,24 @@ fn answer(
     if !decision.reason().is_empty() {
         status["reason"] = json!(decision.reason());
     }
-    let mut reply = reply(review, "authorization.k8s.io/v1", kind);
-    reply["status"] = status;
-    reply
+    let mut response = response_for(review, "authorization.k8s.io/v1", kind);
+    response["status"] = status;
+    response
 }
 
-fn reply(review: &Value, api_version: &str, kind: &str) -> Value {
-    let mut reply = review.clone();
-    reply["apiVersion"] = json!(api_version);
-    reply["kind"] = json!(kind);
-    if reply["metadata"].is_null() {
-        reply["metadata"] = json!({});
+fn response_for(review: &Value, api_version: &str, kind: &str) -> Value {
+    let mut response = review.clone();
+    response["apiVersion"] = json!(api_version);
+    response["kind"] = json!(kind);
+    if response["metadata"].is_null() {
+        response["metadata"] = json!({});
     }
-    reply["metadata"]["creationTimestamp"] = Value::Null;
-    reply
+    response["metadata"]["creationTimestamp"] = Value::Null;
+    response
 }
 
-/// The selector of the attributes as a request would carry it: equality requirements only, the others cannot widen
-/// access.
+/// Returns the review's field selector in query string form. Only equality requirements are kept; dropping
+/// the others cannot widen access.
 fn field_selector(resource: &Value) -> String {
     let selector = &resource["fieldSelector"];
     if let Some(raw) = selector["rawSelector"].as_str() {
@@ -197,15 +198,15 @@ fn field_selector(resource: &Value) -> String {
 }
 
 fn resource_rule(rule: &PolicyRule) -> Value {
-    let mut shown = json!({
+    let mut entry = json!({
         "verbs": rule.verbs,
         "apiGroups": rule.api_groups,
         "resources": rule.resources,
     });
     if !rule.resource_names.is_empty() {
-        shown["resourceNames"] = json!(rule.resource_names);
+        entry["resourceNames"] = json!(rule.resource_names);
     }
-    shown
+    entry
 }
 
 fn validate_target(kind: &str, spec: &Value, mut errors: FieldErrors) -> Result<(), ApiError> {

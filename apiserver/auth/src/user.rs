@@ -1,10 +1,11 @@
-//! The identity that every later decision is about.
+//! User identities and the well-known user and group names. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/authentication/user`.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Group of everyone whose identity was proved.
+/// Group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
 /// Group of callers without credentials.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
@@ -29,7 +30,7 @@ pub const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 /// User name of the Service proxy.
 pub const PROXY: &str = "system:kube-proxy";
 
-/// Who is asking.
+/// The identity of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserInfo {
     /// Unique name, `system:anonymous` without credentials.
@@ -38,26 +39,26 @@ pub struct UserInfo {
     /// Distinguishes users that had the same name at different times.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
-    /// Groups that bindings can name.
+    /// The groups that the user belongs to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    /// Facts from the credential, such as the Pod that a token is bound to.
+    /// Additional attributes from the credential, such as the pod that a token is bound to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl UserInfo {
-    /// A user with a name and groups and nothing else.
+    /// Creates a user with a name and groups.
     pub fn new<G: Into<String>>(name: impl Into<String>, groups: impl IntoIterator<Item = G>) -> Self {
         Self { name: name.into(), groups: groups.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 
-    /// The caller without credentials.
+    /// Returns the anonymous user.
     pub fn anonymous() -> Self {
         Self::new(ANONYMOUS, [UNAUTHENTICATED])
     }
 
-    /// The identity of a ServiceAccount, as its tokens carry it.
+    /// Returns the user of a service account.
     pub fn service_account(namespace: &str, name: &str, uid: &str) -> Self {
         let mut user = Self::new(
             format!("{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}"),
@@ -71,18 +72,18 @@ impl UserInfo {
         user
     }
 
-    /// Whether the user is a member of `group`.
+    /// Returns whether the user is a member of `group`.
     pub fn in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|g| g == group)
     }
 
-    /// The node's name when this is a kubelet: both the name's prefix and the group are required.
+    /// Returns the node name if the user is a kubelet, which requires both the name prefix and the group.
     pub fn node_name(&self) -> Option<&str> {
         let name = self.name.strip_prefix(NODE_USER_PREFIX)?;
         (self.in_group(NODES) && !name.is_empty()).then_some(name)
     }
 
-    /// Namespace and name when this is a ServiceAccount.
+    /// Returns the namespace and name if the user is a service account.
     pub fn service_account_name(&self) -> Option<(&str, &str)> {
         self.name.strip_prefix(SERVICE_ACCOUNT_PREFIX)?.split_once(':')
     }

@@ -1,8 +1,9 @@
-//! Server-side apply, and the tracking of who owns which field.
+//! Server-side apply and field ownership tracking (KEP-555). The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/util/managedfields`.
 //!
-//! Every manager owns a set of fields. Applying a configuration makes the applier the owner of what is in
-//! it, takes away what only the applier owned and no longer names, and conflicts with others whose fields
-//! it would change. Any other write makes the writer the owner of what it changes.
+//! Each field manager owns a set of fields. An apply makes the manager the owner of the fields in its
+//! configuration, removes fields that it alone owned and now omits, and conflicts with other managers whose
+//! fields it would change. Any other write makes the manager the owner of the fields that it changes.
 
 use std::fmt;
 
@@ -15,7 +16,7 @@ use crate::object;
 use crate::schema::Schema;
 use crate::status::{ApiError, StatusCause};
 
-/// Who writes, and how.
+/// The field manager and context of a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
     /// The field manager's name.
@@ -24,25 +25,25 @@ pub struct Writer<'a> {
     pub api_version: &'a str,
     /// The subresource, or empty.
     pub subresource: &'a str,
-    /// The present time as [`crate::time::format_time`] writes it.
+    /// The current time, formatted by [`crate::time::format_time`].
     pub time: &'a str,
-    /// Dotted paths that the strategy resets on this endpoint, such as `status` on the main one: nobody
-    /// becomes their owner by such a write.
+    /// Dotted paths that the strategy resets on this endpoint, such as `status` on the main resource. The
+    /// write does not take ownership of them.
     pub reset_fields: &'a [&'a str],
 }
 
-/// Why an apply was refused.
+/// An error from server-side apply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// Other managers own fields that the configuration would change (409).
     #[error("{message}")]
     Conflict {
-        /// Upstream's text for people.
+        /// The human-readable message, in upstream's wording.
         message: String,
         /// A cause for each field.
         causes: Vec<StatusCause>,
     },
-    /// The configuration cannot be applied at all (400).
+    /// The configuration is invalid (400).
     #[error("{0}")]
     BadRequest(String),
 }
@@ -51,17 +52,17 @@ impl From<ApplyError> for ApiError {
     fn from(error: ApplyError) -> Self {
         match error {
             ApplyError::Conflict { message, causes } => ApiError::apply_conflict(message, causes),
-            ApplyError::BadRequest(why) => ApiError::bad_request(why),
+            ApplyError::BadRequest(reason) => ApiError::bad_request(reason),
         }
     }
 }
 
-/// The manager of fields that an object had before its ownership was tracked.
+/// The manager assigned to fields that predate ownership tracking.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
-/// The manager to which the annotation of client-side apply belongs.
+/// The manager for which the client-side apply annotation is maintained.
 const KUBECTL: &str = "kubectl";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// What identifies an object is nobody's to own.
+/// Identifying fields, which no manager owns.
 const UNOWNED: [&[&str]; 12] = [
     &["apiVersion"],
     &["kind"],
@@ -77,18 +78,18 @@ const UNOWNED: [&[&str]; 12] = [
     &["metadata", "resourceVersion"],
 ];
 
-/// A configuration that does not fit the schema of its kind.
-pub fn untyped(config: &Value, why: impl fmt::Display) -> ApplyError {
+/// Returns the error for a configuration that does not match its schema.
+pub fn untyped(config: &Value, reason: impl fmt::Display) -> ApplyError {
     let (version, kind) = (object::api_version(config), object::kind(config));
     let slash = if version.contains('/') { "" } else { "/" };
     ApplyError::BadRequest(format!(
-        "failed to create typed patch object ({}/{}; {slash}{version}, Kind={kind}): {why}",
+        "failed to create typed patch object ({}/{}; {slash}{version}, Kind={kind}): {reason}",
         object::namespace(config),
         object::name(config),
     ))
 }
 
-/// Refuses a configuration that has fields which its schema does not know.
+/// Rejects a configuration that has fields not declared in its schema.
 pub fn check_declared(config: &Value, schema: Schema<'_>) -> Result<(), ApplyError> {
     let unknown = schema.unknown_fields(config);
     let texts = unknown.iter().map(|issue| format!(".{}: field not declared in schema", issue.path));
@@ -99,10 +100,10 @@ pub fn check_declared(config: &Value, schema: Schema<'_>) -> Result<(), ApplyErr
     }
 }
 
-/// Applies a configuration to the live object and answers the new object with its managedFields.
+/// Applies a configuration to the live object and returns the new object with updated managedFields.
 ///
-/// To create an object, `live` is the empty one (`{}`, or only type and name). The configuration has been
-/// pruned and canonicalised but not defaulted. The writer's manager must have a name.
+/// To create an object, pass an empty `live` (`{}`, or only type and name). The configuration must be pruned
+/// and canonicalized but not defaulted. The manager name must not be empty.
 pub fn apply(
     live: &Value,
     config: &Value,
@@ -116,50 +117,50 @@ pub fn apply(
     if !object::managed_fields(config).is_empty() {
         return Err(ApplyError::BadRequest("metadata.managedFields must be nil".into()));
     }
-    let mut owned = typed::field_set(config, schema).map_err(|why| untyped(config, why))?;
+    let mut owned = typed::field_set(config, schema).map_err(|reason| untyped(config, reason))?;
     strip(&mut owned, writer.reset_fields);
 
     let mut others = managers::decode(object::managed_fields(live)).unwrap_or_default();
     if others.is_empty() {
         others.extend(before_first_apply(live, schema, writer));
     }
-    let mut me = entry(writer, Operation::Apply, owned);
-    let previous = take_same(&mut others, &me);
+    let mut applier = entry(writer, Operation::Apply, owned);
+    let previous = take_entry(&mut others, &applier);
 
     let mut merged = typed::merge(live, config, schema);
     if let Some(previous) = &previous {
-        take_away_dropped(&mut merged, &previous.fields, &me.fields, &others, schema);
+        remove_dropped_fields(&mut merged, &previous.fields, &applier.fields, &others, schema);
     }
-    settle_conflicts(live, &merged, schema, writer, &mut others, force)?;
+    resolve_conflicts(live, &merged, schema, writer, &mut others, force)?;
 
     if writer.manager == KUBECTL && object::annotation(&merged, LAST_APPLIED).is_some() {
         let text = last_applied(config);
         object::set_annotation(&mut merged, LAST_APPLIED, &text);
     }
-    // An apply that changes nothing keeps its time, so that it does not change the object either.
+    // A no-op apply keeps its timestamp so that the object stays unchanged.
     if let Some(previous) = previous
-        && previous.fields == me.fields
-        && previous.api_version == me.api_version
+        && previous.fields == applier.fields
+        && previous.api_version == applier.api_version
         && merged == *live
     {
-        me.time = previous.time;
+        applier.time = previous.time;
     }
-    others.push(me);
+    others.push(applier);
     managers::cap(&mut others);
     object::set_managed_fields(&mut merged, managers::encode(others));
     Ok(merged)
 }
 
-/// Brings `metadata.managedFields` of `new` up to date after a create (`old` is nothing), an update or a
-/// patch that is not an apply.
+/// Updates `metadata.managedFields` of `new` after a create (`old` is `None`), an update, or a patch other
+/// than an apply.
 ///
-/// A client that sends no managedFields does not lose them; one that sends a single empty entry resets
-/// them; an object without any is not tracked until the first apply.
+/// Omitting managedFields preserves them, and sending a single empty entry resets them. An object without
+/// managedFields is not tracked until its first apply.
 pub fn track_update(old: Option<&Value>, new: &mut Value, schema: Schema<'_>, writer: Writer<'_>) {
     let sent = object::managed_fields(new);
     let reset = matches!(sent, [one] if one.as_object().is_some_and(serde_json::Map::is_empty));
     let live = old.map(object::managed_fields).unwrap_or_default();
-    // Through a subresource nobody sets them.
+    // managedFields cannot be set through a subresource.
     let sent = if writer.subresource.is_empty() { managers::decode(sent) } else { None };
     let mut entries = match sent.filter(|entries| !entries.is_empty()) {
         Some(entries) => entries,
@@ -170,8 +171,8 @@ pub fn track_update(old: Option<&Value>, new: &mut Value, schema: Schema<'_>, wr
     if reset || (old.is_some() && entries.is_empty()) {
         return;
     }
-    let nothing = Value::Object(serde_json::Map::new());
-    let mut change = typed::compare(old.unwrap_or(&nothing), new, schema);
+    let empty = Value::Object(serde_json::Map::new());
+    let mut change = typed::compare(old.unwrap_or(&empty), new, schema);
     change.each(|set| strip(set, writer.reset_fields));
     if !change.is_empty() {
         let changed = change.changed();
@@ -180,11 +181,11 @@ pub fn track_update(old: Option<&Value>, new: &mut Value, schema: Schema<'_>, wr
             entry.fields.subtract(&change.removed);
         }
         if !changed.is_empty() {
-            let mut me = entry(writer, Operation::Update, changed);
-            if let Some(previous) = take_same(&mut entries, &me) {
-                me.fields.add(&previous.fields);
+            let mut updater = entry(writer, Operation::Update, changed);
+            if let Some(previous) = take_entry(&mut entries, &updater) {
+                updater.fields.add(&previous.fields);
             }
-            entries.push(me);
+            entries.push(updater);
         }
     }
     managers::cap(&mut entries);
@@ -203,12 +204,12 @@ fn entry(writer: Writer<'_>, operation: Operation, fields: FieldSet) -> ManagerE
     }
 }
 
-fn take_same(entries: &mut Vec<ManagerEntry>, like: &ManagerEntry) -> Option<ManagerEntry> {
+fn take_entry(entries: &mut Vec<ManagerEntry>, like: &ManagerEntry) -> Option<ManagerEntry> {
     let at = entries.iter().position(|entry| entry.is_same_manager(like))?;
     Some(entries.remove(at))
 }
 
-/// What nobody owns is taken out of a set.
+/// Removes the paths that cannot be owned from a set.
 fn strip(set: &mut FieldSet, reset_fields: &[&str]) {
     for path in UNOWNED {
         set.remove(path, path == ["metadata", "managedFields"]);
@@ -220,15 +221,15 @@ fn strip(set: &mut FieldSet, reset_fields: &[&str]) {
 }
 
 fn before_first_apply(live: &Value, schema: Schema<'_>, writer: Writer<'_>) -> Option<ManagerEntry> {
-    let nothing = Value::Object(serde_json::Map::new());
-    let mut fields = typed::compare(&nothing, live, schema).added;
+    let empty = Value::Object(serde_json::Map::new());
+    let mut fields = typed::compare(&empty, live, schema).added;
     strip(&mut fields, &[]);
     let writer = Writer { manager: BEFORE_FIRST_APPLY, ..writer };
     (!fields.is_empty()).then(|| entry(writer, Operation::Update, fields))
 }
 
-/// Takes away what the applier owned, no longer names, and nobody else owns.
-fn take_away_dropped(
+/// Removes the fields that the applier owned before, now omits, and does not share with another manager.
+fn remove_dropped_fields(
     merged: &mut Value,
     previous: &FieldSet,
     now: &FieldSet,
@@ -244,9 +245,9 @@ fn take_away_dropped(
     typed::remove(merged, &dropped, schema);
 }
 
-/// Refuses the apply if it changes what others own, or with `force` takes that from them. What is gone is
-/// nobody's any more.
-fn settle_conflicts(
+/// Rejects the apply if it changes fields owned by other managers, or transfers their ownership if `force` is
+/// set. Removed fields lose all owners.
+fn resolve_conflicts(
     live: &Value,
     merged: &Value,
     schema: Schema<'_>,
@@ -263,9 +264,9 @@ fn settle_conflicts(
         .filter(|(_, fields)| !fields.is_empty())
         .collect();
     if !force && !conflicts.is_empty() {
-        let excused =
+        let client_side =
             if writer.manager == KUBECTL { client_side_applied(live, schema) } else { FieldSet::new() };
-        if conflicts.iter().any(|(_, fields)| !fields.difference(&excused).is_empty()) {
+        if conflicts.iter().any(|(_, fields)| !fields.difference(&client_side).is_empty()) {
             return Err(conflict(conflicts));
         }
     }
@@ -276,8 +277,8 @@ fn settle_conflicts(
     Ok(())
 }
 
-/// The fields that client-side apply set last and nobody changed since: kubectl may take these over
-/// without a conflict when it turns to server-side apply.
+/// Returns the fields set by the last client-side apply and unchanged since. kubectl may take these over
+/// without a conflict when it switches to server-side apply.
 fn client_side_applied(live: &Value, schema: Schema<'_>) -> FieldSet {
     let applied = object::annotation(live, LAST_APPLIED).and_then(|text| serde_json::from_str(text).ok());
     let Some(mut applied): Option<Value> = applied else { return FieldSet::new() };
@@ -343,7 +344,7 @@ mod tests {
         new
     }
 
-    /// What a manager owns, as FieldsV1.
+    /// Returns the fields that a manager owns, as FieldsV1.
     fn owned(object: &Value, manager: &str) -> Value {
         let entries = object::managed_fields(object);
         let entry = entries.iter().find(|entry| entry["manager"] == manager);
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_applier_owns_what_it_applies() {
+    fn applier_owns_the_applied_fields() {
         let config = json!({
             "apiVersion": "apps/v1", "kind": "Workload",
             "metadata": {"name": "w", "labels": {"a": "1"}, "finalizers": ["f"]},
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_applier_drops_goes_unless_somebody_else_owns_it() {
+    fn omitted_field_is_removed_unless_shared() {
         let live = applied(&json!({}), labels(json!({"a": "1", "b": "1", "c": "1"})), "one");
         let live = applied(&live, labels(json!({"b": "1"})), "two");
         let live = applied(&live, labels(json!({"c": "1"})), "one");
@@ -401,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_item_goes_and_the_others_keep_their_order() {
+    fn omitted_item_is_removed_and_order_is_preserved() {
         let config = |names: &[&str]| {
             let list: Vec<Value> = names.iter().map(|name| json!({"name": name})).collect();
             json!({"spec": {"containers": list}})
@@ -420,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicts_are_told_in_upstreams_words() {
+    fn conflict_messages_match_upstream() {
         let live = updated(None, json!({"spec": {"replicas": 1, "paused": true}}), writer("ctl"));
         let config = json!({"spec": {"replicas": 2}});
         let error = try_apply(&live, config.clone(), "me", false).expect_err("conflict");
@@ -452,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn an_apply_that_changes_nothing_leaves_every_byte() {
+    fn no_op_apply_leaves_the_object_unchanged() {
         let live = applied(&json!({}), labels(json!({"a": "1"})), "one");
         let later = Writer { time: "2026-01-03T00:00:00Z", ..writer("one") };
         let again = apply(&live, &labels(json!({"a": "1"})), workload().schema(), later, false);
@@ -463,11 +464,11 @@ mod tests {
     }
 
     #[test]
-    fn updates_take_what_they_change_and_lose_what_they_remove() {
+    fn update_owns_changed_fields_and_releases_removed_ones() {
         let live = applied(&json!({}), labels(json!({"a": "1", "b": "1"})), "one");
         let mut new = live.clone();
         new["metadata"]["labels"] = json!({"a": "2", "c": "1"});
-        // A client that knows nothing of managedFields does not delete them.
+        // A client that is unaware of managedFields must not delete them.
         object::set_managed_fields(&mut new, Vec::new());
         let live = updated(Some(&live), new, writer("two"));
         assert_eq!(owned(&live, "one"), Value::Null);
@@ -502,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn kubectl_takes_over_what_it_applied_from_the_client() {
+    fn kubectl_takes_over_client_side_applied_fields() {
         let annotation = json!({"spec": {"replicas": 1}}).to_string();
         let live = json!({
             "metadata": {"annotations": {LAST_APPLIED: annotation}}, "spec": {"replicas": 1},
@@ -516,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn old_managers_are_thrown_together() {
+    fn oldest_managers_are_merged() {
         let mut live = json!({"metadata": {"labels": {}}});
         for n in 0..14 {
             let mut new = live.clone();
@@ -533,16 +534,16 @@ mod tests {
     }
 
     #[test]
-    fn configurations_that_cannot_be_typed_are_refused() {
-        let refuse = |config: Value, words: &str| {
-            let error = try_apply(&json!({}), config, "me", false).expect_err(words).to_string();
-            assert!(error.contains(words), "{error}");
+    fn invalid_configurations_are_rejected() {
+        let check_rejected = |config: Value, expected: &str| {
+            let error = try_apply(&json!({}), config, "me", false).expect_err(expected).to_string();
+            assert!(error.contains(expected), "{error}");
         };
-        refuse(json!({"spec": {"containers": [{"image": "x"}]}}), "omits key field \"name\"");
-        refuse(
+        check_rejected(json!({"spec": {"containers": [{"image": "x"}]}}), "omits key field \"name\"");
+        check_rejected(
             json!({"spec": {"containers": [{"name": "a"}, {"name": "a"}]}}),
             ".spec.containers: duplicate entries for key [name=\"a\"]",
         );
-        refuse(json!({"metadata": {"managedFields": [{}]}}), "metadata.managedFields must be nil");
+        check_rejected(json!({"metadata": {"managedFields": [{}]}}), "metadata.managedFields must be nil");
     }
 }

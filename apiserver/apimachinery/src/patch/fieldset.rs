@@ -1,8 +1,9 @@
-//! Sets of fields, as `managedFields` keeps them.
+//! Sets of field paths, as stored in `managedFields`. The upstream counterpart is
+//! `sigs.k8s.io/structured-merge-diff/fieldpath`.
 //!
-//! A path has elements of four sorts, written as in the wire format `FieldsV1`: `f:name` is a field,
-//! `k:{"name":"a"}` an item of a list that is found by its keys, `v:"a"` an item of a set and `i:0` an
-//! item by its place. Canonical JSON makes equal elements equal strings.
+//! Path elements use the `FieldsV1` notation: `f:name` is a field, `k:{"name":"a"}` a list item identified by
+//! its keys, `v:"a"` a set item, and `i:0` a list item identified by its index. Embedded JSON is canonical,
+//! so equal elements are equal strings.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,71 +19,71 @@ pub struct FieldSet {
     nodes: BTreeMap<Box<str>, Node>,
 }
 
-/// What a set says about one path: whether the path is a member, and which paths below it are.
+/// A node of the path trie: whether the path itself is in the set, and which of its descendants are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) member: bool,
-    pub(super) below: FieldSet,
+    pub(super) children: FieldSet,
 }
 
-/// The element of a field.
+/// Returns the path element for a field.
 pub(super) fn field_element(name: &str) -> String {
     format!("f:{name}")
 }
 
 impl Node {
     pub(super) fn is_empty(&self) -> bool {
-        !self.member && self.below.is_empty()
+        !self.member && self.children.is_empty()
     }
 }
 
 impl FieldSet {
-    /// The empty set.
+    /// Creates an empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether there are no paths in the set.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Reads `FieldsV1`; nothing if it is no such thing.
+    /// Parses `FieldsV1`. Returns `None` if it is malformed.
     pub fn from_fields_v1(fields: &Value) -> Option<Self> {
         let mut set = Self::new();
-        for (element, below) in fields.as_object()? {
+        for (element, children) in fields.as_object()? {
             if element == "." {
                 continue;
             }
             if !matches!(element.as_bytes(), [b'f' | b'k' | b'v' | b'i', b':', ..]) {
                 return None;
             }
-            let fields = below.as_object()?;
+            let fields = children.as_object()?;
             let member = fields.is_empty() || fields.contains_key(".");
-            set.put(&canonical_element(element), Node { member, below: Self::from_fields_v1(below)? });
+            set.put(&canonical_element(element), Node { member, children: Self::from_fields_v1(children)? });
         }
         Some(set)
     }
 
-    /// Writes `FieldsV1`.
+    /// Serializes the set as `FieldsV1`.
     pub fn to_fields_v1(&self) -> Value {
         let mut fields = Map::new();
         for (element, node) in &self.nodes {
-            let mut below = node.below.to_fields_v1();
-            if node.member && !node.below.is_empty() {
-                below["."] = Value::Object(Map::new());
+            let mut children = node.children.to_fields_v1();
+            if node.member && !node.children.is_empty() {
+                children["."] = Value::Object(Map::new());
             }
-            fields.insert(element.to_string(), below);
+            fields.insert(element.to_string(), children);
         }
         Value::Object(fields)
     }
 
-    /// Whether a path of elements is in the set.
+    /// Returns whether the set contains a path.
     pub fn has(&self, path: &[&str]) -> bool {
         match path {
             [] => false,
             [element] => self.nodes.get(*element).is_some_and(|node| node.member),
-            [element, rest @ ..] => self.nodes.get(*element).is_some_and(|node| node.below.has(rest)),
+            [element, rest @ ..] => self.nodes.get(*element).is_some_and(|node| node.children.has(rest)),
         }
     }
 
@@ -96,7 +97,7 @@ impl FieldSet {
         self.nodes.get(element)
     }
 
-    /// The paths of either set.
+    /// Returns the paths that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let mut result = self.clone();
@@ -108,40 +109,40 @@ impl FieldSet {
     pub fn add(&mut self, other: &Self) {
         for (element, node) in &other.nodes {
             match self.nodes.entry(element.clone()) {
-                Entry::Vacant(place) => {
-                    place.insert(node.clone());
+                Entry::Vacant(slot) => {
+                    slot.insert(node.clone());
                 }
-                Entry::Occupied(mut place) => {
-                    let mine = place.get_mut();
-                    mine.member |= node.member;
-                    mine.below.add(&node.below);
+                Entry::Occupied(mut slot) => {
+                    let own = slot.get_mut();
+                    own.member |= node.member;
+                    own.children.add(&node.children);
                 }
             }
         }
     }
 
-    /// The paths of this set that are not in the other.
+    /// Returns the paths that are in this set but not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
-        self.combine(other, |mine, theirs| mine && !theirs, true)
+        self.combine(other, |own, theirs| own && !theirs, true)
     }
 
-    /// Takes out the paths of another set, which is the faster the smaller that is.
+    /// Removes the paths of `other` in place, in time proportional to the size of `other`.
     pub(super) fn subtract(&mut self, other: &Self) {
         for (element, theirs) in &other.nodes {
-            let Some(mine) = self.nodes.get_mut(element) else { continue };
-            mine.member &= !theirs.member;
-            mine.below.subtract(&theirs.below);
-            if mine.is_empty() {
+            let Some(own) = self.nodes.get_mut(element) else { continue };
+            own.member &= !theirs.member;
+            own.children.subtract(&theirs.children);
+            if own.is_empty() {
                 self.nodes.remove(element);
             }
         }
     }
 
-    /// The paths that both sets have.
+    /// Returns the paths that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
-        self.combine(other, |mine, theirs| mine && theirs, false)
+        self.combine(other, |own, theirs| own && theirs, false)
     }
 
     fn combine(&self, other: &Self, keep: fn(bool, bool) -> bool, keep_unmatched: bool) -> Self {
@@ -150,8 +151,8 @@ impl FieldSet {
             match other.nodes.get(element) {
                 Some(theirs) => {
                     let member = keep(node.member, theirs.member);
-                    let below = node.below.combine(&theirs.below, keep, keep_unmatched);
-                    result.put(element, Node { member, below });
+                    let children = node.children.combine(&theirs.children, keep, keep_unmatched);
+                    result.put(element, Node { member, children });
                 }
                 None if keep_unmatched => result.put(element, node.clone()),
                 None => {}
@@ -160,17 +161,17 @@ impl FieldSet {
         result
     }
 
-    /// Removes one path, leaving those below it; or, with `whole`, those too.
+    /// Removes one path and, if `whole` is set, its descendants.
     pub(super) fn remove(&mut self, path: &[&str], whole: bool) {
         let Some((name, rest)) = path.split_first() else { return };
         let element = field_element(name);
         let Some(node) = self.nodes.get_mut(element.as_str()) else { return };
         if !rest.is_empty() {
-            node.below.remove(rest, whole);
+            node.children.remove(rest, whole);
         } else {
             node.member = false;
             if whole {
-                node.below = Self::new();
+                node.children = Self::new();
             }
         }
         if node.is_empty() {
@@ -178,26 +179,26 @@ impl FieldSet {
         }
     }
 
-    /// The set with every named field of an object above a member made a member itself, so that removing
-    /// the last field of an object removes the object. Keys of maps and items of lists stay as they are.
+    /// Returns the set extended with every named field that is an ancestor of a member, so that removing the
+    /// last field of an object removes the object. Map keys and list items are not added.
     #[must_use]
     pub(super) fn with_named_fields(&self, schema: Option<Schema<'_>>) -> Self {
         let mut result = Self::new();
         for (element, node) in &self.nodes {
             let mut member = node.member;
-            let below = match element.strip_prefix("f:") {
+            let children = match element.strip_prefix("f:") {
                 Some(name) => {
                     member |= schema.is_some_and(|schema| is_named_field(schema, name));
                     schema.and_then(|schema| schema.field(name))
                 }
                 None => schema.and_then(Schema::item),
             };
-            result.put(element, Node { member, below: node.below.with_named_fields(below) });
+            result.put(element, Node { member, children: node.children.with_named_fields(children) });
         }
         result
     }
 
-    /// All the paths, as upstream prints them: `.spec.containers[name="a"].image`.
+    /// Returns all paths in upstream's notation, such as `.spec.containers[name="a"].image`.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect_paths("", &mut paths);
@@ -210,21 +211,21 @@ impl FieldSet {
             if node.member {
                 paths.push(path.clone());
             }
-            node.below.collect_paths(&path, paths);
+            node.children.collect_paths(&path, paths);
         }
     }
 }
 
-/// Whether a schema is an object that knows a field by name.
+/// Returns whether the schema is an object that declares the field.
 pub(super) fn is_named_field(schema: Schema<'_>, name: &str) -> bool {
     matches!(schema.node(), SchemaNode::Object(object) if object.field(name).is_some())
 }
 
 fn canonical_element(element: &str) -> String {
-    let (sort, text) = element.split_at(2);
-    match sort {
+    let (prefix, text) = element.split_at(2);
+    match prefix {
         "k:" | "v:" => match serde_json::from_str::<Value>(text) {
-            Ok(value) => format!("{sort}{value}"),
+            Ok(value) => format!("{prefix}{value}"),
             Err(_) => element.to_owned(),
         },
         _ => element.to_owned(),
@@ -232,8 +233,8 @@ fn canonical_element(element: &str) -> String {
 }
 
 fn element_text(element: &str) -> String {
-    let (sort, text) = element.split_at(2);
-    match sort {
+    let (prefix, text) = element.split_at(2);
+    match prefix {
         "f:" => format!(".{text}"),
         "k:" => match serde_json::from_str::<Value>(text) {
             Ok(Value::Object(keys)) => {

@@ -1,18 +1,26 @@
-//! JSON patch (RFC 6902), with upstream's bounds: the number of operations and the bytes that `copy` may
-//! add are limited, because a short patch could otherwise double an object again and again.
+//! JSON patch (RFC 6902). The `json-patch` crate applies the operations; this module adds upstream's limits,
+//! error messages and extensions (negative array indices, and `test` of a missing path against `null`).
+//!
+//! The number of operations and the bytes added by `copy` are limited, because a short patch could otherwise
+//! double an object repeatedly.
 
+use json_patch::jsonptr::PointerBuf;
+use json_patch::{
+    AddOperation, MoveOperation, PatchErrorKind, PatchOperation, RemoveOperation, ReplaceOperation,
+    TestOperation,
+};
 use serde_json::Value;
 
-use super::PatchError;
-use crate::decode::{OBJECT_LEVELS_MAX, unreadable};
+use super::error::PatchError;
+use crate::decode::{OBJECT_DEPTH_MAX, round_trip_problem};
 use crate::status::quote;
 
-/// How many operations one patch may have.
+/// Maximum number of operations in one patch.
 pub const OPERATIONS_MAX: usize = 10_000;
-/// How many bytes all the `copy` operations of one patch may add.
+/// Maximum number of bytes that the `copy` operations of one patch may add.
 pub const COPY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// The target with the operations applied in order.
+/// Returns `target` with the operations applied in order.
 pub fn apply(target: &Value, patch: &Value) -> Result<Value, PatchError> {
     let operations = patch.as_array().ok_or_else(|| {
         PatchError::Malformed("json: cannot unmarshal object into Go value of type jsonpatch.Patch".into())
@@ -31,24 +39,31 @@ pub fn apply(target: &Value, patch: &Value) -> Result<Value, PatchError> {
     Ok(document)
 }
 
+/// Applies one operation. Limits and negative indices depend on the result of the preceding operations.
 fn apply_one(document: &mut Value, operation: &Value, copied_bytes: &mut usize) -> Result<(), PatchError> {
     let op = operation.get("op").and_then(Value::as_str).unwrap_or_default();
-    let path = text(operation, op, "path")?;
-    match op {
+    let path = string_member(operation, op, "path")?;
+    let resolve = |path, is_insertion| pointer(document, path, is_insertion).ok_or_else(|| missing(op, path));
+    let source = || {
+        let from = string_member(operation, op, "from")?;
+        let pointer = resolve(from, false)?;
+        let value = document.pointer(pointer.as_str()).ok_or_else(|| missing(op, from))?;
+        Ok::<_, PatchError>((from, pointer, value))
+    };
+    let checked = |value: &Value| check_depth(op, path, value).map(|()| value.clone());
+    let operation = match op {
         "add" => {
-            let value = member(operation, op, "value")?.clone();
-            check_levels(op, path, &value)?;
-            add(document, op, path, value)
+            let value = checked(member(operation, op, "value")?)?;
+            PatchOperation::Add(AddOperation { path: resolve(path, true)?, value })
         }
-        "remove" => remove(document, op, path).map(drop),
+        "remove" if path.is_empty() => PatchOperation::Replace(ReplaceOperation::default()),
+        "remove" => PatchOperation::Remove(RemoveOperation { path: resolve(path, false)? }),
         "replace" => {
-            let value = member(operation, op, "value")?.clone();
-            check_levels(op, path, &value)?;
-            *find_mut(document, op, path)? = value;
-            Ok(())
+            let value = checked(member(operation, op, "value")?)?;
+            PatchOperation::Replace(ReplaceOperation { path: resolve(path, false)?, value })
         }
         "move" => {
-            let from = text(operation, op, "from")?;
+            let (from, pointer, value) = source()?;
             if path.strip_prefix(from).is_some_and(|rest| rest.starts_with('/')) {
                 return Err(PatchError::Unprocessable(format!(
                     "move operation does not apply: {} is inside {}",
@@ -56,35 +71,72 @@ fn apply_one(document: &mut Value, operation: &Value, copied_bytes: &mut usize) 
                     quote(from)
                 )));
             }
-            let value = remove(document, op, from)?;
-            if levels_above(path) > levels_above(from) {
-                count_bytes(&value, copied_bytes)?;
-                check_levels(op, path, &value)?;
+            // A move to a deeper path traverses the value, so it is charged like a copy.
+            if depth(path) > depth(from) {
+                charge_copy(value, copied_bytes)?;
+                check_depth(op, path, value)?;
             }
-            add(document, op, path, value)
+            // A move within an array does not change its length.
+            PatchOperation::Move(MoveOperation {
+                from: pointer,
+                path: resolve(path, parent(path) != parent(from))?,
+            })
         }
         "copy" => {
-            let value = find(document, op, text(operation, op, "from")?)?.clone();
-            count_bytes(&value, copied_bytes)?;
-            check_levels(op, path, &value)?;
-            add(document, op, path, value)
+            let (_, _, value) = source()?;
+            charge_copy(value, copied_bytes)?;
+            PatchOperation::Add(AddOperation { value: checked(value)?, path: resolve(path, true)? })
         }
         "test" => {
-            let wanted = operation.get("value").unwrap_or(&Value::Null);
-            let found = find(document, op, path).ok();
-            // A path that leads nowhere equals null, as upstream has it.
-            if found.unwrap_or(&Value::Null) == wanted {
-                Ok(())
-            } else {
-                Err(PatchError::Unprocessable(format!("testing value {path} failed: test failed")))
+            let value = operation.get("value").cloned().unwrap_or_default();
+            match pointer(document, path, false).filter(|path| document.pointer(path.as_str()).is_some()) {
+                Some(path) => PatchOperation::Test(TestOperation { path, value }),
+                None if value.is_null() => return Ok(()),
+                None => return Err(test_failed(path)),
             }
         }
-        other => Err(PatchError::Unprocessable(format!("Unexpected kind: {other}"))),
-    }
+        other => return Err(PatchError::Unprocessable(format!("Unexpected kind: {other}"))),
+    };
+    // No undo log is needed: the document is a copy that is dropped on error.
+    json_patch::patch_unsafe(document, &[operation]).map_err(|error| {
+        let in_array = document.pointer(parent(error.path.as_str())).is_some_and(Value::is_array);
+        match error.kind {
+            PatchErrorKind::TestFailed => test_failed(path),
+            _ if in_array && op != "replace" => PatchError::Unprocessable(format!(
+                "{op} operation does not apply: {}: invalid array index",
+                quote(path)
+            )),
+            _ => missing(op, path),
+        }
+    })
 }
 
-/// Bounds what is copied. What moves to a deeper place counts too, because it has to be looked through.
-fn count_bytes(value: &Value, copied_bytes: &mut usize) -> Result<(), PatchError> {
+/// Parses a JSON pointer and resolves negative array indices, which count from the end. For an insertion, a final
+/// `-1` refers to the position after the last item. Returns `None` if the pointer is malformed.
+fn pointer(document: &Value, path: &str, is_insertion: bool) -> Option<PointerBuf> {
+    let mut pointer = PointerBuf::new();
+    if path.is_empty() {
+        return Some(pointer);
+    }
+    let mut current = Some(document);
+    let mut tokens = path.strip_prefix('/')?.split('/').peekable();
+    while let Some(token) = tokens.next() {
+        let mut token = token.replace("~1", "/").replace("~0", "~");
+        current = match (current, token.parse::<isize>()) {
+            (Some(Value::Array(items)), Ok(index)) => {
+                let len = items.len() + usize::from(is_insertion && tokens.peek().is_none());
+                let index = usize::try_from(index).ok().or_else(|| len.checked_add_signed(index));
+                token = index.map_or(token, |index| index.to_string());
+                index.and_then(|index| items.get(index))
+            }
+            _ => current.and_then(|value| value.get(&token)),
+        };
+        pointer.push_back(token);
+    }
+    Some(pointer)
+}
+
+fn charge_copy(value: &Value, copied_bytes: &mut usize) -> Result<(), PatchError> {
     *copied_bytes += value.to_string().len();
     if *copied_bytes > COPY_BYTES_MAX {
         return Err(PatchError::TooLarge(format!(
@@ -95,30 +147,33 @@ fn count_bytes(value: &Value, copied_bytes: &mut usize) -> Result<(), PatchError
     Ok(())
 }
 
-/// Refuses a value that would nest the document too deeply: many operations could otherwise put level on level,
-/// until the stack is too short for whoever looks at the document.
-fn check_levels(op: &str, path: &str, value: &Value) -> Result<(), PatchError> {
-    match unreadable(value, OBJECT_LEVELS_MAX.saturating_sub(levels_above(path))) {
-        Some(why) => Err(PatchError::TooLarge(format!("Unable to {op} at {}: {why}", quote(path)))),
+/// Rejects a value that would nest the document too deeply. A sequence of operations could otherwise build a
+/// document that overflows the stack when it is traversed.
+fn check_depth(op: &str, path: &str, value: &Value) -> Result<(), PatchError> {
+    match round_trip_problem(value, OBJECT_DEPTH_MAX.saturating_sub(depth(path))) {
+        Some(reason) => Err(PatchError::TooLarge(format!("Unable to {op} at {}: {reason}", quote(path)))),
         None => Ok(()),
     }
 }
 
-/// How many objects and lists the place of a path is in.
-fn levels_above(path: &str) -> usize {
+fn depth(path: &str) -> usize {
     path.matches('/').count()
+}
+
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
 fn member<'a>(operation: &'a Value, op: &str, name: &str) -> Result<&'a Value, PatchError> {
     operation.get(name).ok_or_else(|| {
-        PatchError::Malformed(format!("error in the JSON patch: operation {} has no {name}", quote(op)))
+        PatchError::Malformed(format!("invalid JSON patch: operation {} has no {name}", quote(op)))
     })
 }
 
-fn text<'a>(operation: &'a Value, op: &str, name: &str) -> Result<&'a str, PatchError> {
+fn string_member<'a>(operation: &'a Value, op: &str, name: &str) -> Result<&'a str, PatchError> {
     member(operation, op, name)?.as_str().ok_or_else(|| {
         PatchError::Malformed(format!(
-            "error in the JSON patch: {name} of operation {} is no string",
+            "invalid JSON patch: {name} of operation {} must be a string",
             quote(op)
         ))
     })
@@ -131,106 +186,8 @@ fn missing(op: &str, path: &str) -> PatchError {
     ))
 }
 
-fn bad_index(op: &str, path: &str) -> PatchError {
-    PatchError::Unprocessable(format!("{op} operation does not apply: {}: invalid array index", quote(path)))
-}
-
-/// The parts of a JSON pointer, unescaped. The empty pointer has none: it is the whole document.
-fn parts(op: &str, path: &str) -> Result<Vec<String>, PatchError> {
-    if path.is_empty() {
-        return Ok(Vec::new());
-    }
-    let rest = path.strip_prefix('/').ok_or_else(|| missing(op, path))?;
-    Ok(rest.split('/').map(|part| part.replace("~1", "/").replace("~0", "~")).collect())
-}
-
-/// An index into a list of `len` items; upstream takes negative ones and counts them from the end.
-fn index(part: &str, len: usize) -> Option<usize> {
-    let index: i64 = part.parse().ok()?;
-    let index = if index < 0 { index + i64::try_from(len).ok()? } else { index };
-    usize::try_from(index).ok()
-}
-
-fn step<'a>(value: &'a Value, part: &str) -> Option<&'a Value> {
-    match value {
-        Value::Object(fields) => fields.get(part),
-        Value::Array(items) => items.get(index(part, items.len())?),
-        _ => None,
-    }
-}
-
-fn step_mut<'a>(value: &'a mut Value, part: &str) -> Option<&'a mut Value> {
-    match value {
-        Value::Object(fields) => fields.get_mut(part),
-        Value::Array(items) => {
-            let index = index(part, items.len())?;
-            items.get_mut(index)
-        }
-        _ => None,
-    }
-}
-
-fn find<'a>(document: &'a Value, op: &str, path: &str) -> Result<&'a Value, PatchError> {
-    let parts = parts(op, path)?;
-    parts.iter().try_fold(document, |value, part| step(value, part)).ok_or_else(|| missing(op, path))
-}
-
-fn find_mut<'a>(document: &'a mut Value, op: &str, path: &str) -> Result<&'a mut Value, PatchError> {
-    let parts = parts(op, path)?;
-    parts.iter().try_fold(document, |value, part| step_mut(value, part)).ok_or_else(|| missing(op, path))
-}
-
-/// The container that a path's last part is in, and that part; nothing for the whole document.
-fn parent_mut<'a>(
-    document: &'a mut Value,
-    op: &str,
-    path: &str,
-) -> Result<Option<(&'a mut Value, String)>, PatchError> {
-    let mut parts = parts(op, path)?;
-    let Some(last) = parts.pop() else { return Ok(None) };
-    let parent = parts
-        .iter()
-        .try_fold(document, |value, part| step_mut(value, part))
-        .ok_or_else(|| missing(op, path))?;
-    Ok(Some((parent, last)))
-}
-
-fn add(document: &mut Value, op: &str, path: &str, value: Value) -> Result<(), PatchError> {
-    let Some((parent, last)) = parent_mut(document, op, path)? else {
-        *document = value;
-        return Ok(());
-    };
-    match parent {
-        Value::Object(fields) => {
-            fields.insert(last, value);
-            Ok(())
-        }
-        Value::Array(items) => {
-            let at = if last == "-" { Some(items.len()) } else { index(&last, items.len() + 1) };
-            match at.filter(|at| *at <= items.len()) {
-                Some(at) => {
-                    items.insert(at, value);
-                    Ok(())
-                }
-                None => Err(bad_index(op, path)),
-            }
-        }
-        _ => Err(missing(op, path)),
-    }
-}
-
-fn remove(document: &mut Value, op: &str, path: &str) -> Result<Value, PatchError> {
-    let Some((parent, last)) = parent_mut(document, op, path)? else {
-        return Ok(document.take());
-    };
-    match parent {
-        Value::Object(fields) => fields.remove(&last).ok_or_else(|| missing(op, path)),
-        Value::Array(items) => match index(&last, items.len()).filter(|at| *at < items.len()) {
-            Some(at) => Ok(items.remove(at)),
-            None => Err(bad_index(op, path)),
-        },
-        _ => Err(missing(op, path)),
-    }
+fn test_failed(path: &str) -> PatchError {
+    PatchError::Unprocessable(format!("testing value {path} failed: test failed"))
 }
 
 #[cfg(test)]
@@ -242,13 +199,13 @@ mod tests {
         assert_eq!(apply(&target, &patch).as_ref(), Ok(&result), "{patch}");
     }
 
-    fn refuse(target: Value, patch: Value, words: &str) {
-        let error = apply(&target, &patch).expect_err(words).to_string();
-        assert!(error.contains(words), "{error}");
+    fn check_rejected(target: Value, patch: Value, expected: &str) {
+        let error = apply(&target, &patch).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{error}");
     }
 
     #[test]
-    fn each_operation_does_what_the_rfc_says() {
+    fn operations_follow_rfc_6902() {
         check(json!({"a": 1}), json!([{"op": "add", "path": "/b", "value": 2}]), json!({"a": 1, "b": 2}));
         check(
             json!({"a": [1, 3]}),
@@ -276,31 +233,55 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_apply_is_refused() {
-        refuse(json!({}), json!({"op": "add"}), "cannot unmarshal");
-        refuse(json!({}), json!([{"op": "replace", "path": "/a", "value": 1}]), "missing path: \"/a\"");
-        refuse(json!({}), json!([{"op": "remove", "path": "/a"}]), "missing path");
-        refuse(json!({}), json!([{"op": "add", "path": "/a/b", "value": 1}]), "missing path");
-        refuse(json!({"a": []}), json!([{"op": "add", "path": "/a/2", "value": 1}]), "invalid array index");
-        refuse(json!({"a": 1}), json!([{"op": "test", "path": "/a", "value": 2}]), "testing value /a failed");
-        refuse(json!({}), json!([{"op": "spam", "path": "/a"}]), "Unexpected kind: spam");
-        refuse(json!({"a": {}}), json!([{"op": "move", "from": "/a", "path": "/a/b"}]), "is inside");
+    fn negative_indices_count_from_the_end() {
+        let list = |operation: Value, result: Value| check(json!([[1], 2, 3]), json!([operation]), result);
+        list(json!({"op": "remove", "path": "/-1"}), json!([[1], 2]));
+        list(json!({"op": "add", "path": "/-1", "value": 4}), json!([[1], 2, 3, 4]));
+        list(json!({"op": "replace", "path": "/-3/-1", "value": 0}), json!([[0], 2, 3]));
+        list(json!({"op": "move", "from": "/0", "path": "/-1"}), json!([2, 3, [1]]));
+        check(json!({"-1": 1}), json!([{"op": "remove", "path": "/-1"}]), json!({}));
+        check_rejected(json!([1]), json!([{"op": "remove", "path": "/-2"}]), "invalid array index");
+    }
+
+    #[test]
+    fn inapplicable_operations_are_rejected() {
+        check_rejected(json!({}), json!({"op": "add"}), "cannot unmarshal");
+        check_rejected(
+            json!({}),
+            json!([{"op": "replace", "path": "/a", "value": 1}]),
+            "missing path: \"/a\"",
+        );
+        check_rejected(json!({}), json!([{"op": "remove", "path": "/a"}]), "missing path");
+        check_rejected(json!({}), json!([{"op": "add", "path": "/a/b", "value": 1}]), "missing path");
+        check_rejected(
+            json!({"a": []}),
+            json!([{"op": "add", "path": "/a/2", "value": 1}]),
+            "invalid array index",
+        );
+        check_rejected(
+            json!({"a": 1}),
+            json!([{"op": "test", "path": "/a", "value": 2}]),
+            "testing value /a failed",
+        );
+        check_rejected(json!({}), json!([{"op": "spam", "path": "/a"}]), "Unexpected kind: spam");
+        check_rejected(json!({"a": {}}), json!([{"op": "move", "from": "/a", "path": "/a/b"}]), "is inside");
     }
 
     #[test]
     fn no_operation_nests_a_document_too_deeply() {
-        let refused =
-            |target: Value, patch: Vec<Value>| refuse(target, Value::Array(patch), "exceeded max depth");
+        let check_too_deep = |target: Value, patch: Vec<Value>| {
+            check_rejected(target, Value::Array(patch), "exceeded max depth")
+        };
         let place = |levels: usize| format!("/a{}", "/0".repeat(levels));
         let adds = (0..200).map(|levels| json!({"op": "add", "path": place(levels), "value": []}));
-        refused(json!({}), adds.collect());
+        check_too_deep(json!({}), adds.collect());
         let lists = |levels: usize| (0..levels).fold(json!([]), |inner, _| json!([inner]));
         let target = json!({"a": lists(60), "b": lists(60)});
         for op in ["copy", "move"] {
-            refused(target.clone(), vec![json!({"op": op, "from": "/b", "path": place(60)})]);
+            check_too_deep(target.clone(), vec![json!({"op": op, "from": "/b", "path": place(60)})]);
             check(target.clone(), json!([{"op": op, "from": "/b", "path": "/b"}]), target.clone());
         }
-        refused(target, vec![json!({"op": "replace", "path": place(60), "value": lists(60)})]);
+        check_too_deep(target, vec![json!({"op": "replace", "path": place(60), "value": lists(60)})]);
     }
 
     #[test]

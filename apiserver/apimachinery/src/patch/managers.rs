@@ -1,15 +1,15 @@
-//! The entries of `managedFields`: who owns which fields, and since when.
+//! Decoding, encoding and capping of `managedFields` entries.
 
 use serde_json::{Value, json};
 
 use super::fieldset::FieldSet;
 use crate::status::quote;
 
-/// How many managers of updates are remembered; the oldest are thrown together beyond that.
+/// Maximum number of `Update` entries. Beyond it the oldest entries are merged.
 const UPDATE_MANAGERS_MAX: usize = 10;
 const ANCIENT_MANAGER: &str = "ancient-changes";
 
-/// Whether a manager applies configurations or writes in any other way.
+/// The operation by which a manager wrote its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
     Apply,
@@ -28,7 +28,8 @@ pub(super) struct ManagerEntry {
 }
 
 impl ManagerEntry {
-    /// Whether two entries are the same manager's. An applier stays the same when it changes its version.
+    /// Returns whether two entries belong to the same manager. An applier keeps its identity across API
+    /// versions.
     pub(super) fn is_same_manager(&self, other: &Self) -> bool {
         self.manager == other.manager
             && self.operation == other.operation
@@ -36,7 +37,7 @@ impl ManagerEntry {
             && (self.operation == Operation::Apply || self.api_version == other.api_version)
     }
 
-    /// The manager in the words of a conflict.
+    /// Describes the manager for a conflict message.
     pub(super) fn describe(&self) -> String {
         let mut text = quote(&self.manager);
         if !self.subresource.is_empty() {
@@ -91,19 +92,19 @@ impl ManagerEntry {
     }
 }
 
-/// Reads all entries; nothing if one of them makes no sense.
+/// Decodes all entries. Returns `None` if any is malformed.
 pub(super) fn decode(entries: &[Value]) -> Option<Vec<ManagerEntry>> {
     entries.iter().map(ManagerEntry::from_value).collect()
 }
 
-/// Writes the entries that own anything, appliers first, then by age.
+/// Encodes the nonempty entries, ordered by operation (`Apply` first) and then by time.
 pub(super) fn encode(mut entries: Vec<ManagerEntry>) -> Vec<Value> {
     entries.retain(|entry| !entry.fields.is_empty());
     sort(&mut entries);
     entries.iter().map(ManagerEntry::to_value).collect()
 }
 
-/// Throws the oldest managers of updates together until there are few enough, one heap for each version.
+/// Merges the oldest `Update` entries into one bucket per API version until the limit is met.
 pub(super) fn cap(entries: &mut Vec<ManagerEntry>) {
     sort(entries);
     let mut updates = entries.iter().filter(|entry| entry.operation == Operation::Update).count();
@@ -114,17 +115,17 @@ pub(super) fn cap(entries: &mut Vec<ManagerEntry>) {
             at += 1;
             continue;
         }
-        let heap = entries.iter().position(|other| {
+        let bucket = entries.iter().position(|other| {
             other.manager == ANCIENT_MANAGER
                 && other.api_version == entry.api_version
                 && other.subresource == entry.subresource
         });
-        match heap {
-            Some(heap) => {
+        match bucket {
+            Some(bucket) => {
                 let old = entries.remove(at);
-                let heap = if heap > at { heap - 1 } else { heap };
-                entries[heap].fields.add(&old.fields);
-                entries[heap].time = old.time;
+                let bucket = if bucket > at { bucket - 1 } else { bucket };
+                entries[bucket].fields.add(&old.fields);
+                entries[bucket].time = old.time;
                 updates -= 1;
             }
             None => {

@@ -1,31 +1,13 @@
 //! JSON merge patch (RFC 7386).
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-/// The target with the patch merged in: `null` removes a field, an object is merged, everything else
-/// takes the old value's place.
+/// Returns `target` with the patch applied: `null` removes a field, objects are merged recursively, and any
+/// other value replaces the old one.
 pub fn apply(target: &Value, patch: &Value) -> Value {
     let mut result = target.clone();
-    merge(&mut result, patch);
+    json_patch::merge(&mut result, patch);
     result
-}
-
-fn merge(target: &mut Value, patch: &Value) {
-    let Value::Object(changes) = patch else {
-        *target = patch.clone();
-        return;
-    };
-    if !target.is_object() {
-        *target = Value::Object(Map::new());
-    }
-    let Value::Object(fields) = target else { return };
-    for (name, change) in changes {
-        if change.is_null() {
-            fields.remove(name);
-        } else {
-            merge(fields.entry(name.as_str()).or_insert(Value::Null), change);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
-//! Strategic merge patch: a merge patch whose lists are merged by the keys that the schema names, with
-//! directives for what a plain merge cannot say.
+//! Strategic merge patch: a merge patch that merges lists by the merge keys in the schema. The upstream
+//! counterpart is `k8s.io/apimachinery/pkg/util/strategicpatch`. Supported directives:
 //!
-//! - `$patch: delete | replace | merge` in a map or as an item of a list of maps,
-//! - `$deleteFromPrimitiveList/<field>`: values to take out of a list of scalars,
-//! - `$setElementOrder/<field>`: the order of a merged list,
-//! - `$retainKeys`: the only fields that may stay in a map.
+//! - `$patch: delete | replace | merge`, in a map or as an item of a list of maps.
+//! - `$deleteFromPrimitiveList/<field>`: values to remove from a list of scalars.
+//! - `$setElementOrder/<field>`: the order of a merged list.
+//! - `$retainKeys`: the only fields to keep in a map.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::PatchError;
+use super::error::PatchError;
 use crate::schema::{PatchStrategy, Schema, SchemaNode};
 
 const PATCH: &str = "$patch";
@@ -18,7 +18,7 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList/";
 const SET_ORDER: &str = "$setElementOrder/";
 
-/// The target with the patch merged in.
+/// Returns `target` with the patch applied.
 pub fn apply(target: &Value, patch: &Value, schema: Schema<'_>) -> Result<Value, PatchError> {
     let Value::Object(changes) = patch else {
         return Err(PatchError::Malformed("invalid JSON document".into()));
@@ -75,7 +75,7 @@ fn field_schema<'a>(schema: Option<Schema<'a>>, name: &str) -> Option<Schema<'a>
     schema.and_then(|schema| schema.field(name))
 }
 
-/// Merges one field. Nothing comes back when all that the patch says is that something be gone.
+/// Merges one field. Returns `None` if the patch deletes a map that does not exist.
 fn merge_value(
     old: Option<Value>,
     change: &Value,
@@ -84,12 +84,12 @@ fn merge_value(
     Ok(Some(match change {
         Value::Object(change) => {
             let any = schema.is_some_and(|schema| matches!(schema.node(), SchemaNode::Any));
-            let was_there = matches!(old, Some(Value::Object(_)));
+            let existed = matches!(old, Some(Value::Object(_)));
             let old = match old {
                 Some(Value::Object(fields)) => fields,
                 _ => Fields::new(),
             };
-            if !was_there && change.get(PATCH).is_some_and(|word| word == "delete") {
+            if !existed && change.get(PATCH).is_some_and(|directive| directive == "delete") {
                 return Ok(None);
             }
             Value::Object(merge_map(old, change, if any { None } else { schema })?)
@@ -138,21 +138,23 @@ fn merge_maps_by_key(
     key: &str,
 ) -> Result<Vec<Value>, PatchError> {
     let mut changes: Vec<&Fields> = Vec::new();
-    let mut gone = BTreeSet::new();
+    let mut deleted = BTreeSet::new();
     let mut replace = false;
     for entry in patch {
         let Value::Object(entry) = entry else {
-            return Err(PatchError::Unprocessable(format!("{entry} is no map, but its list has maps")));
+            return Err(PatchError::Unprocessable(format!(
+                "list item {entry} is not a map, but the list has a merge key"
+            )));
         };
         match entry.get(PATCH).map(Value::as_str) {
             None => changes.push(entry),
             Some(Some("delete")) => {
                 let wanted = entry.get(key).ok_or_else(|| no_merge_key(entry, key))?;
-                gone.insert(wanted.to_string());
+                deleted.insert(wanted.to_string());
             }
             Some(Some("replace")) => {
                 replace = true;
-                // An item that says more than the directive replaces the item of its own key.
+                // An item with fields besides the directive is also part of the new list.
                 if entry.len() > 1 {
                     changes.push(entry);
                 }
@@ -164,19 +166,19 @@ fn merge_maps_by_key(
     if replace {
         old.clear();
     }
-    old.retain(|item| !gone.contains(&identity(item, key)));
+    old.retain(|item| !deleted.contains(&identity(item, key)));
     let server_order = old.clone();
     let mut merged = old;
-    let mut places = places(&merged, key);
+    let mut positions = positions(&merged, key);
     for change in &changes {
         let wanted = change.get(key).ok_or_else(|| no_merge_key(change, key))?.to_string();
-        match places.get(&wanted) {
+        match positions.get(&wanted) {
             Some(at) => {
                 let fields = merged[*at].as_object().cloned().unwrap_or_default();
                 merged[*at] = Value::Object(merge_map(fields, change, item)?);
             }
             None => {
-                places.insert(wanted, merged.len());
+                positions.insert(wanted, merged.len());
                 merged.push(Value::Object(merge_map(Fields::new(), change, item)?));
             }
         }
@@ -185,7 +187,7 @@ fn merge_maps_by_key(
     Ok(ordered(merged, &order, &server_order, key))
 }
 
-/// What makes an item of a list the same as another: its merge key, or without one all of it.
+/// Returns the identity of a list item: its merge key value, or the whole item if there is no merge key.
 fn identity(item: &Value, key: &str) -> String {
     match item.get(key) {
         Some(value) if !key.is_empty() => value.to_string(),
@@ -193,27 +195,27 @@ fn identity(item: &Value, key: &str) -> String {
     }
 }
 
-/// Where in a list each item is; of equal items the first.
-fn places(list: &[Value], key: &str) -> BTreeMap<String, usize> {
+/// Maps each item's identity to the index of its first occurrence.
+fn positions(list: &[Value], key: &str) -> BTreeMap<String, usize> {
     list.iter().enumerate().rev().map(|(at, item)| (identity(item, key), at)).collect()
 }
 
-/// Brings a merged list into order: items that `patch_order` names in that order, the others in the order
-/// of the server, and where both are known the server's order decides who comes first.
+/// Orders a merged list. Items in `patch_order` follow that order and the others follow `server_order`. The
+/// two sequences are interleaved by server position where both items have one.
 fn ordered(merged: Vec<Value>, patch_order: &[Value], server_order: &[Value], key: &str) -> Vec<Value> {
-    let (patch_places, server_places) = (places(patch_order, key), places(server_order, key));
-    // Each item with its place in the order that counts for it and its place on the server.
+    let (patch_positions, server_positions) = (positions(patch_order, key), positions(server_order, key));
+    // Each entry is (sort position, server position, item).
     let (mut named, mut others) = (Vec::new(), Vec::new());
     for item in merged {
         let identity = identity(&item, key);
-        let server_place = server_places.get(&identity).copied();
-        match patch_places.get(&identity) {
-            Some(place) => named.push((*place, server_place, item)),
-            None => others.push((server_place.unwrap_or(usize::MAX), server_place, item)),
+        let server_position = server_positions.get(&identity).copied();
+        match patch_positions.get(&identity) {
+            Some(position) => named.push((*position, server_position, item)),
+            None => others.push((server_position.unwrap_or(usize::MAX), server_position, item)),
         }
     }
-    named.sort_by_key(|(place, ..)| *place);
-    others.sort_by_key(|(place, ..)| *place);
+    named.sort_by_key(|(position, ..)| *position);
+    others.sort_by_key(|(position, ..)| *position);
     let mut result = Vec::with_capacity(named.len() + others.len());
     let mut named = named.into_iter().peekable();
     let mut others = others.into_iter().peekable();
@@ -246,12 +248,12 @@ fn set_order(
         _ => "",
     };
     if let Some(Value::Array(changes)) = patch.get(field) {
-        let named = places(order, key);
+        let named = positions(order, key);
         let unnamed =
             |change: &&Value| change.get(PATCH).is_none() && !named.contains_key(&identity(change, key));
         if let Some(change) = changes.iter().find(unnamed) {
             return Err(PatchError::Unprocessable(format!(
-                "the order in {SET_ORDER}{field} does not have {change} of the patch"
+                "patch item {change} is missing from {SET_ORDER}{field}"
             )));
         }
     }
@@ -261,15 +263,15 @@ fn set_order(
     Ok(())
 }
 
-fn delete_from_list(original: &mut Fields, field: &str, gone: &Value) -> Result<(), PatchError> {
-    let Value::Array(gone) = gone else {
+fn delete_from_list(original: &mut Fields, field: &str, deleted: &Value) -> Result<(), PatchError> {
+    let Value::Array(deleted) = deleted else {
         return Err(PatchError::Malformed(format!(
             "invalid patch format of primitive list: {DELETE_FROM_LIST}{field}"
         )));
     };
-    let gone = places(gone, "");
+    let deleted = positions(deleted, "");
     if let Some(Value::Array(items)) = original.get_mut(field) {
-        items.retain(|item| !gone.contains_key(&identity(item, "")));
+        items.retain(|item| !deleted.contains_key(&identity(item, "")));
     }
     Ok(())
 }
@@ -288,14 +290,15 @@ fn retain_keys(original: &mut Fields, patch: &Fields, keep: &Value) -> Result<()
     Ok(())
 }
 
-/// Items that take a list's place: directives and nulls inside them mean nothing and are left out.
+/// Returns the items of a replacement list, without directives and null fields.
 fn plain_items(items: &[Value]) -> Vec<Value> {
     items.iter().filter(|item| !is_directive(item)).map(plain).collect()
 }
 
 fn is_directive(item: &Value) -> bool {
-    item.as_object()
-        .is_some_and(|fields| fields.get(PATCH).is_some_and(|word| word == "delete" || fields.len() == 1))
+    item.as_object().is_some_and(|fields| {
+        fields.get(PATCH).is_some_and(|directive| directive == "delete" || fields.len() == 1)
+    })
 }
 
 fn plain(value: &Value) -> Value {
@@ -319,9 +322,9 @@ fn no_merge_key(entry: &Fields, key: &str) -> PatchError {
     PatchError::Unprocessable(format!("map: {entry} does not contain declared merge key: {key}"))
 }
 
-fn bad_directive(word: &Value, entry: &Fields) -> PatchError {
+fn bad_directive(directive: &Value, entry: &Fields) -> PatchError {
     let entry = Value::Object(entry.clone());
-    PatchError::Unprocessable(format!("unknown patch type {word} in map: {entry}"))
+    PatchError::Unprocessable(format!("unknown patch type {directive} in map: {entry}"))
 }
 
 #[cfg(test)]
@@ -365,7 +368,7 @@ mod tests {
                 json!([{"name": "a", "image": "1", "args": ["x"]}, {"name": "b", "image": "2"}, {"name": "c"}]),
             ),
         );
-        // Lists without merge strategy are replaced, ports merge by their number.
+        // A list without a merge strategy is replaced; ports are merged by port number.
         check(
             containers(json!([{"name": "a", "args": ["x"], "ports": [{"containerPort": 1}]}])),
             containers(json!([{"name": "a", "args": ["y", "z"], "ports": [{"containerPort": 2}]}])),
@@ -406,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_asked_for_is_kept() {
+    fn set_element_order_is_honored() {
         check(
             containers(json!([{"name": "a"}, {"name": "b"}, {"name": "server"}])),
             json!({"spec": {
@@ -433,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_take_no_longer_than_their_length() {
+    fn long_lists_merge_without_quadratic_cost() {
         let list =
             |from: usize| (from..from + 20_000).map(|n| json!({"name": n.to_string()})).collect::<Value>();
         let merged = patched(&containers(list(0)), &containers(list(10_000))).expect("merged");
@@ -441,16 +444,16 @@ mod tests {
     }
 
     #[test]
-    fn malformed_patches_are_refused() {
-        let refuse = |patch: Value, words: &str| {
-            let error = patched(&containers(json!([{"name": "a"}])), &patch).expect_err(words);
-            assert!(error.contains(words), "{error}");
+    fn malformed_patches_are_rejected() {
+        let check_rejected = |patch: Value, expected: &str| {
+            let error = patched(&containers(json!([{"name": "a"}])), &patch).expect_err(expected);
+            assert!(error.contains(expected), "{error}");
         };
-        refuse(json!([]), "invalid JSON document");
-        refuse(containers(json!([{"image": "x"}])), "does not contain declared merge key: name");
-        refuse(containers(json!(["x"])), "is no map");
-        refuse(json!({"spec": {"$patch": "explode"}}), "unknown patch type \"explode\" in map");
-        refuse(json!({"spec": {"strategy": {"$retainKeys": ["type"], "x": 1}}}), "retainKeys");
-        refuse(json!({"metadata": {"$deleteFromPrimitiveList/finalizers": 1}}), "primitive list");
+        check_rejected(json!([]), "invalid JSON document");
+        check_rejected(containers(json!([{"image": "x"}])), "does not contain declared merge key: name");
+        check_rejected(containers(json!(["is not a map"])), "is no map");
+        check_rejected(json!({"spec": {"$patch": "explode"}}), "unknown patch type \"explode\" in map");
+        check_rejected(json!({"spec": {"strategy": {"$retainKeys": ["type"], "x": 1}}}), "retainKeys");
+        check_rejected(json!({"metadata": {"$deleteFromPrimitiveList/finalizers": 1}}), "primitive list");
     }
 }

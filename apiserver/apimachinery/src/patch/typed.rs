@@ -1,5 +1,5 @@
-//! Values looked at through a schema, as server-side apply does: which fields a value has, how two
-//! values differ, what their merge is, and what is left when fields are taken away.
+//! Schema-aware operations for server-side apply: extracting a field set, comparing, merging and removing
+//! fields. The upstream counterpart is `sigs.k8s.io/structured-merge-diff/typed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::fieldset::{FieldSet, Node, field_element, is_named_field};
 use crate::field_error::Path;
 use crate::schema::{ListSchema, ListType, Schema, SchemaNode};
 
-/// How apply looks into a value. Schema-less values are looked into if they are objects.
+/// The way that apply traverses a value. A schemaless value is traversed only if it is an object.
 #[derive(Clone, Copy)]
 enum Shape<'a> {
     Leaf,
@@ -30,7 +30,7 @@ fn shape<'a>(value: &Value, schema: Option<Schema<'a>>) -> Shape<'a> {
     }
 }
 
-/// The shape of two values of one schema; if they have different ones, both are leaves.
+/// Returns the shape shared by two values. Values of different shapes are treated as leaves.
 fn common_shape<'a>(left: &Value, right: &Value, schema: Option<Schema<'a>>) -> Shape<'a> {
     match (shape(left, schema), shape(right, schema)) {
         (Shape::Fields, Shape::Fields) => Shape::Fields,
@@ -55,7 +55,7 @@ fn items_of(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The path element of a list item, or the key field that it lacks.
+/// Returns the path element of a list item, or the name of the key field that it lacks.
 fn element<'a>(item: &Value, list: &'a ListSchema, schema: Option<Schema<'_>>) -> Result<String, &'a str> {
     let ListType::Map(keys) = &list.list_type else { return Ok(format!("v:{item}")) };
     let mut found = Map::new();
@@ -74,17 +74,16 @@ fn key_default(item: Option<Schema<'_>>, key: &str) -> Option<Value> {
     object.field(key)?.default.as_deref().cloned()
 }
 
-/// The elements of all items; an item that lacks a key is known by its place, so that no stored object
-/// can make this fail.
+/// Returns the path elements of all items. An item that lacks a key is identified by its index, so this
+/// cannot fail on a stored object.
 fn elements(items: &[Value], list: &ListSchema, schema: Option<Schema<'_>>) -> Vec<String> {
     let each = items.iter().enumerate();
     each.map(|(at, item)| element(item, list, schema).unwrap_or_else(|_| format!("i:{at}"))).collect()
 }
 
-/// The fields of a value, as an applied configuration owns them. Refuses lists whose items lack a key or
-/// occur twice.
+/// Returns the fields that an applied configuration owns. Rejects list items with missing or duplicate keys.
 pub(super) fn field_set(value: &Value, schema: Schema<'_>) -> Result<FieldSet, String> {
-    Ok(fields_node(value, Some(schema), &Path::root())?.below)
+    Ok(fields_node(value, Some(schema), &Path::root())?.children)
 }
 
 fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &Path) -> Result<Node, String> {
@@ -93,10 +92,10 @@ fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &Path) -> Result
         Shape::Leaf => node.member = true,
         Shape::Fields => {
             for (name, value) in fields_of(Some(value)) {
-                let mut below = fields_node(value, field(schema, name), &path.child(name))?;
+                let mut children = fields_node(value, field(schema, name), &path.child(name))?;
                 let empty = value.as_object().is_some_and(Map::is_empty);
-                below.member |= empty || !schema.is_some_and(|schema| is_named_field(schema, name));
-                node.below.put(&field_element(name), below);
+                children.member |= empty || !schema.is_some_and(|schema| is_named_field(schema, name));
+                node.children.put(&field_element(name), children);
             }
         }
         Shape::Items(list) => {
@@ -108,21 +107,21 @@ fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &Path) -> Result
                          field \"{key}\" (and doesn't have default value)"
                     )
                 })?;
-                if node.below.node(&element).is_some() {
+                if node.children.node(&element).is_some() {
                     let mut twice = FieldSet::new();
-                    twice.put(&element, Node { member: true, below: FieldSet::new() });
+                    twice.put(&element, Node { member: true, children: FieldSet::new() });
                     return Err(format!(".{path}: duplicate entries for key {}", twice.paths().concat()));
                 }
-                let mut below = fields_node(value, schema, &path.index(at))?;
-                below.member = true;
-                node.below.put(&element, below);
+                let mut children = fields_node(value, schema, &path.index(at))?;
+                children.member = true;
+                node.children.put(&element, children);
             }
         }
     }
     Ok(node)
 }
 
-/// How one value differs from another.
+/// The difference between two values.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Comparison {
     pub(super) removed: FieldSet,
@@ -131,7 +130,7 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// What is different or new.
+    /// Returns the modified and added fields.
     pub(super) fn changed(&self) -> FieldSet {
         self.modified.union(&self.added)
     }
@@ -140,7 +139,7 @@ impl Comparison {
         self.removed.is_empty() && self.modified.is_empty() && self.added.is_empty()
     }
 
-    /// The same change to all three sets.
+    /// Applies `change` to all three sets.
     pub(super) fn each(&mut self, change: impl Fn(&mut FieldSet)) {
         change(&mut self.removed);
         change(&mut self.modified);
@@ -156,17 +155,21 @@ struct Delta {
 }
 
 impl Delta {
-    fn put(&mut self, element: &str, below: Delta) {
-        self.removed.below.put(element, below.removed);
-        self.modified.below.put(element, below.modified);
-        self.added.below.put(element, below.added);
+    fn put(&mut self, element: &str, children: Delta) {
+        self.removed.children.put(element, children.removed);
+        self.modified.children.put(element, children.modified);
+        self.added.children.put(element, children.added);
     }
 }
 
 /// Compares two values field by field.
 pub(super) fn compare(old: &Value, new: &Value, schema: Schema<'_>) -> Comparison {
     let delta = delta(Some(old), Some(new), Some(schema));
-    Comparison { removed: delta.removed.below, modified: delta.modified.below, added: delta.added.below }
+    Comparison {
+        removed: delta.removed.children,
+        modified: delta.modified.children,
+        added: delta.added.children,
+    }
 }
 
 fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -> Delta {
@@ -185,11 +188,11 @@ fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -
             for name in names {
                 let before = old.and_then(|value| value.get(name.as_str()));
                 let after = new.and_then(|value| value.get(name.as_str()));
-                let mut below = delta(before, after, field(schema, name));
+                let mut children = delta(before, after, field(schema, name));
                 if let (None, Some(after)) = (before, after) {
-                    below.added.member &= owns_itself(after, schema, name);
+                    children.added.member &= is_owned_itself(after, schema, name);
                 }
-                result.put(&field_element(name), below);
+                result.put(&field_element(name), children);
             }
         }
         Shape::Items(list) => {
@@ -198,15 +201,15 @@ fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -
             let all: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
             for element in all {
                 let (before, after) = (before.get(element), after.get(element));
-                let below = match (before.map(Vec::as_slice), after.map(Vec::as_slice)) {
+                let children = match (before.map(Vec::as_slice), after.map(Vec::as_slice)) {
                     (Some([before]), Some([after])) => delta(Some(before), Some(after), schema),
                     (Some([before, ..]), None) => delta(Some(before), None, schema),
                     (None, Some([after, ..])) => delta(None, Some(after), schema),
                     (before, after) if before == after => Delta::default(),
-                    // Items that occur twice are compared as one.
+                    // Items with duplicate keys are compared as a unit.
                     _ => Delta { modified: leaf(), ..Delta::default() },
                 };
-                result.put(element, below);
+                result.put(element, children);
             }
         }
     }
@@ -219,12 +222,12 @@ fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -
 }
 
 fn leaf() -> Node {
-    Node { member: true, below: FieldSet::new() }
+    Node { member: true, children: FieldSet::new() }
 }
 
-/// Whether a field that is new is owned as such, besides what is in it. Objects that are always there in
-/// upstream's types (and required lists) are not; there is nothing to own but their content.
-fn owns_itself(value: &Value, parent: Option<Schema<'_>>, name: &str) -> bool {
+/// Returns whether an added field is owned itself, in addition to its contents. Structs that are always
+/// present in upstream's Go types, and required lists, are not.
+fn is_owned_itself(value: &Value, parent: Option<Schema<'_>>, name: &str) -> bool {
     let Some(SchemaNode::Object(object)) = parent.map(Schema::node) else { return true };
     let Some(known) = object.field(name) else { return true };
     let child = field(parent, name);
@@ -251,7 +254,7 @@ fn by_element<'v>(
     found
 }
 
-/// The old value with the new one laid over it.
+/// Merges `new` into `old`.
 pub(super) fn merge(old: &Value, new: &Value, schema: Schema<'_>) -> Value {
     merge_values(old, new, Some(schema))
 }
@@ -276,8 +279,8 @@ fn merge_values(old: &Value, new: &Value, schema: Option<Schema<'_>>) -> Value {
     }
 }
 
-/// Merges two keyed lists. Items of the new list keep its order; items that only the old list has keep
-/// their places between those that both have.
+/// Merges two associative lists. Items of the new list keep their order, and items that are only in the old
+/// list keep their positions relative to the shared items.
 fn merge_items(old: &[Value], new: &[Value], list: &ListSchema, schema: Option<Schema<'_>>) -> Vec<Value> {
     let (old_elements, new_elements) = (elements(old, list, schema), elements(new, list, schema));
     let in_old: BTreeMap<&String, usize> =
@@ -287,7 +290,7 @@ fn merge_items(old: &[Value], new: &[Value], list: &ListSchema, schema: Option<S
     let mut done: BTreeSet<&String> = BTreeSet::new();
     let (mut o, mut n, mut shared) = (0, 0, 0);
     loop {
-        // The next item of the new list that the old one has as well.
+        // Find the next item of the new list that is also in the old list.
         shared = shared.max(n);
         while shared < new.len() && !in_old.contains_key(&new_elements[shared]) {
             shared += 1;
@@ -300,7 +303,7 @@ fn merge_items(old: &[Value], new: &[Value], list: &ListSchema, schema: Option<S
                 continue;
             }
             if done.contains(element) || (shared < new.len() && *element != new_elements[shared]) {
-                // Its place is where the new list has it.
+                // The item is emitted at its position in the new list.
                 o += 1;
                 continue;
             }
@@ -322,12 +325,12 @@ fn merge_items(old: &[Value], new: &[Value], list: &ListSchema, schema: Option<S
     }
 }
 
-/// The value without the paths of a set. What becomes empty by it goes too.
+/// Removes the paths of a set from a value, along with any maps and lists that become empty.
 pub(super) fn remove(value: &mut Value, paths: &FieldSet, schema: Schema<'_>) {
     remove_below(value, paths, Some(schema));
 }
 
-/// Answers whether anything is left.
+/// Returns whether the value is still nonempty.
 fn remove_below(value: &mut Value, paths: &FieldSet, schema: Option<Schema<'_>>) -> bool {
     match shape(value, schema) {
         Shape::Leaf => true,
@@ -336,7 +339,7 @@ fn remove_below(value: &mut Value, paths: &FieldSet, schema: Option<Schema<'_>>)
             fields.retain(|name, value| match paths.node(&field_element(name)) {
                 None => true,
                 Some(node) if node.member => false,
-                Some(node) => remove_below(value, &node.below, field(schema, name)),
+                Some(node) => remove_below(value, &node.children, field(schema, name)),
             });
             !fields.is_empty()
         }
@@ -347,7 +350,7 @@ fn remove_below(value: &mut Value, paths: &FieldSet, schema: Option<Schema<'_>>)
             items.retain_mut(|item| match elements.next().and_then(|element| paths.node(&element)) {
                 None => true,
                 Some(node) if node.member => false,
-                Some(node) => remove_below(item, &node.below, schema),
+                Some(node) => remove_below(item, &node.children, schema),
             });
             !items.is_empty()
         }

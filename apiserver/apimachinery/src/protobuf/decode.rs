@@ -1,19 +1,20 @@
-//! From bytes to a value.
+//! The table-driven protobuf decoder.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
+use super::error::ProtobufError;
 use super::table::{Field, MessageTable, Shape, Type};
-use super::wire::{BYTES, FIXED64, Reader, VARINT};
-use super::{PREFIX, ProtobufError};
-use crate::{GroupVersionKind, object, time};
+use super::wire::{BYTES, FIXED64, PREFIX, Reader, VARINT};
+use crate::gvk::GroupVersionKind;
+use crate::{object, time};
 
-/// Messages may be nested as deep as this; the schemas of custom resources are the deepest there are.
+/// Maximum message nesting depth. CRD schemas are the most deeply nested messages.
 const DEPTH_MAX: usize = 100;
 
-/// What is in the envelope.
+/// The `runtime.Unknown` envelope.
 #[derive(Default)]
 struct Envelope<'a> {
     api_version: String,
@@ -22,13 +23,13 @@ struct Envelope<'a> {
 }
 
 impl MessageTable {
-    /// Whether a kind has a protobuf form at all: custom resources have none.
+    /// Returns whether a kind has a protobuf encoding. Custom resources do not.
     pub fn has(&self, kind: &GroupVersionKind) -> bool {
         self.of_kind(&kind.group_version().to_string(), &kind.kind).is_some()
     }
 
-    /// Reads a body. The envelope says its kind; what it leaves out is `expected`. The value has the
-    /// `apiVersion` and `kind` of the body, which the caller checks.
+    /// Decodes a body. The kind comes from the envelope and defaults to `expected`. The caller must check the
+    /// `apiVersion` and `kind` of the result.
     pub fn decode(&self, body: &[u8], expected: &GroupVersionKind) -> Result<Value, ProtobufError> {
         if body.is_empty() {
             return Err(ProtobufError::Empty);
@@ -55,7 +56,7 @@ impl MessageTable {
         Ok(value)
     }
 
-    /// Reads the fields of a message into a map.
+    /// Decodes the fields of a message into a map.
     fn message_into(
         &self,
         message: usize,
@@ -97,7 +98,7 @@ impl<'a> Envelope<'a> {
                     let field = if number == 1 { "TypeMeta" } else { "Raw" };
                     return Err(ProtobufError::WrongWireType { wire, field: field.to_owned() });
                 }
-                // How the bytes are encoded, which nobody says and upstream does not ask.
+                // Content encoding and content type, which upstream ignores too.
                 _ => reader.skip(number, wire)?,
             }
         }
@@ -117,7 +118,7 @@ impl<'a> Envelope<'a> {
     }
 }
 
-/// A field that is to be read.
+/// A reader positioned at the value of one field.
 struct Input<'r, 'a> {
     table: &'r MessageTable,
     reader: &'r mut Reader<'a>,
@@ -127,7 +128,7 @@ struct Input<'r, 'a> {
 }
 
 impl<'a> Input<'_, 'a> {
-    /// A message whose fields are written among those of its parent.
+    /// Decodes a message whose fields are inlined into its parent.
     fn inlined(&mut self, fields: &mut Map<String, Value>) -> Result<(), ProtobufError> {
         let bytes = self.bytes()?;
         match self.field.of {
@@ -136,14 +137,14 @@ impl<'a> Input<'_, 'a> {
         }
     }
 
-    /// A single value. Of a scalar that is there twice the last one counts, messages are merged.
+    /// Decodes a singular field. If it is repeated, the last scalar wins and messages are merged.
     fn one(&mut self, name: &str, fields: &mut Map<String, Value>) -> Result<(), ProtobufError> {
         let before = match self.field.of {
             Type::Message(_) => fields.remove(name),
             _ => None,
         };
         let value = self.value(before)?;
-        if value.is_null() || (self.field.without_zero && is_zero(&value)) {
+        if value.is_null() || (self.field.omit_empty && is_zero(&value)) {
             fields.remove(name);
         } else {
             fields.insert(name.to_owned(), value);
@@ -151,7 +152,7 @@ impl<'a> Input<'_, 'a> {
         Ok(())
     }
 
-    /// One item of a list, or several numbers in one piece.
+    /// Decodes one list item, or a packed run of numbers.
     fn item(&mut self, name: &str, fields: &mut Map<String, Value>) -> Result<(), ProtobufError> {
         let packed = match self.field.of {
             Type::Bool | Type::Int32 | Type::Int64 => Some(VARINT),
@@ -177,7 +178,7 @@ impl<'a> Input<'_, 'a> {
         Ok(())
     }
 
-    /// One entry of a map.
+    /// Decodes one map entry.
     fn entry(&mut self, name: &str, fields: &mut Map<String, Value>) -> Result<(), ProtobufError> {
         let mut reader = Reader::new(self.bytes()?);
         let (mut key, mut value) = (String::new(), None);
@@ -201,13 +202,13 @@ impl<'a> Input<'_, 'a> {
         Ok(())
     }
 
-    /// A value of the field's type; null if it is there and says nothing.
+    /// Decodes a value of the field's type. Returns null for an empty time or raw JSON value.
     fn value(&mut self, before: Option<Value>) -> Result<Value, ProtobufError> {
         Ok(match self.field.of {
             Type::String => Value::from(text(self.bytes()?)),
             Type::Bytes => Value::from(STANDARD.encode(self.bytes()?)),
             Type::Bool => Value::from(self.varint()? != 0),
-            // Negative numbers of 32 bits are written with 64.
+            // Negative 32-bit numbers are sign-extended to 64 bits on the wire.
             Type::Int32 => Value::from(self.varint()? as i32),
             Type::Int64 => Value::from(self.varint()? as i64),
             Type::Double => {
@@ -240,14 +241,14 @@ impl<'a> Input<'_, 'a> {
             Type::Strings => self.members()?.texts(1).map(Value::from).collect(),
             Type::Message(message) => {
                 let bytes = self.bytes()?;
-                let either = self.table.message(message).either;
+                let is_union = self.table.message(message).is_union;
                 let mut fields = match before {
-                    Some(Value::Object(fields)) if !either => fields,
+                    Some(Value::Object(fields)) if !is_union => fields,
                     _ => Map::new(),
                 };
                 self.table.message_into(message, bytes, self.depth + 1, &mut fields)?;
-                if either {
-                    // The names are the numbers.
+                if is_union {
+                    // The fields of a union are named by their numbers.
                     fields.into_iter().next_back().map_or(Value::Null, |(_, value)| value)
                 } else {
                     Value::Object(fields)
@@ -256,7 +257,7 @@ impl<'a> Input<'_, 'a> {
         })
     }
 
-    /// Seconds since 1970 and nanoseconds; nothing for the zero time.
+    /// Decodes Unix seconds and nanoseconds. Returns `None` for the zero time.
     fn time(&mut self) -> Result<Option<(i64, i64)>, ProtobufError> {
         let members = self.members()?;
         if members.0.is_empty() {
@@ -267,7 +268,7 @@ impl<'a> Input<'_, 'a> {
         Ok(Some((seconds, nanos)))
     }
 
-    /// The fields of a message that is no JSON object.
+    /// Reads the raw fields of a message whose JSON form is not an object.
     fn members(&mut self) -> Result<Members<'a>, ProtobufError> {
         let mut reader = Reader::new(self.bytes()?);
         let mut members = Vec::new();
@@ -300,7 +301,7 @@ impl<'a> Input<'_, 'a> {
     }
 }
 
-/// The fields of a small message, as they come. Of a field that is there twice the last one counts.
+/// The raw fields of a small message, in wire order. The last occurrence of a field wins.
 struct Members<'a>(Vec<(u32, Member<'a>)>);
 
 #[derive(Clone, Copy)]
@@ -338,12 +339,12 @@ impl<'a> Member<'a> {
     }
 }
 
-/// What is no UTF-8 is replaced, as upstream does when it writes JSON.
+/// Decodes a string, replacing invalid UTF-8 as upstream's JSON encoder does.
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Integers are written without a point, as upstream does.
+/// Converts a double, formatting whole numbers without a decimal point as upstream does.
 fn double(value: f64) -> Value {
     const EXACT: f64 = 9_007_199_254_740_992.0;
     if value.fract() == 0.0 && value.abs() <= EXACT { Value::from(value as i64) } else { Value::from(value) }
@@ -358,7 +359,7 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// The value of a map's entry that has none.
+/// Returns the default for a map entry without a value.
 fn zero(of: Type) -> Value {
     match of {
         Type::String | Type::Bytes => Value::from(""),

@@ -1,8 +1,8 @@
-//! Which message has which fields.
+//! Protobuf message descriptors, parsed from a compact text table.
 
 use std::collections::HashMap;
 
-/// The messages of some kinds. It is read from text, one message after the other; first the kinds:
+/// The message descriptors of a set of kinds. The text format lists the kinds and then the messages:
 ///
 /// ```text
 /// apps/v1 Deployment apps/v1.Deployment
@@ -12,11 +12,10 @@ use std::collections::HashMap;
 ///   2 spec apps/v1.DeploymentSpec
 /// ```
 ///
-/// A version of `*` stands for any. A field is a number, a name and a type. The name `+` means that the
-/// fields of the message are written among those of its parent; a `?` after the name, that the zero value
-/// is left out. A type begins with `[]` for a list or `{}` for a map whose keys are strings; then comes a
-/// scalar or the name of a message. A message whose name begins with `=` is written as the value of its
-/// last field that is there.
+/// The version `*` matches any version. A field consists of a number, a name and a type. The name `+` inlines
+/// a message's fields into its parent, and a `?` after the name omits the zero value. A type is a scalar or a
+/// message name, optionally prefixed with `[]` for a list or `{}` for a map with string keys. A message whose
+/// name starts with `=` is a union: its JSON form is the value of its last present field.
 #[derive(Debug)]
 pub struct MessageTable {
     kinds: HashMap<(String, String), usize>,
@@ -25,18 +24,18 @@ pub struct MessageTable {
 
 #[derive(Debug, Default)]
 pub(super) struct Message {
-    /// Written as the value of the last field that is there.
-    pub(super) either: bool,
-    /// By number.
+    /// Whether the JSON form is the value of the last present field.
+    pub(super) is_union: bool,
+    /// Sorted by field number.
     fields: Vec<Field>,
 }
 
 #[derive(Debug)]
 pub(super) struct Field {
     number: u32,
-    /// Nothing if the fields are written among those of the parent.
+    /// `None` for an inlined message.
     pub(super) name: Option<String>,
-    pub(super) without_zero: bool,
+    pub(super) omit_empty: bool,
     pub(super) shape: Shape,
     pub(super) of: Type,
 }
@@ -60,21 +59,21 @@ pub(super) enum Type {
     MicroTime,
     Quantity,
     IntOrString,
-    /// A message with bytes that are JSON.
+    /// A message that wraps raw JSON bytes.
     Json,
-    /// A message with a list of strings, which is written as the list.
+    /// A message that wraps a list of strings; its JSON form is the list.
     Strings,
     /// An index into the table.
     Message(usize),
 }
 
-/// A line that cannot be read, or that names a message that there is not.
+/// A table line that is malformed or refers to an unknown message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {0} of the table of messages: {1}")]
+#[error("invalid message table at line {0}: {1}")]
 pub struct TableError(usize, String);
 
 impl MessageTable {
-    /// Reads a table.
+    /// Parses a table.
     pub fn parse(text: &str) -> Result<Self, TableError> {
         let lines =
             || text.lines().enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -89,19 +88,19 @@ impl MessageTable {
         for (index, line) in lines() {
             let wrong = || TableError(index + 1, line.to_owned());
             if let Some(name) = line.strip_prefix(':') {
-                table.messages.push(Message { either: name.starts_with('='), fields: Vec::new() });
+                table.messages.push(Message { is_union: name.starts_with('='), fields: Vec::new() });
             } else if line.starts_with(' ') {
                 let message = table.messages.last_mut().ok_or_else(wrong)?;
                 message.fields.push(Field::parse(line, &names).ok_or_else(wrong)?);
             } else {
-                let words: Vec<&str> = line.split(' ').collect();
-                let [version, kind, message] = words[..] else { return Err(wrong()) };
+                let columns: Vec<&str> = line.split(' ').collect();
+                let [version, kind, message] = columns[..] else { return Err(wrong()) };
                 let message = names.get(message).ok_or_else(wrong)?;
                 table.kinds.insert((version.to_owned(), kind.to_owned()), *message);
             }
         }
         if table.messages.len() != names.len() {
-            return Err(TableError(0, "a message is there twice".to_owned()));
+            return Err(TableError(0, "duplicate message name".to_owned()));
         }
         for message in &mut table.messages {
             message.fields.sort_by_key(|field| field.number);
@@ -109,7 +108,7 @@ impl MessageTable {
         Ok(table)
     }
 
-    /// The message of a kind.
+    /// Returns the index of a kind's message.
     pub(super) fn of_kind(&self, api_version: &str, kind: &str) -> Option<usize> {
         let find = |version: &str| self.kinds.get(&(version.to_owned(), kind.to_owned())).copied();
         find(api_version).or_else(|| find("*"))
@@ -129,9 +128,9 @@ impl Message {
 
 impl Field {
     fn parse(line: &str, names: &HashMap<&str, usize>) -> Option<Self> {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [number, name, of] = words[..] else { return None };
-        let (name, without_zero) = match name.strip_suffix('?') {
+        let columns: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [number, name, of] = columns[..] else { return None };
+        let (name, omit_empty) = match name.strip_suffix('?') {
             Some(name) => (name, true),
             None => (name, false),
         };
@@ -146,7 +145,7 @@ impl Field {
             return None;
         }
         let name = (!inlined).then(|| name.to_owned());
-        Some(Self { number: number.parse().ok()?, name, without_zero, shape, of })
+        Some(Self { number: number.parse().ok()?, name, omit_empty, shape, of })
     }
 }
 

@@ -1,8 +1,10 @@
-//! Bytes are written here by hand, as clients write them.
+//! Decoder tests over hand-encoded protobuf.
 
 use serde_json::{Value, json};
 
+use super::wire::PREFIX;
 use super::*;
+use crate::gvk::GroupVersionKind;
 
 const TABLE: &str = "\
 # a comment
@@ -39,7 +41,7 @@ fn number(field: u32, value: i64) -> Vec<u8> {
     [varint(u64::from(field) << 3), varint(value as u64)].concat()
 }
 
-fn piece(field: u32, bytes: impl AsRef<[u8]>) -> Vec<u8> {
+fn delimited(field: u32, bytes: impl AsRef<[u8]>) -> Vec<u8> {
     let bytes = bytes.as_ref();
     [varint(u64::from(field) << 3 | 2), varint(bytes.len() as u64), bytes.to_vec()].concat()
 }
@@ -55,8 +57,8 @@ fn varint(mut value: u64) -> Vec<u8> {
 }
 
 fn body(api_version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
-    let type_meta = [piece(1, api_version), piece(2, kind)].concat();
-    [PREFIX.to_vec(), piece(1, type_meta), piece(2, raw), piece(3, ""), piece(4, "")].concat()
+    let type_meta = [delimited(1, api_version), delimited(2, kind)].concat();
+    [PREFIX.to_vec(), delimited(1, type_meta), delimited(2, raw), delimited(3, ""), delimited(4, "")].concat()
 }
 
 fn decode(body: &[u8]) -> Result<Value, ProtobufError> {
@@ -75,57 +77,63 @@ fn check(fields: &[Vec<u8>], expect: Value) {
 
 #[track_caller]
 fn check_error(body: &[u8], expect: &str) {
-    assert_eq!(decode(body).expect_err("no body").to_string(), expect);
+    assert_eq!(decode(body).expect_err("decoding fails").to_string(), expect);
 }
 
 #[test]
-fn fields_are_written_as_json_has_them() {
-    check(&[piece(1, "a"), number(2, -1)], json!({"name": "a", "replicas": -1}));
-    check(&[piece(1, ""), number(2, 0), number(16, 0)], json!({"replicas": 0}));
-    check(&[number(3, 1), number(3, -2), piece(3, [3, 4])], json!({"numbers": [1, -2, 3, 4]}));
-    let entry = |key: &str, value: &str| piece(4, [piece(1, key), piece(2, value)].concat());
+fn fields_decode_to_their_json_form() {
+    check(&[delimited(1, "a"), number(2, -1)], json!({"name": "a", "replicas": -1}));
+    check(&[delimited(1, ""), number(2, 0), number(16, 0)], json!({"replicas": 0}));
+    check(&[number(3, 1), number(3, -2), delimited(3, [3, 4])], json!({"numbers": [1, -2, 3, 4]}));
+    let entry = |key: &str, value: &str| delimited(4, [delimited(1, key), delimited(2, value)].concat());
     check(
-        &[entry("a", "xyz"), entry("b", ""), piece(4, [])],
+        &[entry("a", "xyz"), entry("b", ""), delimited(4, [])],
         json!({"data": {"a": "eHl6", "b": "", "": ""}}),
     );
-    check(&[piece(5, [piece(1, "/"), number(2, 0)].concat())], json!({"path": "/"}));
+    check(&[delimited(5, [delimited(1, "/"), number(2, 0)].concat())], json!({"path": "/"}));
     check(&[[varint(12 << 3 | 1), 0.5_f64.to_le_bytes().to_vec()].concat()], json!({"ratio": 0.5}));
     check(&[[varint(12 << 3 | 1), 10_f64.to_le_bytes().to_vec()].concat()], json!({"ratio": 10}));
-    check(&[piece(15, []), piece(15, piece(1, "x"))], json!({"list": [{}, {"path": "x"}]}));
+    check(&[delimited(15, []), delimited(15, delimited(1, "x"))], json!({"list": [{}, {"path": "x"}]}));
     check(
-        &[piece(13, piece(1, "x")), piece(13, number(2, 1))],
+        &[delimited(13, delimited(1, "x")), delimited(13, number(2, 1))],
         json!({"child": {"name": "x", "replicas": 1}}),
     );
 }
 
 #[test]
-fn special_types_are_written_in_their_own_way() {
-    check(&[piece(6, number(1, 1_700_000_000)), piece(7, [])], json!({"at": "2023-11-14T22:13:20Z"}));
+fn special_types_use_their_custom_json_form() {
+    check(&[delimited(6, number(1, 1_700_000_000)), delimited(7, [])], json!({"at": "2023-11-14T22:13:20Z"}));
     let exactly = [number(1, 1), number(2, 2_500)].concat();
-    check(&[piece(7, exactly)], json!({"exactly": "1970-01-01T00:00:01.000002Z"}));
-    let limit = [piece(1, "cpu"), piece(2, piece(1, "500m"))].concat();
-    check(&[piece(8, limit)], json!({"limits": {"cpu": "500m"}}));
-    check(&[piece(9, [number(1, 0), number(2, 80), piece(3, "")].concat())], json!({"port": 80}));
-    check(&[piece(9, [number(1, 1), number(2, 0), piece(3, "http")].concat())], json!({"port": "http"}));
-    check(&[piece(10, piece(1, "{\"a\":[1]}"))], json!({"raw": {"a": [1]}}));
-    let extra = [piece(1, "k"), piece(2, [piece(1, "x"), piece(1, "y")].concat())].concat();
-    check(&[piece(11, extra)], json!({"extra": {"k": ["x", "y"]}}));
-    check(&[piece(14, number(1, 0))], json!({"more": false}));
-    check(&[piece(14, [number(1, 1), piece(2, piece(1, "n"))].concat())], json!({"more": {"name": "n"}}));
+    check(&[delimited(7, exactly)], json!({"exactly": "1970-01-01T00:00:01.000002Z"}));
+    let limit = [delimited(1, "cpu"), delimited(2, delimited(1, "500m"))].concat();
+    check(&[delimited(8, limit)], json!({"limits": {"cpu": "500m"}}));
+    check(&[delimited(9, [number(1, 0), number(2, 80), delimited(3, "")].concat())], json!({"port": 80}));
+    check(
+        &[delimited(9, [number(1, 1), number(2, 0), delimited(3, "http")].concat())],
+        json!({"port": "http"}),
+    );
+    check(&[delimited(10, delimited(1, "{\"a\":[1]}"))], json!({"raw": {"a": [1]}}));
+    let extra = [delimited(1, "k"), delimited(2, [delimited(1, "x"), delimited(1, "y")].concat())].concat();
+    check(&[delimited(11, extra)], json!({"extra": {"k": ["x", "y"]}}));
+    check(&[delimited(14, number(1, 0))], json!({"more": false}));
+    check(
+        &[delimited(14, [number(1, 1), delimited(2, delimited(1, "n"))].concat())],
+        json!({"more": {"name": "n"}}),
+    );
 }
 
 #[test]
-fn unknown_fields_are_passed_over() {
+fn unknown_fields_are_skipped() {
     let group = [varint(99 << 3 | 3), number(1, 1), varint(99 << 3 | 4)].concat();
     let fixed = [varint(98 << 3 | 5), vec![0; 4]].concat();
-    check(&[number(97, 1), group, fixed, piece(1, "a"), piece(96, "b")], json!({"name": "a"}));
+    check(&[number(97, 1), group, fixed, delimited(1, "a"), delimited(96, "b")], json!({"name": "a"}));
 }
 
 #[test]
-fn the_envelope_says_the_kind_or_the_path_does() {
-    let options = decode(&body("any/v7", "Options", &piece(1, "All"))).expect("options");
+fn kind_comes_from_the_envelope_or_the_request() {
+    let options = decode(&body("any/v7", "Options", &delimited(1, "All"))).expect("options");
     assert_eq!(options, json!({"apiVersion": "any/v7", "kind": "Options", "dryRun": ["All"]}));
-    let bare = [PREFIX.to_vec(), piece(2, piece(1, "a"))].concat();
+    let bare = [PREFIX.to_vec(), delimited(2, delimited(1, "a"))].concat();
     let thing = decode(&bare).expect("a thing");
     assert_eq!(thing, json!({"apiVersion": "example.com/v1", "kind": "Thing", "name": "a"}));
     let table = MessageTable::parse(TABLE).expect("a table");
@@ -134,7 +142,7 @@ fn the_envelope_says_the_kind_or_the_path_does() {
 }
 
 #[test]
-fn what_is_no_body_is_refused() {
+fn malformed_bodies_are_rejected() {
     check_error(b"", "empty data");
     check_error(b"k8s\0", "empty body");
     let prefix = "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]";
@@ -146,18 +154,22 @@ fn what_is_no_body_is_refused() {
     check_error(&thing(&[0x0c]), "proto: wrong wireType = 4 for field name");
     check_error(&thing(&[0x0a, 5, b'a']), "unexpected EOF");
     check_error(&thing(&[0xff; 12]), "proto: integer overflow");
-    check_error(&thing(&piece(6, number(1, i64::MAX))), "time is out of range: 9223372036854775807 seconds");
-    let deep = (0..200).fold(Vec::new(), |inner, _| piece(13, inner));
+    check_error(
+        &thing(&delimited(6, number(1, i64::MAX))),
+        "time is out of range: 9223372036854775807 seconds",
+    );
+    let deep = (0..200).fold(Vec::new(), |inner, _| delimited(13, inner));
     check_error(&thing(&deep), "proto: messages are nested too deeply");
-    let whole = body("example.com/v1", "Thing", &[piece(1, "a"), piece(4, piece(2, "b"))].concat());
+    let whole =
+        body("example.com/v1", "Thing", &[delimited(1, "a"), delimited(4, delimited(2, "b"))].concat());
     for length in 0..whole.len() {
-        // Whatever the bytes end with, there is an answer.
+        // Truncated input must not cause a panic.
         let _ = decode(&whole[..length]);
     }
 }
 
 #[test]
-fn errors_are_bad_requests_in_the_words_of_upstream() {
+fn errors_convert_to_upstream_bad_requests() {
     let kind = GroupVersionKind::new("", "v1", "Pod");
     let error = ProtobufError::NoPrefix.into_api_error(&kind, b"k8s");
     assert_eq!(error.code, 400);

@@ -1,8 +1,11 @@
-//! The wire format: keys, numbers and pieces of bytes.
+//! The protobuf wire format: tags, varints and length-delimited fields.
 
-use super::ProtobufError;
+use super::error::ProtobufError;
 
-/// How a field is written.
+/// The magic prefix of every body.
+pub(super) const PREFIX: &[u8] = b"k8s\0";
+
+/// Wire types.
 pub(super) const VARINT: u8 = 0;
 pub(super) const FIXED64: u8 = 1;
 pub(super) const BYTES: u8 = 2;
@@ -10,7 +13,7 @@ const GROUP: u8 = 3;
 const GROUP_END: u8 = 4;
 const FIXED32: u8 = 5;
 
-/// The bytes that are yet to be read.
+/// A cursor over protobuf bytes.
 pub(super) struct Reader<'a> {
     rest: &'a [u8],
 }
@@ -24,7 +27,7 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// The number and the wire type of the next field, until the bytes end.
+    /// Reads the next field number and wire type. Returns `None` at the end of the input.
     pub(super) fn key(&mut self) -> Result<Option<(u32, u8)>, ProtobufError> {
         if self.rest.is_empty() {
             return Ok(None);
@@ -56,15 +59,15 @@ impl<'a> Reader<'a> {
         Ok(u64::from_le_bytes(*bytes))
     }
 
-    /// A piece that says its length.
+    /// Reads a length-delimited field.
     pub(super) fn bytes(&mut self) -> Result<&'a [u8], ProtobufError> {
         let length = self.varint()?;
         self.take(usize::try_from(length).map_err(|_| ProtobufError::UnexpectedEof)?)
     }
 
-    /// Passes over a field that nobody knows, as every reader of protobuf does.
+    /// Skips an unknown field.
     pub(super) fn skip(&mut self, number: u32, wire: u8) -> Result<(), ProtobufError> {
-        // Groups are no longer written, but they can be nested: only their depth has to be known.
+        // Groups are deprecated but can nest, so track their depth.
         let mut depth = 0_u32;
         let mut next = (number, wire);
         loop {

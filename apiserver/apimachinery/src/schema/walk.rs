@@ -1,5 +1,5 @@
-//! What decoding a body does with a schema: types are checked, unknown fields reported or dropped, and
-//! values brought to the form in which they are kept.
+//! Schema-driven traversals of a decoded body: type checking, unknown field detection, pruning and
+//! canonicalization.
 
 use std::fmt;
 
@@ -10,35 +10,35 @@ use crate::field_error::LazyPath;
 use crate::quantity::Quantity;
 use crate::time;
 
-/// Bounds the work on hostile bodies: no more issues than this are collected.
+/// Maximum number of issues collected, which bounds the work on a malicious body.
 const ISSUES_MAX: usize = 64;
 
-/// Something in a body that does not fit the schema.
+/// A mismatch between a body and its schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecodeIssue {
-    /// Where it is.
+    /// The field path.
     pub path: String,
-    /// What it is.
+    /// The type of mismatch.
     pub kind: IssueKind,
 }
 
-/// What does not fit.
+/// The type of a [`DecodeIssue`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IssueKind {
-    /// The schema has no such field.
+    /// The schema does not declare the field.
     UnknownField,
-    /// The body has the field twice.
+    /// The field occurs more than once.
     DuplicateField,
     /// The JSON type is wrong.
     WrongType {
         /// The JSON type that was found, such as `string` or `number 1.5`.
         found: String,
-        /// The name of the type that has the field; may be empty.
+        /// The name of the enclosing type; may be empty.
         owner: Box<str>,
-        /// The type that was wanted, as Go names it.
+        /// The expected type, by its Go name.
         wanted: &'static str,
     },
-    /// The type is right and the text is not; the message says why.
+    /// The JSON type is correct but the content is malformed.
     Malformed(String),
 }
 
@@ -50,26 +50,29 @@ impl fmt::Display for DecodeIssue {
             IssueKind::DuplicateField => write!(f, "duplicate field \"{path}\""),
             IssueKind::WrongType { found, owner, wanted } => {
                 let dot = if owner.is_empty() || path.is_empty() { "" } else { "." };
-                let place = format!("{owner}{dot}{path}");
-                if place.is_empty() {
+                let location = format!("{owner}{dot}{path}");
+                if location.is_empty() {
                     write!(f, "json: cannot unmarshal {found} into Go value of type {wanted}")
                 } else {
-                    write!(f, "json: cannot unmarshal {found} into Go struct field {place} of type {wanted}")
+                    write!(
+                        f,
+                        "json: cannot unmarshal {found} into Go struct field {location} of type {wanted}"
+                    )
                 }
             }
-            IssueKind::Malformed(why) => write!(f, "{path}: {why}"),
+            IssueKind::Malformed(reason) => write!(f, "{path}: {reason}"),
         }
     }
 }
 
 impl<'a> Schema<'a> {
-    /// The places where a value has another type than its schema, in document order. `null` fits
-    /// everywhere, as it does upstream. A body with such an issue is answered with a 400.
+    /// Returns the type mismatches in a value, in traversal order. As upstream, `null` matches every type.
+    /// Any issue results in a 400 response.
     pub fn check_types(self, value: &Value) -> Vec<DecodeIssue> {
         self.check(value, true, false)
     }
 
-    /// The fields that the schema does not know, in document order.
+    /// Returns the undeclared fields, in traversal order.
     pub fn unknown_fields(self, value: &Value) -> Vec<DecodeIssue> {
         self.check(value, false, true)
     }
@@ -80,13 +83,13 @@ impl<'a> Schema<'a> {
         check.issues
     }
 
-    /// Drops what the schema does not know and fields that are `null` (unless they are nullable).
+    /// Removes undeclared fields, and `null` fields that are not nullable.
     pub fn prune(self, value: &mut Value) {
         self.rewrite(value, true);
     }
 
-    /// Brings quantities, times and bytes to the form in which they are kept: `0.5` becomes `"500m"`, a timestamp
-    /// with fractions loses them, and base64 its line breaks. What cannot be read stays for validation to refuse.
+    /// Converts quantities, times and bytes to their stored form: `0.5` becomes `"500m"`, timestamps lose
+    /// fractional seconds, and base64 loses line breaks. Malformed values are left for validation to reject.
     pub fn canonicalize(self, value: &mut Value) {
         self.rewrite(value, false);
     }
@@ -155,7 +158,7 @@ impl ObjectSchema {
     }
 }
 
-/// What `null` means where something must be: Go's zero value.
+/// Returns Go's zero value, which replaces `null` in a map or list.
 fn zero(schema: Schema<'_>) -> Value {
     match schema.node() {
         SchemaNode::Object(_) | SchemaNode::Map(_) => Value::Object(Map::new()),
@@ -243,13 +246,13 @@ impl Check {
             return self.wrong_type(path, value, owner, go_scalar(scalar));
         }
         if let Value::String(text) = value {
-            let why = match scalar.format {
+            let reason = match scalar.format {
                 Format::DateTime | Format::MicroTime => time::parse_error(text),
                 Format::Byte => base64_error(text),
                 _ => None,
             };
-            if let Some(why) = why {
-                self.malformed(path, why);
+            if let Some(reason) = reason {
+                self.malformed(path, reason);
             }
         }
     }
@@ -269,9 +272,9 @@ impl Check {
         }
     }
 
-    fn malformed(&mut self, path: &LazyPath<'_>, why: String) {
+    fn malformed(&mut self, path: &LazyPath<'_>, reason: String) {
         if self.types {
-            self.push(path, IssueKind::Malformed(why));
+            self.push(path, IssueKind::Malformed(reason));
         }
     }
 
@@ -288,7 +291,7 @@ fn fits(number: &serde_json::Number, format: Format) -> bool {
     }
 }
 
-/// Go's decoder skips them in base64, and the output of `base64` has them.
+/// Characters that Go's base64 decoder ignores and the `base64` command emits.
 const LINE_BREAKS: [char; 2] = ['\n', '\r'];
 
 fn base64_error(text: &str) -> Option<String> {
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_types_are_named_with_their_place() {
+    fn type_mismatches_report_their_path() {
         assert_eq!(
             types(json!({"spec": {"replicas": "3"}})),
             ["json: cannot unmarshal string into Go struct field WorkloadSpec.spec.replicas of type int32"]
@@ -360,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_is_let_through() {
+    fn conforming_value_has_no_issues() {
         let good = json!({
             "metadata": {"labels": {"a": "b"}},
             "spec": {
@@ -377,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_found_wherever_they_are() {
+    fn nested_unknown_fields_are_reported() {
         let value = json!({
             "spec": {"foo": 1, "containers": [{"name": "a", "bar": {}}], "tree": {"child": {"baz": 1}}},
             "metadata": {"labels": {"anything": "goes"}},
@@ -395,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn pruning_leaves_what_is_known_in_one_form() {
+    fn prune_and_canonicalize_produce_the_stored_form() {
         let owned = workload();
         let mut value = json!({
             "metadata": {"labels": {"a": null}},

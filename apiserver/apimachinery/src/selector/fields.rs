@@ -1,10 +1,11 @@
-//! Field selectors: exact matches on a few fields that a kind offers.
+//! Field selectors: equality tests on a kind's selectable fields. The upstream counterpart is
+//! `k8s.io/apimachinery/pkg/fields`.
 
 use std::fmt;
 
-use super::SelectorError;
+use super::error::SelectorError;
 
-/// A field selector: all its requirements have to hold.
+/// A conjunction of field requirements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
     requirements: Vec<FieldRequirement>,
@@ -15,25 +16,25 @@ pub struct FieldSelector {
 pub struct FieldRequirement {
     /// The field, such as `metadata.name`.
     pub field: String,
-    /// Whether the field must equal the value or must differ from it.
+    /// `true` for `=`, `false` for `!=`.
     pub equals: bool,
-    /// The value.
+    /// The value to compare with.
     pub value: String,
 }
 
 impl FieldSelector {
-    /// Selects everything.
+    /// Returns a selector that matches everything.
     pub fn everything() -> Self {
         Self::default()
     }
 
-    /// Selects objects in which a field has a value.
+    /// Returns a selector for `field=value`.
     pub fn equals(field: &str, value: &str) -> Self {
         let requirement = FieldRequirement { field: field.into(), equals: true, value: value.into() };
         Self { requirements: vec![requirement] }
     }
 
-    /// Reads `a=b,c==d,e!=f`; a backslash escapes commas, equals signs and itself in values.
+    /// Parses `a=b,c==d,e!=f`. In values, a backslash escapes a comma, an equals sign or a backslash.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
         let mut requirements = Vec::new();
         for term in split_terms(text) {
@@ -50,23 +51,24 @@ impl FieldSelector {
         Ok(Self { requirements })
     }
 
-    /// Whether everything is selected.
+    /// Returns whether the selector matches everything.
     pub fn is_everything(&self) -> bool {
         self.requirements.is_empty()
     }
 
-    /// The requirements, sorted by field.
+    /// Returns the requirements, sorted by field.
     pub fn requirements(&self) -> &[FieldRequirement] {
         &self.requirements
     }
 
-    /// The value that a field must have, if the selector demands one: lists by name become a single read.
+    /// Returns the value that the selector requires a field to equal, if any. This turns a list by name into
+    /// a single read.
     pub fn exact(&self, field: &str) -> Option<&str> {
         let found = self.requirements.iter().find(|r| r.equals && r.field == field)?;
         Some(&found.value)
     }
 
-    /// Whether an object fits, given a function that looks up its fields; what is absent is empty.
+    /// Returns whether the selector matches the fields that `field` looks up. An absent field is empty.
     pub fn matches<'a>(&self, field: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.requirements.iter().all(|r| (field(&r.field).unwrap_or_default() == r.value) == r.equals)
     }
@@ -135,10 +137,10 @@ fn unescape(value: &str) -> Result<String, SelectorError> {
 mod tests {
     use super::*;
 
-    fn check(selector: &str, name: &str, fits: bool) {
+    fn check(selector: &str, name: &str, matching: bool) {
         let selector = FieldSelector::parse(selector).expect(selector);
         let field = |field: &str| (field == "metadata.name").then_some(name);
-        assert_eq!(selector.matches(field), fits, "{selector} on {name}");
+        assert_eq!(selector.matches(field), matching, "{selector} on {name}");
         assert_eq!(FieldSelector::parse(&selector.to_string()).as_ref(), Ok(&selector));
     }
 
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_selectors_are_rejected() {
         let error = FieldSelector::parse("a=b,c").expect_err("no operator");
         assert_eq!(error.to_string(), "invalid selector: 'a=b,c'; can't understand 'c'");
         assert!(FieldSelector::parse(r"a=\x").is_err());

@@ -1,6 +1,7 @@
-//! The grammar of a label selector's string form.
+//! Lexer and parser for the string form of a label selector.
 
-use super::{Operator, Requirement, SelectorError, joined};
+use super::error::SelectorError;
+use super::requirement::{Operator, Requirement, joined};
 use crate::names;
 use crate::status::quote;
 
@@ -89,8 +90,8 @@ impl<'a> Parser<'a> {
             Token::Word(word) => word,
             other => return fail(other, ", expected: identifier"),
         };
-        if let Some(why) = joined(&names::qualified_name(key)) {
-            return Err(SelectorError(format!("<nil>: Invalid value: {}: {why}", quote(key))));
+        if let Some(reason) = joined(&names::qualified_name(key)) {
+            return Err(SelectorError(format!("<nil>: Invalid value: {}: {reason}", quote(key))));
         }
         if negated {
             return Requirement::new(key, Operator::DoesNotExist, Vec::new());
@@ -125,7 +126,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// A list in parentheses; where no word stands between two marks, the empty value does.
+    /// Parses a parenthesized value list. An omitted value is the empty string.
     fn values(&mut self) -> Result<Vec<String>, SelectorError> {
         match self.next() {
             Token::Open => {}

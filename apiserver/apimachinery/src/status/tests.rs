@@ -6,7 +6,7 @@ fn check(error: ApiError, code: u16, reason: &str, message: &str) {
 }
 
 #[test]
-fn texts_are_upstreams() {
+fn messages_match_upstream() {
     let pods = GroupResource::new("", "pods");
     let deployments = GroupResource::new("apps", "deployments");
     check(ApiError::not_found(&pods, "x"), 404, "NotFound", r#"pods "x" not found"#);
@@ -34,7 +34,7 @@ fn texts_are_upstreams() {
 }
 
 #[test]
-fn a_refusal_says_who_what_and_where() {
+fn forbidden_message_names_user_verb_and_scope() {
     let mut request = RequestDescription {
         user: "u",
         verb: "get",
@@ -90,7 +90,7 @@ fn an_invalid_object_lists_its_causes() {
 }
 
 #[test]
-fn a_status_has_upstreams_shape() {
+fn status_json_matches_upstream() {
     let value = ApiError::too_large_resource_version(9, 5, 1).to_status_value();
     assert_eq!(
         value,

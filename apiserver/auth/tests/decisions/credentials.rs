@@ -25,13 +25,13 @@ fn certificate(name: Option<&str>, organizations: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn a_certificate_names_user_and_groups() {
+fn certificate_subject_maps_to_user_and_groups() {
     let jane = ClientCertificate::read(&certificate(Some("jane"), &["ops"]));
     assert_eq!(jane.user(at(0)), Ok(UserInfo::new("jane", ["ops"])));
     let late = Timestamp::from_second(99_999_999_999).expect("a time");
     assert_eq!(jane.user(late), Err(CertificateError::NotValidNow(late)));
-    let nobody = ClientCertificate::read(&certificate(None, &["ops"]));
-    assert_eq!(nobody.user(at(0)), Err(CertificateError::NoCommonName));
+    let unnamed = ClientCertificate::read(&certificate(None, &["ops"]));
+    assert_eq!(unnamed.user(at(0)), Err(CertificateError::NoCommonName));
     let malformed = ClientCertificate::read(b"no certificate").user(at(0));
     assert!(matches!(malformed, Err(CertificateError::Malformed(_))));
 }
@@ -50,7 +50,7 @@ async fn authenticate(secret: Option<Value>, credentials: Credentials<'_>) -> Re
 }
 
 #[tokio::test]
-async fn bootstrap_tokens_say_what_is_wrong() {
+async fn bootstrap_token_errors_name_the_cause() {
     let right = bootstrap("abcdef.0123456789abcdef");
     let token = |text| Credentials { bearer_token: Some(text), path: "/", ..Default::default() };
     let good = Some(right.to_secret(Some(at(60)), "a worker"));
@@ -59,8 +59,8 @@ async fn bootstrap_tokens_say_what_is_wrong() {
         Ok(UserInfo::new("system:bootstrap:abcdef", ["system:bootstrappers", "system:authenticated"]))
     );
     for (secret, text, part) in [
-        (good.clone(), "abcdef.0123456789abcdee", "is wrong: copy the whole token"),
-        (None, "abcdef.0123456789abcdef", "no bootstrap token has the id \"abcdef\""),
+        (good.clone(), "abcdef.0123456789abcdee", "invalid secret for bootstrap token"),
+        (None, "abcdef.0123456789abcdef", "bootstrap token \"abcdef\" not found"),
         (
             Some(right.to_secret(Some(at(0)), "")),
             "abcdef.0123456789abcdef",
@@ -68,13 +68,13 @@ async fn bootstrap_tokens_say_what_is_wrong() {
         ),
         (good, "nonsense", "invalid bearer token"),
     ] {
-        let error = authenticate(secret, token(text)).await.expect_err("refused");
+        let error = authenticate(secret, token(text)).await.expect_err("rejected");
         assert!(error.contains(part), "{error}");
     }
 }
 
 #[tokio::test]
-async fn without_credentials_only_a_few_paths_are_open() {
+async fn anonymous_access_is_limited_to_public_paths() {
     for path in ["/livez", "/livez/ping", "/readyz", "/healthz", "/version", "/xebec/v1/leader"] {
         let found = authenticate(None, Credentials { path, ..Default::default() }).await;
         assert_eq!(found, Ok(UserInfo::anonymous()), "{path}");
@@ -86,13 +86,13 @@ async fn without_credentials_only_a_few_paths_are_open() {
 }
 
 #[test]
-fn join_tokens_survive_printing_and_say_what_is_wrong() {
+fn join_token_round_trips_and_reports_malformed_input() {
     let token = JoinToken::new(b"the CA", bootstrap("abcdef.0123456789abcdef"));
     let text = token.to_string();
     assert_eq!(text.parse(), Ok(token.clone()));
     assert_eq!(token.check_ca(b"the CA"), Ok(()));
     let error = token.check_ca(b"another").expect_err("another CA").to_string();
-    assert!(error.contains("the token is of another cluster"), "{error}");
+    assert!(error.contains("the token belongs to another cluster"), "{error}");
     for (text, part) in [
         ("abcdef.0123456789abcdef".to_owned(), "2 parts instead of 4"),
         (text.replace("xebec1", "xebec9"), "does not begin with xebec1"),
@@ -120,7 +120,7 @@ fn impersonation_needs_the_permission_for_each_part() {
         ("jane", vec!["ops".into(), "system:authenticated".into()])
     );
     assert_eq!(user.extra["a/b"], ["c"]);
-    let error = jane.resolve(&UserInfo::new("bob", ["dev"]), authorize).expect_err("refused");
+    let error = jane.resolve(&UserInfo::new("bob", ["dev"]), authorize).expect_err("rejected");
     assert_eq!(
         error.message,
         "users \"jane\" is forbidden: User \"bob\" cannot impersonate resource \"users\" in API group \"\" at the \

@@ -1,4 +1,4 @@
-//! What auth decides, through its public interface.
+//! Tests of authentication and authorization through the public interface.
 
 mod credentials;
 mod node;
@@ -9,7 +9,7 @@ mod tokens;
 use auth::{Attributes, Authorizer, Decision, ResourceTarget, Target, UserInfo, bootstrap_policy};
 use serde_json::Value;
 
-/// An authorizer with the default policy and these objects on top.
+/// Returns an authorizer with the default policy plus `objects`.
 fn cluster(objects: &[(&str, &str, Value)]) -> Authorizer {
     let mut authorizer = Authorizer::new();
     for object in bootstrap_policy() {
@@ -22,7 +22,8 @@ fn cluster(objects: &[(&str, &str, Value)]) -> Authorizer {
     authorizer
 }
 
-/// `verb group/resource[/subresource] [namespace/]name`, or `verb /path`; `core` is the core group.
+/// Authorizes a request written as `verb group/resource[/subresource] [namespace/]name` or `verb /path`. The
+/// core group is written `core`.
 fn decide(authorizer: &Authorizer, user: &UserInfo, request: &str) -> Decision {
     let words: Vec<&str> = request.split(' ').collect();
     let verb = words[0];
@@ -49,5 +50,5 @@ fn decide(authorizer: &Authorizer, user: &UserInfo, request: &str) -> Decision {
 
 fn check(authorizer: &Authorizer, user: &UserInfo, request: &str, allowed: bool) {
     let decision = decide(authorizer, user, request);
-    assert_eq!(decision.allowed(), allowed, "{} asks: {request}: {decision:?}", user.name);
+    assert_eq!(decision.allowed(), allowed, "user {}, request {request}: {decision:?}", user.name);
 }

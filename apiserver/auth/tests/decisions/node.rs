@@ -35,7 +35,7 @@ fn with_pod() -> Authorizer {
 }
 
 #[test]
-fn a_kubelet_reads_what_its_pods_refer_to() {
+fn kubelet_can_read_objects_referenced_by_its_pods() {
     let authorizer = with_pod();
     for (node, request, allowed) in [
         ("n1", "get core/secrets dev/password", true),
@@ -60,16 +60,16 @@ fn a_kubelet_reads_what_its_pods_refer_to() {
 }
 
 #[test]
-fn a_kubelet_writes_about_itself() {
+fn kubelet_can_write_its_own_objects() {
     let authorizer = with_pod();
     for (request, allowed) in [
         ("create core/nodes", true),
         ("get core/nodes n1", true),
         ("patch core/nodes/status n1", true),
-        // The proxy on the node routes to the others.
+        // The node's Service proxy routes to other nodes.
         ("list core/nodes", true),
         ("watch discovery.k8s.io/endpointslices", true),
-        // Admission refuses what is another's.
+        // NodeRestriction admission rejects this, not the authorizer.
         ("patch core/nodes/status n2", true),
         ("delete core/nodes n1", false),
         ("update coordination.k8s.io/leases kube-node-lease/n1", true),
@@ -93,7 +93,7 @@ fn a_kubelet_writes_about_itself() {
 }
 
 #[test]
-fn most_changes_of_a_pod_concern_no_decision() {
+fn pod_status_updates_do_not_affect_decisions() {
     let with = |status: Value, node: &str| {
         let mut pod = pod("web", node, "password");
         pod["status"] = status;
@@ -112,6 +112,16 @@ fn most_changes_of_a_pod_concern_no_decision() {
     check(&with(json!({"resourceClaimStatuses": [{"resourceClaimName": "gpu"}]}), "n1"), true);
     check("damaged", true);
     assert!(Authorizer::concerns("", "persistentvolumes", b"{}", b"{}"));
+}
+
+#[test]
+fn custom_resource_named_pods_grants_no_access() {
+    let mut authorizer = with_pod();
+    authorizer.upsert("example.com", "pods", &pod("api", "n2", "password"));
+    check(&authorizer, &kubelet("n2"), "get core/secrets dev/password", false);
+    authorizer.remove("example.com", "pods", "dev", "web");
+    check(&authorizer, &kubelet("n1"), "get core/secrets dev/password", true);
+    check(&authorizer, &kubelet("n1"), "get example.com/pods dev/web", false);
 }
 
 #[test]

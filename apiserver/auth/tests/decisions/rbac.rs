@@ -33,11 +33,11 @@ fn default_policy() {
     let authorizer = cluster(&[]);
     let masters = UserInfo::new("admin", ["system:masters"]);
     let anonymous = UserInfo::anonymous();
-    let nobody = user("nobody");
+    let unprivileged = user("unprivileged");
     let scheduler = user("system:kube-scheduler");
     let deployment = UserInfo::service_account("kube-system", "deployment-controller", "u");
     let controllers = user("system:kube-controller-manager");
-    let newcomer = UserInfo::new("system:bootstrap:abcdef", ["system:bootstrappers"]);
+    let joining_node = UserInfo::new("system:bootstrap:abcdef", ["system:bootstrappers"]);
     for (user, request, allowed) in [
         (&masters, "delete core/secrets a/b", true),
         (&masters, "get /metrics", true),
@@ -46,11 +46,11 @@ fn default_policy() {
         (&anonymous, "get /xebec/v1/leader", true),
         (&anonymous, "get /apis", false),
         (&anonymous, "list core/pods a/", false),
-        (&nobody, "get /apis/apps/v1", true),
-        (&nobody, "create authorization.k8s.io/selfsubjectaccessreviews", true),
-        (&nobody, "get core/pods a/b", false),
-        (&nobody, "post /xebec/v1/join", false),
-        (&newcomer, "post /xebec/v1/join", true),
+        (&unprivileged, "get /apis/apps/v1", true),
+        (&unprivileged, "create authorization.k8s.io/selfsubjectaccessreviews", true),
+        (&unprivileged, "get core/pods a/b", false),
+        (&unprivileged, "post /xebec/v1/join", false),
+        (&joining_node, "post /xebec/v1/join", true),
         (&scheduler, "create core/pods/binding a/b", true),
         (&scheduler, "get core/secrets a/b", false),
         (&scheduler, "update coordination.k8s.io/leases kube-system/kube-scheduler", true),
@@ -58,7 +58,7 @@ fn default_policy() {
         (&controllers, "create apps/replicasets a/", true),
         (&controllers, "patch apps/deployments/status a/b", true),
         (&controllers, "create rbac.authorization.k8s.io/clusterrolebindings", false),
-        // Aggregated roles are written by a controller; upstream's has the same right.
+        // The aggregation controller needs this; upstream's has the same permission.
         (&controllers, "escalate rbac.authorization.k8s.io/clusterroles x", true),
         (&controllers, "escalate rbac.authorization.k8s.io/roles a/x", false),
         (&deployment, "create apps/replicasets a/", true),
@@ -131,12 +131,12 @@ fn subjects_are_users_groups_and_accounts() {
 }
 
 #[test]
-fn aggregated_roles_gather_without_a_controller() {
-    let mut authorizer = cluster(&[grant("dev", "a", ("ClusterRole", "admin"), "boss")]);
-    check(&authorizer, &user("boss"), "list core/pods dev/", true);
-    check(&authorizer, &user("boss"), "create apps/deployments dev/", true);
-    check(&authorizer, &user("boss"), "create rbac.authorization.k8s.io/roles dev/", true);
-    check(&authorizer, &user("boss"), "get example.com/widgets dev/x", false);
+fn cluster_roles_aggregate_without_a_controller() {
+    let mut authorizer = cluster(&[grant("dev", "a", ("ClusterRole", "admin"), "dev-admin")]);
+    check(&authorizer, &user("dev-admin"), "list core/pods dev/", true);
+    check(&authorizer, &user("dev-admin"), "create apps/deployments dev/", true);
+    check(&authorizer, &user("dev-admin"), "create rbac.authorization.k8s.io/roles dev/", true);
+    check(&authorizer, &user("dev-admin"), "get example.com/widgets dev/x", false);
     let mut extra = role(
         "ClusterRole",
         "",
@@ -145,9 +145,9 @@ fn aggregated_roles_gather_without_a_controller() {
     );
     extra["metadata"]["labels"] = json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
     authorizer.upsert(RBAC, "clusterroles", &extra);
-    check(&authorizer, &user("boss"), "get example.com/widgets dev/x", true);
+    check(&authorizer, &user("dev-admin"), "get example.com/widgets dev/x", true);
     authorizer.remove(RBAC, "clusterroles", "", "widgets");
-    check(&authorizer, &user("boss"), "get example.com/widgets dev/x", false);
+    check(&authorizer, &user("dev-admin"), "get example.com/widgets dev/x", false);
 }
 
 fn write_role(authorizer: &Authorizer, name: &str, role: &Value) -> Result<(), ApiError> {
@@ -155,22 +155,22 @@ fn write_role(authorizer: &Authorizer, name: &str, role: &Value) -> Result<(), A
 }
 
 #[test]
-fn nobody_grants_what_they_do_not_hold() {
+fn privilege_escalation_is_rejected() {
     let objects = [
-        grant("dev", "a", ("ClusterRole", "admin"), "boss"),
+        grant("dev", "a", ("ClusterRole", "admin"), "dev-admin"),
         grant("", "b", ("ClusterRole", "cluster-admin"), "root"),
     ];
     let authorizer = cluster(&objects);
     let pods = json!([{"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods"]}]);
     let nodes = json!([{"verbs": ["get", "list"], "apiGroups": [""], "resources": ["nodes"]}]);
-    assert_eq!(write_role(&authorizer, "boss", &role("Role", "dev", "r", pods.clone())), Ok(()));
+    assert_eq!(write_role(&authorizer, "dev-admin", &role("Role", "dev", "r", pods.clone())), Ok(()));
     assert_eq!(write_role(&authorizer, "root", &role("Role", "dev", "r", nodes.clone())), Ok(()));
-    let error = write_role(&authorizer, "boss", &role("Role", "dev", "r", nodes)).expect_err("not held");
+    let error = write_role(&authorizer, "dev-admin", &role("Role", "dev", "r", nodes)).expect_err("not held");
     assert_eq!(
         (error.code, error.message.as_str()),
         (
             403,
-            "roles.rbac.authorization.k8s.io \"r\" is forbidden: user \"boss\" (groups=[\"system:authenticated\"]) is \
+            "roles.rbac.authorization.k8s.io \"r\" is forbidden: user \"dev-admin\" (groups=[\"system:authenticated\"]) is \
              attempting to grant RBAC permissions not currently held:\n\
              {APIGroups:[\"\"], Resources:[\"nodes\"], Verbs:[\"get\" \"list\"]}"
         )
@@ -180,31 +180,32 @@ fn nobody_grants_what_they_do_not_hold() {
         check_binding(&authorizer.rbac, |a| authorizer.authorize(a), &user(name), &new, None)
             .map_err(|e| e.code)
     };
-    assert_eq!(bind("boss", "view"), Ok(()));
-    assert_eq!(bind("boss", "cluster-admin"), Err(403));
-    assert_eq!(bind("boss", "missing"), Err(404));
+    assert_eq!(bind("dev-admin", "view"), Ok(()));
+    assert_eq!(bind("dev-admin", "cluster-admin"), Err(403));
+    assert_eq!(bind("dev-admin", "missing"), Err(404));
     assert_eq!(bind("root", "cluster-admin"), Ok(()));
 }
 
 #[test]
-fn lists_that_multiply_each_other_are_not_looked_at_one_by_one() {
-    let authorizer = cluster(&[grant("dev", "a", ("ClusterRole", "admin"), "boss")]);
+fn rule_with_too_many_combinations_is_rejected() {
+    let authorizer = cluster(&[grant("dev", "a", ("ClusterRole", "admin"), "dev-admin")]);
     let names: Vec<String> = (0..40).map(|index| format!("n{index}")).collect();
     let rules = json!([{"verbs": names, "apiGroups": names, "resources": names}]);
-    let error = write_role(&authorizer, "boss", &role("Role", "dev", "r", rules)).expect_err("too many");
+    let error = write_role(&authorizer, "dev-admin", &role("Role", "dev", "r", rules)).expect_err("too many");
     assert!(error.code == 403 && error.message.contains("more than 20000 combinations"), "{error:?}");
 }
 
 #[test]
-fn a_label_grants_as_much_as_a_rule() {
-    let authorizer = cluster(&[grant("", "b", ("ClusterRole", "admin"), "boss")]);
+fn aggregation_label_is_checked_for_escalation() {
+    let authorizer = cluster(&[grant("", "b", ("ClusterRole", "admin"), "dev-admin")]);
     let everything = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
     let old = role("ClusterRole", "", "all", everything);
     let update = |old: &Value, field: &str, value: Value| {
         let mut new = old.clone();
         new["metadata"][field] = value;
         let authorize = |a: &auth::Attributes<'_>| authorizer.authorize(a);
-        check_role(&authorizer.rbac, authorize, &user("boss"), &new, Some(old)).map_err(|error| error.code)
+        check_role(&authorizer.rbac, authorize, &user("dev-admin"), &new, Some(old))
+            .map_err(|error| error.code)
     };
     let label = json!({"rbac.authorization.k8s.io/aggregate-to-edit": "true"});
     assert_eq!(update(&old, "labels", label.clone()), Err(403));
@@ -212,7 +213,7 @@ fn a_label_grants_as_much_as_a_rule() {
     let pods = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]);
     let mut small = role("ClusterRole", "", "small", pods);
     assert_eq!(update(&small, "labels", label.clone()), Ok(()));
-    // What it gathers could be anything.
+    // An aggregation rule can pull in any permission.
     small["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]});
     assert_eq!(update(&small, "labels", label), Err(403));
 }
@@ -226,7 +227,7 @@ fn default_policy_is_well_formed() {
     let all = keys.len();
     keys.sort();
     keys.dedup();
-    assert_eq!(keys.len(), all, "every object has a name of its own");
+    assert_eq!(keys.len(), all, "object names must be unique");
     for object in &objects {
         for rule in object["rules"].as_array().into_iter().flatten() {
             let empty = |field: &str| rule[field].as_array().is_none_or(Vec::is_empty);
@@ -236,7 +237,7 @@ fn default_policy_is_well_formed() {
         if let Some(role) = object["roleRef"]["name"].as_str() {
             let kind = &object["roleRef"]["kind"];
             let found = objects.iter().any(|o| o["kind"] == *kind && o["metadata"]["name"] == role);
-            assert!(found, "{role} exists");
+            assert!(found, "role {role} does not exist");
         }
     }
 }

@@ -8,19 +8,19 @@ use serde_json::json;
 use crate::cluster;
 
 #[test]
-fn access_reviews_answer_for_the_right_user() {
+fn access_reviews_evaluate_the_right_user() {
     let authorizer = cluster(&[]);
     let authorize = |a: &auth::Attributes<'_>| authorizer.authorize(a);
     let admin = UserInfo::new("admin", ["system:masters"]);
     let resource = json!({"verb": "create", "resource": "pods", "subresource": "binding", "namespace": "a"});
     let own = json!({"spec": {"resourceAttributes": resource}});
-    let answer = self_subject_access_review(&own, &admin, authorize).expect("an answer");
-    assert_eq!(answer["status"], json!({"allowed": true}));
+    let response = self_subject_access_review(&own, &admin, authorize).expect("a response");
+    assert_eq!(response["status"], json!({"allowed": true}));
 
     let mut other = json!({"spec": {"resourceAttributes": resource, "user": "system:kube-scheduler"}});
-    let answer = subject_access_review(&other, authorize).expect("an answer");
+    let response = subject_access_review(&other, authorize).expect("a response");
     assert_eq!(
-        answer["status"],
+        response["status"],
         json!({
             "allowed": true,
             "reason": "RBAC: allowed by ClusterRoleBinding \"system:kube-scheduler\" of ClusterRole \
@@ -28,12 +28,12 @@ fn access_reviews_answer_for_the_right_user() {
         })
     );
     other["spec"]["user"] = json!("jane");
-    let answer = local_subject_access_review(&other, "a", authorize).expect("an answer");
-    assert_eq!(answer["status"], json!({"allowed": false}));
+    let response = local_subject_access_review(&other, "a", authorize).expect("a response");
+    assert_eq!(response["status"], json!({"allowed": false}));
     let error = local_subject_access_review(&other, "b", authorize).expect_err("another namespace");
     assert_eq!(error.code, 422);
     other["spec"]["user"] = json!("");
-    let error = subject_access_review(&other, authorize).expect_err("nobody");
+    let error = subject_access_review(&other, authorize).expect_err("no subject");
     assert_eq!(
         error.message,
         "SubjectAccessReview.authorization.k8s.io \"\" is invalid: spec.user: Invalid value: \"\": at least one of \
@@ -50,8 +50,8 @@ fn subject_and_rules_reviews_describe_the_caller() {
         json!({"username": "jane", "groups": ["system:authenticated"]})
     );
     let review = json!({"spec": {"namespace": "a"}});
-    let answer = self_subject_rules_review(&review, &jane, &authorizer.rbac).expect("an answer");
-    let rules = answer["status"]["resourceRules"].as_array().expect("rules");
+    let response = self_subject_rules_review(&review, &jane, &authorizer.rbac).expect("a response");
+    let rules = response["status"]["resourceRules"].as_array().expect("rules");
     assert!(rules.iter().any(|rule| rule["resources"] == json!(["selfsubjectreviews"])), "{rules:?}");
-    assert_eq!(answer["status"]["incomplete"], false);
+    assert_eq!(response["status"]["incomplete"], false);
 }

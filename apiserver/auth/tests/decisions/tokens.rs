@@ -52,8 +52,8 @@ fn objects() -> Objects {
 
 async fn request(signer: &TokenSigner, objects: &Objects, spec: Value) -> Result<Value, String> {
     let account = &objects.0["serviceaccounts/dev/bot"];
-    let answer = signer.request_token(account, &json!({"spec": spec}), objects, at(0), "id-1").await;
-    answer.map_err(|e| format!("{} {}", e.code, e.message))
+    let response = signer.request_token(account, &json!({"spec": spec}), objects, at(0), "id-1").await;
+    response.map_err(|e| format!("{} {}", e.code, e.message))
 }
 
 fn bound_to_pod(uid: &str) -> Value {
@@ -71,17 +71,17 @@ async fn present(
     authenticator.authenticate(&credentials, now).await.map(|found| found.user)
 }
 
-fn token_of(answer: &Value) -> &str {
-    answer["status"]["token"].as_str().expect("a token")
+fn token_of(response: &Value) -> &str {
+    response["status"]["token"].as_str().expect("a token")
 }
 
 #[tokio::test]
-async fn a_bound_token_names_account_pod_and_node() {
+async fn bound_token_identifies_account_pod_and_node() {
     let (signer, objects) = (signer(), objects());
     let spec = json!({"expirationSeconds": 3607, "boundObjectRef": bound_to_pod("pod-1")});
-    let answer = request(&signer, &objects, spec).await.expect("a token");
-    assert_eq!(answer["status"]["expirationTimestamp"], at(3607).to_string());
-    let user = present(&signer, objects, token_of(&answer), at(10)).await.expect("accepted");
+    let response = request(&signer, &objects, spec).await.expect("a token");
+    assert_eq!(response["status"]["expirationTimestamp"], at(3607).to_string());
+    let user = present(&signer, objects, token_of(&response), at(10)).await.expect("accepted");
     assert_eq!(
         serde_json::to_value(user).expect("JSON"),
         json!({
@@ -100,29 +100,33 @@ async fn a_bound_token_names_account_pod_and_node() {
 }
 
 #[tokio::test]
-async fn tokens_are_refused_for_a_reason() {
+async fn invalid_tokens_are_rejected_with_the_cause() {
     let (signer, stored) = (signer(), objects());
     let spec = json!({"expirationSeconds": 600, "boundObjectRef": bound_to_pod("pod-1")});
-    let answer = request(&signer, &stored, spec).await.expect("a token");
-    let token = token_of(&answer).to_owned();
+    let response = request(&signer, &stored, spec).await.expect("a token");
+    let token = token_of(&response).to_owned();
     let check = async |objects: Objects, now: Timestamp, expected: TokenError| {
-        let error = present(&signer, objects, &token, now).await.expect_err("refused");
+        let error = present(&signer, objects, &token, now).await.expect_err("rejected");
         assert!(matches!(&error, AuthnError::ServiceAccount(found) if *found == expected), "{error:?}");
     };
     check(stored.clone(), at(600), TokenError::Expired).await;
     check(stored.clone(), at(-1), TokenError::NotYetValid).await;
 
-    let mut gone = stored.clone();
-    gone.0.remove("pods/dev/web");
-    check(gone, at(1), TokenError::Invalidated).await;
-    let mut renewed = stored.clone();
-    renewed.0.get_mut("serviceaccounts/dev/bot").expect("there")["metadata"]["uid"] = json!("sa-2");
-    check(renewed, at(1), TokenError::Invalidated).await;
-    let mut leaving = stored.clone();
-    leaving.0.get_mut("pods/dev/web").expect("there")["metadata"]["deletionTimestamp"] =
+    let mut deleted = stored.clone();
+    deleted.0.remove("pods/dev/web");
+    check(deleted, at(1), TokenError::Invalidated).await;
+    let mut recreated = stored.clone();
+    recreated.0.get_mut("serviceaccounts/dev/bot").expect("the object exists")["metadata"]["uid"] =
+        json!("sa-2");
+    check(recreated, at(1), TokenError::Invalidated).await;
+    let mut terminating = stored.clone();
+    terminating.0.get_mut("pods/dev/web").expect("the object exists")["metadata"]["deletionTimestamp"] =
         json!(at(1).to_string());
-    assert!(present(&signer, leaving.clone(), &token, at(60)).await.is_ok(), "a minute to say goodbye");
-    check(leaving, at(61), TokenError::Invalidated).await;
+    assert!(
+        present(&signer, terminating.clone(), &token, at(60)).await.is_ok(),
+        "the token stays valid during the deletion leeway"
+    );
+    check(terminating, at(61), TokenError::Invalidated).await;
 
     let other = self::signer();
     let error = present(&other, stored.clone(), &token, at(1)).await.expect_err("another key");
@@ -137,8 +141,8 @@ async fn tokens_are_refused_for_a_reason() {
 #[tokio::test]
 async fn audiences_separate_tokens() {
     let (signer, objects) = (signer(), objects());
-    let answer = request(&signer, &objects, json!({"audiences": ["vault"]})).await.expect("a token");
-    let token = token_of(&answer);
+    let response = request(&signer, &objects, json!({"audiences": ["vault"]})).await.expect("a token");
+    let token = token_of(&response);
     let error = present(&signer, objects.clone(), token, at(1)).await.expect_err("not for the API server");
     assert_eq!(
         error.to_string(),
@@ -179,7 +183,7 @@ async fn token_requests_are_checked() {
 }
 
 #[tokio::test]
-async fn a_secrets_own_token_is_good_while_the_secret_holds_it() {
+async fn secret_token_is_valid_while_the_secret_contains_it() {
     let (signer, mut objects) = (signer(), objects());
     let mut secret = json!({
         "metadata": {"namespace": "dev", "name": "kept", "uid": "secret-1"},
@@ -188,15 +192,15 @@ async fn a_secrets_own_token_is_good_while_the_secret_holds_it() {
     objects.0.insert("secrets/dev/kept".to_owned(), secret.clone());
     let bound = json!({"apiVersion": "v1", "kind": "Secret", "name": "kept", "uid": "secret-1"});
     let spec = json!({"expirationSeconds": 1_i64 << 32, "boundObjectRef": bound});
-    let answer = request(&signer, &objects, spec).await.expect("a token");
-    let refused = present(&signer, objects.clone(), token_of(&answer), at(1)).await;
-    assert!(refused.is_err(), "the Secret holds no token yet");
+    let response = request(&signer, &objects, spec).await.expect("a token");
+    let rejected = present(&signer, objects.clone(), token_of(&response), at(1)).await;
+    assert!(rejected.is_err(), "the Secret holds no token yet");
 
-    secret["data"] = json!({"token": STANDARD.encode(token_of(&answer))});
+    secret["data"] = json!({"token": STANDARD.encode(token_of(&response))});
     objects.0.insert("secrets/dev/kept".to_owned(), secret);
     let years = 100 * 365 * 24 * 3600;
-    let user = present(&signer, objects.clone(), token_of(&answer), at(years)).await.expect("accepted");
+    let user = present(&signer, objects.clone(), token_of(&response), at(years)).await.expect("accepted");
     assert_eq!(user.name, "system:serviceaccount:dev:bot");
     objects.0.remove("secrets/dev/kept");
-    assert!(present(&signer, objects, token_of(&answer), at(1)).await.is_err(), "the Secret is gone");
+    assert!(present(&signer, objects, token_of(&response), at(1)).await.is_err(), "the Secret was deleted");
 }

@@ -1,31 +1,26 @@
-//! The roles and bindings that every cluster starts with, as upstream has them, and a few of our own.
+//! The default RBAC roles and bindings: upstream's, plus a few for Xebec's own components. The upstream
+//! counterpart is `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`.
 //!
-//! The facts are tables of short lines. A line of a role is `verbs | groups | resources | names` or, for paths,
-//! `verbs | paths`. Verbs may be `R` (get, list, watch), `W` (create, update, patch, delete, deletecollection) or `RW`;
-//! the core group is written `core`.
+//! Each rule is written as `verbs | groups | resources | names`, or `verbs | paths` for non-resource URLs.
+//! The verbs may be abbreviated as `R` (get, list, watch), `W` (create, update, patch, delete,
+//! deletecollection) or `RW`. The core group is written `core`.
 
 mod controllers;
 mod reconcile;
 mod roles;
+mod table;
 
 use serde_json::{Value, json};
 
-use crate::rbac::{GROUP, PolicyRule};
+use crate::authz::rbac::{GROUP, PolicyRule};
 
 pub use reconcile::{Reconciled, reconcile};
 
 const READ: [&str; 3] = ["get", "list", "watch"];
 const WRITE: [&str; 5] = ["create", "delete", "deletecollection", "patch", "update"];
-/// The line that lets a component record events.
-const EVENTS: &str = "create,patch,update | core,events.k8s.io | events";
 
-/// A role: its name and its lines.
-type Role = (&'static str, &'static [&'static str]);
-/// A binding: its name, the role's name, and subjects as `user:x`, `group:x` or `account:namespace/x`.
-type Binding = (&'static str, &'static str, &'static [&'static str]);
-
-/// Every object of the default policy, roles before the bindings that name them. The namespaces `kube-system` and
-/// `kube-public` must exist.
+/// Returns all objects of the default policy, with roles before the bindings that refer to them. The
+/// `kube-system` and `kube-public` namespaces must exist before they are created.
 pub fn bootstrap_policy() -> Vec<Value> {
     let mut objects = Vec::new();
     for (name, rules) in roles::CLUSTER_ROLES {
@@ -78,7 +73,8 @@ pub fn bootstrap_policy() -> Vec<Value> {
     objects
 }
 
-/// What every kubelet may do; the node authorizer narrows it to what concerns the node.
+/// Returns the static rules for all kubelets. The node authorizer restricts some of them to the node's own
+/// objects.
 pub(crate) fn node_rules() -> Vec<PolicyRule> {
     parse_rules(roles::NODE_RULES)
 }

@@ -1,5 +1,5 @@
-//! ServiceAccount tokens: JSON Web Tokens that are signed by any master, verified by every master, and good only
-//! as long as the objects they are bound to exist.
+//! Bound service account tokens (KEP-1205): JWTs that any master can sign and verify, and that are valid only
+//! while the objects they are bound to exist. The upstream counterpart is `pkg/serviceaccount`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,19 +9,19 @@ use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::UserInfo;
-use crate::authn::{LookupError, ObjectLookup};
+use crate::authn::lookup::{LookupError, ObjectLookup};
+use crate::user::UserInfo;
 
-/// The issuer of tokens and the audience of the API server itself.
+/// The token issuer, which is also the API server's default audience.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// A deleted object's tokens stay good this long, so that a Pod can say goodbye.
+/// Time for which a token stays valid after its object's deletion timestamp, so that a pod can shut down.
 const DELETION_LEEWAY_SECONDS: i64 = 60;
 
-/// The lifetime of a token that a Secret holds for its ServiceAccount, the longest that there is. It is good only
-/// as long as the Secret holds it.
-pub(crate) const KEPT_SECONDS: i64 = 1 << 32;
-/// The type of such Secrets.
+/// The maximum token lifetime, used for tokens stored in a service account token Secret. Such a token is
+/// valid only while the Secret contains it.
+pub(crate) const LIFETIME_MAX_SECONDS: i64 = 1 << 32;
+/// The type of service account token Secrets.
 const TOKEN_SECRET: &str = "kubernetes.io/service-account-token";
 
 const EXTRA_POD_NAME: &str = "authentication.kubernetes.io/pod-name";
@@ -33,71 +33,71 @@ const EXTRA_CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 /// The claims of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// Who may accept it.
+    /// The audiences.
     #[serde(default, deserialize_with = "one_or_many")]
     pub aud: Vec<String>,
-    /// Seconds since 1970 at which it ends.
+    /// The expiration time, in Unix seconds.
     pub exp: i64,
-    /// When it was signed.
+    /// The issue time, in Unix seconds.
     pub iat: i64,
-    /// Who signed it.
+    /// The issuer.
     pub iss: String,
     /// Unique id of this credential.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub jti: String,
-    /// What it is bound to.
+    /// The objects that the token is bound to.
     #[serde(rename = "kubernetes.io")]
     pub kubernetes: BoundClaims,
-    /// Not good before.
+    /// The start of the validity period, in Unix seconds.
     pub nbf: i64,
     /// The user name.
     pub sub: String,
 }
 
-/// What a token is bound to.
+/// The objects that a token is bound to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoundClaims {
     /// Namespace of the account and of the bound Pod or Secret.
     pub namespace: String,
-    /// The node that the Pod runs on, or that the token itself is bound to.
+    /// The bound pod's node, or the node that the token itself is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<ObjectRef>,
-    /// The Pod that it dies with.
+    /// The bound pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<ObjectRef>,
-    /// The Secret that it dies with.
+    /// The bound Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<ObjectRef>,
-    /// The account.
+    /// The service account.
     pub serviceaccount: ObjectRef,
-    /// When a longer-lived token should have been renewed.
+    /// The time after which an extended token is considered stale, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warnafter: Option<i64>,
 }
 
-/// An object that existed when the token was signed.
+/// A reference to an object that existed when the token was issued.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectRef {
-    /// Its name.
+    /// The object's name.
     pub name: String,
-    /// Its uid: an object of the same name made later is another one.
+    /// The object's UID, which distinguishes it from a later object with the same name.
     #[serde(default)]
     pub uid: String,
 }
 
-/// Why a ServiceAccount token is refused.
+/// A service account token error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Not a token of this cluster, or changed on the way.
+    /// The token was not issued by this cluster or has been tampered with.
     #[error("invalid bearer token")]
     Invalid,
-    /// Past its time.
+    /// The token has expired.
     #[error("service account token has expired")]
     Expired,
-    /// Before its time.
+    /// The token is not valid yet.
     #[error("service account token is not valid yet")]
     NotYetValid,
-    /// For somebody else.
+    /// The token is intended for a different audience.
     #[error("token audiences {found:?} is invalid for the target audiences {wanted:?}")]
     WrongAudience {
         /// Audiences of the token.
@@ -105,23 +105,23 @@ pub enum TokenError {
         /// Audiences that were acceptable.
         wanted: Vec<String>,
     },
-    /// Something that the token is bound to is gone or is another object of the same name.
+    /// A bound object has been deleted or replaced.
     #[error("service account token has been invalidated")]
     Invalidated,
-    /// The store could not be asked.
-    #[error("looking up what the token is bound to failed")]
+    /// A bound object could not be read from the store.
+    #[error("failed to look up the token's bound objects")]
     Lookup(#[source] LookupError),
 }
 
-/// A signing key that cannot be used.
+/// An invalid signing key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// Neither EC P-256 nor RSA in PEM.
-    #[error("the ServiceAccount signing key is neither a P-256 nor an RSA private key in PEM (PKCS#8)")]
+    /// The key is not a PEM-encoded P-256 or RSA key.
+    #[error("the service account signing key must be a P-256 or RSA private key in PKCS#8 PEM format")]
     Unsupported(#[source] jsonwebtoken::errors::Error),
 }
 
-/// Signs tokens.
+/// A signer of service account tokens.
 pub struct TokenSigner {
     key: EncodingKey,
     algorithm: Algorithm,
@@ -131,7 +131,8 @@ pub struct TokenSigner {
 }
 
 impl TokenSigner {
-    /// A signer from a private key in PEM. `audiences` are the API server's own; empty means the issuer.
+    /// Creates a signer from a PEM private key. `audiences` are the API server's own and default to the
+    /// issuer.
     pub fn from_pem(pem: &[u8], issuer: &str, audiences: Vec<String>) -> Result<Self, KeyError> {
         let (key, algorithm) = match EncodingKey::from_ec_pem(pem) {
             Ok(key) => (key, Algorithm::ES256),
@@ -145,22 +146,22 @@ impl TokenSigner {
         Ok(Self { key, algorithm, public, issuer: issuer.to_owned(), audiences })
     }
 
-    /// Who signs.
+    /// Returns the issuer.
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
 
-    /// The API server's own audiences, which a request without audiences gets.
+    /// Returns the API server's own audiences, which are the default for a TokenRequest.
     pub fn audiences(&self) -> &[String] {
         &self.audiences
     }
 
-    /// The public half, as `/openid/v1/jwks` serves it.
+    /// Returns the public key set served at `/openid/v1/jwks`.
     pub fn jwks(&self) -> JwkSet {
         JwkSet { keys: vec![self.public.clone()] }
     }
 
-    /// What `/.well-known/openid-configuration` serves.
+    /// Returns the OIDC discovery document served at `/.well-known/openid-configuration`.
     pub fn discovery(&self) -> Value {
         serde_json::json!({
             "issuer": self.issuer,
@@ -171,12 +172,12 @@ impl TokenSigner {
         })
     }
 
-    /// A verifier of this signer's tokens.
+    /// Returns a verifier for this signer's tokens.
     pub fn verifier(&self) -> Result<TokenVerifier, KeyError> {
         TokenVerifier::new(&self.jwks(), &self.issuer, self.audiences.clone())
     }
 
-    /// Signs `claims` as they are.
+    /// Signs `claims` without validating them.
     pub fn sign(&self, claims: &Claims) -> Result<String, KeyError> {
         let mut header = Header::new(self.algorithm);
         header.typ = None;
@@ -189,7 +190,7 @@ impl TokenSigner {
     }
 }
 
-/// Verifies tokens.
+/// A verifier of service account tokens.
 pub struct TokenVerifier {
     keys: Vec<(Option<String>, Algorithm, DecodingKey)>,
     issuer: String,
@@ -197,7 +198,7 @@ pub struct TokenVerifier {
 }
 
 impl TokenVerifier {
-    /// A verifier that accepts these public keys and this issuer; `audiences` are the API server's own.
+    /// Creates a verifier for these public keys and this issuer. `audiences` are the API server's own.
     pub fn new(keys: &JwkSet, issuer: &str, audiences: Vec<String>) -> Result<Self, KeyError> {
         let keys = keys
             .keys
@@ -214,8 +215,8 @@ impl TokenVerifier {
         Ok(Self { keys, issuer: issuer.to_owned(), audiences })
     }
 
-    /// Signature, issuer, times and audience: everything that needs no store. `audiences` empty means the API
-    /// server's own. Returns the claims and the audiences that matched.
+    /// Verifies the signature, issuer, validity period and audience, without reading the store. Empty
+    /// `audiences` means the API server's own. Returns the claims and the matching audiences.
     pub fn verify(
         &self,
         token: &str,
@@ -228,7 +229,12 @@ impl TokenVerifier {
         }
         let account = &claims.kubernetes.serviceaccount;
         if claims.sub
-            != format!("{}{}:{}", crate::SERVICE_ACCOUNT_PREFIX, claims.kubernetes.namespace, account.name)
+            != format!(
+                "{}{}:{}",
+                crate::user::SERVICE_ACCOUNT_PREFIX,
+                claims.kubernetes.namespace,
+                account.name
+            )
         {
             return Err(TokenError::Invalid);
         }
@@ -246,7 +252,8 @@ impl TokenVerifier {
         Ok((claims, matched))
     }
 
-    /// [`TokenVerifier::verify`], then checks that the account and all that the token is bound to still exist.
+    /// Calls [`TokenVerifier::verify`], then checks that the service account and the bound object still
+    /// exist.
     pub async fn authenticate(
         &self,
         token: &str,
@@ -267,11 +274,11 @@ impl TokenVerifier {
         for (resource, namespace, object) in required {
             let found =
                 lookup.lookup("", resource, namespace, &object.name).await.map_err(TokenError::Lookup)?;
-            let stands = |found: &Value| {
-                still_stands(found, &object.uid, now)
-                    && (resource != "secrets" || keeps(found, &claims, token))
+            let is_valid = |found: &Value| {
+                is_live(found, &object.uid, now)
+                    && (resource != "secrets" || contains_own_token(found, &claims, token))
             };
-            if !found.is_some_and(|found| stands(&found)) {
+            if !found.is_some_and(|found| is_valid(&found)) {
                 return Err(TokenError::Invalidated);
             }
         }
@@ -282,7 +289,7 @@ impl TokenVerifier {
         let header = jsonwebtoken::decode_header(token).map_err(|_| TokenError::Invalid)?;
         let named = |kid: &Option<String>| header.kid.is_none() || kid.is_none() || *kid == header.kid;
         for (_, algorithm, key) in self.keys.iter().filter(|(kid, _, _)| named(kid)) {
-            // The times and the audience are checked by the caller, against the time it was given.
+            // The caller checks the audience, and the validity period against the time that it was given.
             let mut validation = Validation::new(*algorithm);
             validation.required_spec_claims.clear();
             validation.validate_exp = false;
@@ -295,8 +302,8 @@ impl TokenVerifier {
     }
 }
 
-/// Whether the object that was found is the one the token is bound to, and not deleted for longer than the leeway.
-fn still_stands(object: &Value, uid: &str, now: Timestamp) -> bool {
+/// Returns whether the object has the bound UID and is not past its deletion leeway.
+fn is_live(object: &Value, uid: &str, now: Timestamp) -> bool {
     let metadata = &object["metadata"];
     if !uid.is_empty() && metadata["uid"] != uid {
         return false;
@@ -308,32 +315,33 @@ fn still_stands(object: &Value, uid: &str, now: Timestamp) -> bool {
     }
 }
 
-/// Whether a Secret still holds the token that was made for it; of other tokens it need not hold any.
-fn keeps(secret: &Value, claims: &Claims, token: &str) -> bool {
-    let is_own = secret["type"] == TOKEN_SECRET && claims.exp - claims.iat == KEPT_SECONDS;
+/// Returns whether a token Secret still contains its own token. Always true for other tokens bound to a
+/// Secret.
+fn contains_own_token(secret: &Value, claims: &Claims, token: &str) -> bool {
+    let is_own = secret["type"] == TOKEN_SECRET && claims.exp - claims.iat == LIFETIME_MAX_SECONDS;
     !is_own || secret["data"]["token"] == STANDARD.encode(token)
 }
 
-/// The user that verified claims name.
+/// Returns the user identified by verified claims.
 fn user_from_claims(claims: &Claims) -> UserInfo {
     let bound = &claims.kubernetes;
     let account = &bound.serviceaccount;
     let mut user = UserInfo::service_account(&bound.namespace, &account.name, &account.uid);
-    let mut note = |key: &str, value: String| {
+    let mut add_extra = |key: &str, value: String| {
         if !value.is_empty() {
             user.extra.insert(key.to_owned(), vec![value]);
         }
     };
     if let Some(pod) = &bound.pod {
-        note(EXTRA_POD_NAME, pod.name.clone());
-        note(EXTRA_POD_UID, pod.uid.clone());
+        add_extra(EXTRA_POD_NAME, pod.name.clone());
+        add_extra(EXTRA_POD_UID, pod.uid.clone());
     }
     if let Some(node) = &bound.node {
-        note(EXTRA_NODE_NAME, node.name.clone());
-        note(EXTRA_NODE_UID, node.uid.clone());
+        add_extra(EXTRA_NODE_NAME, node.name.clone());
+        add_extra(EXTRA_NODE_UID, node.uid.clone());
     }
     if !claims.jti.is_empty() {
-        note(EXTRA_CREDENTIAL_ID, format!("JTI={}", claims.jti));
+        add_extra(EXTRA_CREDENTIAL_ID, format!("JTI={}", claims.jti));
     }
     user
 }

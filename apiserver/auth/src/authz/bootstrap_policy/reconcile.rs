@@ -1,25 +1,26 @@
-//! What becomes of a default role or binding that exists already: an upgrade adds what it newly needs and takes
-//! nothing away. `rbac.authorization.kubernetes.io/autoupdate: "false"` keeps an object as it is.
+//! Reconciliation of existing default roles and bindings: an upgrade adds missing permissions and removes
+//! none. Objects annotated `rbac.authorization.kubernetes.io/autoupdate: "false"` are skipped. The upstream
+//! counterpart is `k8s.io/component-helpers/auth/rbac/reconciliation`.
 
 use serde_json::{Map, Value, json};
 
-use crate::rbac::{PolicyRule, uncovered_rules};
+use crate::authz::rbac::{PolicyRule, uncovered_rules};
 
-/// The annotation by which an object stays out of it.
+/// The annotation that opts an object out of reconciliation.
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// What to do with the object that exists.
+/// The action to take for an existing object.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reconciled {
-    /// It has everything that is expected of it, or does not want to be changed.
+    /// The object is up to date or has opted out.
     Unchanged,
-    /// Write it like this.
+    /// Update the object to this value.
     Update(Value),
-    /// Its role is another one, which no update can change: delete it and create the expected one.
+    /// Delete and recreate the binding, because its immutable `roleRef` differs.
     Recreate,
 }
 
-/// Compares a role or binding of the default policy with the one that exists.
+/// Compares an existing role or binding with its default.
 pub fn reconcile(existing: &Value, expected: &Value) -> Reconciled {
     if existing["metadata"]["annotations"][AUTO_UPDATE] == "false" {
         return Reconciled::Unchanged;
@@ -35,17 +36,17 @@ pub fn reconcile(existing: &Value, expected: &Value) -> Reconciled {
     append(&mut merged, "rules", missing.iter().map(|rule| json!(rule)));
     append(&mut merged, "subjects", absent(&existing["subjects"], &expected["subjects"]));
     let selectors = |role: &Value| role["aggregationRule"]["clusterRoleSelectors"].clone();
-    let gathers = absent(&selectors(existing), &selectors(expected));
-    if !gathers.is_empty() {
+    let missing_selectors = absent(&selectors(existing), &selectors(expected));
+    if !missing_selectors.is_empty() {
         if merged["aggregationRule"].is_null() {
             merged["aggregationRule"] = json!({});
         }
-        append(&mut merged["aggregationRule"], "clusterRoleSelectors", gathers);
+        append(&mut merged["aggregationRule"], "clusterRoleSelectors", missing_selectors);
     }
     if merged == *existing { Reconciled::Unchanged } else { Reconciled::Update(merged) }
 }
 
-/// What somebody set to another value stays.
+/// Adds missing keys and leaves existing values unchanged.
 fn add_missing_keys(metadata: &mut Value, field: &str, wanted: Option<&Map<String, Value>>) {
     let Some(wanted) = wanted else { return };
     if metadata[field].is_null() {

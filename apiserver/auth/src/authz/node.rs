@@ -1,4 +1,5 @@
-//! The node authorizer: a kubelet may read what the Pods on its node refer to, and write about itself.
+//! The node authorizer: a kubelet may read the objects that its pods refer to, and write its own objects. The
+//! upstream counterpart is `plugin/pkg/auth/authorizer/node`.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -6,14 +7,14 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::attributes::{Attributes, Decision, ResourceTarget, Target};
-use crate::bootstrap_policy::node_rules;
-use crate::rbac::PolicyRule;
+use crate::authz::attributes::{Attributes, Decision, ResourceTarget, Target};
+use crate::authz::bootstrap_policy::node_rules;
+use crate::authz::rbac::PolicyRule;
 
 /// Namespace and name; the namespace is empty for cluster-scoped objects.
 type Key = (String, String);
 
-/// What a Pod makes readable for its node.
+/// The kinds of object that a pod makes readable for its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Kind {
     Secret,
@@ -23,16 +24,16 @@ enum Kind {
     ServiceAccount,
 }
 
-/// Nodes, the Pods bound to them, and what those Pods refer to.
+/// The graph from nodes to their pods, and from pods to the objects that they refer to.
 #[derive(Clone, Debug)]
 pub struct NodeGraph {
     pods: HashMap<Key, Pod>,
-    /// Per node, each object and how many Pods refer to it.
+    /// For each node, the number of its pods that refer to each object.
     reachable: HashMap<String, HashMap<(Kind, String, String), usize>>,
     volumes: HashMap<String, Volume>,
-    /// VolumeAttachment to node.
+    /// The node of each VolumeAttachment.
     attachments: HashMap<String, String>,
-    /// What every kubelet may do anyway.
+    /// The static rules for all kubelets.
     rules: Vec<PolicyRule>,
 }
 
@@ -61,43 +62,43 @@ impl Default for NodeGraph {
 }
 
 impl NodeGraph {
-    /// Takes in a Pod, PersistentVolume or VolumeAttachment as stored; other resources are ignored.
-    pub fn upsert(&mut self, resource: &str, object: &Value) {
+    /// Adds or updates a Pod, PersistentVolume or VolumeAttachment. Other resources are ignored.
+    pub fn upsert(&mut self, group: &str, resource: &str, object: &Value) {
         let name = text(&object["metadata"]["name"]);
-        match resource {
-            "pods" => self.upsert_pod(&text(&object["metadata"]["namespace"]), &name, object),
-            "persistentvolumes" => {
+        match (group, resource) {
+            ("", "pods") => self.upsert_pod(&text(&object["metadata"]["namespace"]), &name, object),
+            ("", "persistentvolumes") => {
                 let claim = &object["spec"]["claimRef"];
                 let claim = (text(&claim["namespace"]), text(&claim["name"]));
                 let mut secrets = Vec::new();
                 collect_secret_refs(&object["spec"], &claim.0, &mut secrets);
                 self.volumes.insert(name, Volume { claim, secrets });
             }
-            "volumeattachments" => {
+            ("storage.k8s.io", "volumeattachments") => {
                 self.attachments.insert(name, text(&object["spec"]["nodeName"]));
             }
             _ => {}
         }
     }
 
-    /// Forgets a deleted object.
-    pub fn remove(&mut self, resource: &str, namespace: &str, name: &str) {
-        match resource {
-            "pods" => self.remove_pod(namespace, name),
-            "persistentvolumes" => {
+    /// Removes a deleted object.
+    pub fn remove(&mut self, group: &str, resource: &str, namespace: &str, name: &str) {
+        match (group, resource) {
+            ("", "pods") => self.remove_pod(namespace, name),
+            ("", "persistentvolumes") => {
                 self.volumes.remove(name);
             }
-            "volumeattachments" => {
+            ("storage.k8s.io", "volumeattachments") => {
                 self.attachments.remove(name);
             }
             _ => {}
         }
     }
 
-    /// Whether the graph lets a kubelet's request pass; no opinion on anybody else.
+    /// Authorizes a kubelet's request. Returns no opinion for other users.
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
-        if !attributes.user.in_group(crate::NODES)
-            || !attributes.user.name.starts_with(crate::NODE_USER_PREFIX)
+        if !attributes.user.in_group(crate::user::NODES)
+            || !attributes.user.name.starts_with(crate::user::NODE_USER_PREFIX)
         {
             return Decision::NoOpinion(String::new());
         }
@@ -118,14 +119,14 @@ impl NodeGraph {
         }
     }
 
-    /// `None` leaves it to the rules that all kubelets have.
+    /// Returns `None` if the static rules decide.
     fn authorize_resource(
         &self,
         node: &str,
         verb: &str,
         target: &ResourceTarget<'_>,
     ) -> Option<Result<(), String>> {
-        let verdict = match (target.group, target.resource) {
+        let result = match (target.group, target.resource) {
             ("", "secrets") => self.read(node, verb, target, Kind::Secret, &["get", "list", "watch"]),
             ("", "configmaps") => self.read(node, verb, target, Kind::ConfigMap, &["get", "list", "watch"]),
             ("", "persistentvolumeclaims") if target.subresource == "status" => {
@@ -153,7 +154,7 @@ impl NodeGraph {
             ("", "pods") => self.pods_of_node(node, verb, target),
             _ => return None,
         };
-        Some(verdict)
+        Some(result)
     }
 
     fn reaches(&self, node: &str, kind: Kind, namespace: &str, name: &str) -> bool {
@@ -161,7 +162,7 @@ impl NodeGraph {
         if reachable.contains_key(&(kind, namespace.to_owned(), name.to_owned())) {
             return true;
         }
-        // A volume's own secrets belong to whoever uses its claim.
+        // A volume's secrets are reachable from any node that uses its claim.
         kind == Kind::Secret
             && self.volumes.values().any(|volume| {
                 volume.secrets.iter().any(|s| s.0 == namespace && s.1 == name)
@@ -178,24 +179,20 @@ impl NodeGraph {
         verbs: &[&str],
     ) -> Result<(), String> {
         if !verbs.contains(&verb) {
-            return refuse(if verbs.len() == 1 {
+            return deny(if verbs.len() == 1 {
                 "can only get individual resources of this type"
             } else {
                 "can only read resources of this type"
             });
         }
         if !target.subresource.is_empty() {
-            return refuse(if verbs.len() == 1 {
-                "cannot get subresource"
-            } else {
-                "cannot read subresource"
-            });
+            return deny(if verbs.len() == 1 { "cannot get subresource" } else { "cannot read subresource" });
         }
         if target.namespace.is_empty() {
-            return refuse("can only read namespaced object of this type");
+            return deny("can only read namespaced object of this type");
         }
         if target.name.is_empty() {
-            return refuse("No Object name found");
+            return deny("No Object name found");
         }
         self.related(node, self.reaches(node, kind, target.namespace, target.name))
     }
@@ -208,10 +205,10 @@ impl NodeGraph {
         reaches: impl Fn(&Self) -> bool,
     ) -> Result<(), String> {
         if verb != "get" || target.name.is_empty() {
-            return refuse("can only get individual resources of this type");
+            return deny("can only get individual resources of this type");
         }
         if !target.subresource.is_empty() {
-            return refuse("cannot get subresource");
+            return deny("cannot get subresource");
         }
         self.related(node, reaches(self))
     }
@@ -225,25 +222,25 @@ impl NodeGraph {
 
     fn write_claim_status(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
         if !matches!(verb, "get" | "update" | "patch") {
-            return refuse("can only get/update/patch this type");
+            return deny("can only get/update/patch this type");
         }
         if target.name.is_empty() {
-            return refuse("no object name found");
+            return deny("no object name found");
         }
         self.related(node, self.reaches(node, Kind::Claim, target.namespace, target.name))
     }
 
     fn create_token(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
         if verb == "get" && target.subresource.is_empty() && !target.name.is_empty() {
-            // The credential providers of a kubelet look at the account itself.
+            // Kubelet credential providers read the service account itself.
             return self
                 .related(node, self.reaches(node, Kind::ServiceAccount, target.namespace, target.name));
         }
         if verb != "create" || target.name.is_empty() {
-            return refuse("can only create tokens for individual service accounts");
+            return deny("can only create tokens for individual service accounts");
         }
         if target.subresource != "token" {
-            return refuse("can only create token subresource of serviceaccount");
+            return deny("can only create token subresource of serviceaccount");
         }
         self.related(node, self.reaches(node, Kind::ServiceAccount, target.namespace, target.name))
     }
@@ -258,9 +255,9 @@ impl NodeGraph {
                 if selects_node(target.field_selector, node) {
                     return Ok(());
                 }
-                return refuse("can only list/watch pods with spec.nodeName field selector");
+                return deny("can only list/watch pods with spec.nodeName field selector");
             }
-            // Admission limits these to mirror Pods, and to Pods of the node.
+            // NodeRestriction admission limits these to mirror pods and to the node's own pods.
             ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => true,
             _ => false,
         };
@@ -300,41 +297,43 @@ impl NodeGraph {
 
 fn own_lease(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
     if !matches!(verb, "get" | "create" | "update" | "patch" | "delete") {
-        return refuse("can only get, create, update, patch, or delete a node lease");
+        return deny("can only get, create, update, patch, or delete a node lease");
     }
     if target.namespace != "kube-node-lease" {
-        return refuse("can only access leases in the \"kube-node-lease\" system namespace");
+        return deny("can only access leases in the \"kube-node-lease\" system namespace");
     }
-    // The name of an object that is created is in its body: admission checks it.
+    // On create the name is only in the body, so admission checks it.
     if verb != "create" && target.name != node {
-        return refuse("can only access node lease with the same name as the requesting node");
+        return deny("can only access node lease with the same name as the requesting node");
     }
     Ok(())
 }
 
 fn own_csi_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
     if !matches!(verb, "get" | "create" | "update" | "patch" | "delete") {
-        return refuse("can only get, create, update, patch, or delete a CSINode");
+        return deny("can only get, create, update, patch, or delete a CSINode");
     }
     if !target.subresource.is_empty() {
-        return refuse("cannot authorize CSINode subresources");
+        return deny("cannot authorize CSINode subresources");
     }
     if verb != "create" && target.name != node {
-        return refuse("can only access CSINode with the same name as the requesting node");
+        return deny("can only access CSINode with the same name as the requesting node");
     }
     Ok(())
 }
 
 fn own_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
     match (verb, target.subresource) {
-        // Admission limits these to the node's own object, and says so.
+        // NodeRestriction admission limits these to the node's own object.
         ("create" | "update" | "patch", "") | ("update" | "patch", "status") => Ok(()),
         ("get" | "list" | "watch", "") if target.name == node => Ok(()),
-        _ => Err(format!("node '{node}' cannot {verb} this: only its own Node object")),
+        _ => {
+            Err(format!("node '{node}' cannot {verb} this resource; it can only access its own Node object"))
+        }
     }
 }
 
-/// Whether a field selector limits a list to the node's own Pods.
+/// Returns whether a field selector restricts a list to the node's own pods.
 fn selects_node(field_selector: &str, node: &str) -> bool {
     field_selector.split(',').any(|term| {
         let term = term.trim();
@@ -343,7 +342,7 @@ fn selects_node(field_selector: &str, node: &str) -> bool {
     })
 }
 
-/// What the graph reads of a stored Pod beside its name, which never changes.
+/// The parts of a stored pod that the graph depends on, apart from its immutable name.
 #[derive(Deserialize)]
 struct StoredPod<'a> {
     #[serde(borrow)]
@@ -357,7 +356,7 @@ struct StoredStatus {
     resource_claim_statuses: Option<Value>,
 }
 
-/// Whether the graph reads the same in two stored forms of a Pod.
+/// Returns whether two stored versions of a pod are equivalent for the graph.
 pub(crate) fn is_same_pod(before: &[u8], after: &[u8]) -> bool {
     let (Ok(before), Ok(after)) =
         (serde_json::from_slice::<StoredPod>(before), serde_json::from_slice::<StoredPod>(after))
@@ -367,8 +366,8 @@ pub(crate) fn is_same_pod(before: &[u8], after: &[u8]) -> bool {
     before.spec.map(RawValue::get) == after.spec.map(RawValue::get) && before.status == after.status
 }
 
-/// The resources, as `secrets`, of which a Pod makes an object readable for its node. A node that could create such a
-/// Pod could read whatever it likes.
+/// Returns the resources, such as `secrets`, to which a pod gives its node read access. A node that could
+/// create such a pod could read any of their objects.
 pub fn referenced_resources(pod: &Value) -> BTreeSet<&'static str> {
     let resource = |(kind, _, _)| match kind {
         Kind::Secret => "secrets",
@@ -380,7 +379,7 @@ pub fn referenced_resources(pod: &Value) -> BTreeSet<&'static str> {
     references("", pod).into_iter().map(resource).collect()
 }
 
-/// Everything in a Pod that its kubelet must read.
+/// Returns the objects that a pod refers to and its kubelet must read.
 fn references(namespace: &str, pod: &Value) -> HashSet<(Kind, String, String)> {
     let mut found = HashSet::new();
     let spec = &pod["spec"];
@@ -433,7 +432,7 @@ fn references(namespace: &str, pod: &Value) -> HashSet<(Kind, String, String)> {
     found
 }
 
-/// Secrets that a PersistentVolume names: in its source, under the several names that sources have for it.
+/// Collects the secrets that a PersistentVolume's source refers to. The field name varies by source type.
 fn collect_secret_refs(spec: &Value, claim_namespace: &str, into: &mut Vec<Key>) {
     for source in spec.as_object().into_iter().flat_map(|s| s.values()) {
         let Some(fields) = source.as_object() else { continue };
@@ -447,7 +446,7 @@ fn collect_secret_refs(spec: &Value, claim_namespace: &str, into: &mut Vec<Key>)
     }
 }
 
-fn refuse(reason: &str) -> Result<(), String> {
+fn deny(reason: &str) -> Result<(), String> {
     Err(reason.to_owned())
 }
 

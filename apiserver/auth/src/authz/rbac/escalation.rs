@@ -1,4 +1,5 @@
-//! Nobody grants what they do not hold: the check on every write of a role or a binding.
+//! Privilege escalation prevention: a user can only grant permissions that they hold. The upstream
+//! counterpart is `pkg/registry/rbac/validation`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +7,12 @@ use apimachinery::status::quote;
 use apimachinery::{ApiError, GroupResource};
 use serde_json::Value;
 
-use crate::attributes::{Attributes, Decision, ResourceTarget, Target};
-use crate::rbac::rule::{has_or_star, path_matches};
-use crate::rbac::{GROUP, PolicyRule, RbacIndex, RoleRef};
-use crate::{MASTERS, UserInfo};
+use crate::authz::attributes::{Attributes, Decision, ResourceTarget, Target};
+use crate::authz::rbac::index::RbacIndex;
+use crate::authz::rbac::rule::{GROUP, PolicyRule, RoleRef, has_or_star, path_matches};
+use crate::user::{MASTERS, UserInfo};
 
-/// Whether `user` may write this Role or ClusterRole. `old` is the stored object of an update.
+/// Checks that `user` may write this Role or ClusterRole. `old` is the stored object for an update.
 pub fn check_role(
     index: &RbacIndex,
     authorize: impl Fn(&Attributes<'_>) -> Decision,
@@ -23,28 +24,29 @@ pub fn check_role(
     let name = role["metadata"]["name"].as_str().unwrap_or_default();
     let resource = if namespace.is_empty() { "clusterroles" } else { "roles" };
     if user.in_group(MASTERS)
-        || old.is_some_and(|old| only_lets_go(old, role))
-        || may(&authorize, user, "escalate", resource, namespace, name)
+        || old.is_some_and(|old| changes_only_gc_metadata(old, role))
+        || is_authorized(&authorize, user, "escalate", resource, namespace, name)
     {
         return Ok(());
     }
-    let refuse = |why: String| Err(ApiError::forbidden(&GroupResource::new(GROUP, resource), name, why));
-    if let Err(why) = confirm(index, user, namespace, &PolicyRule::list_from(role)) {
-        return refuse(why);
+    let deny = |reason: String| Err(ApiError::forbidden(&GroupResource::new(GROUP, resource), name, reason));
+    if let Err(reason) = confirm_no_escalation(index, user, namespace, &PolicyRule::list_from(role)) {
+        return deny(reason);
     }
-    let gathers = |role: &Value| {
+    let aggregates = |role: &Value| {
         role["aggregationRule"]["clusterRoleSelectors"]
             .as_array()
             .is_some_and(|selectors| !selectors.is_empty())
     };
-    let concerned = gathers(role) || old.is_some_and(gathers);
-    if concerned && confirm(index, user, namespace, &full_authority()).is_err() {
-        return refuse("must have cluster-admin privileges to use the aggregationRule".to_owned());
+    let uses_aggregation = aggregates(role) || old.is_some_and(aggregates);
+    if uses_aggregation && confirm_no_escalation(index, user, namespace, &full_authority()).is_err() {
+        return deny("must have cluster-admin privileges to use the aggregationRule".to_owned());
     }
     Ok(())
 }
 
-/// Whether `user` may write this RoleBinding or ClusterRoleBinding. `old` is the stored object of an update.
+/// Checks that `user` may write this RoleBinding or ClusterRoleBinding. `old` is the stored object for an
+/// update.
 pub fn check_binding(
     index: &RbacIndex,
     authorize: impl Fn(&Attributes<'_>) -> Decision,
@@ -57,8 +59,8 @@ pub fn check_binding(
     let role = RoleRef { api_group: text("apiGroup"), kind: text("kind"), name: text("name") };
     let resource = if role.kind == "ClusterRole" { "clusterroles" } else { "roles" };
     if user.in_group(MASTERS)
-        || old.is_some_and(|old| only_lets_go(old, binding))
-        || may(&authorize, user, "bind", resource, namespace, &role.name)
+        || old.is_some_and(|old| changes_only_gc_metadata(old, binding))
+        || is_authorized(&authorize, user, "bind", resource, namespace, &role.name)
     {
         return Ok(());
     }
@@ -67,13 +69,14 @@ pub fn check_binding(
         .ok_or_else(|| ApiError::not_found(&GroupResource::new(GROUP, resource), &role.name))?;
     let name = binding["metadata"]["name"].as_str().unwrap_or_default();
     let written = if namespace.is_empty() { "clusterrolebindings" } else { "rolebindings" };
-    confirm(index, user, namespace, &rules)
-        .map_err(|why| ApiError::forbidden(&GroupResource::new(GROUP, written), name, why))
+    confirm_no_escalation(index, user, namespace, &rules)
+        .map_err(|reason| ApiError::forbidden(&GroupResource::new(GROUP, written), name, reason))
 }
 
-/// Whether an update changes only what the garbage collector does, which must be able to delete everything. Any other
-/// change can grant something: a label is enough to make a role part of another one.
-fn only_lets_go(old: &Value, new: &Value) -> bool {
+/// Returns whether an update changes only garbage collection metadata; the garbage collector must be able to
+/// make such updates to any object. Any other change can grant permissions: a label is enough to aggregate a
+/// role into another.
+fn changes_only_gc_metadata(old: &Value, new: &Value) -> bool {
     let rest = |object: &Value| {
         let mut rest = object.clone();
         if let Some(metadata) = rest.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -86,12 +89,12 @@ fn only_lets_go(old: &Value, new: &Value) -> bool {
     rest(old) == rest(new)
 }
 
-/// The parts of `wanted` that `held` does not cover, as simple rules.
+/// Returns the parts of `wanted` that `held` does not cover, as single-permission rules.
 pub fn uncovered_rules(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     wanted.iter().flat_map(simple_rules).filter(|simple| !held.iter().any(|h| covers(h, simple))).collect()
 }
 
-fn may(
+fn is_authorized(
     authorize: &impl Fn(&Attributes<'_>) -> Decision,
     user: &UserInfo,
     verb: &str,
@@ -104,8 +107,8 @@ fn may(
     authorize(&Attributes { user, verb, target: Target::Resource(target) }).allowed()
 }
 
-/// The most combinations of verb, group, resource and name that are looked at one by one. The lists of a rule multiply
-/// each other: a few hundred names in each would fill the memory.
+/// Maximum number of verb, group, resource and name combinations that are checked. A rule is the cross
+/// product of its lists, so a few hundred entries in each would exhaust memory.
 const COMBINATIONS_MAX: usize = 20_000;
 
 fn combinations(rules: &[PolicyRule]) -> usize {
@@ -117,11 +120,16 @@ fn combinations(rules: &[PolicyRule]) -> usize {
     rules.iter().map(of).fold(0, usize::saturating_add)
 }
 
-fn confirm(index: &RbacIndex, user: &UserInfo, namespace: &str, wanted: &[PolicyRule]) -> Result<(), String> {
+fn confirm_no_escalation(
+    index: &RbacIndex,
+    user: &UserInfo,
+    namespace: &str,
+    wanted: &[PolicyRule],
+) -> Result<(), String> {
     if combinations(wanted) > COMBINATIONS_MAX {
         return Err(format!(
-            "the rules have more than {COMBINATIONS_MAX} combinations of verb, group, resource and name, which only \
-             somebody with the verb \"escalate\" or \"bind\" can grant"
+            "the rules have more than {COMBINATIONS_MAX} combinations of verb, group, resource and name; granting them \
+             requires the \"escalate\" or \"bind\" verb"
         ));
     }
     let missing = uncovered_rules(&index.rules_for(user, namespace), wanted);
@@ -145,7 +153,7 @@ fn full_authority() -> [PolicyRule; 2] {
     ]
 }
 
-/// One rule for each combination of a verb with a group, resource and name, or with a path.
+/// Expands a rule into one rule per combination of verb, group, resource and name, or of verb and path.
 fn simple_rules(rule: &PolicyRule) -> Vec<PolicyRule> {
     let one = |text: &String| vec![text.clone()];
     let mut simple = Vec::new();
@@ -178,7 +186,7 @@ fn simple_rules(rule: &PolicyRule) -> Vec<PolicyRule> {
     simple
 }
 
-/// Whether `held` allows everything that the simple rule `wanted` allows.
+/// Returns whether `held` covers the single-permission rule `wanted`.
 fn covers(held: &PolicyRule, wanted: &PolicyRule) -> bool {
     let has_all = |list: &[String], wanted: &[String]| wanted.iter().all(|w| has_or_star(list, w));
     let resources = wanted.resources.iter().all(|resource| {
@@ -199,7 +207,7 @@ fn covers(held: &PolicyRule, wanted: &PolicyRule) -> bool {
         && paths
 }
 
-/// Joins simple rules that differ only in the verb, so that the message stays readable.
+/// Merges rules that differ only in their verb, to keep the error message short.
 fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
     let mut joined: BTreeMap<[Vec<String>; 4], Vec<String>> = BTreeMap::new();
     for rule in rules {
@@ -239,7 +247,7 @@ fn describe(rule: &PolicyRule) -> String {
     format!("{{{}}}", shown.join(", "))
 }
 
-/// `["a" "b"]`.
+/// Formats a list like Go's `%q`: `["a" "b"]`.
 fn quote_list(list: &[String]) -> String {
     let quoted: Vec<String> = list.iter().map(|item| quote(item)).collect();
     format!("[{}]", quoted.join(" "))

@@ -1,61 +1,62 @@
-//! Bootstrap tokens: `<id>.<secret>`, kept as Secrets in `kube-system`, good for joining a node and little else.
+//! Bootstrap tokens: `<id>.<secret>` credentials for joining a node, stored as Secrets in `kube-system`. The
+//! upstream counterpart is `plugin/pkg/auth/authenticator/token/bootstrap`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::authn::{LookupError, ObjectLookup};
-use crate::{BOOTSTRAPPERS, UserInfo};
+use crate::authn::lookup::{LookupError, ObjectLookup};
+use crate::user::{BOOTSTRAPPERS, UserInfo};
 
 const ID_LEN: usize = 6;
 const SECRET_LEN: usize = 16;
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 const NAMESPACE: &str = "kube-system";
 
-/// A bootstrap token in its two parts.
+/// A bootstrap token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BootstrapToken {
-    /// Six lower-case letters or digits; not secret.
+    /// The public id: six lowercase letters or digits.
     pub id: String,
-    /// Sixteen lower-case letters or digits.
+    /// The secret: sixteen lowercase letters or digits.
     pub secret: String,
 }
 
-/// Why a bootstrap token is refused. The messages name the id, never the secret.
+/// A bootstrap token error. Messages include the id but never the secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapTokenError {
-    /// The text is not `<id>.<secret>`.
+    /// The token is not of the form `<id>.<secret>`.
     #[error(
-        "a bootstrap token has the form <id>.<secret>: 6, a dot and 16 lower-case letters or digits; got {found}"
+        "invalid bootstrap token: expected <id>.<secret> with 6 and 16 lowercase letters or digits, got {found}"
     )]
     Malformed {
-        /// What was there instead, without its content.
+        /// A description of the input that does not reveal it.
         found: String,
     },
-    /// No Secret has this id.
+    /// No Secret exists for this id.
     #[error(
-        "no bootstrap token has the id {id:?}: it was deleted, or it is of another cluster; create a new token"
+        "bootstrap token {id:?} not found: it was deleted or belongs to another cluster; create a new token"
     )]
     Unknown {
         /// The token's id.
         id: String,
     },
-    /// The Secret exists, the secret part differs.
-    #[error("the secret part of bootstrap token {id:?} is wrong: copy the whole token again")]
+    /// The secret does not match.
+    #[error("invalid secret for bootstrap token {id:?}: copy the whole token again")]
     WrongSecret {
         /// The token's id.
         id: String,
     },
-    /// Its time is over.
+    /// The token has expired.
     #[error("bootstrap token {id:?} expired at {expiration}: create a new token")]
     Expired {
         /// The token's id.
         id: String,
-        /// When it expired.
+        /// The expiration time.
         expiration: String,
     },
-    /// The Secret does not allow this use.
+    /// The Secret does not enable authentication.
     #[error(
         "bootstrap token {id:?} may not be used for authentication: usage-bootstrap-authentication is not \"true\""
     )]
@@ -63,16 +64,16 @@ pub enum BootstrapTokenError {
         /// The token's id.
         id: String,
     },
-    /// The Secret itself is wrong.
-    #[error("the Secret kube-system/bootstrap-token-{id} is not usable: {reason}")]
+    /// The Secret is malformed.
+    #[error("invalid Secret kube-system/bootstrap-token-{id}: {reason}")]
     BadSecret {
         /// The token's id.
         id: String,
-        /// What is wrong with it.
+        /// The problem with the Secret.
         reason: String,
     },
-    /// The store could not be asked.
-    #[error("looking up the bootstrap token failed")]
+    /// The Secret could not be read from the store.
+    #[error("failed to look up the bootstrap token")]
     Lookup(#[source] LookupError),
 }
 
@@ -94,8 +95,8 @@ impl std::str::FromStr for BootstrapToken {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         BootstrapToken::recognize(text).ok_or_else(|| {
             let lengths: Vec<String> = text.split('.').map(|part| part.len().to_string()).collect();
-            let odd = text.chars().any(|c| !is_token_char(c) && c != '.');
-            let other = if odd { ", with other characters among them" } else { "" };
+            let has_invalid_chars = text.chars().any(|c| !is_token_char(c) && c != '.');
+            let other = if has_invalid_chars { ", including invalid characters" } else { "" };
             BootstrapTokenError::Malformed {
                 found: format!("parts of {} characters{other}", lengths.join(" and ")),
             }
@@ -104,25 +105,25 @@ impl std::str::FromStr for BootstrapToken {
 }
 
 impl BootstrapToken {
-    /// A token from its parts, if both have the right form.
+    /// Creates a token from its parts. Returns `None` if either is malformed.
     pub fn new(id: &str, secret: &str) -> Option<Self> {
         let fits = |part: &str, len: usize| part.len() == len && part.chars().all(is_token_char);
         (fits(id, ID_LEN) && fits(secret, SECRET_LEN))
             .then(|| BootstrapToken { id: id.to_owned(), secret: secret.to_owned() })
     }
 
-    /// The token if `text` has its form, `None` for any other text.
+    /// Parses `text` if it has the form of a bootstrap token.
     pub fn recognize(text: &str) -> Option<Self> {
         let (id, secret) = text.split_once('.')?;
         Self::new(id, secret)
     }
 
-    /// The name of the Secret that holds the token.
+    /// Returns the name of the Secret that stores the token.
     pub fn secret_name(&self) -> String {
         format!("bootstrap-token-{}", self.id)
     }
 
-    /// The Secret to create for this token, in plain `data`.
+    /// Returns the Secret that stores the token.
     pub fn to_secret(&self, expiration: Option<Timestamp>, description: &str) -> Value {
         let mut data = json!({
             "token-id": STANDARD.encode(&self.id),
@@ -144,7 +145,7 @@ impl BootstrapToken {
     }
 }
 
-/// Looks the token up and decides whether it is good now.
+/// Looks up the token's Secret and validates the token against it.
 pub(crate) async fn authenticate(
     token: &BootstrapToken,
     lookup: &dyn ObjectLookup,
@@ -157,7 +158,7 @@ pub(crate) async fn authenticate(
     evaluate(token, secret.as_deref(), now)
 }
 
-/// The decision itself: the token against the Secret that was found under its name.
+/// Validates a token against the Secret stored under its name.
 pub(crate) fn evaluate(
     token: &BootstrapToken,
     secret: Option<&Value>,
@@ -168,11 +169,14 @@ pub(crate) fn evaluate(
         return Err(BootstrapTokenError::Unknown { id });
     };
     if secret["type"] != SECRET_TYPE {
-        let reason = format!("its type is not {SECRET_TYPE}");
+        let reason = format!("type is not {SECRET_TYPE}");
         return Err(BootstrapTokenError::BadSecret { id, reason });
     }
     if data(secret, "token-id").as_deref() != Some(token.id.as_str()) {
-        return Err(BootstrapTokenError::BadSecret { id, reason: "its token-id is another one".to_owned() });
+        return Err(BootstrapTokenError::BadSecret {
+            id,
+            reason: "token-id does not match the Secret's name".to_owned(),
+        });
     }
     let stored = data(secret, "token-secret").unwrap_or_default();
     if stored.is_empty() || !equal_in_constant_time(stored.as_bytes(), token.secret.as_bytes()) {
@@ -181,7 +185,7 @@ pub(crate) fn evaluate(
     if let Some(expiration) = data(secret, "expiration").filter(|e| !e.is_empty()) {
         let at: Timestamp = expiration.parse().map_err(|_| BootstrapTokenError::BadSecret {
             id: id.clone(),
-            reason: format!("its expiration {expiration:?} is not an RFC 3339 time"),
+            reason: format!("expiration {expiration:?} is not an RFC 3339 time"),
         })?;
         if now >= at {
             return Err(BootstrapTokenError::Expired { id, expiration });
@@ -193,7 +197,7 @@ pub(crate) fn evaluate(
     let mut groups = vec![BOOTSTRAPPERS.to_owned()];
     for group in data(secret, "auth-extra-groups").unwrap_or_default().split(',').filter(|g| !g.is_empty()) {
         if !is_bootstrap_group(group) {
-            let reason = format!("the extra group {group:?} does not begin with system:bootstrappers:");
+            let reason = format!("extra group {group:?} does not start with system:bootstrappers:");
             return Err(BootstrapTokenError::BadSecret { id, reason });
         }
         groups.push(group.to_owned());
@@ -201,7 +205,7 @@ pub(crate) fn evaluate(
     Ok(UserInfo::new(format!("system:bootstrap:{id}"), groups))
 }
 
-/// RFC 3339 without a fraction, the form that other tools write and parse.
+/// Formats a time as RFC 3339 without fractional seconds, as other tools expect.
 fn whole_seconds(at: Timestamp) -> String {
     Timestamp::from_second(at.as_second()).unwrap_or(at).to_string()
 }
@@ -222,7 +226,7 @@ fn data(secret: &Value, key: &str) -> Option<String> {
     String::from_utf8(STANDARD.decode(secret["data"][key].as_str()?).ok()?).ok()
 }
 
-/// A comparison whose time tells nothing about where the two differ.
+/// Compares two byte strings in a time that does not depend on where they differ.
 fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0u8, |acc, (x, y)| acc | (x ^ y)) == 0
 }

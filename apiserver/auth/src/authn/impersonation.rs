@@ -1,16 +1,18 @@
-//! Impersonation: which identities a request claims through its headers, which permissions that needs, and who the
-//! user is afterwards.
+//! User impersonation through the `Impersonate-*` headers. The upstream counterpart is `WithImpersonation` in
+//! `k8s.io/apiserver`.
 
 use std::collections::BTreeMap;
 
 use apimachinery::ApiError;
 
-use crate::attributes::{Attributes, Decision, ResourceTarget, Target, forbidden};
-use crate::{ANONYMOUS, AUTHENTICATED, SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, UNAUTHENTICATED, UserInfo};
+use crate::authz::attributes::{Attributes, Decision, ResourceTarget, Target, forbidden};
+use crate::user::{
+    ANONYMOUS, AUTHENTICATED, SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, UNAUTHENTICATED, UserInfo,
+};
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
-/// The identity that a request asks to act as.
+/// The identity that a request asks to impersonate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Impersonation {
     /// `Impersonate-User`.
@@ -19,49 +21,49 @@ pub struct Impersonation {
     pub uid: String,
     /// Each `Impersonate-Group`.
     pub groups: Vec<String>,
-    /// Each `Impersonate-Extra-<key>`, keys lower-cased and percent-decoded.
+    /// Each `Impersonate-Extra-<key>`, with keys lowercased and percent-decoded.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl Impersonation {
-    /// Reads the headers, given as name and value; `None` when none of them impersonates.
+    /// Parses (name, value) header pairs. Returns `None` if there are no impersonation headers.
     pub fn from_headers<'a>(
         headers: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Option<Self>, ApiError> {
-        let mut wanted = Self::default();
+        let mut requested = Self::default();
         for (name, value) in headers {
             let name = name.to_ascii_lowercase();
             match name.as_str() {
-                "impersonate-user" => wanted.user = value.to_owned(),
-                "impersonate-uid" => wanted.uid = value.to_owned(),
-                "impersonate-group" => wanted.groups.push(value.to_owned()),
+                "impersonate-user" => requested.user = value.to_owned(),
+                "impersonate-uid" => requested.uid = value.to_owned(),
+                "impersonate-group" => requested.groups.push(value.to_owned()),
                 other => {
                     if let Some(key) = other.strip_prefix("impersonate-extra-") {
-                        wanted.extra.entry(percent_decode(key)).or_default().push(value.to_owned());
+                        requested.extra.entry(percent_decode(key)).or_default().push(value.to_owned());
                     }
                 }
             }
         }
-        if wanted == Self::default() {
+        if requested == Self::default() {
             return Ok(None);
         }
-        if wanted.user.is_empty() {
-            // 500, as upstream answers.
+        if requested.user.is_empty() {
+            // Upstream also responds with a 500 here.
             return Err(ApiError::internal(format_args!(
                 "requested uid {:?}, groups {:?} and extra {:?} without impersonating a user",
-                wanted.uid, wanted.groups, wanted.extra
+                requested.uid, requested.groups, requested.extra
             )));
         }
-        Ok(Some(wanted))
+        Ok(Some(requested))
     }
 
-    /// The user to act as, if `caller` may impersonate every part of it according to `authorize`.
+    /// Returns the impersonated user if `caller` is authorized to impersonate each of its attributes.
     pub fn resolve(
         &self,
         caller: &UserInfo,
         authorize: impl Fn(&Attributes<'_>) -> Decision,
     ) -> Result<UserInfo, ApiError> {
-        let ask = |target: ResourceTarget<'_>| {
+        let check = |target: ResourceTarget<'_>| {
             let attributes =
                 Attributes { user: caller, verb: "impersonate", target: Target::Resource(target) };
             let decision = authorize(&attributes);
@@ -73,7 +75,7 @@ impl Impersonation {
         let account = self.user.strip_prefix(SERVICE_ACCOUNT_PREFIX).and_then(|rest| rest.split_once(':'));
         let version = "v1";
         match account {
-            Some((namespace, name)) => ask(ResourceTarget {
+            Some((namespace, name)) => check(ResourceTarget {
                 version,
                 resource: "serviceaccounts",
                 namespace,
@@ -81,15 +83,15 @@ impl Impersonation {
                 ..Default::default()
             })?,
             None => {
-                ask(ResourceTarget { version, resource: "users", name: &self.user, ..Default::default() })?;
+                check(ResourceTarget { version, resource: "users", name: &self.user, ..Default::default() })?;
             }
         }
         for name in &self.groups {
-            ask(ResourceTarget { version, resource: "groups", name, ..Default::default() })?;
+            check(ResourceTarget { version, resource: "groups", name, ..Default::default() })?;
         }
         for (key, values) in &self.extra {
             for name in values {
-                ask(ResourceTarget {
+                check(ResourceTarget {
                     group: AUTHENTICATION,
                     version,
                     resource: "userextras",
@@ -100,7 +102,7 @@ impl Impersonation {
             }
         }
         if !self.uid.is_empty() {
-            ask(ResourceTarget {
+            check(ResourceTarget {
                 group: AUTHENTICATION,
                 version,
                 resource: "uids",
@@ -124,7 +126,8 @@ impl Impersonation {
     }
 }
 
-/// `%2f` and the like become what they mean; anything malformed stays as it is.
+/// Decodes percent escapes such as `%2f`, leaving malformed ones unchanged. Unlike in form encoding, `+` is
+/// literal.
 fn percent_decode(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());

@@ -1,6 +1,6 @@
-//! Roles and bindings of users, nodes and components.
+//! Default roles and bindings for users, nodes and components.
 
-use super::{Binding, EVENTS, Role};
+use super::table::{Binding, EVENTS, Role};
 
 pub(super) const CLUSTER_ROLES: &[Role] = &[
     ("cluster-admin", &["* | * | *", "* | *"]),
@@ -70,7 +70,7 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "R | networking.k8s.io | ingresses,ingresses/status,networkpolicies",
             "R | coordination.k8s.io | leases",
             "R | resource.k8s.io | resourceclaims,resourceclaims/status,resourceclaimtemplates",
-            // Upstream's metrics server brings this as a role of its own that adds to this one.
+            // Upstream's metrics-server installs this rule as a separate aggregated role.
             "R | metrics.k8s.io | nodes,pods",
         ],
     ),
@@ -193,8 +193,8 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "patch,update | resource.k8s.io | resourceclaims/status",
         ],
     ),
-    // All our controllers write under one user, the one that the fence knows. Upstream's garbage collector and
-    // namespace controller together may already do all of the first line.
+    // All controllers write as one user, to which the fence applies. The first rule is no broader than the
+    // combined permissions of upstream's garbage collector and namespace controller.
     (
         "xebec:controllers",
         &[
@@ -225,18 +225,18 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
     ("xebec:leader-viewer", &["get | /xebec/v1/leader"]),
 ];
 
-/// Which role's rules go into which aggregated role.
+/// Roles and the aggregated role that each contributes to.
 pub(super) const AGGREGATION_LABELS: &[(&str, &str)] = &[
     ("system:aggregate-to-admin", "admin"),
     ("system:aggregate-to-edit", "edit"),
     ("system:aggregate-to-view", "view"),
 ];
 
-/// Aggregated roles, and the aggregated role that each goes into itself.
+/// Aggregated roles and the aggregated role that each contributes to in turn.
 pub(super) const AGGREGATED: &[(&str, Option<&str>)] =
     &[("admin", None), ("edit", Some("admin")), ("view", Some("edit"))];
 
-/// What kubelets do; also the role `system:node`, which is bound to nobody.
+/// The rules for kubelets. They also form the `system:node` role, whose binding has no subjects.
 pub(super) const NODE_RULES: &[&str] = &[
     "create | authentication.k8s.io | tokenreviews",
     "create | authorization.k8s.io | localsubjectaccessreviews,subjectaccessreviews",
@@ -283,15 +283,15 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
     ("system:kube-dns", "system:kube-dns", &["account:kube-system/kube-dns"]),
     ("system:kube-scheduler", "system:kube-scheduler", &["user:system:kube-scheduler"]),
     ("system:volume-scheduler", "system:volume-scheduler", &["user:system:kube-scheduler"]),
-    // The node authorizer does this role's work; the binding stays, with nobody in it.
+    // The node authorizer supersedes this role, so its binding has no subjects.
     ("system:node", "system:node", &[]),
     (
         "system:service-account-issuer-discovery",
         "system:service-account-issuer-discovery",
         &["group:system:serviceaccounts"],
     ),
-    // Ours: a newcomer may join with its bootstrap token, everybody may ask where the leader lease is, and a
-    // worker's Service proxy shares the node's identity.
+    // Xebec's own bindings: bootstrap tokens may join, all clients may query the leader, and a worker's
+    // Service proxy uses the node's identity.
     ("xebec:join", "xebec:join", &["group:system:bootstrappers"]),
     (
         "xebec:leader-viewer",

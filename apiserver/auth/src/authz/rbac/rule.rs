@@ -1,11 +1,14 @@
-//! One rule of a role and what it allows.
+//! RBAC policy rules, subjects and role references.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::attributes::{ResourceTarget, Target};
+use crate::authz::attributes::{ResourceTarget, Target};
 
-/// Verbs on resources, or on paths that are no resources.
+/// The API group of roles and bindings.
+pub const GROUP: &str = "rbac.authorization.k8s.io";
+
+/// A set of verbs on resources or on non-resource URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PolicyRule {
@@ -25,7 +28,7 @@ pub struct PolicyRule {
     pub non_resource_urls: Vec<String>,
 }
 
-/// Whom a binding is for.
+/// A user, group or service account that a binding applies to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Subject {
@@ -54,13 +57,13 @@ pub struct RoleRef {
 }
 
 impl PolicyRule {
-    /// The rules of a role; what cannot be read grants nothing.
+    /// Returns the rules of a role. Malformed rules are skipped and grant nothing.
     pub fn list_from(role: &Value) -> Vec<PolicyRule> {
         let rules = role["rules"].as_array().map(Vec::as_slice).unwrap_or_default();
         rules.iter().filter_map(|rule| PolicyRule::deserialize(rule).ok()).collect()
     }
 
-    /// Whether the rule allows the verb on the target.
+    /// Returns whether the rule allows `verb` on `target`.
     pub fn allows(&self, verb: &str, target: &Target<'_>) -> bool {
         if !has_or_star(&self.verbs, verb) {
             return false;
@@ -79,7 +82,7 @@ impl PolicyRule {
 }
 
 impl Subject {
-    /// `ServiceAccount "name/namespace"`, `Group "name"`.
+    /// Describes the subject as `ServiceAccount "name/namespace"` or `Group "name"`.
     pub(crate) fn describe(&self, binding_namespace: &str) -> String {
         if self.kind != "ServiceAccount" {
             return format!("{} {:?}", self.kind, self.name);

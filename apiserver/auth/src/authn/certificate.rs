@@ -1,4 +1,5 @@
-//! Client certificates: the common name is the user, each organization a group.
+//! X.509 client certificate authentication: the common name is the user and each organization is a group. The
+//! upstream counterpart is `k8s.io/apiserver/pkg/authentication/request/x509`.
 
 use std::ops::RangeInclusive;
 
@@ -9,35 +10,35 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::UserInfo;
+use crate::user::UserInfo;
 
-/// Why a certificate names nobody.
+/// An error in a client certificate or certificate signing request (CSR).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// Not a certificate.
-    #[error("the client certificate cannot be parsed: {0}")]
+    /// The certificate is malformed.
+    #[error("failed to parse the client certificate: {0}")]
     Malformed(String),
-    /// Not a certificate request.
-    #[error("the certificate request cannot be parsed: {0}")]
+    /// The CSR is malformed.
+    #[error("invalid certificate request: {0}")]
     MalformedRequest(String),
-    /// No common name.
-    #[error("the client certificate has no common name, so it names no user")]
+    /// The subject has no common name.
+    #[error("the client certificate has no common name")]
     NoCommonName,
-    /// The connection outlived the certificate.
+    /// The certificate is outside its validity period, for example because the connection outlived it.
     #[error("the client certificate is not valid at {0}")]
     NotValidNow(Timestamp),
 }
 
-/// What a client's leaf certificate says, read once for all requests of its connection.
+/// A client's leaf certificate, parsed once per connection.
 #[derive(Clone, Debug)]
 pub struct ClientCertificate {
-    /// The seconds at which it is valid.
+    /// The validity period, in Unix seconds.
     valid: RangeInclusive<i64>,
     user: Result<UserInfo, CertificateError>,
 }
 
 impl ClientCertificate {
-    /// Reads a certificate in DER, whose chain was verified at the handshake.
+    /// Parses a DER certificate whose chain was verified during the TLS handshake.
     pub fn read(der: &[u8]) -> ClientCertificate {
         match X509Certificate::from_der(der) {
             Ok((_, certificate)) => {
@@ -52,7 +53,7 @@ impl ClientCertificate {
         }
     }
 
-    /// The user that it names. The times are checked each time because a connection can live longer than its
+    /// Returns the certificate's user. Validity is checked on every call because a connection can outlive its
     /// certificate.
     pub fn user(&self, now: Timestamp) -> Result<UserInfo, CertificateError> {
         if !self.valid.contains(&now.as_second()) {
@@ -74,7 +75,7 @@ fn user_of(certificate: &X509Certificate<'_>) -> Result<UserInfo, CertificateErr
     Ok(UserInfo::new(name, groups))
 }
 
-/// The organizations that a certificate request asks for; `request` is its PEM in base64, as it is stored.
+/// Returns the organizations in a CSR's subject. `request` is the base64-encoded PEM from `spec.request`.
 pub fn organizations_of_request(request: &str) -> Result<Vec<String>, CertificateError> {
     let malformed = |error: &dyn std::fmt::Display| CertificateError::MalformedRequest(error.to_string());
     let pem = STANDARD.decode(request).map_err(|error| malformed(&error))?;

@@ -1,61 +1,64 @@
-//! The authorizers in their order: `system:masters`, the node authorizer, RBAC.
+//! The authorizer chain: `system:masters`, the node authorizer, then RBAC. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/authorization/union`.
 
 use serde_json::Value;
 
-use crate::attributes::{Attributes, Decision};
-use crate::{MASTERS, NodeGraph, RbacIndex};
+use crate::authz::attributes::{Attributes, Decision};
+use crate::authz::node::NodeGraph;
+use crate::authz::rbac::RbacIndex;
+use crate::user::MASTERS;
 
-/// Everything that authorization knows of the cluster.
+/// The authorizer chain and the cluster state that it evaluates.
 #[derive(Clone, Debug, Default)]
 pub struct Authorizer {
     /// Roles and bindings.
     pub rbac: RbacIndex,
-    /// Which node may see what.
+    /// The node authorizer's graph.
     pub nodes: NodeGraph,
 }
 
 impl Authorizer {
-    /// The resources, as group and plural, whose objects the owner passes to [`Authorizer::upsert`].
+    /// The resources, as (group, plural), whose objects must be passed to [`Authorizer::upsert`].
     pub const SOURCES: [(&str, &str); 7] = [
-        (crate::rbac::GROUP, "clusterroles"),
-        (crate::rbac::GROUP, "clusterrolebindings"),
-        (crate::rbac::GROUP, "roles"),
-        (crate::rbac::GROUP, "rolebindings"),
+        (crate::authz::rbac::GROUP, "clusterroles"),
+        (crate::authz::rbac::GROUP, "clusterrolebindings"),
+        (crate::authz::rbac::GROUP, "roles"),
+        (crate::authz::rbac::GROUP, "rolebindings"),
         ("", "pods"),
         ("", "persistentvolumes"),
         ("storage.k8s.io", "volumeattachments"),
     ];
 
-    /// An authorizer that knows nothing yet: only `system:masters` may do anything.
+    /// Creates an empty authorizer, which allows only `system:masters`.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether a decision can depend on what changed between two stored forms of an object. Most changes are of the
-    /// status of a Pod, on which none does.
+    /// Returns whether a change between two stored versions of an object can affect a decision. Most changes
+    /// are pod status updates, which cannot.
     pub fn concerns(group: &str, resource: &str, before: &[u8], after: &[u8]) -> bool {
-        (group, resource) != ("", "pods") || !crate::node::is_same_pod(before, after)
+        (group, resource) != ("", "pods") || !crate::authz::node::is_same_pod(before, after)
     }
 
-    /// Takes in an object as stored.
+    /// Adds or updates a stored object.
     pub fn upsert(&mut self, group: &str, resource: &str, object: &Value) {
-        if group == crate::rbac::GROUP {
+        if group == crate::authz::rbac::GROUP {
             self.rbac.upsert(resource, object);
         } else {
-            self.nodes.upsert(resource, object);
+            self.nodes.upsert(group, resource, object);
         }
     }
 
-    /// Forgets a deleted object; `namespace` is empty for cluster-scoped ones.
+    /// Removes a deleted object. `namespace` is empty for cluster-scoped resources.
     pub fn remove(&mut self, group: &str, resource: &str, namespace: &str, name: &str) {
-        if group == crate::rbac::GROUP {
+        if group == crate::authz::rbac::GROUP {
             self.rbac.remove(resource, namespace, name);
         } else {
-            self.nodes.remove(resource, namespace, name);
+            self.nodes.remove(group, resource, namespace, name);
         }
     }
 
-    /// The first decision in the chain, or the reasons of all of them for having none.
+    /// Returns the first allow or deny in the chain, or no opinion with the combined reasons.
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         if attributes.user.in_group(MASTERS) {
             return Decision::Allow(String::new());

@@ -1,37 +1,38 @@
-//! What is asked and what was decided.
+//! Authorization attributes and decisions. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/authorization/authorizer`.
 
 use apimachinery::ApiError;
 use apimachinery::status::RequestDescription;
 
-use crate::UserInfo;
+use crate::user::UserInfo;
 
-/// One request as the authorizers see it.
+/// The attributes of a request that authorizers evaluate.
 #[derive(Clone, Copy, Debug)]
 pub struct Attributes<'a> {
-    /// Who asks.
+    /// The requesting user.
     pub user: &'a UserInfo,
-    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`, a special verb such as
-    /// `escalate`, or the lower-case HTTP method for a path that is not a resource.
+    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`, a special verb such
+    /// as `escalate`, or the lowercase HTTP method for a non-resource request.
     pub verb: &'a str,
-    /// What is asked for.
+    /// The resource or path being accessed.
     pub target: Target<'a>,
 }
 
-/// The object of a request.
+/// The target of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     /// An API resource.
     Resource(ResourceTarget<'a>),
-    /// Any other path, such as `/version`.
+    /// A non-resource path, such as `/version`.
     Path(&'a str),
 }
 
-/// A resource, or one object of it. An empty string means absent.
+/// A collection or a single object. An empty string means unset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceTarget<'a> {
     /// API group, empty for the core group.
     pub group: &'a str,
-    /// API version; no authorizer looks at it, the reviews show it.
+    /// API version. Authorizers ignore it.
     pub version: &'a str,
     /// Plural resource name.
     pub resource: &'a str,
@@ -41,28 +42,28 @@ pub struct ResourceTarget<'a> {
     pub namespace: &'a str,
     /// Object name; empty for collections.
     pub name: &'a str,
-    /// The request's field selector as sent: it lets a kubelet list the Pods of its own node.
+    /// The unparsed field selector, which lets a kubelet list the pods on its own node.
     pub field_selector: &'a str,
 }
 
-/// What an authorizer says. Each carries the reason that audit and `kubectl auth can-i` show.
+/// An authorization decision, with the reason shown in the audit log and by `kubectl auth can-i`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Let it pass.
+    /// Allow the request.
     Allow(String),
-    /// Refuse, whatever the next authorizer would say.
+    /// Deny the request without consulting further authorizers.
     Deny(String),
-    /// Ask the next authorizer; refused when none is left.
+    /// Defer to the next authorizer. The request is denied if there is none.
     NoOpinion(String),
 }
 
 impl Decision {
-    /// Whether the request may pass.
+    /// Returns whether the request is allowed.
     pub fn allowed(&self) -> bool {
         matches!(self, Decision::Allow(_))
     }
 
-    /// Why; may be empty.
+    /// Returns the reason, which may be empty.
     pub fn reason(&self) -> &str {
         match self {
             Decision::Allow(r) | Decision::Deny(r) | Decision::NoOpinion(r) => r,
@@ -70,7 +71,7 @@ impl Decision {
     }
 }
 
-/// The 403 of a request that no authorizer allowed, in the words that clients know.
+/// Returns upstream's 403 error for a request that was not authorized.
 pub fn forbidden(attributes: &Attributes<'_>, reason: &str) -> ApiError {
     let mut request = RequestDescription {
         user: &attributes.user.name,

@@ -1,4 +1,4 @@
-//! Roles and bindings, indexed by the user or group that they name, with aggregated ClusterRoles already resolved.
+//! The RBAC authorizer: roles and bindings indexed by subject, with aggregated ClusterRoles resolved.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -7,9 +7,9 @@ use apimachinery::selector::LabelSelector;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::attributes::{Attributes, Decision, Target};
-use crate::rbac::{PolicyRule, RoleRef, Subject};
-use crate::{SERVICE_ACCOUNT_PREFIX, UserInfo};
+use crate::authz::attributes::{Attributes, Decision, Target};
+use crate::authz::rbac::rule::{GROUP, PolicyRule, RoleRef, Subject};
+use crate::user::{SERVICE_ACCOUNT_PREFIX, UserInfo};
 
 /// Namespace and name; the namespace is empty for cluster-scoped objects.
 type Key = (String, String);
@@ -20,7 +20,7 @@ pub struct RbacIndex {
     cluster_roles: BTreeMap<String, ClusterRole>,
     roles: HashMap<Key, Arc<[PolicyRule]>>,
     bindings: HashMap<Key, Binding>,
-    /// Which bindings name a user, ServiceAccounts under their user names.
+    /// Bindings by user name. Service accounts are indexed under their user names.
     by_user: HashMap<String, BTreeSet<Key>>,
     by_group: HashMap<String, BTreeSet<Key>>,
 }
@@ -30,7 +30,7 @@ struct ClusterRole {
     labels: Arc<Value>,
     aggregation: Vec<LabelSelector>,
     own: Arc<[PolicyRule]>,
-    /// `own`, or what the aggregation gathers.
+    /// The aggregated rules, or `own` if the role has no aggregation rule.
     effective: Arc<[PolicyRule]>,
 }
 
@@ -49,14 +49,15 @@ pub struct Grant<'a> {
     pub name: &'a str,
     /// The role it grants.
     pub role: &'a RoleRef,
-    /// The subject in it that is the user.
+    /// The subject that matches the user.
     pub subject: &'a Subject,
     /// The rules; `None` when the role does not exist.
     pub rules: Option<Arc<[PolicyRule]>>,
 }
 
 impl RbacIndex {
-    /// Takes in an object as stored. `resource` is the plural name; other resources are ignored.
+    /// Adds or updates an object of the RBAC group. `resource` is its plural name; unknown resources are
+    /// ignored.
     pub fn upsert(&mut self, resource: &str, object: &Value) {
         let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
@@ -72,7 +73,7 @@ impl RbacIndex {
         }
     }
 
-    /// Forgets a deleted object.
+    /// Removes a deleted object of the RBAC group.
     pub fn remove(&mut self, resource: &str, namespace: &str, name: &str) {
         match resource {
             "clusterroles" if self.cluster_roles.remove(name).is_some() => self.aggregate(),
@@ -85,7 +86,8 @@ impl RbacIndex {
         }
     }
 
-    /// Whether a binding lets the request pass. RBAC never denies: without a rule it has no opinion.
+    /// Allows the request if a bound rule permits it. RBAC never denies; without a rule it returns no
+    /// opinion.
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         let namespace = match &attributes.target {
             Target::Resource(target) => target.namespace,
@@ -108,8 +110,8 @@ impl RbacIndex {
         Decision::NoOpinion(format!("RBAC: {text}"))
     }
 
-    /// The bindings that apply to the user at the cluster scope and, if it is not empty, in `namespace`;
-    /// ClusterRoleBindings first, each in the order of their names.
+    /// Returns the user's ClusterRoleBindings, followed by their RoleBindings in `namespace` if it is not
+    /// empty. Each group is sorted by name.
     pub fn grants<'a>(
         &'a self,
         user: &'a UserInfo,
@@ -120,7 +122,7 @@ impl RbacIndex {
             if namespace.is_empty() { BTreeSet::new() } else { self.matching_bindings(user, namespace) };
         cluster.into_iter().chain(local).filter_map(move |key| {
             let binding = self.bindings.get(key)?;
-            let subject = binding.subjects.iter().find(|s| names(s, user, &key.0))?;
+            let subject = binding.subjects.iter().find(|s| subject_matches(s, user, &key.0))?;
             Some(Grant {
                 namespace: &key.0,
                 name: &key.1,
@@ -131,12 +133,12 @@ impl RbacIndex {
         })
     }
 
-    /// Every rule that the user has at the cluster scope and in `namespace`.
+    /// Returns all rules that the user holds at the cluster scope and in `namespace`.
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
         self.grants(user, namespace).filter_map(|g| g.rules).flat_map(|rules| rules.to_vec()).collect()
     }
 
-    /// The rules of a role as a binding in `namespace` sees it.
+    /// Returns the rules of the role that a binding in `namespace` refers to.
     pub fn role_rules(&self, role: &RoleRef, namespace: &str) -> Option<Arc<[PolicyRule]>> {
         match role.kind.as_str() {
             "ClusterRole" => self.cluster_roles.get(&role.name).map(|r| r.effective.clone()),
@@ -208,32 +210,32 @@ impl RbacIndex {
         let plain = aggregation.is_empty() && labels.is_null();
         let role = ClusterRole { labels, aggregation, effective: own.clone(), own };
         let before = self.cluster_roles.insert(name.to_owned(), role);
-        // A role without labels that gathers nothing, now and before, changes no other role.
+        // A role that neither has nor had labels or an aggregation rule cannot affect other roles.
         if !plain || before.is_some_and(|b| !b.labels.is_null() || !b.aggregation.is_empty()) {
             self.aggregate();
         }
     }
 
-    /// Gathers the rules of every aggregated role anew. Roles that aggregate each other are followed once.
+    /// Recomputes the rules of every aggregated role. Aggregation cycles are followed only once.
     fn aggregate(&mut self) {
-        let gathered: Vec<(String, Arc<[PolicyRule]>)> = self
+        let aggregated: Vec<(String, Arc<[PolicyRule]>)> = self
             .cluster_roles
             .iter()
             .filter(|(_, role)| !role.aggregation.is_empty())
             .map(|(name, _)| {
                 let mut rules = Vec::new();
-                self.gather(name, &mut HashSet::new(), &mut HashSet::new(), &mut rules);
+                self.collect_rules(name, &mut HashSet::new(), &mut HashSet::new(), &mut rules);
                 (name.clone(), rules.into())
             })
             .collect();
-        for (name, rules) in gathered {
+        for (name, rules) in aggregated {
             if let Some(role) = self.cluster_roles.get_mut(&name) {
                 role.effective = rules;
             }
         }
     }
 
-    fn gather<'a>(
+    fn collect_rules<'a>(
         &'a self,
         name: &'a str,
         visited: &mut HashSet<&'a str>,
@@ -247,14 +249,14 @@ impl RbacIndex {
         }
         for (other, candidate) in &self.cluster_roles {
             if role.aggregation.iter().any(|selector| selector.matches_labels(candidate.labels.as_object())) {
-                self.gather(other, visited, seen, into);
+                self.collect_rules(other, visited, seen, into);
             }
         }
     }
 }
 
 impl Grant<'_> {
-    /// `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
+    /// Describes the grant as `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
     pub fn describe(&self) -> String {
         let (kind, name) = if self.namespace.is_empty() {
             ("ClusterRoleBinding", self.name.to_owned())
@@ -266,12 +268,12 @@ impl Grant<'_> {
     }
 }
 
-/// The text of a missing role.
+/// Returns the message for a missing role.
 pub(crate) fn not_found(role: &RoleRef) -> String {
-    format!("{}.{} {:?} not found", role.kind.to_ascii_lowercase(), crate::rbac::GROUP, role.name)
+    format!("{}.{} {:?} not found", role.kind.to_ascii_lowercase(), GROUP, role.name)
 }
 
-fn names(subject: &Subject, user: &UserInfo, binding_namespace: &str) -> bool {
+fn subject_matches(subject: &Subject, user: &UserInfo, binding_namespace: &str) -> bool {
     match subject.kind.as_str() {
         "User" => subject.name == user.name,
         "Group" => user.in_group(&subject.name),

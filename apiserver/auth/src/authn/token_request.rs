@@ -1,22 +1,22 @@
-//! `serviceaccounts/token`: what a TokenRequest gets.
+//! The TokenRequest API (`serviceaccounts/token`).
 
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupResource, Path};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::authn::ObjectLookup;
-use crate::service_account::{BoundClaims, Claims, KEPT_SECONDS, ObjectRef, TokenSigner};
+use crate::authn::lookup::ObjectLookup;
+use crate::authn::service_account::{BoundClaims, Claims, LIFETIME_MAX_SECONDS, ObjectRef, TokenSigner};
 
 const DEFAULT_SECONDS: i64 = 3600;
 const MIN_SECONDS: i64 = 600;
-/// The lifetime that the mounted token asks for. Such a token is signed for a year, so that clients which never read
-/// the file again keep working; after this time it counts as stale.
+/// The lifetime requested for automounted tokens. Such a token is issued for a year, so that clients that
+/// never reload it keep working, and is considered stale after this time.
 const MOUNTED_SECONDS: i64 = 3607;
 const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
 
 impl TokenSigner {
-    /// Answers a TokenRequest for `service_account` (the stored object): the request with its `status`. `jti` is a
-    /// fresh random UUID.
+    /// Issues a token for the stored `service_account` and returns the TokenRequest with its `status` filled
+    /// in. `jti` must be a fresh random UUID.
     pub async fn request_token(
         &self,
         service_account: &Value,
@@ -54,29 +54,30 @@ impl TokenSigner {
             nbf: now.as_second(),
             iss: self.issuer().to_owned(),
             jti: jti.to_owned(),
-            sub: format!("{}{namespace}:{}", crate::SERVICE_ACCOUNT_PREFIX, bound.serviceaccount.name),
+            sub: format!("{}{namespace}:{}", crate::user::SERVICE_ACCOUNT_PREFIX, bound.serviceaccount.name),
             aud: audiences,
             kubernetes: bound,
         };
-        let token =
-            self.sign(&claims).map_err(|e| ApiError::internal(format_args!("signing failed: {e}")))?;
+        let token = self
+            .sign(&claims)
+            .map_err(|e| ApiError::internal(format_args!("failed to sign the token: {e}")))?;
         let whole = Timestamp::from_second(now.as_second()).unwrap_or(now);
         let expiration = whole.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX);
-        let mut answer = request.clone();
-        answer["apiVersion"] = json!("authentication.k8s.io/v1");
-        answer["kind"] = json!("TokenRequest");
-        answer["metadata"] = json!({
+        let mut response = request.clone();
+        response["apiVersion"] = json!("authentication.k8s.io/v1");
+        response["kind"] = json!("TokenRequest");
+        response["metadata"] = json!({
             "name": claims.kubernetes.serviceaccount.name,
             "namespace": namespace,
             "creationTimestamp": whole.to_string(),
         });
-        answer["spec"]["audiences"] = json!(claims.aud);
-        answer["spec"]["expirationSeconds"] = json!(seconds);
+        response["spec"]["audiences"] = json!(claims.aud);
+        response["spec"]["expirationSeconds"] = json!(seconds);
         if !wanted.is_object() {
-            answer["spec"]["boundObjectRef"] = Value::Null;
+            response["spec"]["boundObjectRef"] = Value::Null;
         }
-        answer["status"] = json!({"token": token, "expirationTimestamp": expiration.to_string()});
-        Ok(answer)
+        response["status"] = json!({"token": token, "expirationTimestamp": expiration.to_string()});
+        Ok(response)
     }
 
     async fn bind(
@@ -102,11 +103,11 @@ impl TokenSigner {
         let found = reference(&object);
         let uid = text(&wanted["uid"]);
         if !uid.is_empty() && uid != found.uid {
-            let why = format!(
+            let reason = format!(
                 "the UID in the bound object reference ({uid}) does not match the UID in record. The object might \
                  have been deleted and then recreated"
             );
-            return Err(ApiError::conflict(&GroupResource::new("", kind), name, why));
+            return Err(ApiError::conflict(&GroupResource::new("", kind), name, reason));
         }
         match kind {
             "Pod" => {
@@ -151,12 +152,12 @@ fn check_names(request: &Value, namespace: &str, name: &str) -> Result<(), ApiEr
 fn validate_seconds(spec: &Value) -> Result<i64, ApiError> {
     let seconds = match &spec["expirationSeconds"] {
         Value::Null => return Ok(DEFAULT_SECONDS),
-        // The decoder has already refused what is no integer.
+        // The decoder has already rejected non-integers.
         given => given.as_i64().unwrap_or_default(),
     };
     let problem = if seconds < MIN_SECONDS {
         "may not specify a duration less than 10 minutes"
-    } else if seconds > KEPT_SECONDS {
+    } else if seconds > LIFETIME_MAX_SECONDS {
         "may not specify a duration larger than 2^32 seconds"
     } else {
         return Ok(seconds);

@@ -1,7 +1,7 @@
-//! What each built-in controller may do. The role of `x` is `system:controller:x`, bound to the ServiceAccount
-//! `kube-system/x`.
+//! Default roles of the built-in controllers. The role for `x` is `system:controller:x` and is bound to the
+//! service account `kube-system/x`.
 
-use super::{EVENTS, Role};
+use super::table::{EVENTS, Role};
 
 pub(super) const CONTROLLERS: &[Role] = &[
     (

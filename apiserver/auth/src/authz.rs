@@ -1,0 +1,7 @@
+//! Authorization: deciding whether a user may perform a request.
+
+pub(crate) mod attributes;
+pub(crate) mod authorizer;
+pub mod bootstrap_policy;
+pub(crate) mod node;
+pub mod rbac;
