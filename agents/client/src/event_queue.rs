@@ -1,4 +1,5 @@
-//! CoreEvents that are written beside the work they tell of.
+//! A bounded, non-blocking queue in front of the event [`Recorder`]. The client-go counterpart is
+//! `tools/record.EventBroadcaster`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,17 +13,18 @@ use tokio::sync::mpsc::error::TrySendError;
 
 use crate::event_recorder::Recorder;
 
-/// Events waiting to be written. When the API server is slower than that, the newest are dropped: an
-/// event is worth less than the work.
+/// Maximum number of queued events. If the API server falls behind, new events are dropped rather than
+/// blocking the caller.
 const QUEUE_MAX: usize = 1024;
-/// So long the API server is left to others after each event, unless events would soon be dropped: they come in bursts,
-/// just when the work that they tell of needs it. Upstream's kubelet and scheduler write 50 a second, too.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Pause after each write, unless the queue is at least half full. Events come in bursts, just when the work
+/// that they describe needs the API server. Upstream's kubelet and scheduler are also limited to 50 requests
+/// per second.
+const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
-/// Nearly always a constant; a refusal names the resource.
+/// An event reason. Usually a constant, but some rejections include a resource name.
 type Reason = Cow<'static, str>;
 
-/// Takes events, and makes nobody wait for them.
+/// The sending half of the queue. Sending never blocks.
 #[derive(Clone)]
 pub struct EventQueue {
     sender: mpsc::Sender<Item>,
@@ -30,56 +32,73 @@ pub struct EventQueue {
 }
 
 struct Item {
-    about: ObjectReference,
+    involved_object: ObjectReference,
     event_type: &'static str,
     reason: Reason,
     message: String,
     at: Timestamp,
 }
 
-/// The end of the queue that writes, in the order in which the events came.
+/// The receiving half of the queue, which writes events in order.
 pub struct EventWriter {
     recorder: Recorder,
     receiver: mpsc::Receiver<Item>,
 }
 
-/// A queue of events for `recorder`.
+/// Creates a queue that feeds `recorder`.
 pub fn channel(recorder: Recorder) -> (EventQueue, EventWriter) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
     (EventQueue { sender, dropped: Arc::default() }, EventWriter { recorder, receiver })
 }
 
 impl EventQueue {
-    /// Something happened to `about`, as it should.
-    pub fn normal(&self, about: ObjectReference, reason: impl Into<Reason>, message: impl Into<String>) {
-        self.send(about, "Normal", reason.into(), message.into());
+    /// Queues a `Normal` event for an object.
+    pub fn normal(
+        &self,
+        involved_object: ObjectReference,
+        reason: impl Into<Reason>,
+        message: impl Into<String>,
+    ) {
+        self.send(involved_object, "Normal", reason.into(), message.into());
     }
 
-    /// Something is wrong with `about`.
-    pub fn warning(&self, about: ObjectReference, reason: impl Into<Reason>, message: impl Into<String>) {
-        self.send(about, "Warning", reason.into(), message.into());
+    /// Queues a `Warning` event for an object.
+    pub fn warning(
+        &self,
+        involved_object: ObjectReference,
+        reason: impl Into<Reason>,
+        message: impl Into<String>,
+    ) {
+        self.send(involved_object, "Warning", reason.into(), message.into());
     }
 
-    fn send(&self, about: ObjectReference, event_type: &'static str, reason: Reason, message: String) {
-        let item = Item { about, event_type, reason, message, at: Timestamp::now() };
-        if let Err(TrySendError::Full(Item { about, reason, .. })) = self.sender.try_send(item) {
+    fn send(
+        &self,
+        involved_object: ObjectReference,
+        event_type: &'static str,
+        reason: Reason,
+        message: String,
+    ) {
+        let item = Item { involved_object, event_type, reason, message, at: Timestamp::now() };
+        if let Err(TrySendError::Full(Item { involved_object, reason, .. })) = self.sender.try_send(item) {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
-            // Of thousands, a dozen lines tell.
+            // Log with exponential backoff.
             if dropped.is_power_of_two() {
-                let object = about.name.as_deref().unwrap_or_default();
-                tracing::warn!(dropped, object, %reason, "too many events wait to be written: this one is dropped");
+                let object = involved_object.name.as_deref().unwrap_or_default();
+                tracing::warn!(dropped, object, %reason, "event queue is full; dropping event");
             }
         }
     }
 }
 
 impl EventWriter {
-    /// Writes until every sender is gone.
+    /// Writes events until all senders are dropped.
     pub async fn run(mut self) {
-        while let Some(Item { about, event_type, reason, message, at }) = self.receiver.recv().await {
-            self.recorder.record(&about, event_type, &reason, &message, at).await;
+        while let Some(Item { involved_object, event_type, reason, message, at }) = self.receiver.recv().await
+        {
+            self.recorder.record(&involved_object, event_type, &reason, &message, at).await;
             if self.receiver.len() < QUEUE_MAX / 2 {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(WRITE_PAUSE).await;
             }
         }
     }

@@ -1,42 +1,44 @@
-//! CoreEvents: what `kubectl describe` shows under an object.
+//! The event recorder: writes the core/v1 Events that `kubectl describe` shows. The client-go counterparts
+//! are `EventRecorder` and `EventCorrelator` in `tools/record`.
 //!
-//! The same event about the same object is counted up in one Event object, and written less often when it goes on
-//! coming, as upstream's correlator does.
+//! Repeats of an event increment the count of one Event object, and their writes are rate limited.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use serde_json::json;
 
-/// So many events are remembered for counting up, however long ago they were.
-const REMEMBERED_MIN: usize = 1024;
-/// Of more than that, those that have not come again for so long are forgotten and start again at one. Thousands of
-/// Pods that fit nowhere come again every half a minute: forgotten, each would leave a new Event object each time.
-const REMEMBERED_FOR: SignedDuration = SignedDuration::from_secs(600);
-/// At so many all are forgotten.
-const REMEMBERED_MAX: usize = 32 * 1024;
-/// An event that comes again and again is written 25 times at once, and then every five minutes, with the whole count.
-const WRITTEN_EVERY: SignedDuration = SignedDuration::from_secs(300);
-const WRITTEN_AHEAD: SignedDuration = SignedDuration::from_secs(25 * 300);
+/// Number of events that are tracked regardless of age.
+const TRACKED_MIN: usize = 1024;
+/// Beyond that number, an event that has not recurred for this long is evicted and its count restarts.
+/// Thousands of unschedulable pods repeat their event every 30 s; evicting them sooner would create a new
+/// Event object each time.
+const TRACKED_TTL: SignedDuration = SignedDuration::from_secs(600);
+/// Number of tracked events at which the cache is cleared.
+const TRACKED_MAX: usize = 32 * 1024;
+/// The rate limit for a repeating event: a burst of 25 writes, then one every five minutes with the
+/// accumulated count.
+const WRITE_INTERVAL: SignedDuration = SignedDuration::from_secs(300);
+const WRITE_BURST: SignedDuration = SignedDuration::from_secs(25 * 300);
 
-/// Records events in the name of one component.
+/// An event recorder for one component.
 pub struct Recorder {
     client: Client,
     component: String,
     host: String,
-    seen: Mutex<BTreeMap<Seen, Counted>>,
-    /// The time in the last name, in nanoseconds: what happens at one time needs several names.
+    tracked: Mutex<BTreeMap<EventKey, EventState>>,
+    /// The timestamp in the last event name, in nanoseconds. Keeps the names of simultaneous events unique.
     last_name: AtomicI64,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Seen {
+struct EventKey {
     namespace: String,
     uid: String,
     name: String,
@@ -47,121 +49,127 @@ struct Seen {
     message: String,
 }
 
-struct Counted {
+struct EventState {
     event: String,
     count: i32,
     last: Timestamp,
-    /// Each writing costs [`WRITTEN_EVERY`], of which at most [`WRITTEN_AHEAD`] may lie ahead.
-    paid_until: Timestamp,
+    /// The rate limiter state. Each write advances it by [`WRITE_INTERVAL`], up to [`WRITE_BURST`] into the
+    /// future.
+    limited_until: Timestamp,
 }
 
 impl Recorder {
-    /// A recorder for `component` (as `kubelet`), on `host` if it is bound to one.
+    /// Creates a recorder for a component such as `kubelet`. `host` is empty if the component is not tied to
+    /// a node.
     pub fn new(client: Client, component: &str, host: &str) -> Recorder {
         Recorder {
             client,
             component: component.to_owned(),
             host: host.to_owned(),
-            seen: Mutex::default(),
+            tracked: Mutex::default(),
             last_name: AtomicI64::default(),
         }
     }
 
-    /// Records that `reason` happened to `about`. A failure is traced and not retried: an event is
-    /// worth less than the work it tells of.
+    /// Records an event for an object. Events are best effort: a failure is logged and not retried.
     pub async fn record(
         &self,
-        about: &ObjectReference,
+        involved_object: &ObjectReference,
         event_type: &str,
         reason: &str,
         message: &str,
         now: Timestamp,
     ) {
-        let namespace =
-            about.namespace.clone().filter(|name| !name.is_empty()).unwrap_or_else(|| "default".to_owned());
-        let seen = Seen {
+        let namespace = involved_object
+            .namespace
+            .clone()
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| "default".to_owned());
+        let key = EventKey {
             namespace: namespace.clone(),
-            uid: about.uid.clone().unwrap_or_default(),
-            name: about.name.clone().unwrap_or_default(),
-            field: about.field_path.clone().unwrap_or_default(),
-            kind: about.kind.clone().unwrap_or_default(),
+            uid: involved_object.uid.clone().unwrap_or_default(),
+            name: involved_object.name.clone().unwrap_or_default(),
+            field: involved_object.field_path.clone().unwrap_or_default(),
+            kind: involved_object.kind.clone().unwrap_or_default(),
             event_type: event_type.to_owned(),
             reason: reason.to_owned(),
             message: message.to_owned(),
         };
         let api: Api<Event> = Api::namespaced(self.client.clone(), &namespace);
-        let written = match self.count_up(&seen, now) {
+        let written = match self.count_repeat(&key, now) {
             Some((_, _, false)) => return,
             Some((event, count, true)) => {
                 let patch = json!({ "count": count, "lastTimestamp": Time(now) });
                 api.patch(&event, &PatchParams::default(), &Patch::Merge(&patch)).await.map(|_| ())
             }
             None => {
-                let event = self.new_event(about, &namespace, event_type, reason, message, now);
+                let event = self.new_event(involved_object, &namespace, event_type, reason, message, now);
                 let name = event.metadata.name.clone().unwrap_or_default();
                 let created = api.create(&PostParams::default(), &event).await.map(|_| ());
                 if created.is_ok() {
-                    self.remember(seen.clone(), name, now);
+                    self.track(key.clone(), name, now);
                 }
                 created
             }
         };
         if let Err(error) = written {
-            self.seen.lock().unwrap_or_else(PoisonError::into_inner).remove(&seen);
-            tracing::debug!(%error, reason, "an event was not recorded");
+            self.tracked.lock().remove(&key);
+            tracing::debug!(%error, reason, "failed to record event");
         }
     }
 
-    /// The Event object of an event that came before, how often it has come, and whether that is to be written.
-    fn count_up(&self, seen: &Seen, now: Timestamp) -> Option<(String, i32, bool)> {
-        let mut all = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let counted = all.get_mut(seen)?;
-        counted.count += 1;
-        counted.last = now;
-        let paid_until = counted.paid_until.max(now) + WRITTEN_EVERY;
-        let is_due = now.duration_until(paid_until) <= WRITTEN_AHEAD;
+    /// Counts a repeat of a tracked event. Returns the Event's name, the new count and whether a write is
+    /// due.
+    fn count_repeat(&self, key: &EventKey, now: Timestamp) -> Option<(String, i32, bool)> {
+        let mut tracked = self.tracked.lock();
+        let state = tracked.get_mut(key)?;
+        state.count += 1;
+        state.last = now;
+        let limited_until = state.limited_until.max(now) + WRITE_INTERVAL;
+        let is_due = now.duration_until(limited_until) <= WRITE_BURST;
         if is_due {
-            counted.paid_until = paid_until;
+            state.limited_until = limited_until;
         }
-        Some((counted.event.clone(), counted.count, is_due))
+        Some((state.event.clone(), state.count, is_due))
     }
 
-    fn remember(&self, seen: Seen, event: String, now: Timestamp) {
-        let mut all = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= REMEMBERED_MAX {
-            all.clear();
-        } else if all.len().is_multiple_of(REMEMBERED_MIN) {
-            all.retain(|_, counted| now.duration_since(counted.last) < REMEMBERED_FOR);
+    fn track(&self, key: EventKey, event: String, now: Timestamp) {
+        let mut tracked = self.tracked.lock();
+        if tracked.len() >= TRACKED_MAX {
+            tracked.clear();
+        } else if tracked.len().is_multiple_of(TRACKED_MIN) {
+            tracked.retain(|_, state| now.duration_since(state.last) < TRACKED_TTL);
         }
-        all.insert(seen, Counted { event, count: 1, last: now, paid_until: now + WRITTEN_EVERY });
+        tracked.insert(key, EventState { event, count: 1, last: now, limited_until: now + WRITE_INTERVAL });
     }
 
     fn next_name(&self, now: Timestamp) -> i64 {
         let now = i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX);
         let next = |last: i64| now.max(last.saturating_add(1));
-        // The closure always answers, so that this cannot fail.
+        // This cannot fail because the closure always returns `Some`.
         let last = self.last_name.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         next(last.unwrap_or(0))
     }
 
     fn new_event(
         &self,
-        about: &ObjectReference,
+        involved_object: &ObjectReference,
         namespace: &str,
         event_type: &str,
         reason: &str,
         message: &str,
         now: Timestamp,
     ) -> Event {
-        // Named as upstream does it: the object's name and the time in hexadecimal nanoseconds.
-        let name = format!("{}.{:x}", about.name.as_deref().unwrap_or("unknown"), self.next_name(now));
+        // Upstream's naming scheme: the object name and the time in hexadecimal nanoseconds.
+        let name =
+            format!("{}.{:x}", involved_object.name.as_deref().unwrap_or("unknown"), self.next_name(now));
         Event {
             metadata: ObjectMeta {
                 name: Some(name),
                 namespace: Some(namespace.to_owned()),
                 ..ObjectMeta::default()
             },
-            involved_object: about.clone(),
+            involved_object: involved_object.clone(),
             type_: Some(event_type.to_owned()),
             reason: Some(reason.to_owned()),
             message: Some(message.to_owned()),
@@ -191,33 +199,34 @@ mod tests {
     use super::*;
 
     fn recorder() -> Recorder {
-        let nobody =
+        let unresponsive =
             service_fn(|_: Request<Body>| std::future::pending::<Result<Response<Body>, Infallible>>());
-        Recorder::new(Client::new(nobody, "default"), "test", "")
+        Recorder::new(Client::new(unresponsive, "default"), "test", "")
     }
 
     #[tokio::test]
-    async fn what_comes_again_and_again_is_written_less_often() {
+    async fn repeating_event_is_rate_limited() {
         let recorder = recorder();
         let at = |second: i64| Timestamp::from_second(second).expect("a time");
-        recorder.remember(Seen::default(), "event".to_owned(), at(0));
+        recorder.track(EventKey::default(), "event".to_owned(), at(0));
         // Every ten seconds for two hours.
-        let written =
-            |second: &i64| recorder.count_up(&Seen::default(), at(*second)).is_some_and(|event| event.2);
+        let written = |second: &i64| {
+            recorder.count_repeat(&EventKey::default(), at(*second)).is_some_and(|event| event.2)
+        };
         let written: Vec<i64> = (10..7200).step_by(10).filter(written).collect();
         assert_eq!(written[..24], (10..250).step_by(10).collect::<Vec<i64>>());
         assert_eq!(written[24..27], [300, 600, 900]);
-        assert_eq!(recorder.count_up(&Seen::default(), at(7200)).map(|event| event.1), Some(721));
+        assert_eq!(recorder.count_repeat(&EventKey::default(), at(7200)).map(|event| event.1), Some(721));
     }
 
     #[tokio::test]
-    async fn the_events_of_thousands_are_counted_up_as_long_as_they_come() {
+    async fn recurring_events_stay_tracked_and_idle_ones_are_evicted() {
         let recorder = recorder();
-        let seen = |pod: i64| Seen { name: format!("pod-{pod}"), ..Seen::default() };
+        let key = |pod: i64| EventKey { name: format!("pod-{pod}"), ..EventKey::default() };
         let at = |second: i64| Timestamp::from_second(second).expect("a time");
-        (0..5000).for_each(|pod| recorder.remember(seen(pod), "event".to_owned(), at(pod / 100)));
-        assert!((0..5000).all(|pod| recorder.count_up(&seen(pod), at(60)).is_some()));
-        (5000..7000).for_each(|pod| recorder.remember(seen(pod), "event".to_owned(), at(3600)));
-        assert_eq!(recorder.seen.lock().expect("a lock").len(), 2000);
+        (0..5000).for_each(|pod| recorder.track(key(pod), "event".to_owned(), at(pod / 100)));
+        assert!((0..5000).all(|pod| recorder.count_repeat(&key(pod), at(60)).is_some()));
+        (5000..7000).for_each(|pod| recorder.track(key(pod), "event".to_owned(), at(3600)));
+        assert_eq!(recorder.tracked.lock().len(), 2000);
     }
 }

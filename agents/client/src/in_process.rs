@@ -1,4 +1,5 @@
-//! A client for agents that live in a master: the API server's own request chain, without a socket.
+//! A loopback client for agents that run inside a master. It calls the API server's handler chain without a
+//! socket.
 
 use std::task::{Context, Poll};
 
@@ -8,15 +9,15 @@ use http::{HeaderValue, Request, Response};
 use kube::client::Body;
 use tower::{BoxError, Service};
 
-/// Carries the term of the leader lease under which a write was decided. The store refuses the
-/// write unless it enters the log in that very term.
+/// The header that carries the fencing token: the leader lease term in which a write was decided. The store
+/// rejects the write unless it is appended to the log in that term.
 pub const FENCE_HEADER: HeaderName = HeaderName::from_static("xebec-fence");
 
-/// Asks that quiet watches tell at once how far they have come: under a new term, work begins when
-/// every cache is known to be current.
+/// The header that asks idle watches for an immediate bookmark. Work in a new term starts only when every
+/// cache is known to be current.
 const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmarks");
 
-/// A client over `service`; with `fence`, every request carries that term.
+/// Creates a client over `service`. If `fence` is set, every request carries that term.
 pub fn client<S, B>(service: S, fence: Option<u64>) -> kube::Client
 where
     S: Service<Request<Body>, Response = Response<B>> + Send + 'static,

@@ -3,6 +3,35 @@
 //!
 //! After the initial list, an informer relists only on `410 Gone`. Any other interrupted watch resumes from the
 //! last resourceVersion seen, including bookmarks.
+//!
+//! Events flow from `reflector` through `standby` into `store`, which notifies the handlers.
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//!
+//! use client::k8s_openapi::api::core::v1::Pod;
+//! use client::{Informers, ObjectKey, Workqueue};
+//!
+//! # async fn example(api: client::kube::Client) {
+//! let informers = Informers::new(api);
+//! let pods = informers.of::<Pod>();
+//! let queue = Arc::new(Workqueue::default());
+//! let changed = queue.clone();
+//! pods.on_change(move |change| {
+//!     if let Some(pod) = change.latest() {
+//!         changed.add(ObjectKey::of(pod.as_ref()));
+//!     }
+//! });
+//! loop {
+//!     let item = queue.take().await;
+//!     match pods.get(item.key()) {
+//!         Some(pod) => println!("{} has status {:?}", item.key(), pod.status),
+//!         None => println!("{} was deleted", item.key()),
+//!     }
+//!     item.finish();
+//! }
+//! # }
+//! ```
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -16,20 +45,18 @@ use tokio_util::task::TaskTracker;
 
 mod decode;
 mod dynamic;
-#[path = "informer/standby.rs"]
-mod feed;
-#[path = "informer/reflector.rs"]
-mod follow;
 mod object;
+mod reflector;
+mod standby;
 mod store;
 #[cfg(test)]
 mod tests;
 
 use crate::discovery::ApiResource;
 pub use dynamic::DynamicInformer;
-use feed::Feed;
-use follow::{Collection, follow};
 pub use object::{Kind, Metadata, ObjectKey};
+use reflector::{Collection, Reflector};
+use standby::StandbyBuffer;
 use store::{Decoder, Object, Store, decode};
 
 /// An addition, update or deletion of a cached object.
@@ -111,8 +138,8 @@ type Key = (TypeId, String, Option<String>);
 #[derive(Default)]
 struct Running {
     shared: HashMap<Key, Arc<Store>>,
-    /// The feeds of all informers. Each is owned by its reflector task.
-    feeds: Vec<Weak<Feed>>,
+    /// The standby buffers of all informers. Each is owned by its reflector task.
+    buffers: Vec<Weak<StandbyBuffer>>,
     is_standby: bool,
 }
 
@@ -177,16 +204,16 @@ impl Informers {
     /// Switches all informers between active (the default) and standby. On standby, events are buffered
     /// undecoded and a cache's synced version does not advance past them.
     pub async fn set_active(&self, is_active: bool) {
-        let feeds: Vec<Arc<Feed>> = {
+        let buffers: Vec<Arc<StandbyBuffer>> = {
             let mut running = self.running.lock();
             running.is_standby = !is_active;
-            running.feeds.iter().filter_map(Weak::upgrade).collect()
+            running.buffers.iter().filter_map(Weak::upgrade).collect()
         };
-        for feed in feeds {
+        for buffer in buffers {
             if is_active {
-                feed.wake().await;
+                buffer.activate().await;
             } else {
-                feed.rest();
+                buffer.enter_standby();
             }
         }
     }
@@ -221,10 +248,12 @@ impl Informers {
         stop: CancellationToken,
     ) -> Arc<Store> {
         let store = Arc::new(Store::new(collection.kind.to_string(), decode));
-        let feed = Arc::new(Feed::new(store.clone(), running.is_standby));
-        running.feeds.retain(|feed| feed.strong_count() > 0);
-        running.feeds.push(Arc::downgrade(&feed));
-        self.tasks.spawn(stop.run_until_cancelled_owned(follow(self.client.clone(), collection, feed)));
+        let buffer = Arc::new(StandbyBuffer::new(store.clone(), running.is_standby));
+        running.buffers.retain(|buffer| buffer.strong_count() > 0);
+        running.buffers.push(Arc::downgrade(&buffer));
+        self.tasks.spawn(
+            stop.run_until_cancelled_owned(Reflector::new(self.client.clone(), collection, buffer).run()),
+        );
         store
     }
 }

@@ -1,59 +1,61 @@
-//! Who holds the leader lease, as masters tell it at `GET /xebec/v1/leader`.
+//! Leader election as seen by clients. The holder of the Raft leader lease runs the scheduler and
+//! controllers, and every master reports it at `GET /xebec/v1/leader`. This replaces client-go's
+//! `tools/leaderelection`.
 
 use serde::{Deserialize, Serialize};
 
 pub mod runner;
 
-/// The path every master answers, to anybody.
+/// The leader endpoint. Every master serves it without authentication.
 pub const LEADER_PATH: &str = "/xebec/v1/leader";
 
-/// The answer of one master.
+/// A master's response from the leader endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Leader {
-    /// The name of the member that leads.
+    /// The name of the leader.
     pub holder: String,
-    /// The term it leads in.
+    /// The leader's Raft term.
     pub term: u64,
-    /// The resourceVersion that caches must have reached before the holder acts.
+    /// The resourceVersion that caches must reach before the leader acts.
     pub since_resource_version: String,
-    /// Where its API server is reached.
+    /// The URL of the leader's API server.
     pub url: String,
-    /// How long the lease goes on, as the answering master sees it; 0 if it only knows who leads.
+    /// The remaining lease time according to the responding master; 0 if it knows only the leader's identity.
     pub expires_in_milliseconds: u64,
-    /// Whether the answering master is the holder.
+    /// Whether the responding master is the leader.
     #[serde(rename = "self")]
     pub is_self: bool,
 }
 
 impl Leader {
-    /// Orders holders by when they began to lead. Terms alone do not: in a cluster that was recovered or
-    /// restored they begin anew, while revisions go on past all that were ever given out.
+    /// Returns a key that orders leaders by the start of their leadership. The term alone is not enough:
+    /// terms restart after a recovery or restore, whereas revisions keep increasing.
     fn since(&self) -> (u64, u64) {
         (self.since_resource_version.parse().unwrap_or(0), self.term)
     }
 }
 
-/// The leader lease as its holder sees it while it holds it.
+/// The leader lease, as seen by its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldLease {
-    /// The fence of every write made under it.
+    /// The Raft term, which is the fencing token for every write under this lease.
     pub term: u64,
-    /// Caches must have reached this resourceVersion before anything is decided from them.
+    /// The resourceVersion that caches must reach before they are used for decisions.
     pub since_resource_version: u64,
 }
 
-/// Chooses where to go from what masters answered: the latest to lead wins, and within its term the
-/// holder's own word. Never one before `current`, so that an agent cannot be drawn back to a deposed
-/// holder.
+/// Picks the most recent leader from the masters' responses, preferring the leader's own response within a
+/// term. Never returns a leader older than `current`, so an agent cannot go back to a deposed leader.
 ///
-/// Example: current term 7; answers (term 6, self), (term 8, not self) give the holder of term 8.
-pub fn choose(current: Option<&Leader>, answers: &[Leader]) -> Option<Leader> {
+/// Example: with current term 7, the responses (term 6, self) and (term 8, not self) yield the leader of term
+/// 8.
+pub fn choose(current: Option<&Leader>, responses: &[Leader]) -> Option<Leader> {
     let floor = current.map_or((0, 0), Leader::since);
-    answers
+    responses
         .iter()
-        .filter(|answer| answer.since() >= floor && !answer.url.is_empty())
-        .max_by_key(|answer| (answer.since(), answer.is_self))
+        .filter(|response| response.since() >= floor && !response.url.is_empty())
+        .max_by_key(|response| (response.since(), response.is_self))
         .cloned()
 }
 
@@ -72,11 +74,11 @@ mod tests {
         }
     }
 
-    fn check(current: Option<u64>, answers: &[(u64, bool, &str)], expected: Option<&str>) {
+    fn check(current: Option<u64>, responses: &[(u64, bool, &str)], expected: Option<&str>) {
         let current = current.map(|term| leader(term, true, "current"));
-        let answers: Vec<Leader> =
-            answers.iter().map(|&(term, is_self, url)| leader(term, is_self, url)).collect();
-        let chosen = choose(current.as_ref(), &answers);
+        let responses: Vec<Leader> =
+            responses.iter().map(|&(term, is_self, url)| leader(term, is_self, url)).collect();
+        let chosen = choose(current.as_ref(), &responses);
         assert_eq!(chosen.map(|leader| leader.url).as_deref(), expected);
     }
 
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovered_cluster_is_followed_though_its_terms_begin_anew() {
+    fn recovered_cluster_is_followed_although_terms_restart() {
         let before = leader(7, true, "lost");
         let after = Leader { since_resource_version: "1000000001".to_owned(), ..leader(1, true, "survivor") };
         assert_eq!(choose(Some(&before), &[before.clone(), after.clone()]), Some(after.clone()));

@@ -1,21 +1,20 @@
-//! How everything in `agents/` and `cli/` talks to the API server.
+//! The API client and controller building blocks shared by `agents/` and `cli/`. The upstream counterpart is
+//! `k8s.io/client-go`.
+//!
+//! - Connections: [`tls`], [`transport`], [`in_process`], [`discovery`] and [`leader_election`].
+//! - Reconcile loops: [`informer`], [`workqueue`], [`event_recorder`] and [`event_queue`].
+//! - Rules on which several agents must agree (`k8s.io/component-helpers`): [`quantity`], [`pod_resources`],
+//!   [`quota`], [`node_selector`], [`node_fit`] and [`volume_claims`].
 //!
 //! # Invariants
-//! - An agent never moves to a holder that led before one it has seen.
-//! - When the leader lease moves, watches end and resume at the new holder from the last
-//!   resourceVersion: nothing is listed again.
-//! - Work that must not outlive the leader lease goes through an [`in_process::client`] with a fence:
-//!   every write carries the term in which it was decided.
+//! - An agent never switches to a leader older than one that it has already seen.
+//! - When leadership changes, watches resume on the new leader from the last resourceVersion, without a
+//!   relist.
+//! - Work that must not outlive the leader lease uses a fenced [`in_process::client`], so every write carries
+//!   the term in which it was decided.
 //!
-//! # Deliberately absent
-//! No retry of writes: whether a write may be repeated is the caller's knowledge. No store: agents
-//! know the API only.
-//!
-//! Reading order: [`tls`] and [`transport`] (bytes to a master), [`leader`] (which master),
-//! [`in_process`] and [`leading`] (the masters' own agents), [`informer`] and [`workqueue`] (what
-//! reconcile loops stand on), [`recorder`] and [`events`] (CoreEvents), [`quantity`],
-//! [`pod_resources`], [`node_selector`], [`node_fit`], [`volume_claims`] (what several agents must read
-//! alike).
+//! Writes are never retried here, because only the caller knows whether a write is idempotent. Agents use
+//! only the API and have no access to the store.
 
 pub mod discovery;
 pub mod event_queue;

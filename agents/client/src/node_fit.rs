@@ -1,5 +1,5 @@
-//! Whether a Pod fits on a node. The scheduler asks before it binds, the kubelet once more before it
-//! begins, and the DaemonSet controller where its pods belong: they must agree. Texts are upstream's.
+//! Predicates for whether a pod fits on a node. The scheduler, kubelet admission and the DaemonSet controller
+//! share them so that they agree. The messages match upstream's scheduler plugins.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use k8s_openapi::api::core::v1::{Node, PodSpec, Taint, Toleration};
 use crate::node_selector;
 use crate::pod_resources::Resources;
 
-/// A node that [`is_selected`] is false of.
+/// The reason given when [`is_selected`] fails.
 pub const NOT_SELECTED: &str = "node(s) didn't match Pod's node affinity/selector";
-/// A node that [`has_free_ports`] is false of.
+/// The reason given when [`has_free_ports`] fails.
 pub const NO_FREE_PORTS: &str = "node(s) didn't have free ports for the requested pod ports";
-/// A node of another name than the Pod names.
+/// The reason given when the pod's `nodeName` names a different node.
 pub const NODE_NAME_MISMATCH: &str = "node(s) didn't match the requested node name";
 
-/// Whether the Pod's node selector and required node affinity choose the node.
+/// Returns whether the node matches the pod's node selector and required node affinity.
 pub fn is_selected(spec: &PodSpec, node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
     let mut wanted = spec.node_selector.iter().flatten();
@@ -28,7 +28,7 @@ pub fn is_selected(spec: &PodSpec, node: &Node) -> bool {
         && required.is_none_or(|required| node_selector::matches(required, node))
 }
 
-/// Whether a toleration covers a taint.
+/// Returns whether a toleration matches a taint.
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let filled = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     filled(&toleration.effect).is_none_or(|effect| effect == taint.effect)
@@ -42,7 +42,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
         }
 }
 
-/// A host port: address, protocol, number. The address 0.0.0.0 stands for all.
+/// A host port as (address, protocol, port). The address 0.0.0.0 is a wildcard.
 type HostPort = (String, String, i32);
 
 fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
@@ -61,32 +61,32 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
         .collect()
 }
 
-/// Whether none of the host ports that the Pod wants is another Pod's.
+/// Returns whether the pod's host ports are free of conflicts with the `others`.
 pub fn has_free_ports<'a>(spec: &PodSpec, others: impl Iterator<Item = &'a PodSpec>) -> bool {
     let wanted = host_ports(spec);
     if wanted.is_empty() {
         return true;
     }
-    let clash = |a: &HostPort, b: &HostPort| {
+    let conflicts = |a: &HostPort, b: &HostPort| {
         a.1 == b.1 && a.2 == b.2 && (a.0 == b.0 || a.0 == "0.0.0.0" || b.0 == "0.0.0.0")
     };
-    !others.flat_map(host_ports).any(|taken| wanted.iter().any(|wanted| clash(wanted, &taken)))
+    !others.flat_map(host_ports).any(|taken| wanted.iter().any(|wanted| conflicts(wanted, &taken)))
 }
 
-/// A resource that a node has too little of. CPU in thousandths of a core, the rest in units.
+/// A resource that a node has too little of. CPU is in millicores and everything else in whole units.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// As `memory`.
+    /// The resource name, such as `memory`.
     pub resource: String,
-    /// What the Pod asks for.
+    /// The amount that the pod requests.
     pub requested: i64,
-    /// What the Pods that are there asked for.
+    /// The amount requested by the pods already on the node.
     pub used: i64,
-    /// What the node offers to Pods.
+    /// The node's allocatable amount.
     pub capacity: i64,
 }
 
-/// What does not suffice for one that wants `wanted` where `used` is taken of `capacity`, by name.
+/// Returns the resources, sorted by name, for which `wanted` plus `used` exceeds `capacity`.
 pub fn shortages(wanted: &Resources, used: &Resources, capacity: &Resources) -> Vec<Shortage> {
     let of = |amounts: &BTreeMap<String, i64>, name: &str| amounts.get(name).copied().unwrap_or(0);
     wanted
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_clash_on_one_address_or_on_all() {
+    fn host_ports_conflict_on_the_same_or_wildcard_address() {
         let with = |ip: &str, protocol: &str| {
             spec(json!({ "containers": [{ "name": "c", "ports": [
                 { "containerPort": 80, "hostPort": 8080, "hostIP": ip, "protocol": protocol },
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn selector_and_affinity_both_have_to_choose_the_node() {
+    fn node_must_match_both_selector_and_affinity() {
         let node = json!({ "metadata": { "name": "n", "labels": { "disk": "ssd" } } });
         let node: Node = serde_json::from_value(node).expect("a Node");
         let affinity = |value: &str| {

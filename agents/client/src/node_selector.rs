@@ -1,13 +1,14 @@
-//! Which nodes a node selector chooses.
+//! Node selector matching. The upstream counterpart is
+//! `k8s.io/component-helpers/scheduling/corev1/nodeaffinity`.
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 
-/// Whether one of the terms matches.
+/// Returns whether any term of the selector matches the node.
 pub fn matches(selector: &NodeSelector, node: &Node) -> bool {
     selector.node_selector_terms.iter().any(|term| term_matches(term, node))
 }
 
-/// Whether all of a term holds; a term without requirements matches nothing.
+/// Returns whether the node meets all requirements of a term. An empty term matches nothing.
 pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
@@ -43,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operator_means_what_it_says() {
+    fn operators_match_labels_and_fields() {
         let node: Node = serde_json::from_value(
             json!({"metadata": {"name": "n", "labels": {"disk": "ssd", "size": "4"}}}),
         )

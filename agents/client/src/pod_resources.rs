@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_asks_for_what_it_needs_at_its_peak() {
+    fn pod_requests_are_the_peak_of_its_containers() {
         let with = |cpu: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
         let mut sidecar = with("50m");
         sidecar["restartPolicy"] = json!("Always");
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_says_for_itself_counts_before_its_containers() {
+    fn pod_level_resources_override_containers() {
         let pod: Pod = serde_json::from_value(json!({"spec": {
             "resources": {"requests": {"cpu": "1", "example.com/gpu": "1"}, "limits": {"memory": "1Ki"}},
             "containers": [{"name": "c", "resources": {"requests": {"cpu": "100m", "memory": "5"}}}],
@@ -173,19 +173,19 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_resized_takes_the_most_of_what_it_has_and_asks_for() {
-        let check = |asked: &str, condition: serde_json::Value, expected: i64| {
+    fn resizing_pod_uses_the_maximum_of_desired_and_actual() {
+        let check = |desired: &str, condition: serde_json::Value, expected: i64| {
             let cpu = |cpu: &str| json!({"requests": {"cpu": cpu}});
             let pod: Pod = serde_json::from_value(json!({
                 "metadata": {"generation": 2},
-                "spec": {"containers": [{"name": "c", "resources": cpu(asked)}]},
+                "spec": {"containers": [{"name": "c", "resources": cpu(desired)}]},
                 "status": {"observedGeneration": 2, "conditions": condition, "containerStatuses": [{
                     "name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
                     "resources": cpu("2"), "allocatedResources": {"cpu": "3"},
                 }]},
             }))
             .expect("a Pod");
-            assert_eq!(effective_requests(&pod)["cpu"], expected, "{asked} {condition}");
+            assert_eq!(effective_requests(&pod)["cpu"], expected, "{desired} {condition}");
         };
         let resize = |kind: &str, reason: &str| json!([{"type": kind, "status": "True", "reason": reason}]);
         check("1", json!([]), 1000);

@@ -1,4 +1,4 @@
-//! The TLS side of a connection to a master.
+//! TLS client configuration for connections to a master.
 
 use std::io;
 use std::sync::Arc;
@@ -11,44 +11,44 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use sha2::{Digest, Sha256};
 
-/// Whom to trust and who to be.
+/// The trust anchor and client identity for a connection.
 #[derive(Clone, Debug)]
 pub struct ClientTls {
-    /// What a master's certificate must chain to.
+    /// The CA that a master's certificate must chain to.
     pub trust: Trust,
-    /// Our certificate chain and key; `None` to come as nobody, or with a bearer token.
+    /// The client certificate chain and key, in PEM; `None` for anonymous or bearer token access.
     pub identity: Option<(String, String)>,
 }
 
-/// What a master's certificate must chain to.
+/// The CA that a master's certificate must chain to.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// One of these certificates, in PEM.
+    /// A bundle of CA certificates, in PEM.
     Ca(String),
-    /// The certificate with this SHA-256 (of its DER), which the master must show in its chain: what
-    /// somebody knows who has a join token and nothing else.
+    /// The SHA-256 of a DER-encoded CA certificate, which the master must present in its chain. Used by a
+    /// client that has only a join token.
     PinnedCa([u8; 32]),
 }
 
-/// Why the TLS material could not be used.
+/// An error in the TLS certificates or key.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A PEM block could not be read.
+    /// A PEM block is malformed.
     #[error("{what} is not valid PEM")]
     Pem {
-        /// Which part.
+        /// The input that failed to parse.
         what: &'static str,
-        /// What the reader said.
+        /// The parse error.
         #[source]
         source: rustls::pki_types::pem::Error,
     },
-    /// rustls refused the material.
-    #[error("the certificate or key cannot be used")]
+    /// rustls rejected a certificate or key.
+    #[error("invalid certificate or key")]
     Rustls(#[from] rustls::Error),
 }
 
 impl ClientTls {
-    /// A rustls configuration that offers HTTP/2 only.
+    /// Builds a rustls configuration that negotiates only HTTP/2.
     pub fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let pem = |what| move |source| TlsError::Pem { what, source };
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -63,7 +63,7 @@ impl ClientTls {
                 builder.with_root_certificates(roots)
             }
             Trust::PinnedCa(sha256) => builder
-                .dangerous() // Not less strict than a root store: the store is made of the pinned root.
+                .dangerous() // As strict as a root store that contains only the pinned CA.
                 .with_custom_certificate_verifier(Arc::new(PinnedCa { sha256: *sha256, provider })),
         };
         let mut config = match &self.identity {
@@ -81,7 +81,7 @@ impl ClientTls {
     }
 }
 
-/// Accepts a chain only under the root with a known hash, which the chain itself must bring.
+/// A verifier that requires the chain to include, and be signed by, the CA with a pinned hash.
 #[derive(Debug)]
 struct PinnedCa {
     sha256: [u8; 32],
@@ -100,8 +100,8 @@ impl ServerCertVerifier for PinnedCa {
         let pinned = intermediates.iter().find(|cert| Sha256::digest(cert.as_ref())[..] == self.sha256);
         let Some(root) = pinned else {
             return Err(rustls::Error::General(
-                "the server's CA is not the one that the token names: the token is of another cluster, or something \
-                 between here and there answers in the server's place"
+                "the server's CA does not match the hash in the token: the token belongs to another cluster, or the \
+                 connection is being intercepted"
                     .to_owned(),
             ));
         };

@@ -1,4 +1,5 @@
-//! HTTP/2 over TLS to one master at a time: the holder of the leader lease, or any.
+//! The HTTP/2 transport to the API server, with failover. Requests go to one master at a time: either the
+//! leader or any reachable one.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -30,85 +31,88 @@ use tower::{BoxError, Service};
 use crate::leader_election::{LEADER_PATH, Leader, choose};
 use crate::tls::{ClientTls, TlsError};
 
-/// A dead path is noticed within this time, by the connection's own pings or because none can be opened.
+/// Timeout for connecting and for HTTP/2 keepalive pings, which bounds how long a dead connection goes
+/// unnoticed.
 const PATH_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often the holder is asked whether it still is.
+/// Interval at which the current master's leader endpoint is polled.
 const LEADER_POLL: Duration = Duration::from_millis(200);
-/// A master that does not answer the leader question in this time counts as dead for this round.
+/// Timeout of one poll. A master that exceeds it is considered unreachable for that round.
 const LEADER_POLL_TIMEOUT: Duration = Duration::from_millis(300);
-const LEADER_ANSWER_BYTES_MAX: usize = 16 * 1024;
+const LEADER_RESPONSE_BYTES_MAX: usize = 16 * 1024;
 
-/// What it takes to reach a cluster.
+/// The configuration of a cluster connection.
 #[derive(Clone, Debug)]
 pub struct ConnectConfig {
-    /// `https` URLs of masters; one suffices, the others are found through it only while it lives.
+    /// The `https` URLs of masters. One is enough, but other masters can be discovered only while it is
+    /// reachable.
     pub servers: Vec<Uri>,
-    /// Whom to trust and who to be.
+    /// The trust anchor and client identity.
     pub tls: ClientTls,
     /// Sent as `Authorization: Bearer` when set.
     pub bearer_token: Option<String>,
-    /// Whether to go where the leader lease is held and to follow it. Otherwise the first server
-    /// that answers is used until it fails.
+    /// Whether to connect to the leader and follow leadership changes. Otherwise the first reachable server
+    /// is used until it fails.
     pub follow_leader: bool,
     /// The program's name, sent as User-Agent.
     pub user_agent: String,
-    /// How long an answer to anything but a watch may take.
+    /// Timeout for the response to a non-streaming request.
     pub request_timeout: Duration,
 }
 
-/// Why no connection came about.
+/// A connection error.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// No server was named.
-    #[error("no server given: name at least one master, for example https://10.0.0.1:6443")]
+    /// The server list is empty.
+    #[error("no server configured: specify at least one master, for example https://10.0.0.1:6443")]
     NoServer,
-    /// The TLS material is unusable.
-    #[error("the TLS material for the API server cannot be used")]
+    /// The TLS configuration is invalid.
+    #[error("invalid TLS configuration for the API server")]
     Tls(#[from] TlsError),
-    /// Nobody answered.
-    #[error("no master answered within {waited:?}: {answers}")]
+    /// No master was available in time.
+    #[error("no master available after {waited:?}: {responses}")]
     Unreachable {
-        /// How long it was tried.
+        /// The time spent trying.
         waited: Duration,
-        /// What each server said last.
-        answers: String,
+        /// The last result from each server.
+        responses: String,
     },
 }
 
-/// A client together with the task that keeps it at the right master. Dropping it ends the task;
-/// clients cloned from it then stay where they are.
+/// A client and the background task that handles its failover. Dropping the connection stops the task;
+/// existing clients keep using their current master.
 pub struct Connection {
     client: kube::Client,
     target: Arc<watch::Sender<Target>>,
-    _follower: DropGuard,
+    _stop: DropGuard,
     _task: JoinHandle<()>,
 }
 
 impl Connection {
-    /// The client. It must be used within the tokio runtime that made the connection.
+    /// Returns the client. It must be used on the tokio runtime that created the connection.
     pub fn client(&self) -> kube::Client {
         self.client.clone()
     }
 
-    /// The holder that requests go to now, once one is known.
+    /// Returns the leader that requests currently go to, if known.
     pub fn leader(&self) -> Option<Leader> {
         self.target.borrow().leader.clone()
     }
 
-    /// Waits until a holder is known and returns it.
+    /// Waits up to `wait` for a leader to be known and returns it.
     pub async fn wait_for_leader(&mut self, wait: Duration) -> Option<Leader> {
         let mut target = self.target.subscribe();
         let known = target.wait_for(|target| target.leader.is_some());
         tokio::time::timeout(wait, known).await.ok()?.ok()?.leader.clone()
     }
 
-    /// Looks for the holder among these masters from now on.
+    /// Replaces the list of masters that are polled for the leader.
     pub fn set_servers(&self, servers: Vec<Uri>) {
         self.target.send_modify(|target| target.servers = servers.into());
     }
 
-    /// Comes as somebody else from now on, or with a newer certificate: requests that run end as they began,
-    /// watches resume. A master refuses a certificate that has expired even where it was shown before that.
+    /// Switches to new TLS credentials. In-flight requests complete on the old connection and watches resume
+    /// on a new one. This is needed because a master rejects an expired certificate even on an established
+    /// connection.
     pub fn set_tls(&self, tls: &ClientTls) -> Result<(), TlsError> {
         let http = http_client(tls, Some(PATH_TIMEOUT))?;
         self.target.send_modify(|target| {
@@ -119,17 +123,18 @@ impl Connection {
     }
 }
 
-/// Connects and waits at most `wait` for a first answer.
+/// Connects to the cluster, waiting up to `wait` for a master to respond.
 pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection, ConnectError> {
     let mut target = Target::first(&config)?;
-    let follower = Follower { http: target.http.clone(), servers: target.servers.clone() };
+    let poller = LeaderPoller { http: target.http.clone(), servers: target.servers.clone() };
     let started = tokio::time::Instant::now();
     loop {
-        let round = follower.ask(&config.servers).await;
-        let answers: Vec<Leader> = round.iter().filter_map(|(_, answer)| answer.clone().ok()).collect();
-        let reachable = round.iter().find(|(_, answer)| !matches!(answer, Err(Unanswered::Dead(_))));
-        if let Some(leader) = choose(None, &answers).filter(|_| config.follow_leader) {
-            target.go_to(leader);
+        let round = poller.poll_all(&config.servers).await;
+        let responses: Vec<Leader> = round.iter().filter_map(|(_, response)| response.clone().ok()).collect();
+        let reachable =
+            round.iter().find(|(_, response)| !matches!(response, Err(PollError::Unreachable(_))));
+        if let Some(leader) = choose(None, &responses).filter(|_| config.follow_leader) {
+            target.set_leader(leader);
             break;
         }
         if let Some((server, _)) = reachable.filter(|_| !config.follow_leader) {
@@ -137,25 +142,25 @@ pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection
             break;
         }
         if started.elapsed() >= wait {
-            let answers = round
+            let responses = round
                 .iter()
-                .map(|(server, answer)| format!("{server} {}", describe(answer)))
+                .map(|(server, response)| format!("{server} {}", describe(response)))
                 .collect::<Vec<_>>();
-            return Err(ConnectError::Unreachable { waited: wait, answers: answers.join("; ") });
+            return Err(ConnectError::Unreachable { waited: wait, responses: responses.join("; ") });
         }
         tokio::time::sleep(LEADER_POLL).await;
     }
-    Ok(begin(config, target))
+    Ok(start(config, target))
 }
 
-/// Connects as soon as a master answers. Until then requests fail.
+/// Creates a connection without waiting for a master. Requests fail until one is reachable.
 pub fn connect_lazy(config: ConnectConfig) -> Result<Connection, ConnectError> {
     let target = Target::first(&config)?;
-    Ok(begin(config, target))
+    Ok(start(config, target))
 }
 
-fn begin(config: ConnectConfig, target: Target) -> Connection {
-    let follower = Follower { http: target.http.clone(), servers: target.servers.clone() };
+fn start(config: ConnectConfig, target: Target) -> Connection {
+    let poller = LeaderPoller { http: target.http.clone(), servers: target.servers.clone() };
     let target = Arc::new(watch::Sender::new(target));
     let transport = Transport {
         target: target.subscribe(),
@@ -164,11 +169,11 @@ fn begin(config: ConnectConfig, target: Target) -> Connection {
         request_timeout: config.request_timeout,
     };
     let stop = CancellationToken::new();
-    let task = tokio::spawn(follower.follow(target.clone(), config.follow_leader, stop.clone()));
+    let task = tokio::spawn(poller.follow(target.clone(), config.follow_leader, stop.clone()));
     Connection {
         client: kube::Client::new(transport, "default"),
         target,
-        _follower: stop.drop_guard(),
+        _stop: stop.drop_guard(),
         _task: task,
     }
 }
@@ -177,47 +182,48 @@ fn header(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static("xebec"))
 }
 
-fn describe(answer: &Result<Leader, Unanswered>) -> String {
-    match answer {
-        Ok(leader) => format!("names {} (term {})", leader.holder, leader.term),
-        Err(Unanswered::NoLeader) => "answers, but knows no leader".to_owned(),
-        Err(Unanswered::Dead(why)) => why.clone(),
+fn describe(response: &Result<Leader, PollError>) -> String {
+    match response {
+        Ok(leader) => format!("reports leader {} (term {})", leader.holder, leader.term),
+        Err(PollError::NoLeader) => "is reachable but has no leader".to_owned(),
+        Err(PollError::Unreachable(reason)) => reason.clone(),
     }
 }
 
 type Http = HyperClient<Connector, Body>;
 
-/// Where a path dies within `patience`, another is looked for; without it, whoever asks sets the limit.
-fn http_client(tls: &ClientTls, patience: Option<Duration>) -> Result<Http, TlsError> {
-    let connector = Connector { tls: TlsConnector::from(tls.config()?), patience };
+/// Builds an HTTP/2 client. `path_timeout` bounds connecting and keepalive pings; without it the caller must
+/// apply its own timeout.
+fn http_client(tls: &ClientTls, path_timeout: Option<Duration>) -> Result<Http, TlsError> {
+    let connector = Connector { tls: TlsConnector::from(tls.config()?), path_timeout };
     let mut builder = HyperClient::builder(TokioExecutor::new());
     builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new()).http2_only(true);
-    if let Some(patience) = patience {
-        builder.http2_keep_alive_interval(patience).http2_keep_alive_timeout(patience);
+    if let Some(path_timeout) = path_timeout {
+        builder.http2_keep_alive_interval(path_timeout).http2_keep_alive_timeout(path_timeout);
     }
     Ok(builder.build(connector))
 }
 
-/// One request to one server, without following anybody: for joining, and for tools. It takes as long as it
-/// takes: there is no other path to try, and a far or busy master needs more than the workers' patience.
+/// Sends one request to one server, without failover; used for joining and by tools. There is no timeout,
+/// because there is no alternative server and a distant or busy master may need longer than `PATH_TIMEOUT`.
 pub async fn request_once(
     tls: &ClientTls,
     bearer_token: Option<&str>,
     request: Request<Bytes>,
-    answer_bytes_max: usize,
+    response_bytes_max: usize,
 ) -> Result<(StatusCode, Bytes), BoxError> {
     let http = http_client(tls, None)?;
     let mut request = request.map(|bytes| Body::from(bytes.to_vec()));
     if let Some(token) = bearer_token {
         request.headers_mut().insert(AUTHORIZATION, HeaderValue::from_str(&format!("Bearer {token}"))?);
     }
-    let answer = http.request(request).await.map_err(with_sources)?;
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), answer_bytes_max).collect().await?.to_bytes();
+    let response = http.request(request).await.map_err(with_sources)?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), response_bytes_max).collect().await?.to_bytes();
     Ok((status, body))
 }
 
-/// hyper's client error says only "client error (Connect)": what matters stands in its sources.
+/// Flattens an error's source chain into its message. hyper's own message is only "client error (Connect)".
 fn with_sources(error: impl std::error::Error) -> BoxError {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -228,20 +234,20 @@ fn with_sources(error: impl std::error::Error) -> BoxError {
     text.into()
 }
 
-/// Where requests go.
+/// The current destination of requests.
 #[derive(Clone, Debug)]
 struct Target {
     http: Http,
     base: Uri,
-    /// Who is asked for the holder.
+    /// The masters to poll for the leader.
     servers: Arc<[Uri]>,
     leader: Option<Leader>,
-    /// Cancelled when requests go elsewhere: watches end then, and resume there.
+    /// Canceled when the destination changes, which ends watches so that they resume on the new master.
     moved: CancellationToken,
 }
 
 impl Target {
-    /// The first server, before anybody was asked.
+    /// Creates a target for the first configured server, before any has been polled.
     fn first(config: &ConnectConfig) -> Result<Target, ConnectError> {
         let base = config.servers.first().cloned().ok_or(ConnectError::NoServer)?;
         let http = http_client(&config.tls, Some(PATH_TIMEOUT))?;
@@ -253,9 +259,9 @@ impl Target {
         std::mem::take(&mut self.moved).cancel();
     }
 
-    fn go_to(&mut self, leader: Leader) {
+    fn set_leader(&mut self, leader: Leader) {
         let Ok(base) = leader.url.parse::<Uri>() else {
-            tracing::warn!(url = leader.url, "the holder's URL cannot be parsed");
+            tracing::warn!(url = leader.url, "failed to parse leader URL");
             return;
         };
         if base.authority() != self.base.authority() {
@@ -267,43 +273,44 @@ impl Target {
 }
 
 #[derive(Clone, Debug)]
-enum Unanswered {
+enum PollError {
     NoLeader,
-    Dead(String),
+    Unreachable(String),
 }
 
-/// Asks masters who holds the leader lease.
-struct Follower {
+/// Polls masters for the current leader.
+struct LeaderPoller {
     http: Http,
     servers: Arc<[Uri]>,
 }
 
-impl Follower {
-    async fn ask(&self, servers: &[Uri]) -> Vec<(Uri, Result<Leader, Unanswered>)> {
-        join_all(servers.iter().map(|server| async move { (server.clone(), self.ask_one(server).await) }))
-            .await
+impl LeaderPoller {
+    async fn poll_all(&self, servers: &[Uri]) -> Vec<(Uri, Result<Leader, PollError>)> {
+        join_all(servers.iter().map(|server| async move { (server.clone(), self.poll(server).await) })).await
     }
 
-    async fn ask_one(&self, server: &Uri) -> Result<Leader, Unanswered> {
-        let dead = |error: BoxError| Unanswered::Dead(error.to_string());
-        let question = async {
-            let uri = rebase(server, &Uri::from_static(LEADER_PATH)).map_err(|error| dead(error.into()))?;
-            let request = Request::get(uri).body(Body::empty()).map_err(|error| dead(error.into()))?;
-            let answer = self.http.request(request).await.map_err(|error| dead(with_sources(error)))?;
-            if answer.status() != StatusCode::OK {
-                return Err(Unanswered::NoLeader);
+    async fn poll(&self, server: &Uri) -> Result<Leader, PollError> {
+        let unreachable = |error: BoxError| PollError::Unreachable(error.to_string());
+        let request_leader = async {
+            let uri =
+                rebase(server, &Uri::from_static(LEADER_PATH)).map_err(|error| unreachable(error.into()))?;
+            let request = Request::get(uri).body(Body::empty()).map_err(|error| unreachable(error.into()))?;
+            let response =
+                self.http.request(request).await.map_err(|error| unreachable(with_sources(error)))?;
+            if response.status() != StatusCode::OK {
+                return Err(PollError::NoLeader);
             }
-            let body = Limited::new(answer.into_body(), LEADER_ANSWER_BYTES_MAX);
-            let body = body.collect().await.map_err(dead)?.to_bytes();
-            serde_json::from_slice(&body).map_err(|_| Unanswered::NoLeader)
+            let body = Limited::new(response.into_body(), LEADER_RESPONSE_BYTES_MAX);
+            let body = body.collect().await.map_err(unreachable)?.to_bytes();
+            serde_json::from_slice(&body).map_err(|_| PollError::NoLeader)
         };
-        match tokio::time::timeout(LEADER_POLL_TIMEOUT, question).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Unanswered::Dead("did not answer in time".to_owned())),
+        match tokio::time::timeout(LEADER_POLL_TIMEOUT, request_leader).await {
+            Ok(response) => response,
+            Err(_) => Err(PollError::Unreachable("timed out".to_owned())),
         }
     }
 
-    /// Asks the present target; when it is dead or no longer the holder, asks everybody.
+    /// Polls the current master, and polls all masters when it is unreachable or no longer the leader.
     async fn follow(
         mut self,
         target: Arc<watch::Sender<Target>>,
@@ -314,24 +321,30 @@ impl Follower {
             let current = target.borrow().clone();
             self.http.clone_from(&current.http);
             self.servers.clone_from(&current.servers);
-            let own_word = self.ask_one(&current.base).await;
+            let current_response = self.poll(&current.base).await;
             if follow_leader {
-                if matches!(&own_word, Ok(leader) if leader.is_self) {
+                if matches!(&current_response, Ok(leader) if leader.is_self) {
                     if current.leader.as_ref().map(|leader| leader.term)
-                        != own_word.as_ref().ok().map(|l| l.term)
+                        != current_response.as_ref().ok().map(|l| l.term)
                     {
-                        self.move_to(&target, own_word.into_iter().collect());
+                        self.switch_leader(&target, current_response.into_iter().collect());
                     }
                     continue;
                 }
-                let mut answers: Vec<Leader> =
-                    self.ask(&self.servers).await.into_iter().filter_map(|(_, answer)| answer.ok()).collect();
-                answers.extend(own_word);
-                self.move_to(&target, answers);
-            } else if matches!(own_word, Err(Unanswered::Dead(_))) {
-                let round = self.ask(&self.servers).await;
-                let alive = round.into_iter().find(|(_, answer)| !matches!(answer, Err(Unanswered::Dead(_))));
-                // One that was only slow to answer keeps its watches.
+                let mut responses: Vec<Leader> = self
+                    .poll_all(&self.servers)
+                    .await
+                    .into_iter()
+                    .filter_map(|(_, response)| response.ok())
+                    .collect();
+                responses.extend(current_response);
+                self.switch_leader(&target, responses);
+            } else if matches!(current_response, Err(PollError::Unreachable(_))) {
+                let round = self.poll_all(&self.servers).await;
+                let alive = round
+                    .into_iter()
+                    .find(|(_, response)| !matches!(response, Err(PollError::Unreachable(_))));
+                // If the current master was merely slow, keep its watches open.
                 if let Some((server, _)) = alive.filter(|(server, _)| *server != current.base) {
                     target.send_modify(|target| {
                         target.end_watches();
@@ -342,22 +355,22 @@ impl Follower {
         }
     }
 
-    fn move_to(&self, target: &watch::Sender<Target>, answers: Vec<Leader>) {
+    fn switch_leader(&self, target: &watch::Sender<Target>, responses: Vec<Leader>) {
         let current = target.borrow().leader.clone();
-        let Some(leader) = choose(current.as_ref(), &answers) else { return };
+        let Some(leader) = choose(current.as_ref(), &responses) else { return };
         if current.as_ref().is_none_or(|current| current.term != leader.term || current.url != leader.url) {
             tracing::info!(
                 holder = leader.holder,
                 term = leader.term,
                 url = leader.url,
-                "following the leader lease"
+                "switched to new leader"
             );
         }
-        target.send_modify(|target| target.go_to(leader));
+        target.send_modify(|target| target.set_leader(leader));
     }
 }
 
-/// `path` with its query at `base`'s scheme and authority.
+/// Combines the authority of `base` with the path and query of `path`.
 fn rebase(base: &Uri, path: &Uri) -> Result<Uri, http::Error> {
     let mut builder = Uri::builder().scheme("https");
     if let Some(authority) = base.authority() {
@@ -393,18 +406,18 @@ impl Service<Request<Body>> for Transport {
             if let Some(bearer) = this.bearer.clone() {
                 request.headers_mut().insert(AUTHORIZATION, bearer);
             }
-            let answer = http.request(request);
-            let answer = if streams {
+            let response = http.request(request);
+            let response = if streams {
                 tokio::select! {
-                    answer = answer => answer,
-                    () = moved.cancelled() => return Err("requests go elsewhere now".into()),
+                    response = response => response,
+                    () = moved.cancelled() => return Err("request canceled: switched to another master".into()),
                 }
             } else {
-                tokio::time::timeout(this.request_timeout, answer).await?
+                tokio::time::timeout(this.request_timeout, response).await?
             };
-            let answer = answer.map_err(with_sources)?;
+            let response = response.map_err(with_sources)?;
             let moved = streams.then(|| Box::pin(moved.cancelled_owned()));
-            Ok(answer.map(|body| ResponseBody { body, moved }))
+            Ok(response.map(|body| ResponseBody { body, moved }))
         })
     }
 }
@@ -415,7 +428,7 @@ fn is_stream(uri: &Uri) -> bool {
     })
 }
 
-/// An answer's body; that of a watch ends when requests go elsewhere.
+/// A response body. A streaming body ends when the client switches to another master.
 pub struct ResponseBody {
     body: Incoming,
     moved: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
@@ -438,11 +451,11 @@ impl http_body::Body for ResponseBody {
     }
 }
 
-/// Opens TCP and TLS, within `patience` where there is one.
+/// A TCP and TLS connector with an optional timeout.
 #[derive(Clone)]
 struct Connector {
     tls: TlsConnector,
-    patience: Option<Duration>,
+    path_timeout: Option<Duration>,
 }
 
 impl Service<Uri> for Connector {
@@ -455,7 +468,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Connector { tls, patience } = self.clone();
+        let Connector { tls, path_timeout } = self.clone();
         Box::pin(async move {
             let host = uri.host().ok_or("the URL has no host")?.trim_matches(['[', ']']).to_owned();
             let port = uri.port_u16().unwrap_or(443);
@@ -465,13 +478,13 @@ impl Service<Uri> for Connector {
                 let name = ServerName::try_from(host.clone())?;
                 Ok::<_, BoxError>(TlsConnection { stream: TokioIo::new(tls.connect(name, tcp).await?) })
             };
-            let Some(patience) = patience else { return open.await };
-            tokio::time::timeout(patience, open).await.map_err(|_| "connecting took too long")?
+            let Some(path_timeout) = path_timeout else { return open.await };
+            tokio::time::timeout(path_timeout, open).await.map_err(|_| "connection timed out")?
         })
     }
 }
 
-/// A TLS stream in the form in which hyper's client wants it.
+/// A TLS stream adapted to hyper's client traits.
 struct TlsConnection {
     stream: TokioIo<TlsStream<TcpStream>>,
 }
@@ -510,7 +523,7 @@ impl hyper::rt::Write for TlsConnection {
     }
 }
 
-/// A bodiless request for `path` at `server`, for [`request_once`].
+/// Builds a GET request for `path` on `server`, for use with [`request_once`].
 pub fn get(server: &Uri, path: &str) -> Result<Request<Bytes>, http::Error> {
     Request::get(format!("{}{path}", server.to_string().trim_end_matches('/'))).body(Bytes::new())
 }

@@ -1,5 +1,5 @@
-//! What claims and volumes say to each other: for the binder, and for the scheduler, which must not
-//! send a Pod where no volume can follow.
+//! PersistentVolume (PV) and PersistentVolumeClaim (PVC) matching, shared by the binder and the scheduler's
+//! volume binding checks. The upstream counterpart is `k8s.io/component-helpers/storage/volume`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,34 +10,34 @@ use kube::core::{Selector, SelectorExt};
 
 use crate::{node_selector, quantity};
 
-/// The annotation of a claim with the node that the scheduler chose for its first Pod.
+/// PVC annotation: the node that the scheduler selected for the claim's first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// The annotation that named the class of a claim or a volume before there was a field for it. It still counts first.
+/// Deprecated PV and PVC annotation for the storage class. It takes precedence over the spec field.
 pub const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// The annotation of a claim that was bound once.
+/// PVC annotation: binding has completed.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// The annotation of what the controller, and not a user, bound.
+/// PV and PVC annotation: the binding was made by the controller rather than by a user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// The provisioner that makes nothing: its class only groups volumes made by hand.
+/// The provisioner name of a class without dynamic provisioning.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// The annotation of a volume with who made it.
+/// PV annotation: the provisioner that created the volume.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The embedded provisioner: its volumes are folders, which the kubelet of their node makes.
+/// The built-in provisioner. Its volumes are directories that the node's kubelet creates.
 pub const LOCAL_PATH: &str = "xebec.io/local-path";
-/// The annotation of a Node with the folder that local-path volumes on it are made in.
+/// Node annotation: the parent directory of the node's local-path volumes.
 pub const LOCAL_PATH_DIR: &str = "xebec.io/local-path";
-/// The annotation of a Node with the folders of volumes that are to be removed there, separated by
-/// commas. The controller adds names, the node's kubelet takes them out when they are gone.
+/// Node annotation: a comma-separated list of volume directories to delete. The controller adds entries, and
+/// the kubelet removes each after deleting the directory.
 pub const REMOVE_DIRS: &str = "xebec.io/remove-local-path";
 
-/// The folders that are to be removed on a node.
+/// Returns the volume directories that are pending deletion on a node.
 pub fn dirs_to_remove(node: &Node) -> Vec<&str> {
     let listed = node.metadata.annotations.as_ref().and_then(|all| all.get(REMOVE_DIRS));
     listed.into_iter().flat_map(|names| names.split(',')).filter(|name| !name.is_empty()).collect()
 }
 
-/// The name of the claim that a volume of a Pod uses: its own word, or the one made for the Pod.
+/// Returns the name of the PVC behind a pod's volume, including the generated name for an ephemeral volume.
 pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     if let Some(source) = &volume.persistent_volume_claim {
         return Some(source.claim_name.clone());
@@ -46,47 +46,47 @@ pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     volume.ephemeral.as_ref().map(|_| format!("{name}-{}", volume.name))
 }
 
-/// The names of the claims that a Pod uses, those made for its ephemeral volumes included.
+/// Returns the names of all PVCs that a pod uses, including those of its ephemeral volumes.
 pub fn claim_names(pod: &Pod) -> Vec<String> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(|volume| claim_name(pod, volume)).collect()
 }
 
-/// Whether a claim was made for an ephemeral volume of this very Pod, not for an earlier one of its name.
+/// Returns whether a PVC is controlled by this pod, and not by an earlier pod with the same name.
 pub fn is_owned_by_pod(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
-/// An annotation of a claim.
+/// Returns an annotation of a PVC.
 pub fn annotation<'a>(claim: &'a PersistentVolumeClaim, key: &str) -> Option<&'a str> {
     claim.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-/// The class that a claim asks for; empty if none.
+/// Returns the storage class of a PVC; empty if unset.
 pub fn class_of(claim: &PersistentVolumeClaim) -> &str {
     annotation(claim, CLASS)
         .or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref())
         .unwrap_or_default()
 }
 
-/// The volume that a claim names; empty if none.
+/// Returns the name of the PV that a PVC refers to; empty if unset.
 pub fn volume_name(claim: &PersistentVolumeClaim) -> &str {
     claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
 }
 
-/// Whether claim and volume name each other and both are settled.
+/// Returns whether a PVC is fully bound.
 pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     !volume_name(claim).is_empty() && annotation(claim, BIND_COMPLETED).is_some()
 }
 
-/// Whether a volume may be mounted on a node.
+/// Returns whether a node satisfies a PV's node affinity.
 pub fn is_reachable(volume: &PersistentVolume, node: &Node) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
     affinity.is_none_or(|required| node_selector::matches(required, node))
 }
 
-/// Whether a volume is held for a claim, by name or, once it is certain, by UID.
+/// Returns whether a PV's `claimRef` refers to this PVC, by name and, if set, by UID.
 pub fn is_reserved_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(holder) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
     let uid = holder.uid.as_ref().filter(|uid| !uid.is_empty());
@@ -99,12 +99,12 @@ fn storage(quantities: Option<&BTreeMap<String, Quantity>>) -> i64 {
     quantities.and_then(|all| all.get("storage")).and_then(quantity::units).unwrap_or(0)
 }
 
-/// The size of a volume in bytes.
+/// Returns the capacity of a PV in bytes.
 pub fn capacity(volume: &PersistentVolume) -> i64 {
     storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
 }
 
-/// Whether a volume can serve a claim: it is large enough, of its mode, with all its ways of access.
+/// Returns whether a PV has the capacity, volume mode and access modes that a PVC requests.
 fn can_serve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let (Some(has), Some(wants)) = (&volume.spec, &claim.spec) else { return false };
     let mode = |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
@@ -115,7 +115,7 @@ fn can_serve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
         && wants.access_modes.iter().flatten().all(|mode| modes.contains(mode))
 }
 
-/// Whether a volume is what a claim asks for: it can serve the claim, and is of the class and labels wanted.
+/// Returns whether a PV satisfies a PVC's capacity, modes, storage class and label selector.
 pub fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let (Some(has), Some(wants)) = (&volume.spec, &claim.spec) else { return false };
     let labels = volume.metadata.labels.clone().unwrap_or_default();
@@ -131,26 +131,28 @@ pub fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bo
     can_serve(volume, claim) && class.map_or("", String::as_str) == class_of(claim) && is_selected
 }
 
-/// The volume to bind to a claim: one that is held for it, of whatever class, or else the smallest free one
-/// that satisfies it. With `node` only volumes that it can reach count; with `held_only`, only those held.
+/// Returns the PV to bind to a PVC: one that is reserved for it, regardless of class, or else the smallest
+/// available one that satisfies it. `node` restricts the search to PVs reachable from that node, and
+/// `reserved_only` to reserved PVs.
 pub fn best_volume(
     claim: &PersistentVolumeClaim,
     volumes: &[Arc<PersistentVolume>],
     node: Option<&Node>,
-    held_only: bool,
+    reserved_only: bool,
 ) -> Option<Arc<PersistentVolume>> {
-    let is_near = |volume: &PersistentVolume| node.is_none_or(|node| is_reachable(volume, node));
+    let is_accessible = |volume: &PersistentVolume| node.is_none_or(|node| is_reachable(volume, node));
     let alive = || volumes.iter().filter(|volume| volume.metadata.deletion_timestamp.is_none());
-    if let Some(held) = alive().find(|volume| is_reserved_for(volume, claim) && can_serve(volume, claim)) {
-        return is_near(held).then(|| Arc::clone(held));
+    if let Some(reserved) = alive().find(|volume| is_reserved_for(volume, claim) && can_serve(volume, claim))
+    {
+        return is_accessible(reserved).then(|| Arc::clone(reserved));
     }
-    if held_only {
+    if reserved_only {
         return None;
     }
     let free = alive().filter(|volume| {
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
-        let is_held = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_some());
-        !is_held && phase == "Available" && satisfies(volume, claim) && is_near(volume)
+        let is_reserved = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_some());
+        !is_reserved && phase == "Available" && satisfies(volume, claim) && is_accessible(volume)
     });
     free.min_by_key(|volume| (capacity(volume), volume.metadata.name.clone())).cloned()
 }
@@ -173,7 +175,7 @@ mod tests {
         Arc::new(serde_json::from_value(volume).expect("a volume"))
     }
 
-    fn check(name: &str, more: Value, held_only: bool, expected: Option<&str>) {
+    fn check(name: &str, more: Value, reserved_only: bool, expected: Option<&str>) {
         let mut claim = json!({
             "metadata": {"name": name, "namespace": "ns", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "c",
@@ -203,12 +205,12 @@ mod tests {
         let node: Node =
             serde_json::from_value(json!({"metadata": {"name": "n", "labels": {"host": "here"}}}))
                 .expect("a Node");
-        let found = best_volume(&claim, &volumes, Some(&node), held_only);
+        let found = best_volume(&claim, &volumes, Some(&node), reserved_only);
         assert_eq!(found.and_then(|volume| volume.metadata.name.clone()).as_deref(), expected);
     }
 
     #[test]
-    fn the_smallest_volume_that_will_do_is_chosen() {
+    fn smallest_matching_volume_is_chosen() {
         check("data", json!({}), false, Some("fits"));
         check("data", json!({}), true, None);
         check("data", json!({"accessModes": ["ReadWriteMany"]}), false, Some("many"));
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_held_for_a_claim_need_not_be_of_its_class() {
+    fn reserved_volume_matches_regardless_of_class() {
         check("old", json!({}), true, Some("held"));
         check("old", json!({}), false, Some("held"));
         check("old", json!({"resources": {"requests": {"storage": "31Gi"}}}), true, None);

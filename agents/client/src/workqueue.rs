@@ -1,22 +1,24 @@
-//! Keys that need work: each at most once in the queue, never worked on twice at a time, and with
-//! a growing delay after failures. The rules are those of client-go's workqueue; where some keys have
-//! priority over others, they come first.
+//! A deduplicating, rate-limited work queue with optional priorities. The client-go counterpart is
+//! `util/workqueue`.
+//!
+//! A key is queued at most once, is never processed by two workers at a time, and is retried with exponential
+//! backoff.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
-/// No key is put off for longer: users may ask for a time that no clock gets to, and adding it to the present panics.
+/// Maximum delay. User input can request a delay that would overflow an `Instant`.
 const DELAY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The queue. It is bounded by the number of different keys, which the cache behind it bounds.
+/// A work queue. Its size is bounded by the number of distinct keys, and thus by the informer cache.
 pub struct Workqueue<T> {
     state: Mutex<State<T>>,
     changed: Notify,
@@ -25,20 +27,20 @@ pub struct Workqueue<T> {
 
 struct State<T> {
     is_open: bool,
-    /// By priority, and then in the order in which they came.
+    /// Ready keys, ordered by priority and then by arrival.
     ready: BTreeMap<(Reverse<i32>, u64), T>,
-    /// How many have come so far.
-    came: u64,
+    /// The sequence number of the last key that became ready.
+    sequence: u64,
     priority: fn(&T) -> i32,
-    /// What is in `ready`, or was added while being worked on.
+    /// Keys that are ready, or were added while being processed.
     dirty: BTreeSet<T>,
-    working: BTreeSet<T>,
+    processing: BTreeSet<T>,
     delayed: BTreeMap<T, Instant>,
-    /// The same by time.
+    /// The entries of `delayed`, ordered by deadline.
     due: BTreeSet<(Instant, T)>,
     failures: BTreeMap<T, u32>,
-    /// Until when a key that failed is left alone.
-    held_back: BTreeMap<T, Instant>,
+    /// The end of each key's backoff period.
+    backoff_until: BTreeMap<T, Instant>,
 }
 
 impl<T: Clone + Ord> Default for Workqueue<T> {
@@ -48,75 +50,70 @@ impl<T: Clone + Ord> Default for Workqueue<T> {
 }
 
 impl<T: Clone + Ord> Workqueue<T> {
-    /// An empty queue; a key that fails again and again is tried at least every `backoff_max`.
+    /// Creates a queue whose retry backoff is capped at `backoff_max`.
     pub fn new(backoff_max: Duration) -> Workqueue<T> {
         Workqueue::by_priority(backoff_max, |_| 0)
     }
 
-    /// The same, but of the keys that are ready one of the highest priority is taken first.
+    /// Creates a queue that hands out ready keys with the highest priority first.
     pub fn by_priority(backoff_max: Duration, priority: fn(&T) -> i32) -> Workqueue<T> {
         Workqueue {
             state: Mutex::new(State {
                 is_open: true,
                 ready: BTreeMap::new(),
-                came: 0,
+                sequence: 0,
                 priority,
                 dirty: BTreeSet::new(),
-                working: BTreeSet::new(),
+                processing: BTreeSet::new(),
                 delayed: BTreeMap::new(),
                 due: BTreeSet::new(),
                 failures: BTreeMap::new(),
-                held_back: BTreeMap::new(),
+                backoff_until: BTreeMap::new(),
             }),
             changed: Notify::new(),
             backoff_max,
         }
     }
 
-    /// Forgets all keys, and takes none until the queue is opened.
+    /// Drops all keys and ignores new ones until the queue is reopened.
     pub fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_open = false;
         state.ready.clear();
         state.dirty.clear();
         state.delayed.clear();
         state.due.clear();
         state.failures.clear();
-        state.held_back.clear();
+        state.backoff_until.clear();
     }
 
-    /// Takes keys as long as the answer lives, then closes.
+    /// Opens the queue until the returned guard is dropped.
     pub fn open(&self) -> Open<'_, T> {
-        self.state().is_open = true;
+        self.state.lock().is_open = true;
         Open(self)
     }
 
-    fn state(&self) -> MutexGuard<'_, State<T>> {
-        // A panic under the lock leaves the sets usable: at worst a key is worked on once more.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Asks for work on `key`, now.
+    /// Adds a key.
     pub fn add(&self, key: T) {
-        self.state().add(key);
+        self.state.lock().add(key);
         self.changed.notify_one();
     }
 
-    /// Asks for work on `key` after `delay`, or after 30 days if that is sooner; an earlier time asked for before
-    /// stands. One that is held back comes no earlier than that allows.
+    /// Adds a key after `delay`, which is capped at 30 days. An earlier pending deadline takes precedence.
+    /// The key is not added before its [`Workqueue::back_off`] period ends.
     pub fn add_after(&self, key: T, delay: Duration) {
         let at = Instant::now() + delay.min(DELAY_MAX);
-        let mut state = self.state();
-        let at = state.held_back.get(&key).map_or(at, |until| at.max(*until));
+        let mut state = self.state.lock();
+        let at = state.backoff_until.get(&key).map_or(at, |until| at.max(*until));
         state.delay(key, at);
         drop(state);
         self.changed.notify_one();
     }
 
-    /// Asks for work on `key` after a delay that doubles with each failure in a row.
+    /// Adds a key after a delay that doubles with each consecutive failure.
     pub fn retry(&self, key: T) {
         let delay = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let failures = state.failures.entry(key.clone()).or_insert(0);
             let delay = BACKOFF_MIN.saturating_mul(1 << (*failures).min(20));
             *failures += 1;
@@ -125,24 +122,25 @@ impl<T: Clone + Ord> Workqueue<T> {
         self.add_after(key, delay);
     }
 
-    /// Holds `key` back, whatever changes meanwhile, for a time that doubles with each failure in a row from `min`
-    /// to `max`: who cannot be helped must not keep the others waiting.
+    /// Starts a backoff period for a key, during which [`Workqueue::add_after`] does not make it ready. The
+    /// period doubles from `min` to `max` with each consecutive failure, so that a failing key cannot starve
+    /// others.
     pub fn back_off(&self, key: &T, min: Duration, max: Duration) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let failures = state.failures.entry(key.clone()).or_insert(0);
         let delay = min.saturating_mul(1 << (*failures).min(20)).min(max);
         *failures += 1;
-        state.held_back.insert(key.clone(), Instant::now() + delay);
+        state.backoff_until.insert(key.clone(), Instant::now() + delay);
     }
 
-    /// Forgets the failures of `key`.
+    /// Resets the failure count and backoff of a key.
     pub fn forget(&self, key: &T) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.failures.remove(key);
-        state.held_back.remove(key);
+        state.backoff_until.remove(key);
     }
 
-    /// Takes the next key for work. Cancel-safe.
+    /// Waits for the next ready key. Cancel-safe.
     pub async fn take(&self) -> WorkItem<'_, T> {
         WorkItem { key: self.next().await, queue: self, finished: false }
     }
@@ -150,7 +148,7 @@ impl<T: Clone + Ord> Workqueue<T> {
     async fn next(&self) -> T {
         loop {
             let wake = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 state.release_due(Instant::now());
                 if let Some(key) = state.take() {
                     if !state.ready.is_empty() {
@@ -172,10 +170,10 @@ impl<T: Clone + Ord> Workqueue<T> {
         }
     }
 
-    /// Ends the work on `key`; if it was added meanwhile, it is ready again.
+    /// Marks a key as processed, and requeues it if it was added in the meantime.
     fn done(&self, key: &T) {
-        let mut state = self.state();
-        state.working.remove(key);
+        let mut state = self.state.lock();
+        state.processing.remove(key);
         if state.dirty.contains(key) {
             state.push(key.clone());
             drop(state);
@@ -183,19 +181,19 @@ impl<T: Clone + Ord> Workqueue<T> {
         }
     }
 
-    /// How many keys are ready.
+    /// Returns the number of ready keys.
     pub fn ready_len(&self) -> usize {
-        self.state().ready.len()
+        self.state.lock().ready.len()
     }
 }
 
-/// Whether `work` comes to its end. One that panics ends alone: whoever works on one key after the other goes on with
-/// the next. What `work` shares must be whole at each of its steps.
+/// Runs `work` and catches a panic, so that a worker can continue with the next key. Any state that `work`
+/// shares must remain consistent if it panics.
 pub fn catch_panic<F: Future>(work: F) -> impl Future<Output = std::thread::Result<F::Output>> {
     AssertUnwindSafe(work).catch_unwind()
 }
 
-/// An open queue.
+/// A guard that closes the queue when dropped.
 #[must_use]
 pub struct Open<'a, T: Clone + Ord>(&'a Workqueue<T>);
 
@@ -205,8 +203,8 @@ impl<T: Clone + Ord> Drop for Open<'_, T> {
     }
 }
 
-/// A key that is being worked on. Dropped without [`WorkItem::finish`], as when the worker's task is
-/// cancelled, it goes back into the queue.
+/// A key that is being processed. If it is dropped without [`WorkItem::finish`], for example because the
+/// worker was canceled, the key is requeued.
 pub struct WorkItem<'a, T: Clone + Ord> {
     key: T,
     queue: &'a Workqueue<T>,
@@ -214,12 +212,12 @@ pub struct WorkItem<'a, T: Clone + Ord> {
 }
 
 impl<T: Clone + Ord> WorkItem<'_, T> {
-    /// The key.
+    /// Returns the key.
     pub fn key(&self) -> &T {
         &self.key
     }
 
-    /// The work is over, with or without success.
+    /// Marks the key as processed, whether or not processing succeeded.
     pub fn finish(mut self) {
         self.finished = true;
     }
@@ -236,20 +234,20 @@ impl<T: Clone + Ord> Drop for WorkItem<'_, T> {
 
 impl<T: Clone + Ord> State<T> {
     fn add(&mut self, key: T) {
-        if self.is_open && self.dirty.insert(key.clone()) && !self.working.contains(&key) {
+        if self.is_open && self.dirty.insert(key.clone()) && !self.processing.contains(&key) {
             self.push(key);
         }
     }
 
     fn push(&mut self, key: T) {
-        self.came += 1;
-        self.ready.insert((Reverse((self.priority)(&key)), self.came), key);
+        self.sequence += 1;
+        self.ready.insert((Reverse((self.priority)(&key)), self.sequence), key);
     }
 
     fn take(&mut self) -> Option<T> {
         let (_, key) = self.ready.pop_first()?;
         self.dirty.remove(&key);
-        self.working.insert(key.clone());
+        self.processing.insert(key.clone());
         Some(key)
     }
 
@@ -280,19 +278,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_is_queued_once_and_not_worked_on_twice_at_a_time() {
+    async fn key_is_deduplicated_and_not_processed_concurrently() {
         let queue = Workqueue::default();
         queue.add("a");
         queue.add("a");
         let work = queue.take().await;
         queue.add("a");
-        assert_eq!(queue.ready_len(), 0, "it is being worked on");
+        assert_eq!(queue.ready_len(), 0, "a key in progress must not be ready");
         work.finish();
         assert_eq!(*queue.take().await.key(), "a");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_highest_priority_is_first_and_then_who_came_first() {
+    async fn keys_are_ordered_by_priority_then_arrival() {
         let queue = Workqueue::<(i32, &str)>::by_priority(Duration::from_secs(1), |key| key.0);
         for key in [(1, "b"), (1, "a"), (2, "c")] {
             queue.add(key);
@@ -305,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_held_back_waits_whatever_changes() {
+    async fn backoff_period_overrides_shorter_delays() {
         let queue = Workqueue::default();
         let (started, second) = (Instant::now(), Duration::from_secs(1));
         for seconds in [1, 3, 5] {
@@ -321,7 +319,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unfinished_work_goes_back() {
+    async fn dropped_work_item_is_requeued() {
         let queue = Workqueue::default();
         queue.add("a");
         drop(queue.take().await);
@@ -330,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_panic_over_one_key_leaves_the_others_their_worker() {
+    async fn worker_continues_after_a_panic() {
         let queue = Workqueue::default();
         queue.add("bad");
         queue.add("good");
@@ -362,16 +360,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_is_put_off_for_ever_holds_up_no_other() {
+    async fn huge_delay_does_not_block_other_keys() {
         let queue = Workqueue::default();
-        // As for a Job whose `activeDeadlineSeconds` is the largest number there is.
+        // For example, a Job with the maximum `activeDeadlineSeconds`.
         queue.add_after("late", Duration::from_secs(i64::MAX as u64));
         queue.add_after("soon", Duration::from_secs(1));
         assert_eq!(*queue.take().await.key(), "soon");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_closed_queue_takes_nothing_and_has_forgotten_what_it_had() {
+    async fn closed_queue_drops_existing_and_new_keys() {
         let queue = Workqueue::default();
         queue.close();
         queue.add("before");
@@ -382,7 +380,7 @@ mod tests {
         let work = queue.take().await;
         queue.add_after("delayed", Duration::from_secs(1));
         drop(open);
-        // As when its worker is cancelled.
+        // Simulates a canceled worker.
         drop(work);
         queue.add_after("after", Duration::from_secs(1));
         let _open = queue.open();
@@ -392,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_earlier_of_two_delays_stands() {
+    async fn earlier_of_two_delays_wins() {
         let queue = Workqueue::default();
         let started = Instant::now();
         let check = async |delays: [u64; 2]| {
@@ -402,7 +400,7 @@ mod tests {
         };
         assert_eq!(check([1, 5]).await, 1);
         assert_eq!(check([5, 1]).await, 2);
-        // Nothing is left of the later ones.
+        // The later deadlines were discarded.
         queue.add_after("b", Duration::from_secs(60));
         assert_eq!(*queue.take().await.key(), "b");
     }

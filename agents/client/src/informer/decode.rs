@@ -61,3 +61,8 @@ pub(super) struct Names {
     pub(super) name: String,
     pub(super) resource_version: String,
 }
+
+/// Parses a resourceVersion. A malformed one is treated as 0.
+pub(super) fn parse_version(resource_version: &str) -> u64 {
+    resource_version.parse().unwrap_or(0)
+}

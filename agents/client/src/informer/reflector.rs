@@ -1,213 +1,211 @@
-//! The loop that keeps a cache current. It knows nothing of kinds, so that there is one of it in the
-//! program and not one for each kind.
+//! The reflector: lists a collection and then watches it to keep a store current. The client-go counterpart is
+//! `tools/cache.Reflector`.
+//!
+//! It works on raw JSON, so it is compiled once rather than once per kind.
 
 use std::borrow::Cow;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{AsyncBufRead, AsyncBufReadExt};
+use futures::AsyncBufReadExt;
 use http::HeaderValue;
 use http::header::ACCEPT_ENCODING;
+use kube::Client;
 use kube::api::{ListParams, WatchParams};
-use kube::core::Status;
-use kube::{Client, core};
+use kube::core::{Request, Status};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::feed::Feed;
+use super::decode::parse_version;
+use super::standby::StandbyBuffer;
 
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(2);
-/// Long enough to be rare, short enough that a half-dead stream does not go unnoticed for ever.
-const WATCH_SECONDS: u32 = 290;
-const LIST_PAGE: u32 = 500;
-/// A reader's buffer that grew beyond this for one large event is given back after it.
-const LINE_BYTES_KEPT: usize = 64 * 1024;
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Server-side watch timeout, which bounds how long a stalled stream goes unnoticed.
+const WATCH_TIMEOUT_SECONDS: u32 = 290;
+const LIST_PAGE_SIZE: u32 = 500;
+/// Capacity to which the line buffer shrinks after a large event.
+const LINE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// What is done to a cache of whatever kind.
-pub(super) trait Cache: Send + Sync {
-    /// Puts exactly these objects into the cache, which is complete then up to `resource_version`.
-    fn replace(&self, listed: &[&RawValue], resource_version: u64);
-
-    /// Takes an object in, or out; answers its resourceVersion. One that cannot be read does not hold up the others.
-    fn change(&self, object: &RawValue, is_gone: bool) -> Result<String, serde_json::Error>;
-
-    /// Notes that the cache is complete up to `resource_version`.
-    fn advance(&self, resource_version: u64);
-}
-
-/// What a cache is of.
+/// The objects that an informer caches.
 pub(super) struct Collection {
-    /// For messages.
+    /// The kind name, for logs.
     pub(super) kind: Cow<'static, str>,
-    /// The URL path of all objects of the kind.
+    /// The URL path of the collection across all namespaces.
     pub(super) path: String,
-    /// A field selector.
+    /// An optional field selector.
     pub(super) fields: Option<String>,
 }
 
-/// Keeps `cache` current for ever.
-pub(super) async fn follow(client: Client, of: Collection, cache: Arc<Feed>) {
-    let loop_ = Loop { requests: core::Request::new(of.path), fields: of.fields, client, cache };
-    let mut resource_version: Option<String> = None;
-    let mut delay = RETRY_MIN;
-    loop {
-        let step = match &resource_version {
-            None => loop_.list_once().await.map(Some),
-            Some(from) => loop_.watch_once(from).await,
-        };
-        match step {
-            Ok(next) => {
-                resource_version = next;
-                delay = RETRY_MIN;
-                continue;
-            }
-            Err(Interrupted { reached, error }) => {
-                if let Some(reached) = reached {
-                    resource_version = Some(reached);
-                    delay = RETRY_MIN;
-                }
-                tracing::debug!(kind = %of.kind, %error, "the informer tries again");
-            }
-        }
-        tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(RETRY_MAX);
-    }
+/// The next request that the reflector makes.
+enum State {
+    /// List the collection: initially, and after the watch's resourceVersion has expired.
+    List,
+    /// Watch from the last resourceVersion seen.
+    Watch { resource_version: String },
 }
 
-struct Interrupted {
-    /// Where to go on, if the watch had got further.
-    reached: Option<String>,
-    error: String,
+/// The reason that a list failed or a watch ended.
+#[derive(Debug, thiserror::Error)]
+enum ReflectorError {
+    #[error("resourceVersion has expired")]
+    Expired,
+    #[error("watch closed by the server")]
+    Closed,
+    #[error("watch failed: {0}")]
+    ErrorEvent(String),
+    #[error("failed to build request: {0}")]
+    BuildRequest(#[from] kube::core::request::Error),
+    #[error("request failed: {0}")]
+    Request(#[from] Box<kube::Error>),
+    #[error("failed to read watch stream: {0}")]
+    Read(#[from] std::io::Error),
+    #[error("failed to decode response: {0}")]
+    Decode(#[from] serde_json::Error),
 }
 
-impl<E: std::error::Error> From<E> for Interrupted {
-    fn from(error: E) -> Interrupted {
-        Interrupted { reached: None, error: error.to_string() }
-    }
-}
-
-struct Loop {
-    requests: core::Request,
-    fields: Option<String>,
-    client: Client,
-    cache: Arc<Feed>,
-}
-
-/// A page of a list; its items are read by the cache.
+/// One page of a list response, with undecoded items.
 #[derive(Deserialize)]
 struct Page<'a> {
     #[serde(default)]
-    metadata: PageMetadata,
+    metadata: ListMetadata,
     #[serde(borrow, default)]
     items: Vec<&'a RawValue>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
-struct PageMetadata {
+struct ListMetadata {
     resource_version: String,
     #[serde(rename = "continue")]
     continue_token: Option<String>,
 }
 
-/// A line of a watch.
 #[derive(Deserialize)]
-struct Line<'a> {
+struct WatchEvent<'a> {
     #[serde(rename = "type")]
-    event: &'a str,
+    event_type: &'a str,
     #[serde(borrow)]
     object: &'a RawValue,
 }
 
-/// The one thing that a bookmark says.
 #[derive(Deserialize)]
 struct Bookmark {
-    metadata: PageMetadata,
+    metadata: ListMetadata,
 }
 
-impl Loop {
-    async fn list_once(&self) -> Result<String, Interrupted> {
+pub(super) struct Reflector {
+    client: Client,
+    collection: Collection,
+    sink: Arc<StandbyBuffer>,
+}
+
+impl Reflector {
+    pub(super) fn new(client: Client, collection: Collection, sink: Arc<StandbyBuffer>) -> Reflector {
+        Reflector { client, collection, sink }
+    }
+
+    /// Runs until the future is dropped. Failures are retried with exponential backoff, which resets on progress.
+    pub(super) async fn run(self) {
+        let mut state = State::List;
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            let error = match &mut state {
+                State::List => match self.list().await {
+                    Ok(resource_version) => {
+                        (state, backoff) = (State::Watch { resource_version }, BACKOFF_MIN);
+                        continue;
+                    }
+                    Err(error) => error,
+                },
+                State::Watch { resource_version } => {
+                    let start = resource_version.clone();
+                    let Err(error) = self.watch(resource_version).await;
+                    if *resource_version != start {
+                        backoff = BACKOFF_MIN;
+                    }
+                    error
+                }
+            };
+            if matches!(error, ReflectorError::Expired) {
+                (state, backoff) = (State::List, BACKOFF_MIN);
+                continue;
+            }
+            tracing::debug!(kind = %self.collection.kind, %error, "list or watch interrupted; retrying");
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Replaces the store's contents with a full list and returns the list's resourceVersion.
+    async fn list(&self) -> Result<String, ReflectorError> {
+        let requests = Request::new(&self.collection.path);
+        let mut params = ListParams { limit: Some(LIST_PAGE_SIZE), ..ListParams::default() };
+        params.field_selector.clone_from(&self.collection.fields);
         let mut pages = Vec::new();
-        let mut params = ListParams { limit: Some(LIST_PAGE), ..ListParams::default() };
-        params.field_selector.clone_from(&self.fields);
-        let reached = loop {
-            let text = self.client.request_text(self.requests.list(&params)?).await?;
-            let PageMetadata { resource_version, continue_token } =
-                serde_json::from_str::<Page>(&text)?.metadata;
-            pages.push(text);
+        let resource_version = loop {
+            let body = self.client.request_text(requests.list(&params)?).await.map_err(Box::new)?;
+            let ListMetadata { resource_version, continue_token } =
+                serde_json::from_str::<Page>(&body)?.metadata;
+            pages.push(body);
             match continue_token.filter(|token| !token.is_empty()) {
                 Some(token) => params.continue_token = Some(token),
                 None => break resource_version,
             }
         };
         let mut items = Vec::new();
-        for text in &pages {
-            items.extend(serde_json::from_str::<Page>(text)?.items);
+        for body in &pages {
+            items.extend(serde_json::from_str::<Page>(body)?.items);
         }
-        self.cache.replace(&items, version(&reached));
-        Ok(reached)
+        self.sink.replace(&items, parse_version(&resource_version));
+        Ok(resource_version)
     }
 
-    /// Watches until the stream ends. `Ok(None)` asks for a new list.
-    async fn watch_once(&self, from: &str) -> Result<Option<String>, Interrupted> {
-        let mut params = WatchParams::default().timeout(WATCH_SECONDS);
-        params.field_selector.clone_from(&self.fields);
-        let mut request = self.requests.watch(&params, from)?;
-        // Lines are read as they come: a compressed stream would hold some back.
+    /// Applies watch events and advances `resource_version` until the watch ends.
+    async fn watch(&self, resource_version: &mut String) -> Result<Infallible, ReflectorError> {
+        let mut params = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
+        params.field_selector.clone_from(&self.collection.fields);
+        let mut request = Request::new(&self.collection.path).watch(&params, resource_version)?;
+        // Compression would buffer events.
         request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        let stream = match self.client.request_stream(request).await {
-            Ok(stream) => stream,
-            Err(kube::Error::Api(status)) if status.code == 410 => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        let mut reached = from.to_owned();
-        match self.take_lines(std::pin::pin!(stream), &mut reached).await {
-            Ok(()) => Ok(None),
-            Err(interrupted) => {
-                Err(Interrupted { reached: (reached != from).then_some(reached), ..interrupted })
-            }
-        }
-    }
-
-    /// Takes events until the server says 410, which is the only good end.
-    async fn take_lines(
-        &self,
-        mut stream: std::pin::Pin<&mut impl AsyncBufRead>,
-        reached: &mut String,
-    ) -> Result<(), Interrupted> {
+        let stream = self.client.request_stream(request).await.map_err(|error| match error {
+            kube::Error::Api(status) if status.code == 410 => ReflectorError::Expired,
+            error => Box::new(error).into(),
+        })?;
+        let mut stream = std::pin::pin!(stream);
         let mut line = Vec::new();
         loop {
             line.clear();
-            line.shrink_to(LINE_BYTES_KEPT);
-            let length = stream.read_until(b'\n', &mut line).await?;
-            if length == 0 {
-                return Err(Interrupted { reached: None, error: "the watch ended".to_owned() });
+            line.shrink_to(LINE_BUFFER_BYTES);
+            if stream.read_until(b'\n', &mut line).await? == 0 {
+                return Err(ReflectorError::Closed);
             }
-            let Line { event, object } = serde_json::from_slice(&line)?;
-            match event {
-                "ADDED" | "MODIFIED" | "DELETED" => {
-                    let version = self.cache.change(object, event == "DELETED")?;
-                    if !version.is_empty() {
-                        *reached = version;
-                    }
-                }
-                "BOOKMARK" => {
-                    *reached = serde_json::from_str::<Bookmark>(object.get())?.metadata.resource_version;
-                    self.cache.advance(version(reached));
-                }
-                _ => {
-                    let status: Status = serde_json::from_str(object.get())?;
-                    if status.code == 410 {
-                        return Ok(());
-                    }
-                    return Err(Interrupted { reached: None, error: status.message });
-                }
-            }
+            self.apply_event(&line, resource_version)?;
         }
     }
-}
 
-pub(super) fn version(text: &str) -> u64 {
-    text.parse().unwrap_or(0)
+    fn apply_event(&self, line: &[u8], resource_version: &mut String) -> Result<(), ReflectorError> {
+        let WatchEvent { event_type, object } = serde_json::from_slice(line)?;
+        match event_type {
+            "ADDED" | "MODIFIED" | "DELETED" => {
+                let version = self.sink.change(object, event_type == "DELETED")?;
+                if !version.is_empty() {
+                    *resource_version = version;
+                }
+            }
+            "BOOKMARK" => {
+                *resource_version = serde_json::from_str::<Bookmark>(object.get())?.metadata.resource_version;
+                self.sink.advance(parse_version(resource_version));
+            }
+            _ => {
+                let status: Status = serde_json::from_str(object.get())?;
+                return Err(match status.code {
+                    410 => ReflectorError::Expired,
+                    _ => ReflectorError::ErrorEvent(status.message),
+                });
+            }
+        }
+        Ok(())
+    }
 }

@@ -1,119 +1,114 @@
-//! What comes to a cache. As long as nobody needs the cache it stays text, of each object the last that was said.
+//! The buffer between a reflector and its store. On standby it holds the latest event per object, undecoded.
 //!
-//! Every master keeps all caches, and only the one that holds the leader lease looks into them. Reading an object costs
-//! several times what noting it does, and one that changes often is read once.
+//! Every master runs all informers, but only the leader reads them. Decoding an object costs several times as
+//! much as buffering it, and a frequently updated object is decoded only once.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::value::RawValue;
 
-use super::decode::{Named, Names};
-use super::follow::{Cache, version};
+use super::decode::{Named, Names, parse_version};
 use super::object::ObjectKey;
+use super::store::Store;
 
-/// So much text of one kind may wait; for what comes beyond, some is read. Whoever takes the leader lease reads the rest
-/// before it acts: 20 ms of work.
-const UNREAD_BYTES_MAX: usize = 1 << 20;
-/// So many objects are read before others get their turn.
-const READ_AT_ONCE: usize = 32;
+/// Maximum buffered bytes per kind; the excess is decoded immediately. A new leader must drain the buffer before
+/// it acts, which takes about 20 ms at this size.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
+/// Number of objects decoded between yields while draining.
+const DRAIN_BATCH: usize = 32;
 
-/// A cache, and what it was not told yet.
-pub(super) struct Feed {
-    cache: Arc<dyn Cache>,
+pub(super) struct StandbyBuffer {
+    store: Arc<Store>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Nobody needs the cache.
-    rests: bool,
-    /// What was last said of objects, and whether they are gone. Only a cache that rests has any.
-    unread: BTreeMap<ObjectKey, (Box<RawValue>, bool)>,
-    unread_bytes: usize,
-    /// How far the cache is when all that is read.
-    reached: u64,
+    is_standby: bool,
+    /// The latest state of each changed object, and whether it was deleted. Empty unless on standby.
+    buffered: BTreeMap<ObjectKey, (Box<RawValue>, bool)>,
+    buffered_bytes: usize,
+    /// The resourceVersion that the store will be synced to once the buffer is drained.
+    resource_version: u64,
 }
 
-impl Feed {
-    pub(super) fn new(cache: Arc<dyn Cache>, rests: bool) -> Feed {
-        Feed { cache, state: Mutex::new(State { rests, ..State::default() }) }
+impl StandbyBuffer {
+    pub(super) fn new(store: Arc<Store>, is_standby: bool) -> StandbyBuffer {
+        StandbyBuffer { store, state: Mutex::new(State { is_standby, ..State::default() }) }
     }
 
-    /// Nobody needs the cache any more.
-    pub(super) fn rest(&self) {
-        self.lock().rests = true;
+    /// Starts buffering events.
+    pub(super) fn enter_standby(&self) {
+        self.state.lock().is_standby = true;
     }
 
-    /// The cache is needed: it reads what it was not told, and from then on everything as it comes.
-    pub(super) async fn wake(&self) {
-        while !self.catch_up() {
+    /// Drains the buffer into the store and passes later events straight through.
+    pub(super) async fn activate(&self) {
+        while !self.drain_batch() {
             tokio::task::yield_now().await;
         }
     }
 
-    /// A part of that. Answers whether it was the last.
-    fn catch_up(&self) -> bool {
-        let mut state = self.lock();
-        for _ in 0..READ_AT_ONCE {
-            self.read_one(&mut state);
+    /// Drains one batch and returns whether the buffer is now empty.
+    fn drain_batch(&self) -> bool {
+        let mut state = self.state.lock();
+        for _ in 0..DRAIN_BATCH {
+            self.drain_one(&mut state);
         }
-        let is_all = state.unread.is_empty();
-        if is_all {
-            state.rests = false;
-            self.cache.advance(state.reached);
+        let is_drained = state.buffered.is_empty();
+        if is_drained {
+            state.is_standby = false;
+            self.store.advance(state.resource_version);
         }
-        is_all
+        is_drained
     }
 
-    fn read_one(&self, state: &mut State) {
-        let Some((_, (object, is_gone))) = state.unread.pop_first() else { return };
-        state.unread_bytes -= object.get().len();
-        // One whose name can be read is no error.
-        self.cache.change(&object, is_gone).ok();
+    fn drain_one(&self, state: &mut State) {
+        let Some((_, (object, is_deleted))) = state.buffered.pop_first() else { return };
+        state.buffered_bytes -= object.get().len();
+        // This fails only if the metadata is undecodable, and it was decoded when the event was buffered.
+        self.store.change(&object, is_deleted).ok();
     }
 
-    /// Puts exactly these objects into the cache, which is complete then up to `resource_version`.
+    /// Replaces the store's contents with a list taken at `resource_version`, discarding buffered events.
     pub(super) fn replace(&self, listed: &[&RawValue], resource_version: u64) {
-        let mut state = self.lock();
-        // Whoever wakes the cache meanwhile learns from the list alone how far it is.
-        *state = State { rests: state.rests, ..State::default() };
+        let mut state = self.state.lock();
+        // Reset the version too, so that a concurrent activation cannot advance the store ahead of the list.
+        *state = State { is_standby: state.is_standby, ..State::default() };
         drop(state);
-        self.cache.replace(listed, resource_version);
+        self.store.replace(listed, resource_version);
     }
 
-    /// Takes a change of an object; answers its resourceVersion.
-    pub(super) fn change(&self, object: &RawValue, is_gone: bool) -> Result<String, serde_json::Error> {
-        let mut state = self.lock();
-        if !state.rests {
+    /// Applies or buffers a watch event and returns the object's resourceVersion.
+    pub(super) fn change(&self, object: &RawValue, is_deleted: bool) -> Result<String, serde_json::Error> {
+        let mut state = self.state.lock();
+        if !state.is_standby {
             drop(state);
-            let resource_version = self.cache.change(object, is_gone)?;
-            self.cache.advance(version(&resource_version));
+            let resource_version = self.store.change(object, is_deleted)?;
+            self.store.advance(parse_version(&resource_version));
             return Ok(resource_version);
         }
         let Named { metadata } = serde_json::from_str(object.get())?;
         let Names { namespace, name, resource_version } = metadata;
-        state.reached = state.reached.max(version(&resource_version));
-        state.unread_bytes += object.get().len();
-        let before = state.unread.insert(ObjectKey::new(namespace, name), (object.to_owned(), is_gone));
-        state.unread_bytes -= before.map_or(0, |(before, _)| before.get().len());
-        while state.unread_bytes > UNREAD_BYTES_MAX {
-            self.read_one(&mut state);
+        state.resource_version = state.resource_version.max(parse_version(&resource_version));
+        state.buffered_bytes += object.get().len();
+        let replaced =
+            state.buffered.insert(ObjectKey::new(namespace, name), (object.to_owned(), is_deleted));
+        state.buffered_bytes -= replaced.map_or(0, |(replaced, _)| replaced.get().len());
+        while state.buffered_bytes > BUFFERED_BYTES_MAX {
+            self.drain_one(&mut state);
         }
         Ok(resource_version)
     }
 
-    /// Notes that all was said up to `resource_version`.
+    /// Records that all events up to `resource_version` have been received.
     pub(super) fn advance(&self, resource_version: u64) {
-        let mut state = self.lock();
-        state.reached = state.reached.max(resource_version);
-        if state.unread.is_empty() {
-            self.cache.advance(resource_version);
+        let mut state = self.state.lock();
+        state.resource_version = state.resource_version.max(resource_version);
+        if state.buffered.is_empty() {
+            self.store.advance(resource_version);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // What panics over an object does so in the cache, which bears it.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

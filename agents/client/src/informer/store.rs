@@ -14,7 +14,6 @@ use serde_json::value::RawValue;
 use tokio::sync::watch;
 
 use super::decode::{Named, with_transition_times, without_managed_fields};
-use super::follow::Cache;
 use super::object::{Kind, ObjectKey};
 
 /// A cached object of any kind.
@@ -144,8 +143,9 @@ fn key_of(object: &Object) -> ObjectKey {
     ObjectKey::from_metadata(object.metadata())
 }
 
-impl Cache for Store {
-    fn replace(&self, listed: &[&RawValue], resource_version: u64) {
+impl Store {
+    /// Replaces the contents with a list taken at `resource_version`.
+    pub(super) fn replace(&self, listed: &[&RawValue], resource_version: u64) {
         let decoded = listed.iter().filter_map(|object| match self.read(object) {
             Ok(object) => Some(object),
             // Keep the last state that could be decoded.
@@ -166,7 +166,8 @@ impl Cache for Store {
         self.synced_version.send_replace(resource_version);
     }
 
-    fn change(&self, object: &RawValue, is_deleted: bool) -> Result<String, serde_json::Error> {
+    /// Applies a watch event and returns the object's resourceVersion. An undecodable object is skipped.
+    pub(super) fn change(&self, object: &RawValue, is_deleted: bool) -> Result<String, serde_json::Error> {
         let object = match self.read(object) {
             Ok(object) => object,
             // Keep the last state that could be decoded until the object is deleted.
@@ -186,7 +187,8 @@ impl Cache for Store {
         Ok(object.metadata().resource_version.clone().unwrap_or_default())
     }
 
-    fn advance(&self, resource_version: u64) {
+    /// Records that the store is synced to `resource_version`.
+    pub(super) fn advance(&self, resource_version: u64) {
         self.synced_version.send_if_modified(|synced| {
             let is_newer = resource_version > *synced;
             if is_newer {

@@ -1,8 +1,8 @@
-//! Informers against a server that answers what a test wrote down.
+//! Informer tests against a scripted API server.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
@@ -10,27 +10,28 @@ use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::ResourceExt;
 use kube::client::Body;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tower::service_fn;
 
 use super::decode::without_managed_fields;
 use super::{Informers, ObjectKey};
 
-/// Answers in order, then never again; notes which queries came.
+/// A server that sends the scripted responses in order and then hangs. It records the request URIs.
 #[derive(Clone, Default)]
 struct Script {
-    answers: Arc<Mutex<VecDeque<(u16, String)>>>,
-    asked: Arc<Mutex<Vec<String>>>,
+    responses: Arc<Mutex<VecDeque<(u16, String)>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Script {
     fn then(self, status: u16, body: impl Into<String>) -> Script {
-        self.answers.lock().expect("a lock").push_back((status, body.into()));
+        self.responses.lock().push_back((status, body.into()));
         self
     }
 
-    fn asked(&self) -> Vec<String> {
-        self.asked.lock().expect("a lock").clone()
+    fn requests(&self) -> Vec<String> {
+        self.requests.lock().clone()
     }
 
     fn informers(&self) -> Informers {
@@ -38,9 +39,9 @@ impl Script {
         let service = service_fn(move |request: Request<Body>| {
             let script = script.clone();
             async move {
-                script.asked.lock().expect("a lock").push(request.uri().to_string());
-                let answer = script.answers.lock().expect("a lock").pop_front();
-                let Some((status, body)) = answer else { return std::future::pending().await };
+                script.requests.lock().push(request.uri().to_string());
+                let response = script.responses.lock().pop_front();
+                let Some((status, body)) = response else { return std::future::pending().await };
                 let response = Response::builder().status(status).body(Body::from(body.into_bytes()));
                 Ok::<_, Infallible>(response.expect("a response"))
             }
@@ -61,7 +62,7 @@ fn list(version: u64, more: Option<&str>, items: &[Value]) -> String {
     .to_string()
 }
 
-/// The object may stand before the type: JSON has no order.
+/// Returns a watch event line, with `object` before `type` because JSON members are unordered.
 fn line(event: &str, object: &Value) -> String {
     format!("{{\"object\":{object},\"type\":\"{event}\"}}\n")
 }
@@ -71,7 +72,7 @@ fn bookmark(version: u64) -> String {
 }
 
 #[tokio::test]
-async fn pages_of_a_list_and_the_events_after_it_make_the_cache() {
+async fn paginated_list_and_watch_populate_the_cache() {
     let script = Script::default()
         .then(200, list(5, Some("more"), &[map("a", 1), map("b", 2)]))
         .then(200, list(5, None, &[map("c", 3)]))
@@ -87,33 +88,36 @@ async fn pages_of_a_list_and_the_events_after_it_make_the_cache() {
     maps.wait_for_version(11).await;
     let names: Vec<String> = maps.list().iter().map(|map| map.name_any()).collect();
     assert_eq!(names, ["a", "c", "d"]);
-    let a = maps.get(&ObjectKey::new("ns", "a")).expect("a is there");
+    let a = maps.get(&ObjectKey::new("ns", "a")).expect("a is cached");
     assert_eq!(a.data.as_ref().expect("data")["version"], "6");
-    assert!(a.metadata.managed_fields.is_none(), "nobody reads who owns which field");
-    let asked = script.asked();
-    assert!(asked[0].starts_with("/api/v1/configmaps?") && asked[0].contains("limit=500"), "{asked:?}");
-    assert!(asked[1].contains("continue=more"), "{asked:?}");
-    assert!(asked[2].contains("watch=true") && asked[2].contains("resourceVersion=5"), "{asked:?}");
+    assert!(a.metadata.managed_fields.is_none(), "managedFields must be dropped");
+    let requests = script.requests();
+    assert!(
+        requests[0].starts_with("/api/v1/configmaps?") && requests[0].contains("limit=500"),
+        "{requests:?}"
+    );
+    assert!(requests[1].contains("continue=more"), "{requests:?}");
+    assert!(requests[2].contains("watch=true") && requests[2].contains("resourceVersion=5"), "{requests:?}");
     informers.stop().await;
 }
 
 #[test]
 fn only_the_managed_fields_of_the_object_itself_are_skipped() {
-    let skipped = |before: &str, behind: &str| {
-        let object = |fields: &str| [before, "\"managedFields\":", fields, behind].concat();
+    let skipped = |before: &str, after: &str| {
+        let object = |fields: &str| [before, "\"managedFields\":", fields, after].concat();
         assert_eq!(without_managed_fields(&object(r#"[{"a":["]"]}]"#)), Some(object("null")));
     };
     skipped(r#"{"kind":"Pod","metadata":{"generation":1,"#, r#","name":"p"},"spec":{"a":1.5}}"#);
     skipped(r#"{"data":{"managedFields":"a"},"metadata":{"labels":{"managedFields":"b"},"#, "}}");
-    let stays = |object: &str| assert_eq!(without_managed_fields(object), None, "{object}");
-    stays(r#"{"metadata":{"name":"p"},"managedFields":[]}"#);
-    stays(r#"{"metadata":{},"spec":{"template":{"metadata":{"managedFields":[]}}}}"#);
-    stays(r#"{"metadata": {"managedFields": []}}"#);
-    stays(r#"{"spec":{"metadata":{"managedFields":[]}}}"#);
+    let unchanged = |object: &str| assert_eq!(without_managed_fields(object), None, "{object}");
+    unchanged(r#"{"metadata":{"name":"p"},"managedFields":[]}"#);
+    unchanged(r#"{"metadata":{},"spec":{"template":{"metadata":{"managedFields":[]}}}}"#);
+    unchanged(r#"{"metadata": {"managedFields": []}}"#);
+    unchanged(r#"{"spec":{"metadata":{"managedFields":[]}}}"#);
 }
 
 #[tokio::test]
-async fn a_watch_that_ends_goes_on_where_it_was_and_an_expired_one_lists_again() {
+async fn closed_watch_resumes_and_expired_watch_relists() {
     let expired = json!({"kind": "Status", "code": 410, "reason": "Expired", "message": "too old"});
     let script = Script::default()
         .then(200, list(5, None, &[map("a", 1)]))
@@ -123,23 +127,23 @@ async fn a_watch_that_ends_goes_on_where_it_was_and_an_expired_one_lists_again()
     let informers = script.informers();
     let maps = informers.of::<ConfigMap>();
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let note = seen.clone();
+    let recorded = seen.clone();
     maps.on_change(move |change| {
         let name = change.latest().map(|map| map.name_any()).unwrap_or_default();
-        note.lock().expect("a lock").push((name, change.new.is_some()));
+        recorded.lock().push((name, change.new.is_some()));
     });
-    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(9)).await.expect("listed again");
-    let asked = script.asked();
-    assert!(asked[2].contains("resourceVersion=6"), "the watch went on: {asked:?}");
-    assert!(!asked[3].contains("watch=true"), "then it was listed: {asked:?}");
-    let seen: Vec<(String, bool)> = seen.lock().expect("a lock").clone();
+    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(9)).await.expect("the informer relists");
+    let requests = script.requests();
+    assert!(requests[2].contains("the watch must resume: {requests:?}"), "the watch must resume: {requests:?}");
+    assert!(!requests[3].contains("watch=true"), "410 must cause a relist: {requests:?}");
+    let seen: Vec<(String, bool)> = seen.lock().clone();
     let expected = [("a", true), ("b", true), ("c", true), ("a", false)];
     assert_eq!(seen, expected.map(|(name, is_there)| (name.to_owned(), is_there)));
     informers.stop().await;
 }
 
 #[tokio::test]
-async fn a_cache_that_nobody_needs_reads_what_it_missed_when_it_is_needed_again() {
+async fn standby_buffers_events_until_activated() {
     let events = [
         line("MODIFIED", &map("a", 6)),
         line("MODIFIED", &map("a", 7)),
@@ -155,59 +159,59 @@ async fn a_cache_that_nobody_needs_reads_what_it_missed_when_it_is_needed_again(
     let maps = informers.of::<ConfigMap>();
     maps.wait_for_version(5).await;
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let note = seen.clone();
+    let recorded = seen.clone();
     maps.on_change(move |change| {
         let name = change.latest().map(|map| map.name_any()).unwrap_or_default();
         let version = change.new.as_ref().and_then(|map| map.resource_version());
-        note.lock().expect("a lock").push((name, version));
+        recorded.lock().push((name, version));
     });
-    // When it asks for more, it has taken all that.
-    while script.asked().len() < 3 {
+    // A third request means that all events have been received.
+    while script.requests().len() < 3 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!((maps.synced_version(), maps.list().len()), (5, 2), "nothing was read");
+    assert_eq!((maps.synced_version(), maps.list().len()), (5, 2), "events must not be decoded on standby");
     informers.set_active(true).await;
     assert_eq!((maps.synced_version(), maps.list().len()), (12, 1));
     let expected = [("a", Some("1")), ("b", Some("2")), ("a", Some("7")), ("b", None)];
     let expected = expected.map(|(name, version)| (name.to_owned(), version.map(str::to_owned)));
-    assert_eq!(*seen.lock().expect("a lock"), expected);
+    assert_eq!(*seen.lock(), expected);
     informers.stop().await;
 }
 
 #[tokio::test]
-async fn an_object_that_cannot_be_read_does_not_hold_up_the_others() {
+async fn undecodable_object_does_not_block_others() {
     let service = |name: &str, version: u64, change: Value| {
         let metadata = json!({"name": name, "namespace": "ns", "resourceVersion": version.to_string()});
         let mut service = json!({"metadata": metadata, "spec": {"clusterIP": "10.0.0.1"}});
         service.as_object_mut().expect("a map").extend(change.as_object().cloned().expect("a map"));
         service
     };
-    let odd = json!({"spec": {"ports": "none"}});
-    // As the API takes it: nobody said since when.
+    let undecodable = json!({"spec": {"ports": "none"}});
+    // The API accepts a condition without `lastTransitionTime`.
     let condition = json!({"type": "Seen", "status": "True", "reason": "R", "message": "m"});
     let script = Script::default()
-        .then(200, list(5, None, &[service("a", 1, json!({})), service("never", 2, odd.clone())]))
+        .then(200, list(5, None, &[service("a", 1, json!({})), service("never", 2, undecodable.clone())]))
         .then(
             200,
             line("MODIFIED", &service("a", 6, json!({"status": {"conditions": [condition]}})))
                 + &line("ADDED", &service("b", 7, json!({})))
-                + &line("MODIFIED", &service("b", 8, odd.clone()))
+                + &line("MODIFIED", &service("b", 8, undecodable.clone()))
                 + &line("ADDED", &service("c", 9, json!({})))
-                + &line("DELETED", &service("c", 10, odd)),
+                + &line("DELETED", &service("c", 10, undecodable)),
         );
     let informers = script.informers();
     let services = informers.of::<Service>();
-    tokio::time::timeout(Duration::from_secs(30), services.wait_for_version(10)).await.expect("it goes on");
+    tokio::time::timeout(Duration::from_secs(30), services.wait_for_version(10)).await.expect("the cache syncs");
     let names: Vec<String> = services.list().iter().map(|service| service.name_any()).collect();
     assert_eq!(names, ["a", "b"]);
-    let a = services.get(&ObjectKey::new("ns", "a")).expect("a is there");
+    let a = services.get(&ObjectKey::new("ns", "a")).expect("a is cached");
     let conditions = a.status.as_ref().and_then(|status| status.conditions.as_ref()).expect("conditions");
     assert_eq!(conditions[0].type_, "Seen");
     informers.stop().await;
 }
 
 #[tokio::test]
-async fn who_panics_over_an_object_does_not_end_the_cache() {
+async fn handler_panic_does_not_stop_the_informer() {
     let script = Script::default()
         .then(200, list(5, None, &[]))
         .then(200, line("ADDED", &map("odd", 6)) + &line("ADDED", &map("b", 7)));
@@ -217,13 +221,13 @@ async fn who_panics_over_an_object_does_not_end_the_cache() {
         let name = change.latest().map(|map| map.name_any());
         assert_ne!(name.as_deref(), Some("odd"));
     });
-    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(7)).await.expect("it goes on");
+    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(7)).await.expect("the cache syncs");
     assert_eq!(maps.list().len(), 2);
     informers.stop().await;
 }
 
 #[tokio::test]
-async fn kinds_of_which_only_metadata_is_kept_do_not_mix() {
+async fn metadata_informers_are_separate_per_kind() {
     let script = Script::default().then(200, list(5, None, &[map("a", 1)]));
     let informers = script.informers();
     let maps = informers.metadata::<ConfigMap>();

@@ -1,4 +1,4 @@
-//! Work that happens only where the leader lease is held.
+//! Runs work only while this member holds the leader lease, like client-go's `OnStartedLeading` callback.
 
 use std::future::Future;
 
@@ -7,11 +7,10 @@ use tokio::sync::watch;
 
 use crate::leader_election::HeldLease;
 
-/// Runs `work` once for every term in which the leader lease is held here, and drops it, wherever
-/// it stands, when the lease is lost. What was already on its way is refused by the store through
-/// the fence that `work` puts on its client.
+/// Runs `work` once per term in which this member holds the leader lease, and cancels it when the lease is
+/// lost. The store rejects writes that are still in flight, provided that `work` fences its client.
 ///
-/// Returns when the sender of `lease` is gone.
+/// Returns when the sender of `lease` is dropped.
 pub async fn while_held<W, F>(mut lease: watch::Receiver<Option<HeldLease>>, mut work: W)
 where
     W: FnMut(HeldLease) -> F,
@@ -20,7 +19,8 @@ where
     loop {
         let Ok(held) = lease.wait_for(Option::is_some).await.map(|held| *held) else { return };
         let Some(held) = held else { continue };
-        tracing::info!(term = held.term, "the leader lease is held here");
+        // Debug level, because every controller runs its own copy of this loop.
+        tracing::debug!(term = held.term, "leader lease acquired; starting work");
         let other_term = |now: &Option<HeldLease>| now.map(|now| now.term) != Some(held.term);
         let mut watching = lease.clone();
         tokio::select! {
@@ -29,12 +29,12 @@ where
                 if !lost {
                     return;
                 }
-                tracing::info!(term = held.term, "the leader lease is no longer held here");
-                // By now it may be held again, in this very term: then the work begins again.
+                tracing::debug!(term = held.term, "leader lease lost; stopping work");
+                // If the lease has already been reacquired, even in the same term, the work restarts.
                 continue;
             }
         }
-        // Work that ends early waits for the next term: it is not started twice in one.
+        // Work that returns early is not restarted until the next term.
         if lease.wait_for(other_term).await.is_err() {
             return;
         }
@@ -43,17 +43,19 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
     #[tokio::test]
-    async fn work_runs_once_a_term_and_stops_with_it() {
+    async fn work_runs_once_per_term_and_is_canceled_with_it() {
         let (sender, receiver) = watch::channel(None);
         let seen = Arc::new(Mutex::new(Vec::new()));
         let log = seen.clone();
         let task = tokio::spawn(while_held(receiver, move |held| {
-            log.lock().expect("not poisoned").push(held.term);
+            log.lock().push(held.term);
             std::future::pending()
         }));
         let held = |term| Some(HeldLease { term, since_resource_version: 1 });
@@ -64,7 +66,7 @@ mod tests {
             }
         }
         drop(sender);
-        task.await.expect("the task ends when the sender is gone");
-        assert_eq!(*seen.lock().expect("not poisoned"), [3, 5, 6]);
+        task.await.expect("the task exits when the sender is dropped");
+        assert_eq!(*seen.lock(), [3, 5, 6]);
     }
 }
