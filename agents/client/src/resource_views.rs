@@ -47,11 +47,11 @@ impl<'a> PodSpecView for TypedPodSpec<'a> {
     type Requirements = TypedRequirements<'a>;
 
     fn containers(&self) -> impl Iterator<Item = ContainerView<'_, Self>> {
-        self.0.containers.iter().map(|source| container(source))
+        self.0.containers.iter().map(container)
     }
 
     fn init_containers(&self) -> impl Iterator<Item = ContainerView<'_, Self>> {
-        self.0.init_containers.iter().flatten().map(|source| container(source))
+        self.0.init_containers.iter().flatten().map(container)
     }
 
     fn resources(&self) -> Self::Requirements {

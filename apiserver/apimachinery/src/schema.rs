@@ -146,7 +146,7 @@ pub enum Format {
     Int64,
     /// A floating-point number.
     Double,
-    /// Base64.
+    /// Base64-encoded bytes.
     Byte,
     /// An RFC 3339 time, stored with second precision.
     DateTime,

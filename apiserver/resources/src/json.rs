@@ -45,11 +45,11 @@ impl<'a> PodSpecView for JsonPodSpec<'a> {
     type Requirements = JsonRequirements<'a>;
 
     fn containers(&self) -> impl Iterator<Item = ContainerView<'_, Self>> {
-        items(&self.0["containers"]).iter().map(|value| container(value))
+        items(&self.0["containers"]).iter().map(container)
     }
 
     fn init_containers(&self) -> impl Iterator<Item = ContainerView<'_, Self>> {
-        items(&self.0["initContainers"]).iter().map(|value| container(value))
+        items(&self.0["initContainers"]).iter().map(container)
     }
 
     fn resources(&self) -> Self::Requirements {

@@ -132,9 +132,11 @@ async fn closed_watch_resumes_and_expired_watch_relists() {
         let name = change.latest().map(|map| map.name_any()).unwrap_or_default();
         recorded.lock().push((name, change.new.is_some()));
     });
-    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(9)).await.expect("the informer relists");
+    tokio::time::timeout(Duration::from_secs(30), maps.wait_for_version(9))
+        .await
+        .expect("the informer relists");
     let requests = script.requests();
-    assert!(requests[2].contains("the watch must resume: {requests:?}"), "the watch must resume: {requests:?}");
+    assert!(requests[2].contains("resourceVersion=6"), "the watch must resume: {requests:?}");
     assert!(!requests[3].contains("watch=true"), "410 must cause a relist: {requests:?}");
     let seen: Vec<(String, bool)> = seen.lock().clone();
     let expected = [("a", true), ("b", true), ("c", true), ("a", false)];
@@ -201,7 +203,9 @@ async fn undecodable_object_does_not_block_others() {
         );
     let informers = script.informers();
     let services = informers.of::<Service>();
-    tokio::time::timeout(Duration::from_secs(30), services.wait_for_version(10)).await.expect("the cache syncs");
+    tokio::time::timeout(Duration::from_secs(30), services.wait_for_version(10))
+        .await
+        .expect("the cache syncs");
     let names: Vec<String> = services.list().iter().map(|service| service.name_any()).collect();
     assert_eq!(names, ["a", "b"]);
     let a = services.get(&ObjectKey::new("ns", "a")).expect("a is cached");

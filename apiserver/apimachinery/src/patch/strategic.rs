@@ -451,7 +451,7 @@ mod tests {
         };
         check_rejected(json!([]), "invalid JSON document");
         check_rejected(containers(json!([{"image": "x"}])), "does not contain declared merge key: name");
-        check_rejected(containers(json!(["is not a map"])), "is no map");
+        check_rejected(containers(json!(["x"])), "is not a map");
         check_rejected(json!({"spec": {"$patch": "explode"}}), "unknown patch type \"explode\" in map");
         check_rejected(json!({"spec": {"strategy": {"$retainKeys": ["type"], "x": 1}}}), "retainKeys");
         check_rejected(json!({"metadata": {"$deleteFromPrimitiveList/finalizers": 1}}), "primitive list");

@@ -94,7 +94,7 @@ fn invalid_join_token() -> Result<()> {
         ])
     };
     let malformed = join("nonsense")?.rejected()?;
-    ensure!(malformed.contains("a join token has the form"), "{malformed}");
+    ensure!(malformed.contains("invalid join token"), "{malformed}");
     let mut parts: Vec<&str> = token.trim().split('.').collect();
     let secret = "a".repeat(16);
     parts[3] = &secret;
@@ -103,6 +103,6 @@ fn invalid_join_token() -> Result<()> {
     let zeros = "0".repeat(64);
     parts[1] = &zeros;
     let elsewhere = join(&parts.join("."))?.rejected()?;
-    ensure!(elsewhere.contains("is not the one that the token names"), "{elsewhere}");
+    ensure!(elsewhere.contains("does not match the hash in the token"), "{elsewhere}");
     Ok(())
 }

@@ -59,7 +59,7 @@ fn lists_by_workers(kubectl: &Kubectl, masters: &[&str], workers: &[String]) -> 
 /// Returns the term of the holder that a worker follows, according to its log; 0 before the first failover.
 fn followed_term(cluster: &Cluster, worker: &str) -> Result<u64> {
     let log = std::fs::read_to_string(cluster.dir().join("logs").join(format!("{worker}.log")))?;
-    let line = log.lines().rfind(|line| line.contains("following the leader lease")).unwrap_or_default();
+    let line = log.lines().rfind(|line| line.contains("switched to new leader")).unwrap_or_default();
     let term = line.split("term=").nth(1).and_then(|rest| rest.split(' ').next());
     Ok(term.and_then(|term| term.parse().ok()).unwrap_or(0))
 }

@@ -37,7 +37,7 @@ pub struct Subject {
     /// API group of the kind.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub api_group: String,
-    /// Name.
+    /// The object name.
     pub name: String,
     /// Namespace of a ServiceAccount.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -52,7 +52,7 @@ pub struct RoleRef {
     pub api_group: String,
     /// `Role` or `ClusterRole`.
     pub kind: String,
-    /// Name.
+    /// The object name.
     pub name: String,
 }
 
