@@ -1,10 +1,9 @@
-//! Schedules in cron's five fields: which minutes they mean, on the clocks of which zone.
+//! Parsing and evaluation of five-field cron schedules in IANA time zones.
 //!
-//! What is accepted, what is said of the rest, and what daylight saving does to it, is as in robfig/cron's
-//! standard parser: hours that a clock skips have no runs, hours that it repeats have them twice. The API
-//! server checks with it what the controller of CronJobs keeps.
-//!
-//! Deliberately absent: clocks, and anything of Kubernetes.
+//! Syntax, error messages and daylight saving behavior follow the standard parser of
+//! `github.com/robfig/cron`, which upstream uses: a run in a skipped hour is dropped, and a run in a repeated
+//! hour occurs twice. CronJob validation and the CronJob controller share this crate. It never reads the
+//! clock and does not depend on Kubernetes types.
 
 use std::time::Duration;
 
@@ -12,19 +11,19 @@ use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, Zoned};
 
-/// A schedule that no date matches, as the 31st of February, is given up after so many years.
+/// The search horizon in years, which bounds the search for impossible dates such as February 31.
 const YEARS_MAX: i16 = 5;
 
-/// A schedule.
+/// A parsed cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Schedule {
-    /// The minutes that match five fields.
+    /// A five-field expression.
     Fields(Fields),
-    /// From any time on, this much later, in whole seconds: `@every 90s`.
+    /// A fixed interval in whole seconds, such as `@every 90s`.
     Every(Duration),
 }
 
-/// One bit per value that matches, of each field.
+/// The five fields of a schedule, each as a bit set of matching values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fields {
     minutes: u64,
@@ -32,49 +31,49 @@ pub struct Fields {
     days_of_month: u64,
     months: u64,
     days_of_week: u64,
-    /// Whether a field for days was left open: then the other alone decides. If neither was, a day
-    /// that either of them names will do.
+    /// Whether the field is a wildcard. If either day field is, only the other one restricts the day;
+    /// otherwise a day that matches either field is accepted.
     any_day_of_month: bool,
     any_day_of_week: bool,
 }
 
-/// What is wrong with a schedule.
+/// An invalid schedule. The messages are those of robfig/cron.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// Nothing there.
+    /// The schedule is empty.
     #[error("empty spec string")]
     Empty,
-    /// Not five fields.
+    /// The schedule does not have five fields.
     #[error("expected exactly 5 fields, found {found}: [{text}]")]
     FieldCount {
-        /// How many there are.
+        /// The number of fields found.
         found: usize,
-        /// The fields.
+        /// The fields, separated by spaces.
         text: String,
     },
-    /// Neither a number nor a name that the field knows.
+    /// A value is neither a number nor a month or weekday name.
     #[error("failed to parse int from {0}: strconv.Atoi: parsing {0:?}: invalid syntax")]
     Number(String),
-    /// More than one `-` or `/` in a range.
-    #[error("too many {what}: {part}")]
+    /// A range contains more than one `-` or `/`.
+    #[error("too many {separator}: {part}")]
     Repeated {
-        /// `hyphens` or `slashes`.
-        what: &'static str,
-        /// The range.
+        /// Either `hyphens` or `slashes`.
+        separator: &'static str,
+        /// The offending range.
         part: String,
     },
-    /// A range that the field cannot have, with the reason.
-    #[error("{why}: {part}")]
+    /// A range is out of bounds or reversed, or its step is zero.
+    #[error("{reason}: {part}")]
     Range {
-        /// Which bound is broken.
-        why: String,
-        /// The range.
+        /// The violated constraint.
+        reason: String,
+        /// The offending range.
         part: String,
     },
-    /// A macro that does not exist.
+    /// The `@` descriptor is unknown.
     #[error("unrecognized descriptor: {0}")]
     Descriptor(String),
-    /// No duration after `@every`.
+    /// The duration after `@every` is invalid.
     #[error("failed to parse duration @every {0}: time: invalid duration {0:?}")]
     Duration(String),
 }
@@ -97,25 +96,25 @@ const DAYS_OF_WEEK: Bounds =
     Bounds { min: 0, max: 6, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] };
 
 impl Schedule {
-    /// Reads a schedule.
+    /// Parses a schedule.
     ///
-    /// Example: `*/15 9-17 * * mon-fri` is every quarter of an hour of the working day.
+    /// For example, `*/15 9-17 * * mon-fri` runs every 15 minutes from 09:00 to 17:45 on weekdays.
     pub fn parse(text: &str) -> Result<Schedule, ScheduleError> {
         if text.is_empty() {
             return Err(ScheduleError::Empty);
         }
         if text.starts_with('@') {
-            return descriptor(text);
+            return parse_descriptor(text);
         }
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minutes, hours, days_of_month, months, days_of_week] = fields[..] else {
             return Err(ScheduleError::FieldCount { found: fields.len(), text: fields.join(" ") });
         };
-        let (minutes, _) = field(minutes, &MINUTES)?;
-        let (hours, _) = field(hours, &HOURS)?;
-        let (days_of_month, any_day_of_month) = field(days_of_month, &DAYS_OF_MONTH)?;
-        let (months, _) = field(months, &MONTHS)?;
-        let (days_of_week, any_day_of_week) = field(days_of_week, &DAYS_OF_WEEK)?;
+        let (minutes, _) = parse_field(minutes, &MINUTES)?;
+        let (hours, _) = parse_field(hours, &HOURS)?;
+        let (days_of_month, any_day_of_month) = parse_field(days_of_month, &DAYS_OF_MONTH)?;
+        let (months, _) = parse_field(months, &MONTHS)?;
+        let (days_of_week, any_day_of_week) = parse_field(days_of_week, &DAYS_OF_WEEK)?;
         Ok(Schedule::Fields(Fields {
             minutes,
             hours,
@@ -127,14 +126,14 @@ impl Schedule {
         }))
     }
 
-    /// The first time after `after` that the schedule means, on clocks of `zone`; `None` if there is
-    /// none in the years to come.
+    /// Returns the first scheduled time after `after` in `zone`, or `None` if there is none within five
+    /// years.
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
-        let whole = Timestamp::from_second(after.as_second()).ok()?;
+        let truncated = Timestamp::from_second(after.as_second()).ok()?;
         match self {
-            Schedule::Every(pause) => whole.checked_add(*pause).ok(),
+            Schedule::Every(interval) => truncated.checked_add(*interval).ok(),
             Schedule::Fields(fields) => {
-                fields.next(whole.checked_add(1.second()).ok()?.to_zoned(zone.clone()))
+                fields.next(truncated.checked_add(1.second()).ok()?.to_zoned(zone.clone()))
             }
         }
     }
@@ -144,7 +143,7 @@ impl Fields {
     fn next(&self, from: Zoned) -> Option<Timestamp> {
         let last_year = from.year() + YEARS_MAX;
         let mut at = from;
-        // Each round leaves a month, a day, an hour or a minute behind, the largest that does not match.
+        // Each iteration skips the largest unit that does not match: a month, a day, an hour or a minute.
         while at.year() <= last_year {
             at = if !has(self.months, u32::from(at.month().unsigned_abs())) {
                 at.first_of_month().ok()?.checked_add(1.month()).ok()?.start_of_day().ok()?
@@ -177,7 +176,7 @@ fn has(bits: u64, value: u32) -> bool {
     bits & (1 << value) != 0
 }
 
-fn descriptor(text: &str) -> Result<Schedule, ScheduleError> {
+fn parse_descriptor(text: &str) -> Result<Schedule, ScheduleError> {
     let fields = match text {
         "@yearly" | "@annually" => "0 0 1 1 *",
         "@monthly" => "0 0 1 * *",
@@ -185,25 +184,25 @@ fn descriptor(text: &str) -> Result<Schedule, ScheduleError> {
         "@daily" | "@midnight" => "0 0 * * *",
         "@hourly" => "0 * * * *",
         _ => {
-            let Some(pause) = text.strip_prefix("@every ") else {
+            let Some(interval) = text.strip_prefix("@every ") else {
                 return Err(ScheduleError::Descriptor(text.to_owned()));
             };
-            return duration(pause)
+            return duration(interval)
                 .map(Schedule::Every)
-                .ok_or_else(|| ScheduleError::Duration(pause.to_owned()));
+                .ok_or_else(|| ScheduleError::Duration(interval.to_owned()));
         }
     };
     Schedule::parse(fields)
 }
 
-/// A duration as `1h30m` or `1.5h`, in whole seconds, and at least one.
+/// Parses a Go duration such as `1h30m` or `1.5h`, truncated to whole seconds with a minimum of one.
 fn duration(text: &str) -> Option<Duration> {
     let mut seconds = 0.0;
     let mut rest = text;
     while !rest.is_empty() {
         let is_number = |c: char| c.is_ascii_digit() || c == '.';
-        let (number, unit_on) = rest.split_at(rest.find(|c: char| !is_number(c))?);
-        let (unit, after) = unit_on.split_at(unit_on.find(is_number).unwrap_or(unit_on.len()));
+        let (number, tail) = rest.split_at(rest.find(|c: char| !is_number(c))?);
+        let (unit, after) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
         let factor = match unit {
             "h" => 3600.0,
             "m" => 60.0,
@@ -216,27 +215,29 @@ fn duration(text: &str) -> Option<Duration> {
         seconds += number.parse::<f64>().ok()? * factor;
         rest = after;
     }
-    // The bound keeps sums of times within what a time can be. Tenths have no exact form in binary.
+    // The upper bound prevents timestamp overflow. The added microsecond compensates for floating-point
+    // rounding.
     let fits = !text.is_empty() && seconds < f64::from(u32::MAX);
     fits.then(|| Duration::from_secs(Duration::from_secs_f64(seconds + 1e-6).as_secs().max(1)))
 }
 
-/// The values of a field, and whether it was left open.
-fn field(text: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
+/// Parses one field into its bit set and whether it contains a wildcard.
+fn parse_field(text: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
     let mut bits = 0;
-    let mut open = false;
+    let mut wildcard = false;
     for part in text.split(',') {
-        let (values, is_open) = range(part, bounds)?;
+        let (values, is_wildcard) = parse_range(part, bounds)?;
         bits |= values;
-        open |= is_open;
+        wildcard |= is_wildcard;
     }
-    Ok((bits, open))
+    Ok((bits, wildcard))
 }
 
-/// `*`, `?`, `3`, `1-5`, `mon-fri`, each with a step as `/2`; a step from a single value goes to the end.
-fn range(part: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
-    let repeated = |what| ScheduleError::Repeated { what, part: part.to_owned() };
-    let out = |why: String| Err(ScheduleError::Range { why, part: part.to_owned() });
+/// Parses `*`, `?`, `3`, `1-5` or `mon-fri`, with an optional step such as `/2`. A single value with a step
+/// extends to the field's maximum.
+fn parse_range(part: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
+    let repeated = |separator| ScheduleError::Repeated { separator, part: part.to_owned() };
+    let invalid = |reason: String| Err(ScheduleError::Range { reason, part: part.to_owned() });
     let (span, step) = part.split_once('/').map_or((part, None), |(span, step)| (span, Some(step)));
     let (low, high) = span.split_once('-').map_or((span, None), |(low, high)| (low, Some(high)));
     let any = low == "*" || low == "?";
@@ -260,16 +261,16 @@ fn range(part: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
         }
     };
     if first < bounds.min {
-        return out(format!("beginning of range ({first}) below minimum ({})", bounds.min));
+        return invalid(format!("beginning of range ({first}) below minimum ({})", bounds.min));
     }
     if last > bounds.max {
-        return out(format!("end of range ({last}) above maximum ({})", bounds.max));
+        return invalid(format!("end of range ({last}) above maximum ({})", bounds.max));
     }
     if first > last {
-        return out(format!("beginning of range ({first}) beyond end of range ({last})"));
+        return invalid(format!("beginning of range ({first}) beyond end of range ({last})"));
     }
     if step == 0 {
-        return out("step of range should be a positive number".to_owned());
+        return invalid("step of range should be a positive number".to_owned());
     }
     let every = usize::try_from(step).unwrap_or(usize::MAX);
     let bits = (first..=last).step_by(every).fold(0, |bits, value| bits | (1 << value));
@@ -288,7 +289,8 @@ fn number(text: &str) -> Result<u32, ScheduleError> {
     text.parse().map_err(|_| ScheduleError::Number(text.to_owned()))
 }
 
-/// The time zone of this name in the IANA database as of this release, so that all masters agree.
+/// Looks up a time zone in the embedded IANA database, so that all masters agree regardless of their host's
+/// tzdata.
 pub fn zone(name: &str) -> Option<TimeZone> {
     if name == "UTC" || name == "Etc/UTC" {
         return Some(TimeZone::UTC);
@@ -302,12 +304,12 @@ mod tests {
     use super::*;
 
     fn check_in(zone_name: &str, schedule: &str, after: &str, expected: &[&str]) {
-        let zone = zone(zone_name).expect("a zone");
-        let parsed = Schedule::parse(schedule).expect("a schedule");
-        let mut at: Timestamp = after.parse().expect("a time");
+        let zone = zone(zone_name).expect("known time zone");
+        let parsed = Schedule::parse(schedule).expect("valid schedule");
+        let mut at: Timestamp = after.parse().expect("valid timestamp");
         let mut found = Vec::new();
         for _ in expected {
-            at = parsed.next(at, &zone).expect("a next time");
+            at = parsed.next(at, &zone).expect("schedule has a next run");
             found.push(at.to_string());
         }
         assert_eq!(found, expected, "{schedule} in {zone_name}");
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_minute_that_matches() {
+    fn next_returns_the_next_matching_time() {
         check("* * * * *", "2026-01-01T00:00:00Z", &["2026-01-01T00:01:00Z", "2026-01-01T00:02:00Z"]);
         check("*/15 * * * *", "2026-01-01T00:07:30Z", &["2026-01-01T00:15:00Z"]);
         check("5-20/10 3 * * *", "2026-01-01T03:05:00Z", &["2026-01-01T03:15:00Z", "2026-01-02T03:05:00Z"]);
@@ -336,16 +338,16 @@ mod tests {
     }
 
     #[test]
-    fn a_date_that_never_comes_is_given_up() {
-        let schedule = Schedule::parse("0 0 31 2 *").expect("a schedule");
+    fn impossible_date_has_no_next_run() {
+        let schedule = Schedule::parse("0 0 31 2 *").expect("valid schedule");
         assert_eq!(schedule.next(Timestamp::UNIX_EPOCH, &TimeZone::UTC), None);
     }
 
     #[test]
-    fn clocks_that_jump() {
+    fn daylight_saving_skips_and_repeats_runs() {
         let berlin = "Europe/Berlin";
         check_in(berlin, "0 9 * * *", "2026-01-01T12:00:00Z", &["2026-01-02T08:00:00Z"]);
-        // There is no 02:30 on 29 March; 02:30 comes twice on 25 October.
+        // 02:30 does not exist on March 29 and occurs twice on October 25.
         let spring = &["2026-03-28T01:30:00Z", "2026-03-30T00:30:00Z"];
         check_in(berlin, "30 2 * * *", "2026-03-27T12:00:00Z", spring);
         let autumn = &["2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", "2026-10-26T01:30:00Z"];
@@ -353,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_schedule_is_refused_with_the_reason() {
+    fn invalid_schedule_is_rejected_with_a_reason() {
         let check = |text: &str, expected: &str| {
             let error = Schedule::parse(text).expect_err(text);
             assert_eq!(error.to_string(), expected, "{text}");

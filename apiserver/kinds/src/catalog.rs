@@ -144,7 +144,8 @@ impl Catalog {
         self.kinds.iter().filter(move |kind| kind.gvk.group == *group && kind.gvk.version == *version)
     }
 
-    /// Returns the schema of a request body: a served kind, or Scale, Eviction, TokenRequest or DeleteOptions.
+    /// Returns the schema of a request body: a served kind, or Scale, Eviction, TokenRequest or
+    /// DeleteOptions.
     pub fn body_schema(&self, kind: &GroupVersionKind) -> Option<Schema<'_>> {
         self.bodies
             .get(kind)
@@ -167,8 +168,8 @@ impl Catalog {
             check_conflicts(&kind, &kinds[..retained], &kinds[retained..])?;
             kinds.push(Arc::new(kind));
         }
-        // The order must not depend on the order of registration, so that all masters serve the same discovery
-        // documents. The sort is stable, which preserves the order of the built-in kinds.
+        // The order must not depend on the order of registration, so that all masters serve the same
+        // discovery documents. The sort is stable, which preserves the order of the built-in kinds.
         fn order(kind: &Kind) -> Option<(&str, &str, &str)> {
             (!kind.is_builtin()).then_some((&kind.gvk.group, &kind.plural, &kind.gvk.version))
         }

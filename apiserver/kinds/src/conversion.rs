@@ -33,8 +33,8 @@ pub enum Conversion {
 pub trait Converter: Send + Sync {
     /// Converts `objects` to the version `target` and returns them in the same order.
     ///
-    /// Each object carries its current `apiVersion`, which differs from the target and may differ from that of
-    /// the other objects.
+    /// Each object carries its current `apiVersion`, which differs from the target and may differ from that
+    /// of the other objects.
     async fn convert(
         &self,
         objects: Vec<Value>,

@@ -1,8 +1,8 @@
 //! [`Kind`], the description of one version of an API resource.
 //!
 //! A kind combines upstream's `metav1.APIResource` with the configuration of a `Store` in
-//! `k8s.io/apiserver/pkg/registry/generic/registry`. Its methods for defaulting, preparation and validation are in
-//! `pipeline`, and its constructor in `builder`.
+//! `k8s.io/apiserver/pkg/registry/generic/registry`. Its methods for defaulting, preparation and validation
+//! are in `pipeline`, and its constructor in `builder`.
 
 pub(crate) mod builder;
 mod pipeline;
@@ -94,7 +94,8 @@ pub struct Subresource {
     pub kind: Option<GroupVersionKind>,
 }
 
-/// The dotted field paths that the scale subresource reads and writes. The default is the layout of a Deployment.
+/// The dotted field paths that the scale subresource reads and writes. The default is the layout of a
+/// Deployment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScalePaths {
     /// The desired replica count.
@@ -122,7 +123,8 @@ pub enum Deletion {
     Immediate,
     /// The object remains for a grace period, as a Pod does while its containers terminate.
     Graceful,
-    /// The object remains until `spec.finalizers` is empty, as a Namespace does while its contents are deleted.
+    /// The object remains until `spec.finalizers` is empty, as a Namespace does while its contents are
+    /// deleted.
     FinalizeContents,
 }
 
@@ -198,25 +200,14 @@ impl Kind {
         self.schema.schema()
     }
 
-    pub(crate) fn key(&self) -> (&str, &str) {
-        // LEGACY
-        (&self.gvk.group, &self.gvk.kind) // LEGACY
-    } // LEGACY
-
     /// Returns whether field selectors may use `label`.
     pub fn is_selectable(&self, label: &str) -> bool {
-        if self.is_builtin() {
-            return crate::fields::is_selectable(self, label);
-        } // LEGACY
         matches!(label, "metadata.name" | "metadata.namespace")
             || self.selectable_fields.iter().any(|field| field.label() == label)
     }
 
     /// Returns the values of all selectable fields of `object`, by label.
     pub fn field_set(&self, object: &Value) -> BTreeMap<String, String> {
-        if self.is_builtin() {
-            return crate::fields::selectable_fields(self, object);
-        } // LEGACY
         let mut fields = BTreeMap::from([("metadata.name".to_owned(), object::name(object).to_owned())]);
         if self.namespaced() {
             fields.insert("metadata.namespace".to_owned(), object::namespace(object).to_owned());
@@ -229,25 +220,16 @@ impl Kind {
 
     /// Returns the printer columns.
     pub fn columns(&self) -> Vec<Column> {
-        if self.is_builtin() {
-            return crate::columns::columns(self);
-        } // LEGACY
         self.strategy.columns()
     }
 
     /// Returns the table cells of `object`, one per column.
     pub fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        if self.is_builtin() {
-            return crate::columns::cells(self, object, now);
-        } // LEGACY
         self.strategy.cells(&Row { object, now: now.as_second() })
     }
 
     /// Returns the `TableRowCondition` of `object`, if it has one.
     pub fn row_condition(&self, object: &Value) -> Option<Value> {
-        if self.is_builtin() {
-            return crate::columns::row_condition(self, object);
-        } // LEGACY
         self.strategy.row_condition(object)
     }
 
@@ -256,7 +238,8 @@ impl Kind {
         self.conversion.convert(objects, Direction::ToStorage, &self.storage).await
     }
 
-    /// Converts stored objects to this version. Each object must carry the `apiVersion` in which it was stored.
+    /// Converts stored objects to this version. Each object must carry the `apiVersion` in which it was
+    /// stored.
     pub async fn convert_from_storage(&self, objects: &mut [Value]) -> Result<(), ConversionError> {
         self.conversion.convert(objects, Direction::FromStorage, &self.gvk).await
     }

@@ -1,9 +1,9 @@
 //! The kinds that the API server serves, described as data, and the behavior of the built-in ones.
 //!
-//! A [`Kind`] holds everything that generic code needs to serve one version of a resource: names, schema, storage
-//! settings, conversion and a [`Strategy`] for defaults, validation, warnings and printer columns. A [`Catalog`] is
-//! an immutable set of kinds, and a [`SharedCatalog`] replaces it at run time. The upstream counterparts are
-//! `pkg/apis`, `pkg/registry` and `pkg/printers` in `k8s.io/kubernetes`.
+//! A [`Kind`] holds everything that generic code needs to serve one version of a resource: names, schema,
+//! storage settings, conversion and a [`Strategy`] for defaults, validation, warnings and printer columns. A
+//! [`Catalog`] is an immutable set of kinds, and a [`SharedCatalog`] replaces it at run time. The upstream
+//! counterparts are `pkg/apis`, `pkg/registry` and `pkg/printers` in `k8s.io/kubernetes`.
 //!
 //! ```
 //! use apimachinery::GroupVersionKind;
@@ -23,14 +23,15 @@
 //! Invariants:
 //! - Generic code never matches on the name of a kind. Each built-in kind has its own module,
 //!   `<group>/<kind>.rs`, which configures its `Kind` and implements its strategy.
-//! - Everything except an external [`Converter`] is pure: the same object gives the same result on every master.
-//!   The current time is passed as an argument.
+//! - Everything except an external [`Converter`] is pure: the same object gives the same result on every
+//!   master. The current time is passed as an argument.
 //! - An object that has been defaulted, prepared and validated without errors can be stored. Defaulting is
 //!   idempotent.
 //!
 //! Storage, admission and the allocation of cluster IPs and node ports are out of scope.
 
 mod builtin;
+mod builtin_kind;
 mod catalog;
 mod conversion;
 mod field_ref;
@@ -45,14 +46,28 @@ mod selectable_field;
 mod strategy;
 pub mod table;
 
-mod columns; // LEGACY
-mod convert; // LEGACY
-mod defaults; // LEGACY
-mod fields; // LEGACY
-mod prepare; // LEGACY
-mod types; // LEGACY
-mod validation; // LEGACY
-mod warnings; // LEGACY
+// The built-in API groups.
+mod admissionregistration;
+mod apiextensions;
+mod apiregistration;
+mod apps;
+mod authentication;
+mod authorization;
+mod autoscaling;
+mod batch;
+mod certificates;
+mod coordination;
+mod core;
+mod discovery;
+mod events;
+mod flowcontrol;
+mod networking;
+mod node;
+mod policy;
+mod rbac;
+mod resource;
+mod scheduling;
+mod storage;
 
 pub use catalog::{Catalog, CatalogError, SharedCatalog};
 pub use conversion::{Conversion, ConversionError, Converter};

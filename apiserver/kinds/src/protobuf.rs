@@ -1,4 +1,6 @@
-//! How the built-in kinds are numbered in their protobuf form.
+//! The protobuf field numbers of the built-in kinds, read from `facts/protobuf.txt`.
+//!
+//! The upstream counterparts are the `generated.proto` files in `k8s.io/api`.
 
 use std::sync::LazyLock;
 
@@ -9,8 +11,8 @@ static MESSAGES: LazyLock<MessageTable> = LazyLock::new(|| {
         .expect("invariant: facts/protobuf.txt is well-formed")
 });
 
-/// The messages of the built-in kinds and of the bodies that are no resources, such as DeleteOptions.
-/// The first call reads them, in a few milliseconds.
+/// Returns the protobuf messages of the built-in kinds and of other request bodies, such as DeleteOptions.
+/// The first call parses them, which takes a few milliseconds.
 pub fn messages() -> &'static MessageTable {
     &MESSAGES
 }

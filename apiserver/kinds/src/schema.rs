@@ -1,4 +1,8 @@
-//! The schema table, made from k8s-openapi's types and `facts/schema.txt`.
+//! Structural schemas of the built-in kinds, generated from the k8s-openapi types.
+//!
+//! k8s-openapi omits list types, merge keys and defaults; `facts/schema.txt` supplies them.
+
+pub(crate) mod facts;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -12,40 +16,55 @@ use k8s_openapi as k8s;
 use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::Value;
 
-/// A Rust type that is the body of a resource.
+use self::facts::{Facts, FieldFacts};
+
+/// A k8s-openapi type that is the body of a resource or subresource.
 #[derive(Clone, Copy)]
-pub(crate) struct TypeRow {
+pub(crate) struct ApiType {
     pub(crate) group: &'static str,
     pub(crate) version: &'static str,
     pub(crate) kind: &'static str,
     pub(crate) generate: fn(&mut SchemaGenerator) -> schemars::Schema,
 }
 
-pub(crate) const fn row<T: JsonSchema + k8s::Resource>() -> TypeRow {
-    TypeRow {
-        group: T::GROUP,
-        version: T::VERSION,
-        kind: T::KIND,
-        generate: SchemaGenerator::subschema_for::<T>,
+impl ApiType {
+    pub(crate) const fn of<T: JsonSchema + k8s::Resource>() -> ApiType {
+        ApiType {
+            group: T::GROUP,
+            version: T::VERSION,
+            kind: T::KIND,
+            generate: SchemaGenerator::subschema_for::<T>,
+        }
+    }
+
+    pub(crate) fn gvk(&self) -> GroupVersionKind {
+        GroupVersionKind::new(self.group, self.version, self.kind)
+    }
+
+    /// Adds the type to `generator` and returns the name of its definition.
+    pub(crate) fn define(&self, generator: &mut SchemaGenerator) -> String {
+        let reference = (self.generate)(generator);
+        let name = reference.get("$ref").and_then(Value::as_str).map(definition_name);
+        name.expect("invariant: resources are defined by reference").to_owned()
     }
 }
 
-/// Bodies of subresources.
-pub(crate) const BODIES: &[TypeRow] = &[
-    row::<k8s::api::autoscaling::v1::Scale>(),
-    row::<k8s::api::authentication::v1::TokenRequest>(),
-    row::<k8s::api::policy::v1::Eviction>(),
+/// The request bodies that are not resources themselves.
+pub(crate) const BODIES: &[ApiType] = &[
+    ApiType::of::<k8s::api::autoscaling::v1::Scale>(),
+    ApiType::of::<k8s::api::authentication::v1::TokenRequest>(),
+    ApiType::of::<k8s::api::policy::v1::Eviction>(),
     DELETE_OPTIONS,
 ];
 
-pub(crate) const DELETE_OPTIONS: TypeRow = TypeRow {
+pub(crate) const DELETE_OPTIONS: ApiType = ApiType {
     group: "meta.k8s.io",
     version: "v1",
     kind: "DeleteOptions",
     generate: SchemaGenerator::subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::DeleteOptions>,
 };
 
-/// Types whose values may be any JSON, whatever their schemas say.
+/// Types that accept any JSON value, regardless of their declared schema.
 const ANY: &[&str] = &[
     "io.k8s.apimachinery.pkg.runtime.RawExtension",
     "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1",
@@ -58,12 +77,12 @@ pub(crate) const QUANTITY: &str = "io.k8s.apimachinery.pkg.api.resource.Quantity
 pub(crate) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const MICRO_TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime";
 
-/// The schemas of a set of Rust types, in one shared table.
+/// Generates the schemas of `types` in one shared table.
 pub(crate) fn generate<'a>(
-    types: impl Iterator<Item = &'a TypeRow>,
+    types: impl Iterator<Item = &'a ApiType>,
 ) -> HashMap<GroupVersionKind, OwnedSchema> {
     let mut generator = SchemaSettings::openapi3().into_generator();
-    let roots: Vec<_> = types.map(|row| (row.gvk(), row.define(&mut generator))).collect();
+    let roots: Vec<_> = types.map(|api_type| (api_type.gvk(), api_type.define(&mut generator))).collect();
     let mut table = SchemaTable::new();
     let ids = add_definitions(&mut table, generator);
     table.shrink_to_fit();
@@ -73,7 +92,8 @@ pub(crate) fn generate<'a>(
 
 /// Adds the schemas of `apiVersion`, `kind` and `metadata` to `table` and returns these three fields.
 ///
-/// The root object of a schema passed to [`KindBuilder::schema`](crate::KindBuilder::schema) must include them.
+/// The root object of a schema passed to [`KindBuilder::schema`](crate::KindBuilder::schema) must include
+/// them.
 pub fn add_standard_fields(table: &mut SchemaTable) -> Vec<Field> {
     let mut generator = SchemaSettings::openapi3().into_generator();
     generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta>();
@@ -112,92 +132,21 @@ fn add_definitions(table: &mut SchemaTable, mut generator: SchemaGenerator) -> B
     reader.ids
 }
 
-impl TypeRow {
-    pub(crate) fn gvk(&self) -> GroupVersionKind {
-        GroupVersionKind::new(self.group, self.version, self.kind)
-    }
-
-    /// Adds the type to `generator` and returns the name of its definition.
-    pub(crate) fn define(&self, generator: &mut SchemaGenerator) -> String {
-        let reference = (self.generate)(generator);
-        let name = reference.get("$ref").and_then(Value::as_str).map(definition_name);
-        name.expect("invariant: resources are defined by reference").to_owned()
-    }
-}
-
 /// The source of a kind's OpenAPI definition.
 #[derive(Clone)]
 pub(crate) enum OpenApiSource {
     /// A k8s-openapi type. Its descriptions are read only while a document is generated.
-    Builtin(TypeRow),
+    Builtin(ApiType),
     /// An OpenAPI v3 schema and a hash of its content.
     Custom { schema: Arc<Value>, hash: u64 },
 }
 
-/// The name at the end of a reference.
+/// Returns the definition name at the end of a `$ref`.
 pub(crate) fn definition_name(reference: &str) -> &str {
     reference.rsplit('/').next().unwrap_or(reference)
 }
 
-/// What the types lack, by type and field; the type itself is the field `.`.
-pub(crate) struct Facts {
-    pub(crate) types: HashMap<&'static str, HashMap<&'static str, FieldFacts>>,
-}
-
-/// What a type lacks about one field.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct FieldFacts {
-    pub(crate) list_set: bool,
-    pub(crate) list_keys: Vec<&'static str>,
-    pub(crate) list_atomic: bool,
-    pub(crate) map_atomic: bool,
-    pub(crate) merge: Option<&'static str>,
-    pub(crate) retain_keys: bool,
-    pub(crate) default: Option<Value>,
-}
-
-impl Facts {
-    pub(crate) fn read() -> Self {
-        let mut types: HashMap<_, HashMap<_, _>> = HashMap::new();
-        let mut name = "";
-        for line in include_str!("../facts/schema.txt").lines().filter(|line| !line.starts_with('#')) {
-            match line.strip_prefix("  ") {
-                Some(fact) => {
-                    let (field, words) = fact.split_once(' ').expect("invariant: a field and its facts");
-                    types.entry(name).or_default().insert(field, FieldFacts::read(words));
-                }
-                None => name = line,
-            }
-        }
-        Self { types }
-    }
-
-    pub(crate) fn of(&self, type_name: &str, field: &str) -> Option<&FieldFacts> {
-        self.types.get(type_name)?.get(field)
-    }
-}
-
-impl FieldFacts {
-    fn read(words: &'static str) -> Self {
-        let mut facts = Self::default();
-        for word in words.split(' ') {
-            match word.split_once('=') {
-                None => facts.retain_keys |= word == "retainKeys",
-                Some(("list", "set")) => facts.list_set = true,
-                Some(("list", "atomic")) => facts.list_atomic = true,
-                Some(("list", keys)) => {
-                    facts.list_keys = keys.trim_start_matches("map:").split(',').collect();
-                }
-                Some(("map", kind)) => facts.map_atomic = kind == "atomic",
-                Some(("merge", key)) => facts.merge = Some(key),
-                Some(("default", json)) => facts.default = serde_json::from_str(json).ok(),
-                Some(_) => {}
-            }
-        }
-        facts
-    }
-}
-
+/// A converter from OpenAPI definitions to schema nodes.
 struct Reader<'a> {
     table: &'a mut SchemaTable,
     ids: BTreeMap<String, SchemaId>,
@@ -274,11 +223,11 @@ impl Reader<'_> {
         let mut fields = Vec::new();
         for (field, value) in schema["properties"].as_object().into_iter().flatten() {
             let facts = known.of(name, field);
-            let mut row = Field::new(field, self.reference(name, value, facts));
-            // The types of k8s-openapi say that metadata is required; the API does not.
-            row.required = field != "metadata" && required.contains(&field.as_str());
-            row.default = facts.and_then(|facts| facts.default.clone()).map(Box::new);
-            fields.push(row);
+            let mut entry = Field::new(field, self.reference(name, value, facts));
+            // k8s-openapi marks `metadata` as required, but the API does not.
+            entry.required = field != "metadata" && required.contains(&field.as_str());
+            entry.default = facts.and_then(|facts| facts.default.clone()).map(Box::new);
+            fields.push(entry);
         }
         SchemaNode::Object(ObjectSchema {
             name: name.rsplit('.').next().unwrap_or(name).into(),
@@ -289,8 +238,7 @@ impl Reader<'_> {
         })
     }
 
-    /// A field can say that its value is atomic where the type of the value does not: then it gets a node
-    /// of its own.
+    /// Gives each field that is atomic, while its type is not, a private atomic copy of the type's node.
     fn mark_atomic_fields(&mut self, name: &str, facts: &HashMap<&str, FieldFacts>) {
         let Some(id) = self.ids.get(name).copied() else { return };
         let SchemaNode::Object(mut object) = self.table.node(id).clone() else { return };
@@ -316,7 +264,7 @@ fn scalar(scalar_type: ScalarType, format: Format) -> SchemaNode {
     SchemaNode::Scalar(ScalarSchema::new(scalar_type).with_format(format))
 }
 
-/// The definition that a schema refers to; a description beside the reference wraps it in `allOf`.
+/// Returns the definition that a schema refers to. A `$ref` with a description is wrapped in `allOf`.
 fn reference_of(schema: &Value) -> Option<&str> {
     let direct = schema.get("$ref");
     let wrapped = || schema.get("allOf")?.get(0)?.get("$ref");

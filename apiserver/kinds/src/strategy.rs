@@ -48,12 +48,12 @@ pub trait Strategy: Send + Sync + 'static {
         &[]
     }
 
-    /// Validates an object on create (`old` is `None`) and on every update that changes more than its metadata
-    /// and status.
+    /// Validates an object on create (`old` is `None`) and on every update that changes more than its
+    /// metadata and status.
     fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {}
 
-    /// Validates the transition from `old` to `new`, such as immutable fields. Runs on every update of the main
-    /// resource.
+    /// Validates the transition from `old` to `new`, such as immutable fields. Runs on every update of the
+    /// main resource.
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {}
 
     /// Validates an update of the status subresource.

@@ -1,7 +1,7 @@
 //! Printer columns and cells for `meta.k8s.io/v1` Table responses.
 //!
-//! Built-in kinds return all cells of upstream's wide output (`pkg/printers/internalversion`); clients show only
-//! the columns of priority 0 by default.
+//! Built-in kinds return all cells of upstream's wide output (`pkg/printers/internalversion`); clients show
+//! only the columns of priority 0 by default.
 
 pub(crate) mod format;
 
@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use serde_json::{Value, json};
 
 pub use self::format::human_duration;
-use crate::json::{at, list, text, truth};
+use crate::json::{at, is_true, list, text};
 
 /// A `TableColumnDefinition`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,8 +107,8 @@ impl<'a> Row<'a> {
     }
 
     /// Returns the boolean at `path`, or `false`.
-    pub fn truth(&self, path: &[&str]) -> bool {
-        truth(self.object, path)
+    pub fn is_true(&self, path: &[&str]) -> bool {
+        is_true(self.object, path)
     }
 
     /// Returns the value at `path`, or null.
@@ -143,11 +143,6 @@ impl<'a> Row<'a> {
     /// Returns whether the object has a deletion timestamp.
     pub fn deleted(&self) -> bool {
         !self.at(&["metadata", "deletionTimestamp"]).is_null()
-    }
-
-    /// x
-    pub fn created(&self) -> Vec<Value> {
-        vec![self.name(), self.at(&["metadata", "creationTimestamp"]).clone()]
     }
 
     /// Returns the status of a condition, or the empty string.

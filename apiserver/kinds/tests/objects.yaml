@@ -1,5 +1,5 @@
-# One small valid object of every kind that can be created and listed, with a status where the kind has
-# one. The name is `example` unless it is given, the namespace that of the test.
+# A minimal valid sample of every kind that can be created and listed, with a status if the kind has one.
+# The name defaults to `example`; the test sets the namespace.
 - {apiVersion: v1, kind: ConfigMap, data: {a: b, c: d}}
 - apiVersion: v1
   kind: Endpoints

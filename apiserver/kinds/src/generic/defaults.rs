@@ -1,8 +1,8 @@
 //! Schema-driven defaulting.
 //!
 //! An object is walked along its schema, outer objects first. Each object gets the defaults of the kind's
-//! strategy and then those declared in the schema. The upstream counterparts are the generated `SetObjectDefaults_*`
-//! functions and `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/defaulting`.
+//! strategy and then those declared in the schema. The upstream counterparts are the generated
+//! `SetObjectDefaults_*` functions and `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/defaulting`.
 
 use apimachinery::schema::{Field, ObjectSchema, Schema, SchemaNode};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! The metadata that all objects have.
+//! Validation of `ObjectMeta`. The upstream counterpart is `k8s.io/apimachinery/pkg/api/validation`.
 
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
@@ -6,10 +6,10 @@ use serde_json::Value;
 use crate::field_ref::FieldRef;
 use crate::name_rule::NameRule;
 
-/// The most that all annotations of an object may take, keys included.
+/// The maximum total size of an object's annotations, including keys.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 
-pub(crate) fn create(
+pub(crate) fn validate_create(
     name_rule: NameRule,
     namespaced: bool,
     metadata: &FieldRef<'_>,
@@ -20,21 +20,21 @@ pub(crate) fn create(
         errors.push_invalid(&prefix.path, prefix.text(), name_rule.check(prefix.text(), true));
     }
     if name.is_zero() {
-        name.missing(errors, "name or generateName is required");
+        name.required(errors, "name or generateName is required");
     } else if name_rule != NameRule::FromSpec {
         errors.push_invalid(&name.path, name.text(), name_rule.check(name.text(), false));
     }
     let namespace = metadata.get("namespace");
     if namespaced {
-        namespace.require_named(errors, names::dns1123_label);
+        namespace.require_name(errors, names::dns1123_label);
     } else if !namespace.is_zero() {
         namespace.forbidden(errors, "not allowed on this type");
     }
-    metadata.get("generation").not_negative(errors);
-    common(metadata, errors);
+    metadata.get("generation").non_negative(errors);
+    validate_common(metadata, errors);
 }
 
-pub(crate) fn update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !old.get("deletionTimestamp").is_absent() {
         let finalizers = new.get("finalizers");
         let before = old.get("finalizers").items();
@@ -50,7 +50,8 @@ pub(crate) fn update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldE
             finalizers.forbidden(
                 errors,
                 &format!(
-                    "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{list}}}"
+                    "no new finalizers can be added if the object is being deleted, found \
+                     new finalizers []string{{{list}}}"
                 ),
             );
         }
@@ -58,20 +59,20 @@ pub(crate) fn update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldE
     for name in
         ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"]
     {
-        new.get(name).unchanged(&old.get(name), errors);
+        new.get(name).require_unchanged(&old.get(name), errors);
     }
-    common(new, errors);
+    validate_common(new, errors);
 }
 
-fn common(metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_common(metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
     metadata.get("labels").labels(errors);
-    annotations(&metadata.get("annotations"), errors);
-    owners(&metadata.get("ownerReferences"), errors);
-    finalizers(&metadata.get("finalizers"), errors);
+    validate_annotations(&metadata.get("annotations"), errors);
+    validate_owners(&metadata.get("ownerReferences"), errors);
+    validate_finalizers(&metadata.get("finalizers"), errors);
 }
 
-/// Also used for the annotations of templates.
-pub(crate) fn annotations(annotations: &FieldRef<'_>, errors: &mut FieldErrors) {
+/// Validates the annotations of an object or a pod template.
+pub(crate) fn validate_annotations(annotations: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut bytes = 0;
     for (key, value) in annotations.entries() {
         errors.push_invalid(&annotations.path, key, names::qualified_name(&key.to_lowercase()));
@@ -82,7 +83,7 @@ pub(crate) fn annotations(annotations: &FieldRef<'_>, errors: &mut FieldErrors) 
     }
 }
 
-fn owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut controller: Option<String> = None;
     for owner in references.items() {
         let text = |name: &str| owner.get(name).text();
@@ -102,13 +103,14 @@ fn owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
             let detail = format!("{}, Kind=Event is disallowed from being an owner", text("apiVersion"));
             errors.push(FieldError::invalid(&references.path, owner.value.clone(), detail));
         }
-        if owner.get("controller").truth() {
+        if owner.get("controller").is_true() {
             let name = format!("{}/{}", text("kind"), text("name"));
             match &controller {
                 Some(first) => references.invalid(
                     errors,
                     &format!(
-                        "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {name}"
+                        "Only one reference can have Controller set to true. Found \"true\" \
+                         in references for {first} and {name}"
                     ),
                 ),
                 None => controller = Some(name),
@@ -117,7 +119,7 @@ fn owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn finalizers(finalizers: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_finalizers(finalizers: &FieldRef<'_>, errors: &mut FieldErrors) {
     const PLAIN: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
     for item in finalizers.items() {
         let name = item.text();

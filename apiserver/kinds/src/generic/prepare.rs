@@ -3,7 +3,7 @@
 use apimachinery::object;
 use serde_json::Value;
 
-use crate::json::{Fields, at, same};
+use crate::json::{Fields, at, semantic_eq};
 
 /// Restores the old generation, and increments it if anything outside `metadata` and `status`, or any of the
 /// `metadata` fields given, has changed.
@@ -15,8 +15,10 @@ pub(crate) fn update_generation(new: &mut Value, old: &Value, metadata: &[&str])
         }
         Value::Object(fields)
     };
-    let changed = !same(&spec(new), &spec(old))
-        || metadata.iter().any(|name| !same(at(new, &["metadata", name]), at(old, &["metadata", name])));
+    let changed = !semantic_eq(&spec(new), &spec(old))
+        || metadata
+            .iter()
+            .any(|name| !semantic_eq(at(new, &["metadata", name]), at(old, &["metadata", name])));
     restore_generation(new, old);
     if changed {
         object::set_generation(new, object::generation(old) + 1);

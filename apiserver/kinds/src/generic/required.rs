@@ -1,13 +1,13 @@
-//! Fields that the schema requires.
+//! Validation of the fields that a schema marks as required.
 
 use apimachinery::field_error::LazyPath;
 use apimachinery::schema::{Schema, SchemaNode};
 use apimachinery::{FieldError, FieldErrors, Path};
 use serde_json::Value;
 
-/// Fields that the schema calls required although the server takes an object without them: upstream's
-/// types write them always, even when they are empty.
-const OPTIONAL: &[(&str, &str)] = &[
+/// Fields of built-in types that are required in the schema, only because they lack `omitempty`, but may be
+/// omitted.
+const OMITTABLE: &[(&str, &str)] = &[
     ("EndpointSlice", "endpoints"),
     ("Event", "eventTime"),
     ("HTTPHeader", "value"),
@@ -23,13 +23,14 @@ const OPTIONAL: &[(&str, &str)] = &[
     ("DaemonSetSpec", "selector"),
     ("LimitRangeSpec", "limits"),
     ("PodFailurePolicy", "rules"),
-    // Their rules name another path.
+    // The Node strategy reports these under another path.
     ("Taint", "effect"),
     ("Taint", "key"),
 ];
 
-/// Adds an error for every text, list or object that is required and absent, unless a rule has already
-/// said something about it. Numbers and truths are left to the rules: absent is zero to upstream.
+/// Reports every required field that is absent, unless `errors` already covers it.
+///
+/// For built-in kinds, absent numbers and booleans are not reported, because upstream decodes them as zero.
 pub(crate) fn check(schema: Schema<'_>, builtin: bool, object: &Value, errors: &mut FieldErrors) {
     let mut missing = Vec::new();
     walk(schema, builtin, object, &LazyPath::Root, &mut missing);
@@ -45,7 +46,7 @@ fn walk(schema: Schema<'_>, builtin: bool, value: &Value, path: &LazyPath<'_>, m
     match (schema.node(), value) {
         (SchemaNode::Object(object), Value::Object(fields)) => {
             for field in &object.fields {
-                // The status is written by programs that know what they do, and metadata has rules.
+                // Status is written by controllers, and metadata is validated separately.
                 if builtin && matches!(field.name.as_ref(), "status" | "metadata" | "managedFields") {
                     continue;
                 }
@@ -55,9 +56,9 @@ fn walk(schema: Schema<'_>, builtin: bool, value: &Value, path: &LazyPath<'_>, m
                         walk(schema.at(field.schema), builtin, value, &path, missing)
                     }
                     None if field.required && !builtin => missing.push(path.path()),
-                    _ if field.required && builtin && counts(schema.at(field.schema)) => {
+                    _ if field.required && builtin && is_checked(schema.at(field.schema)) => {
                         let name = (object.name.as_ref(), field.name.as_ref());
-                        if !OPTIONAL.contains(&name) {
+                        if !OMITTABLE.contains(&name) {
                             missing.push(path.path());
                         }
                     }
@@ -79,7 +80,7 @@ fn walk(schema: Schema<'_>, builtin: bool, value: &Value, path: &LazyPath<'_>, m
     }
 }
 
-fn counts(schema: Schema<'_>) -> bool {
+fn is_checked(schema: Schema<'_>) -> bool {
     use apimachinery::schema::ScalarType::String;
     match schema.node() {
         SchemaNode::Scalar(scalar) => scalar.scalar_type == String,

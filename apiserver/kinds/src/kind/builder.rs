@@ -17,8 +17,8 @@ use crate::strategy::{PlainStrategy, Strategy};
 
 /// A builder for [`Kind`].
 ///
-/// The defaults are those of a schemaless custom resource: namespaced, all verbs, no subresources, unknown fields
-/// preserved, and no behavior that depends on the kind's name.
+/// The defaults are those of a schemaless custom resource: namespaced, all verbs, no subresources, unknown
+/// fields preserved, and no behavior that depends on the kind's name.
 #[derive(Debug)]
 #[must_use]
 pub struct KindBuilder(pub(crate) Kind);
@@ -103,6 +103,12 @@ impl KindBuilder {
         self
     }
 
+    /// Stores objects as a kind of another group, which only built-in kinds may do.
+    pub(crate) fn stored_as(mut self, storage: GroupVersionKind) -> Self {
+        self.0.storage = storage;
+        self
+    }
+
     /// Sets the conversion to and from the storage version.
     pub fn conversion(mut self, conversion: Conversion) -> Self {
         self.0.conversion = conversion;
@@ -117,7 +123,8 @@ impl KindBuilder {
         self
     }
 
-    /// Sets the OpenAPI v3 schema published for the kind. `apiVersion`, `kind` and `metadata` are added to it.
+    /// Sets the OpenAPI v3 schema published for the kind. `apiVersion`, `kind` and `metadata` are added to
+    /// it.
     pub fn openapi_schema(mut self, schema: Value) -> Self {
         self.0.openapi = custom_openapi(schema);
         self

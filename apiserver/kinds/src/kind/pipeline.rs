@@ -1,7 +1,8 @@
 //! The steps of the write pipeline: rules common to all kinds, combined with the kind's strategy.
 //!
-//! The registry runs them in this order: decode, apply defaults, admit, apply defaults again, prepare, validate.
-//! The upstream counterparts are `BeforeCreate` and `BeforeUpdate` in `k8s.io/apiserver/pkg/registry/rest`.
+//! The registry runs them in this order: decode, apply defaults, admit, apply defaults again, prepare,
+//! validate. The upstream counterparts are `BeforeCreate` and `BeforeUpdate` in
+//! `k8s.io/apiserver/pkg/registry/rest`.
 
 use apimachinery::{FieldErrors, object};
 use serde_json::{Value, json};
@@ -14,9 +15,6 @@ use crate::kind::Kind;
 impl Kind {
     /// Applies the defaults of the strategy and the schema. Idempotent.
     pub fn apply_defaults(&self, object: &mut Value) {
-        if self.is_builtin() {
-            return crate::defaults::apply(self, object);
-        } // LEGACY
         defaults::apply(self.strategy.as_ref(), self.schema(), self.is_builtin(), object);
     }
 
@@ -24,15 +22,13 @@ impl Kind {
     ///
     /// The caller must have set the name, UID and creation time.
     pub fn prepare_for_create(&self, object: &mut Value) {
-        if self.is_builtin() {
-            return crate::prepare::for_create(self, object);
-        } // LEGACY
         if self.generation {
             object::set_generation(object, 1);
         }
         let Some(fields) = object.as_object_mut() else { return };
         if self.has_status() && !self.strategy.allows_status_on_create() {
-            // Upstream serializes an empty status struct for built-in kinds, and no status for custom resources.
+            // Upstream serializes an empty status struct for built-in kinds, and no status for custom
+            // resources.
             if self.is_builtin() {
                 fields.insert("status".into(), json!({}));
             } else {
@@ -42,12 +38,9 @@ impl Kind {
         self.strategy.prepare_for_create(fields);
     }
 
-    /// Prepares an update of the main resource: restores the status and increments the generation if the spec has
-    /// changed.
+    /// Prepares an update of the main resource: restores the status and increments the generation if the spec
+    /// has changed.
     pub fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        if self.is_builtin() {
-            return crate::prepare::for_update(self, new, old);
-        } // LEGACY
         if self.has_status() {
             restore_field(new, old, "status");
         }
@@ -65,9 +58,6 @@ impl Kind {
 
     /// Prepares an update of the status subresource: restores everything except status and metadata.
     pub fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
-        if self.is_builtin() {
-            return crate::prepare::for_status_update(self, new, old);
-        } // LEGACY
         restore_all_except(new, old, &["status", "metadata"]);
         restore_generation(new, old);
         self.strategy.prepare_for_status_update(new, old);
@@ -75,9 +65,6 @@ impl Kind {
 
     /// Prepares an update of any subresource, such as `approval`, `finalize` or `resize`.
     pub fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
-        if self.is_builtin() {
-            return crate::prepare::for_subresource_update(self, subresource, new, old);
-        } // LEGACY
         match subresource {
             "status" => self.prepare_for_status_update(new, old),
             _ => self.strategy.prepare_for_subresource_update(subresource, new, old),
@@ -86,13 +73,15 @@ impl Kind {
 
     /// Validates a new object. Field types and unknown fields were already checked during decoding.
     pub fn validate_create(&self, object: &Value) -> FieldErrors {
-        if self.is_builtin() {
-            return crate::validation::create(self, object);
-        } // LEGACY
         let mut errors = FieldErrors::new();
         let root = FieldRef::root(object);
         if !self.create_only() {
-            object_meta::create(self.name_rule, self.namespaced(), &root.get("metadata"), &mut errors);
+            object_meta::validate_create(
+                self.name_rule,
+                self.namespaced(),
+                &root.get("metadata"),
+                &mut errors,
+            );
         }
         self.strategy.validate(&root, None, &mut errors);
         required::check(self.schema(), self.is_builtin(), object, &mut errors);
@@ -101,12 +90,9 @@ impl Kind {
 
     /// Validates an update of the main resource.
     ///
-    /// An unchanged spec is not revalidated, so an object stored under the rules of an earlier release can still be
-    /// labeled and have its finalizers removed.
+    /// An unchanged spec is not revalidated, so an object stored under the rules of an earlier release can
+    /// still be labeled and have its finalizers removed.
     pub fn validate_update(&self, new: &Value, old: &Value) -> FieldErrors {
-        if self.is_builtin() {
-            return crate::validation::update(self, new, old);
-        } // LEGACY
         let (new_root, old_root) = (FieldRef::root(new), FieldRef::root(old));
         let mut errors = validate_metadata_update(&new_root, &old_root);
         let spec_changed = !self.spec_fields(new).eq(self.spec_fields(old));
@@ -122,20 +108,15 @@ impl Kind {
 
     /// Validates an update of the status subresource.
     pub fn validate_status_update(&self, new: &Value, old: &Value) -> FieldErrors {
-        if self.is_builtin() {
-            return crate::validation::status_update(self, new, old);
-        } // LEGACY
         let (new, old) = (FieldRef::root(new), FieldRef::root(old));
         let mut errors = validate_metadata_update(&new, &old);
         self.strategy.validate_status_update(&new, &old, &mut errors);
         errors
     }
 
-    /// Validates an update prepared by [`prepare_for_subresource_update`](Self::prepare_for_subresource_update).
+    /// Validates an update prepared by
+    /// [`prepare_for_subresource_update`](Self::prepare_for_subresource_update).
     pub fn validate_subresource_update(&self, subresource: &str, new: &Value, old: &Value) -> FieldErrors {
-        if self.is_builtin() {
-            return crate::validation::subresource_update(self, subresource, new, old);
-        } // LEGACY
         match self.subresource(subresource) {
             Some(found) if found.name == "status" => self.validate_status_update(new, old),
             Some(found) if found.kind.is_none() => {
@@ -151,19 +132,11 @@ impl Kind {
 
     /// Returns the `Warning` headers for a create (`old` is `None`) or an update of the main resource.
     pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        if self.is_builtin() {
-            return crate::warnings::of(self, new, old);
-        } // LEGACY
         self.strategy.warnings(new, old)
     }
 
     /// Returns the `Warning` header for a delete request that sets no propagation policy.
     pub fn default_propagation_warning(&self) -> Option<&str> {
-        if self.is_builtin() && self.key() == ("batch", "Job") {
-            return Some(
-                "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning",
-            );
-        } // LEGACY
         self.strategy.default_propagation_warning()
     }
 
@@ -177,6 +150,6 @@ impl Kind {
 
 fn validate_metadata_update(new: &FieldRef<'_>, old: &FieldRef<'_>) -> FieldErrors {
     let mut errors = FieldErrors::new();
-    object_meta::update(&new.get("metadata"), &old.get("metadata"), &mut errors);
+    object_meta::validate_update(&new.get("metadata"), &old.get("metadata"), &mut errors);
     errors
 }

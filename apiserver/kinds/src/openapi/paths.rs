@@ -1,13 +1,15 @@
-//! The paths of the documents: as much as clients look at. kubectl finds the kind of a resource by them,
-//! and learns from the parameters of `patch` that the server validates fields.
+//! The `paths` section of the OpenAPI documents, limited to what clients use.
+//!
+//! kubectl maps resources to kinds with it, and detects server-side field validation from the `patch`
+//! parameters.
 
-use apimachinery::GroupVersionKind;
+use apimachinery::{GroupVersion, GroupVersionKind};
 use serde_json::{Map, Value, json};
 
-use super::{Dialect, group_path, gvk_json};
-use crate::Kind;
+use super::definitions::{Dialect, gvk_json};
+use crate::kind::Kind;
 
-/// The methods of a path: HTTP, upstream's action, and the verb in discovery that allows it.
+/// The operations on a collection: HTTP method, `x-kubernetes-action`, and the API verb that enables it.
 const COLLECTION: &[(&str, &str, &str)] = &[
     ("get", "list", "list"),
     ("post", "post", "create"),
@@ -20,6 +22,12 @@ const ITEM: &[(&str, &str, &str)] = &[
     ("delete", "delete", "delete"),
     ("post", "post", "create"),
 ];
+
+/// Returns the URL path of a group version, such as `api/v1` or `apis/apps/v1`.
+pub fn group_path(group_version: &GroupVersion) -> String {
+    let prefix = if group_version.group.is_empty() { "api" } else { "apis" };
+    format!("{prefix}/{group_version}")
+}
 
 pub(super) fn paths<'a>(kinds: impl Iterator<Item = &'a Kind>, dialect: Dialect) -> Map<String, Value> {
     let mut paths = Map::new();
@@ -34,17 +42,20 @@ pub(super) fn paths<'a>(kinds: impl Iterator<Item = &'a Kind>, dialect: Dialect)
         } else {
             format!("{root}/{}", kind.plural)
         };
-        let space: &[&str] = if kind.namespaced() { &["namespace"] } else { &[] };
-        let named: &[&str] = if kind.namespaced() { &["name", "namespace"] } else { &["name"] };
-        paths.insert(scoped.clone(), path(kind, &kind.gvk, COLLECTION, &kind.verbs, space, dialect));
+        let collection_parameters: &[&str] = if kind.namespaced() { &["namespace"] } else { &[] };
+        let item_parameters: &[&str] = if kind.namespaced() { &["name", "namespace"] } else { &["name"] };
+        paths.insert(
+            scoped.clone(),
+            path(kind, &kind.gvk, COLLECTION, &kind.verbs, collection_parameters, dialect),
+        );
         if !kind.create_only() {
             let verbs: Vec<&str> = kind.verbs.iter().copied().filter(|verb| *verb != "create").collect();
-            let item = path(kind, &kind.gvk, ITEM, &verbs, named, dialect);
+            let item = path(kind, &kind.gvk, ITEM, &verbs, item_parameters, dialect);
             paths.insert(format!("{scoped}/{{name}}"), item);
         }
         for sub in &kind.subresources {
             let body = sub.kind.as_ref().unwrap_or(&kind.gvk);
-            let item = path(kind, body, ITEM, &sub.verbs, named, dialect);
+            let item = path(kind, body, ITEM, &sub.verbs, item_parameters, dialect);
             paths.insert(format!("{scoped}/{{name}}/{}", sub.name), item);
         }
     }
@@ -93,8 +104,8 @@ fn tag(kind: &Kind) -> String {
     format!("{}_{}", if group.is_empty() { "core" } else { group }, kind.gvk.version)
 }
 
-fn parameter(name: &str, place: &str, value_type: &str, dialect: Dialect) -> Value {
-    let mut parameter = json!({"name": name, "in": place});
+fn parameter(name: &str, location: &str, value_type: &str, dialect: Dialect) -> Value {
+    let mut parameter = json!({"name": name, "in": location});
     match dialect {
         Dialect::V2 => parameter["type"] = json!(value_type),
         Dialect::V3 => parameter["schema"] = json!({"type": value_type, "uniqueItems": true}),
@@ -102,7 +113,7 @@ fn parameter(name: &str, place: &str, value_type: &str, dialect: Dialect) -> Val
     if dialect == Dialect::V2 {
         parameter["uniqueItems"] = json!(true);
     }
-    if place == "path" {
+    if location == "path" {
         parameter["required"] = json!(true);
     }
     parameter

@@ -1,4 +1,4 @@
-//! How durations, selectors and lists are written in cells.
+//! Formatting of durations, selectors and lists in table cells.
 
 use apimachinery::selector::LabelSelector;
 use apimachinery::time;
@@ -6,29 +6,30 @@ use serde_json::Value;
 
 use crate::json::{entries, text};
 
-/// A duration as upstream writes ages: precise while it is short, coarse when it is long.
+/// Formats a duration with decreasing precision, like `HumanDuration` in
+/// `k8s.io/apimachinery/pkg/util/duration`.
 pub fn human_duration(seconds: i64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
     match seconds {
         ..-1 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         0..120 => format!("{seconds}s"),
-        120..600 => with_rest(minutes, "m", seconds % 60, "s"),
+        120..600 => with_remainder(minutes, "m", seconds % 60, "s"),
         600..10_800 => format!("{minutes}m"),
-        10_800..28_800 => with_rest(hours, "h", minutes % 60, "m"),
+        10_800..28_800 => with_remainder(hours, "h", minutes % 60, "m"),
         28_800..172_800 => format!("{hours}h"),
-        172_800..691_200 => with_rest(days, "d", hours % 24, "h"),
+        172_800..691_200 => with_remainder(days, "d", hours % 24, "h"),
         691_200..63_072_000 => format!("{days}d"),
-        63_072_000..252_288_000 => with_rest(days / 365, "y", days % 365, "d"),
+        63_072_000..252_288_000 => with_remainder(days / 365, "y", days % 365, "d"),
         _ => format!("{}y", days / 365),
     }
 }
 
-fn with_rest(whole: i64, unit: &str, rest: i64, rest_unit: &str) -> String {
+fn with_remainder(whole: i64, unit: &str, rest: i64, rest_unit: &str) -> String {
     if rest == 0 { format!("{whole}{unit}") } else { format!("{whole}{unit}{rest}{rest_unit}") }
 }
 
-/// The time since an RFC 3339 time.
+/// Formats the time elapsed since an RFC 3339 timestamp.
 pub(crate) fn since(timestamp: &str, now: i64) -> String {
     match time::parse_time(timestamp) {
         Some(then) => human_duration(now - then),
@@ -36,14 +37,14 @@ pub(crate) fn since(timestamp: &str, now: i64) -> String {
     }
 }
 
-/// A map of labels, or `<none>`.
+/// Formats a map of labels, or `<none>` if it is empty.
 pub(crate) fn labels(labels: &Value) -> String {
     let pairs: Vec<String> =
         entries(labels, &[]).map(|(key, value)| format!("{key}={}", text(value, &[]))).collect();
     if pairs.is_empty() { "<none>".to_owned() } else { pairs.join(",") }
 }
 
-/// A label selector, or `<none>`.
+/// Formats a label selector, or `<none>` if it is empty.
 pub(crate) fn selector(selector: &Value) -> String {
     match selector_or_empty(selector) {
         empty if empty.is_empty() => "<none>".to_owned(),
@@ -51,7 +52,7 @@ pub(crate) fn selector(selector: &Value) -> String {
     }
 }
 
-/// A label selector, or nothing.
+/// Formats a label selector, or returns the empty string if it is null.
 pub(crate) fn selector_or_empty(selector: &Value) -> String {
     if selector.is_null() {
         return String::new();
@@ -62,19 +63,19 @@ pub(crate) fn selector_or_empty(selector: &Value) -> String {
     }
 }
 
-/// The texts of one field of all items.
+/// Joins one string field of all items.
 pub(crate) fn join(items: &[Value], field: &str, separator: &str) -> String {
     let texts: Vec<&str> = items.iter().map(|item| text(item, &[field])).collect();
     texts.join(separator)
 }
 
-/// A list of texts with commas.
-pub(crate) fn words(items: &[Value]) -> String {
+/// Joins a list of strings with commas.
+pub(crate) fn join_strings(items: &[Value]) -> String {
     let texts: Vec<&str> = items.iter().filter_map(Value::as_str).collect();
     texts.join(",")
 }
 
-/// The first `max` of a list and how many more there are.
+/// Formats the first `max` items followed by the number of omitted ones.
 pub(crate) fn first_of(items: &[String], max: usize, empty: &str) -> String {
     if items.is_empty() {
         empty.to_owned()
@@ -82,5 +83,14 @@ pub(crate) fn first_of(items: &[String], max: usize, empty: &str) -> String {
         format!("{} + {} more...", items[..max].join(","), items.len() - max)
     } else {
         items.join(",")
+    }
+}
+
+/// Formats a string or a number as is, or returns `absent` for null.
+pub(crate) fn scalar_or(value: &Value, absent: &str) -> String {
+    match value {
+        Value::Null => absent.to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
     }
 }

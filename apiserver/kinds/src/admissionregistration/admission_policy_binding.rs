@@ -1,0 +1,81 @@
+//! ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding: defaults, validation and printer
+//! columns.
+
+use apimachinery::{FieldErrors, names};
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicyBinding,
+};
+use serde_json::{Value, json};
+
+use crate::admissionregistration::match_resources::{set_match_defaults, validate_resource_rules};
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::Fields;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingAdmissionPolicyBinding>(|kind| {
+    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Validating)
+});
+
+pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPolicyBinding>(|kind| {
+    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Mutating)
+});
+
+enum BindingStrategy {
+    Validating,
+    Mutating,
+}
+
+impl Strategy for BindingStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        set_match_defaults(type_name, fields);
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        validate_binding_spec(&spec, errors);
+        if matches!(self, Self::Validating) {
+            validate_actions(&spec.get("validationActions"), errors);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![Column::name(), Column::string("PolicyName"), Column::string("ParamRef"), Column::age()]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let name = row.text(&["spec", "paramRef", "name"]);
+        let namespace = row.text_or(&["spec", "paramRef", "namespace"], "*");
+        let parameter = if name.is_empty() { "<unset>".to_owned() } else { format!("{namespace}/{name}") };
+        vec![row.name(), json!(row.text(&["spec", "policyName"])), json!(parameter), row.age()]
+    }
+}
+
+fn validate_binding_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    spec.get("policyName").require_name(errors, names::dns1123_subdomain);
+    validate_resource_rules(&spec.get2("matchResources", "resourceRules"), errors);
+    let parameter = spec.get("paramRef");
+    if parameter.is_absent() {
+        return;
+    }
+    let (name, selector) = (parameter.get("name"), parameter.get("selector"));
+    match (name.is_zero(), selector.is_absent()) {
+        (true, true) => parameter.required(errors, "one of name or selector must be specified"),
+        (false, false) => {
+            name.forbidden(errors, "name and selector are mutually exclusive");
+            selector.forbidden(errors, "name and selector are mutually exclusive");
+        }
+        _ => {}
+    }
+    parameter.get("parameterNotFoundAction").require_one_of(errors, &["Deny", "Allow"]);
+}
+
+fn validate_actions(actions: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if actions.is_empty() {
+        actions.required(errors, "at least one validation action is required");
+    }
+    for action in actions.items() {
+        action.one_of(errors, &["Audit", "Deny", "Warn"]);
+    }
+}

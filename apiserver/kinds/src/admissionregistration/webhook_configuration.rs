@@ -1,0 +1,92 @@
+//! ValidatingWebhookConfiguration and MutatingWebhookConfiguration: defaults, validation and printer columns.
+
+use apimachinery::{FieldError, FieldErrors, names};
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingWebhookConfiguration, ValidatingWebhookConfiguration,
+};
+use serde_json::{Value, json};
+
+use crate::admissionregistration::match_resources::{set_match_defaults, validate_resource_rules};
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, set_if_absent};
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingWebhookConfiguration>(|kind| {
+    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
+});
+
+pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingWebhookConfiguration>(|kind| {
+    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
+});
+
+struct WebhookConfigurationStrategy;
+
+impl Strategy for WebhookConfigurationStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        match type_name {
+            "ValidatingWebhook" => set_webhook_defaults(fields),
+            "MutatingWebhook" => {
+                set_webhook_defaults(fields);
+                set_if_absent(fields, "reinvocationPolicy", "Never");
+            }
+            "ServiceReference" => set_if_absent(fields, "port", 443),
+            _ => set_match_defaults(type_name, fields),
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let mut seen = Vec::new();
+        for hook in object.get("webhooks").items() {
+            let name = hook.get("name");
+            name.require_name(errors, names::dns1123_subdomain);
+            if !name.is_zero() && name.text().split('.').count() < 3 {
+                name.invalid(errors, "should be a domain with at least three segments separated by dots");
+            }
+            if !name.is_zero() && seen.contains(&name.text()) {
+                errors.push(FieldError::duplicate(&name.path, name.text()));
+            }
+            seen.push(name.text());
+            validate_resource_rules(&hook.get("rules"), errors);
+            hook.get("failurePolicy").one_of(errors, &["Fail", "Ignore"]);
+            hook.get("matchPolicy").one_of(errors, &["Equivalent", "Exact"]);
+            hook.get("reinvocationPolicy").one_of(errors, &["IfNeeded", "Never"]);
+            let effects = hook.get("sideEffects");
+            if effects.is_absent() {
+                effects.required(errors, "must specify one of None, NoneOnDryRun");
+            }
+            effects.one_of(errors, &["None", "NoneOnDryRun"]);
+            let timeout = hook.get("timeoutSeconds");
+            if timeout.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
+                timeout.invalid(errors, "the timeout value must be between 1 and 30 seconds");
+            }
+            let versions = hook.get("admissionReviewVersions");
+            if versions.is_empty() {
+                versions.required(errors, "must specify one of v1, v1beta1");
+            } else if !versions.items().iter().any(|version| matches!(version.text(), "v1" | "v1beta1")) {
+                versions.invalid(errors, "must include at least one of v1, v1beta1");
+            }
+            let config = hook.get("clientConfig");
+            if config.get("url").is_absent() == config.get("service").is_absent() {
+                config.required(errors, "exactly one of url or service is required");
+            }
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![Column::name(), Column::integer("Webhooks"), Column::age()]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![row.name(), json!(row.len(&["webhooks"])), row.age()]
+    }
+}
+
+fn set_webhook_defaults(fields: &mut Fields) {
+    set_if_absent(fields, "failurePolicy", "Fail");
+    set_if_absent(fields, "matchPolicy", "Equivalent");
+    set_if_absent(fields, "namespaceSelector", json!({}));
+    set_if_absent(fields, "objectSelector", json!({}));
+    set_if_absent(fields, "timeoutSeconds", 10);
+}

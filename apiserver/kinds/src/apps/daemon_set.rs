@@ -1,0 +1,125 @@
+//! DaemonSet: defaults, validation and printer columns. The upstream counterpart is
+//! `pkg/registry/apps/daemonset`.
+
+use apimachinery::{FieldError, FieldErrors};
+use k8s_openapi::api::apps::v1::DaemonSet;
+use serde_json::{Value, json};
+
+use crate::apps::selector::validate_workload_selector;
+use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::warnings::template_warnings;
+use crate::core::pod_template::{
+    TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
+    validate_workload_status,
+};
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, ensure_object, field, set_if_absent, set_if_zero};
+use crate::strategy::Strategy;
+use crate::table::format::{labels, selector};
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<DaemonSet>(|kind| kind.generation(true).strategy(DaemonSetStrategy));
+
+struct DaemonSetStrategy;
+
+impl Strategy for DaemonSetStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        let Some(strategy) = ensure_object(fields, &["spec", "updateStrategy"]) else { return };
+        set_if_zero(strategy, "type", "RollingUpdate");
+        if field(strategy, "type") == "RollingUpdate"
+            && let Some(rolling) = ensure_object(strategy, &["rollingUpdate"])
+        {
+            set_if_absent(rolling, "maxUnavailable", 1);
+            set_if_absent(rolling, "maxSurge", 0);
+        }
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        match type_name {
+            "DaemonSetSpec" => {
+                ensure_object(fields, &["template", "spec"]);
+                set_if_absent(fields, "revisionHistoryLimit", 10);
+            }
+            _ => set_pod_spec_defaults(type_name, fields),
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        validate_workload_selector(&spec, "daemonset", false, errors);
+        validate_workload_counts(&spec, errors);
+        validate_long_running_template(&spec.get("template"), "DaemonSet", errors);
+        validate_update_strategy(&spec.get("updateStrategy"), errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        new.get2("spec", "selector").require_unchanged(&old.get2("spec", "selector"), errors);
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_workload_status(new, errors);
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        template_warnings(TEMPLATE, new, old)
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::integer("Desired"),
+            Column::integer("Current"),
+            Column::integer("Ready"),
+            Column::integer("Up-to-date"),
+            Column::integer("Available"),
+            Column::string("Node Selector"),
+            Column::age(),
+            Column::string("Containers").wide(),
+            Column::string("Images").wide(),
+            Column::string("Selector").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![
+            row.name(),
+            json!(row.count(&["status", "desiredNumberScheduled"])),
+            json!(row.count(&["status", "currentNumberScheduled"])),
+            json!(row.count(&["status", "numberReady"])),
+            json!(row.count(&["status", "updatedNumberScheduled"])),
+            json!(row.count(&["status", "numberAvailable"])),
+            json!(labels(row.at(&["spec", "template", "spec", "nodeSelector"]))),
+            row.age(),
+            containers_cell(row, TEMPLATE, "name"),
+            containers_cell(row, TEMPLATE, "image"),
+            json!(selector(row.at(&["spec", "selector"]))),
+        ]
+    }
+}
+
+fn validate_update_strategy(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let rolling = strategy.get("rollingUpdate");
+    match strategy.get("type").text() {
+        "OnDelete" => {}
+        "RollingUpdate" => {
+            let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+            for amount in [&unavailable, &surge] {
+                amount.int_or_percent(errors);
+                amount.at_most_100_percent(errors);
+            }
+            let zero = |field: &FieldRef<'_>| field.percent().or(field.int()).unwrap_or(0) == 0;
+            if zero(&unavailable) && zero(&surge) {
+                unavailable.required(errors, "cannot be 0 when maxSurge is 0");
+            } else if !zero(&unavailable) && !zero(&surge) {
+                surge.invalid(errors, "may not be set when maxUnavailable is non-zero");
+            }
+        }
+        other => errors.push(FieldError::not_supported(
+            &strategy.path.child("type"),
+            other,
+            &["RollingUpdate", "OnDelete"],
+        )),
+    }
+}

@@ -1,0 +1,199 @@
+//! StatefulSet: defaults, validation and printer columns. The upstream counterpart is
+//! `pkg/registry/apps/statefulset`.
+
+use apimachinery::{FieldErrors, names};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use serde_json::{Value, json};
+
+use crate::apps::selector::validate_workload_selector;
+use crate::builtin_kind::BuiltinKind;
+use crate::core::persistent_volume_claim::validate_claim_spec;
+use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::warnings::template_warnings;
+use crate::core::pod_template::{
+    TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
+    validate_workload_status,
+};
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, ensure_object, field, semantic_eq, set_if_absent, set_if_zero};
+use crate::name_rule::NameRule;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<StatefulSet>(|kind| {
+    kind.generation(true).name_rule(NameRule::Label).strategy(StatefulSetStrategy)
+});
+
+struct StatefulSetStrategy;
+
+impl Strategy for StatefulSetStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        let Some(spec) = ensure_object(fields, &["spec"]) else { return };
+        if let Some(strategy) = ensure_object(spec, &["updateStrategy"]) {
+            if field(strategy, "type").is_empty() {
+                strategy.insert("type".to_owned(), Value::from("RollingUpdate"));
+                set_if_absent(strategy, "rollingUpdate", json!({}));
+            }
+            if field(strategy, "type") == "RollingUpdate"
+                && let Some(rolling) = strategy.get_mut("rollingUpdate").and_then(Value::as_object_mut)
+            {
+                set_if_absent(rolling, "partition", 0);
+            }
+        }
+        if let Some(retention) = ensure_object(spec, &["persistentVolumeClaimRetentionPolicy"]) {
+            set_if_zero(retention, "whenDeleted", "Retain");
+            set_if_zero(retention, "whenScaled", "Retain");
+        }
+        for claim in spec.get_mut("volumeClaimTemplates").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            if let Some(claim) = claim.as_object_mut() {
+                set_if_absent(claim, "apiVersion", "v1");
+                set_if_absent(claim, "kind", "PersistentVolumeClaim");
+            }
+        }
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        match type_name {
+            "StatefulSetSpec" => {
+                ensure_object(fields, &["template", "spec"]);
+                set_if_zero(fields, "podManagementPolicy", "OrderedReady");
+                set_if_absent(fields, "replicas", 1);
+                set_if_absent(fields, "revisionHistoryLimit", 10);
+            }
+            _ => set_pod_spec_defaults(type_name, fields),
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        validate_workload_selector(&spec, "statefulset", true, errors);
+        validate_workload_counts(&spec, errors);
+        let (template, claims) = (spec.get("template"), spec.get("volumeClaimTemplates"));
+        let with_volumes = (!claims.is_empty()).then(|| template_with_claim_volumes(&claims, template.value));
+        let template =
+            FieldRef { value: with_volumes.as_ref().unwrap_or(template.value), path: template.path };
+        validate_long_running_template(&template, "StatefulSet", errors);
+        validate_policies(&spec, old.is_none(), errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        const MUTABLE_FIELDS: [&str; 7] = [
+            "replicas",
+            "ordinals",
+            "template",
+            "updateStrategy",
+            "revisionHistoryLimit",
+            "persistentVolumeClaimRetentionPolicy",
+            "minReadySeconds",
+        ];
+        let immutable_part = |field: &FieldRef<'_>| {
+            let mut spec = field.get("spec").value.clone();
+            if let Some(fields) = spec.as_object_mut() {
+                MUTABLE_FIELDS.iter().for_each(|name| {
+                    fields.remove(*name);
+                });
+            }
+            spec
+        };
+        if !semantic_eq(&immutable_part(new), &immutable_part(old)) {
+            new.get("spec").forbidden(
+                errors,
+                "updates to statefulset spec for fields other than 'replicas', \
+                     'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', \
+                     'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are \
+                     forbidden",
+            );
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_workload_status(new, errors);
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        template_warnings(TEMPLATE, new, old)
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Ready"),
+            Column::age(),
+            Column::string("Containers").wide(),
+            Column::string("Images").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![
+            row.name(),
+            json!(format!(
+                "{}/{}",
+                row.count(&["status", "readyReplicas"]),
+                row.count(&["spec", "replicas"])
+            )),
+            row.age(),
+            containers_cell(row, TEMPLATE, "name"),
+            containers_cell(row, TEMPLATE, "image"),
+        ]
+    }
+}
+
+/// Returns the template with one volume per claim template, as the StatefulSet controller builds it.
+fn template_with_claim_volumes(claims: &FieldRef<'_>, template: &Value) -> Value {
+    let names: Vec<&str> = claims.items().iter().map(|claim| claim.get2("metadata", "name").text()).collect();
+    let mut template = template.clone();
+    let Some(spec) = template.get_mut("spec").and_then(Value::as_object_mut) else { return template };
+    let volumes = spec.entry("volumes").or_insert_with(|| Value::Array(Vec::new()));
+    if volumes.is_null() {
+        *volumes = Value::Array(Vec::new());
+    }
+    if let Some(volumes) = volumes.as_array_mut() {
+        volumes.retain(|volume| !names.contains(&volume["name"].as_str().unwrap_or_default()));
+        volumes.extend(
+            names
+                .iter()
+                .map(|name| serde_json::json!({"name": name, "persistentVolumeClaim": {"claimName": name}})),
+        );
+    }
+    template
+}
+
+/// Validates the fields of the spec other than the selector, the counts and the pod template.
+fn validate_policies(spec: &FieldRef<'_>, is_create: bool, errors: &mut FieldErrors) {
+    let policy = spec.get("podManagementPolicy");
+    if !matches!(policy.text(), "OrderedReady" | "Parallel") {
+        policy.invalid(errors, "must be 'OrderedReady' or 'Parallel'");
+    }
+    let strategy = spec.get("updateStrategy");
+    let rolling = strategy.get("rollingUpdate");
+    match strategy.get("type").text() {
+        "OnDelete" if !rolling.is_absent() => {
+            rolling.invalid(errors, "only allowed for updateStrategy 'RollingUpdate'");
+        }
+        "OnDelete" => {}
+        "RollingUpdate" => {
+            rolling.get("partition").non_negative(errors);
+            let unavailable = rolling.get("maxUnavailable");
+            unavailable.int_or_percent(errors);
+            if unavailable.percent().or(unavailable.int()) == Some(0) {
+                unavailable.invalid(errors, "cannot be 0");
+            }
+            unavailable.at_most_100_percent(errors);
+        }
+        _ => strategy.invalid(errors, "must be 'RollingUpdate' or 'OnDelete'"),
+    }
+    for field in ["whenDeleted", "whenScaled"] {
+        let policy = spec.get2("persistentVolumeClaimRetentionPolicy", field);
+        policy.one_of(errors, &["Retain", "Delete"]);
+    }
+    spec.get("serviceName").check_name(errors, names::dns1123_label);
+    spec.get2("ordinals", "start").non_negative(errors);
+    // Claim templates are immutable, so those accepted by an earlier release are not revalidated.
+    if is_create {
+        for claim in spec.get("volumeClaimTemplates").items() {
+            validate_claim_spec(&claim.get("spec"), errors);
+        }
+    }
+}

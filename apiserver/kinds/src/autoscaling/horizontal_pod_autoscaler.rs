@@ -1,0 +1,273 @@
+//! HorizontalPodAutoscaler (HPA) in v1 and v2: defaults, validation and printer columns. v2 is the storage
+//! version.
+//!
+//! The upstream counterpart is `pkg/registry/autoscaling/horizontalpodautoscaler`.
+
+mod conversion;
+
+use apimachinery::{FieldError, FieldErrors, names};
+use k8s_openapi::api::autoscaling::{v1, v2};
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::conversion::Conversion;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, at, ensure_object, set_if_absent, set_if_zero, text};
+use crate::strategy::Strategy;
+use crate::table::{Column, Row, format};
+
+/// The maximum stabilization window.
+const WINDOW_SECONDS_MAX: i64 = 3600;
+
+/// The maximum period of a scaling policy.
+const PERIOD_SECONDS_MAX: i64 = 1800;
+
+pub(super) const V2: BuiltinKind =
+    BuiltinKind::new::<v2::HorizontalPodAutoscaler>(|kind| kind.strategy(AutoscalerStrategy::V2));
+
+pub(super) const V1: BuiltinKind = BuiltinKind::new::<v1::HorizontalPodAutoscaler>(|kind| {
+    kind.storage_version("v2")
+        .conversion(Conversion::Local {
+            to_storage: conversion::v1_to_v2,
+            from_storage: conversion::v2_to_v1,
+        })
+        .strategy(AutoscalerStrategy::V1)
+});
+
+enum AutoscalerStrategy {
+    V1,
+    V2,
+}
+
+impl Strategy for AutoscalerStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "HorizontalPodAutoscalerSpec" {
+            set_if_absent(fields, "minReplicas", 1);
+            if matches!(self, Self::V2) {
+                set_v2_defaults(fields);
+            }
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        validate_autoscaler_spec(&object.get("spec"), errors);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Reference"),
+            Column::string("Targets"),
+            Column::string("MinPods"),
+            Column::string("MaxPods"),
+            Column::string("Replicas"),
+            Column::age(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![
+            row.name(),
+            json!(format!(
+                "{}/{}",
+                row.text(&["spec", "scaleTargetRef", "kind"]),
+                row.text(&["spec", "scaleTargetRef", "name"])
+            )),
+            json!(format_metrics(row)),
+            json!(format::scalar_or(row.at(&["spec", "minReplicas"]), "<unset>")),
+            json!(row.count(&["spec", "maxReplicas"])),
+            json!(row.count(&["status", "currentReplicas"])),
+            row.age(),
+        ]
+    }
+}
+
+fn set_v2_defaults(fields: &mut Fields) {
+    let cpu = json!({"type": "Resource", "resource": {"name": "cpu",
+        "target": {"type": "Utilization", "averageUtilization": 80}}});
+    set_if_zero(fields, "metrics", json!([cpu]));
+    if fields.get("behavior").is_none_or(Value::is_null) {
+        return;
+    }
+    let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
+    let pods = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
+    if let Some(up) = ensure_object(fields, &["behavior", "scaleUp"]) {
+        set_if_absent(up, "stabilizationWindowSeconds", 0);
+        set_if_absent(up, "selectPolicy", "Max");
+        set_if_absent(up, "policies", json!([pods, percent]));
+    }
+    if let Some(down) = ensure_object(fields, &["behavior", "scaleDown"]) {
+        set_if_absent(down, "selectPolicy", "Max");
+        set_if_absent(down, "policies", json!([percent]));
+    }
+}
+
+fn validate_autoscaler_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    if min.int().is_some_and(|count| count < 1) {
+        min.invalid(errors, "must be greater than or equal to 1");
+    }
+    if max.is_zero() {
+        max.required(errors, "must be set and greater than 0");
+    } else if max.int().is_some_and(|count| count < 0) {
+        max.invalid(errors, "must be greater than or equal to 1");
+    }
+    if min.int().is_some_and(|min| max.int().unwrap_or(0) < min) {
+        max.invalid(errors, "must be greater than or equal to `minReplicas`");
+    }
+    for name in ["kind", "name"] {
+        spec.get("scaleTargetRef").get(name).require_name(errors, names::path_segment_name);
+    }
+    for metric in spec.get("metrics").items() {
+        validate_metric_source(&metric, errors);
+    }
+    for direction in ["scaleUp", "scaleDown"] {
+        validate_scaling_rules(&spec.get2("behavior", direction), errors);
+    }
+}
+
+/// Validates `behavior.scaleUp` or `behavior.scaleDown`.
+fn validate_scaling_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if rules.is_absent() {
+        return;
+    }
+    let window = rules.get("stabilizationWindowSeconds");
+    match window.int().unwrap_or(0) {
+        ..0 => window.invalid(errors, "must be greater than or equal to zero"),
+        0..=WINDOW_SECONDS_MAX => {}
+        _ => window.invalid(errors, &format!("must be less than or equal to {WINDOW_SECONDS_MAX}")),
+    }
+    rules.get("selectPolicy").one_of(errors, &["Disabled", "Max", "Min"]);
+    let policies = rules.get("policies");
+    if policies.is_empty() {
+        policies.required(errors, "must specify at least one Policy");
+    }
+    for policy in policies.items() {
+        policy.get("type").one_of(errors, &["Percent", "Pods"]);
+        for name in ["value", "periodSeconds"] {
+            let amount = policy.get(name).int().unwrap_or(0);
+            if amount <= 0 {
+                let path = policy.get(name).path;
+                errors.push(FieldError::invalid(&path, amount, "must be greater than zero"));
+            }
+        }
+        let period = policy.get("periodSeconds");
+        if period.int().is_some_and(|seconds| seconds > PERIOD_SECONDS_MAX) {
+            period.invalid(errors, &format!("must be less than or equal to {PERIOD_SECONDS_MAX}"));
+        }
+    }
+}
+
+fn validate_resource_target(target: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (utilization, value) = (target.get("averageUtilization"), target.get("averageValue"));
+    match (utilization.is_absent(), value.is_absent()) {
+        (true, true) => {
+            utilization.required(errors, "must set either a target raw value or a target utilization");
+        }
+        (false, false) => {
+            value.forbidden(errors, "may not set both a target raw value and a target utilization");
+        }
+        _ => {}
+    }
+    if utilization.int().is_some_and(|percent| percent < 1) {
+        utilization.invalid(errors, "must be greater than 0");
+    }
+}
+
+/// The metric source types, each with the field that configures it.
+const METRIC_SOURCES: [(&str, &str); 5] = [
+    ("ContainerResource", "containerResource"),
+    ("External", "external"),
+    ("Object", "object"),
+    ("Pods", "pods"),
+    ("Resource", "resource"),
+];
+
+fn validate_metric_source(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let kind = metric.get("type");
+    if kind.is_zero() {
+        kind.required(errors, "must specify a metric source type");
+        return;
+    }
+    kind.one_of(errors, &METRIC_SOURCES.map(|(name, _)| name));
+    let Some((_, expected)) = METRIC_SOURCES.iter().find(|(name, _)| *name == kind.text()) else { return };
+    for (_, field) in METRIC_SOURCES {
+        let source = metric.get(field);
+        match (source.is_absent(), field == *expected) {
+            (true, true) => source.required(errors, "must populate information for the given metric source"),
+            (false, false) => source.forbidden(errors, "must populate the given metric source only"),
+            _ => {}
+        }
+    }
+    let source = metric.get(expected);
+    if expected.ends_with("esource") && !source.is_absent() {
+        validate_resource_target(&source.get("target"), errors);
+    }
+}
+
+/// Formats the current and target values of the first two metrics. v1 has only a CPU target.
+fn format_metrics(row: &Row<'_>) -> String {
+    let targets = row.list(&["spec", "metrics"]);
+    if targets.is_empty() {
+        let percent = |path: &[&str], absent: &str| {
+            row.at(path).as_i64().map_or_else(|| absent.to_owned(), |value| format!("{value}%"))
+        };
+        let target = percent(&["spec", "targetCPUUtilizationPercentage"], "");
+        if target.is_empty() {
+            return "<none>".to_owned();
+        }
+        return format!(
+            "cpu: {}/{target}",
+            percent(&["status", "currentCPUUtilizationPercentage"], "<unknown>")
+        );
+    }
+    let current = row.list(&["status", "currentMetrics"]);
+    let all: Vec<String> = targets
+        .iter()
+        .enumerate()
+        .map(|(index, metric)| format_metric(metric, current.get(index).unwrap_or(&Value::Null)))
+        .collect();
+    if all.len() > 2 {
+        format!("{} + {} more...", all[..2].join(", "), all.len() - 2)
+    } else {
+        all.join(", ")
+    }
+}
+
+fn format_metric(metric: &Value, status: &Value) -> String {
+    let field = match text(metric, &["type"]) {
+        "External" => "external",
+        "Pods" => "pods",
+        "Object" => "object",
+        "Resource" => "resource",
+        "ContainerResource" => "containerResource",
+        _ => return "<unknown type>".to_owned(),
+    };
+    let (target, current) = (at(metric, &[field, "target"]), at(status, &[field, "current"]));
+    let average = !at(target, &["averageValue"]).is_null();
+    if field.ends_with("esource") {
+        let name = text(metric, &[field, "name"]);
+        let (current, target) = if average {
+            (
+                format::scalar_or(at(current, &["averageValue"]), "<unknown>"),
+                format::scalar_or(at(target, &["averageValue"]), ""),
+            )
+        } else {
+            let percent = |value: &Value, absent: &str| {
+                at(value, &["averageUtilization"])
+                    .as_i64()
+                    .map_or(absent.to_owned(), |value| format!("{value}%"))
+            };
+            (percent(current, "<unknown>"), percent(target, "<auto>"))
+        };
+        format!("{name}: {current}/{target}")
+    } else {
+        let name = if average { "averageValue" } else { "value" };
+        let text = format!(
+            "{}/{}",
+            format::scalar_or(at(current, &[name]), "<unknown>"),
+            format::scalar_or(at(target, &[name]), "")
+        );
+        if average && field != "pods" { text + " (avg)" } else { text }
+    }
+}

@@ -1,0 +1,338 @@
+//! Job: defaults, selector generation, validation and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/batch/job`.
+
+mod policies;
+
+use apimachinery::{FieldError, FieldErrors, names, time};
+use k8s_openapi::api::batch::v1::Job;
+use serde_json::{Value, json};
+
+use crate::batch::job::policies::{
+    validate_pod_failure_policy, validate_pod_replacement_policy, validate_success_policy,
+};
+use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::validation::validate_pod_template;
+use crate::core::pod::warnings::workload_warnings;
+use crate::core::pod_template::{
+    TEMPLATE, containers_cell, default_labels_from_template, validate_selector_matches_template,
+};
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, ensure_object, semantic_eq, set_if_absent, set_if_zero, text};
+use crate::kind::GarbageCollectionPolicy;
+use crate::selectable_field::SelectableField;
+use crate::strategy::Strategy;
+use crate::table::format::{human_duration, selector};
+use crate::table::{Column, Row};
+
+const MANAGED_BY_BYTES_MAX: usize = 63;
+
+/// The limit on `parallelism` and `maxFailedIndexes` of an Indexed Job.
+const INDEXES_MAX: i64 = 100_000;
+
+/// The same limit for a Job with `backoffLimitPerIndex` and more than `INDEXES_MAX` completions.
+const LARGE_JOB_INDEXES_MAX: i64 = 10_000;
+
+const ORPHANED_PODS_WARNING: &str = "child pods are preserved by default when jobs are deleted; \
+    set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Job>(|kind| {
+    kind.generation(true)
+        .garbage_collection(GarbageCollectionPolicy::OrphanDependents)
+        .selectable_fields([SelectableField::new("status.successful")
+            .with_path("status.succeeded")
+            .with_default("0")])
+        .strategy(JobStrategy)
+});
+
+struct JobStrategy;
+
+impl Strategy for JobStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        default_labels_from_template(fields);
+        if let Some(spec) = fields.get_mut("spec").and_then(Value::as_object_mut) {
+            set_job_defaults(spec);
+        }
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        set_job_spec_defaults(type_name, fields);
+    }
+
+    fn prepare_for_create(&self, fields: &mut Fields) {
+        generate_selector(fields);
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        validate_job_spec(&spec, errors);
+        validate_pod_hostnames(&object.get2("metadata", "name"), &spec, errors);
+        let selector = spec.get("selector");
+        if selector.is_absent() {
+            selector.required(errors, "");
+        } else if let Some(parsed) = selector.selector(errors) {
+            validate_selector_matches_template(&parsed, &spec, errors);
+        }
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let (after, before) = (new.get("spec"), old.get("spec"));
+        let indexed = before.get("completionMode").text() == "Indexed";
+        let (count, previous) = (after.get("completions"), before.get("completions"));
+        if !semantic_eq(count.value, previous.value) {
+            if !indexed {
+                count.require_unchanged(&previous, errors);
+            } else if count.value != after.get("parallelism").value {
+                count.invalid(errors, "can only be modified in tandem with spec.parallelism");
+            }
+        }
+        let (template, old_template) = (after.get("template"), before.get("template"));
+        if !is_template_mutable(old) {
+            template.require_unchanged(&old_template, errors);
+        } else if !semantic_eq(
+            &immutable_pod_spec(template.get("spec").value),
+            &immutable_pod_spec(old_template.get("spec").value),
+        ) {
+            template.get("spec").require_unchanged(&old_template.get("spec"), errors);
+        }
+        for field in [
+            "selector",
+            "completionMode",
+            "podFailurePolicy",
+            "backoffLimitPerIndex",
+            "managedBy",
+            "successPolicy",
+        ] {
+            after.get(field).require_unchanged(&before.get(field), errors);
+        }
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        workload_warnings(TEMPLATE, new, old)
+    }
+
+    fn default_propagation_warning(&self) -> Option<&str> {
+        Some(ORPHANED_PODS_WARNING)
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Status"),
+            Column::string("Completions"),
+            Column::string("Duration"),
+            Column::age(),
+            Column::string("Containers").wide(),
+            Column::string("Images").wide(),
+            Column::string("Selector").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let succeeded = row.count(&["status", "succeeded"]);
+        let parallelism = row.count(&["spec", "parallelism"]);
+        let completions = match row.at(&["spec", "completions"]).as_i64() {
+            Some(desired) => format!("{succeeded}/{desired}"),
+            None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
+            None => format!("{succeeded}/1"),
+        };
+        let start = time::parse_time(row.text(&["status", "startTime"]));
+        let end = time::parse_time(row.text(&["status", "completionTime"])).unwrap_or(row.now);
+        let is = |condition: &str| row.condition(condition) == "True";
+        let status = if is("Complete") {
+            "Complete"
+        } else if is("Failed") {
+            "Failed"
+        } else if row.deleted() {
+            "Terminating"
+        } else {
+            let others = ["Suspended", "FailureTarget", "SuccessCriteriaMet"];
+            others.into_iter().find(|condition| is(condition)).unwrap_or("Running")
+        };
+        vec![
+            row.name(),
+            json!(status),
+            json!(completions),
+            json!(start.map(|start| human_duration(end - start)).unwrap_or_default()),
+            row.age(),
+            containers_cell(row, TEMPLATE, "name"),
+            containers_cell(row, TEMPLATE, "image"),
+            json!(selector(row.at(&["spec", "selector"]))),
+        ]
+    }
+}
+
+/// Sets the defaults that apply to a Job but not to the job template of a CronJob.
+fn set_job_defaults(spec: &mut Fields) {
+    let absent = |spec: &Fields, name: &str| spec.get(name).is_none_or(Value::is_null);
+    if absent(spec, "completions") && absent(spec, "parallelism") {
+        set_if_absent(spec, "completions", 1);
+    }
+    set_if_absent(spec, "parallelism", 1);
+    let backoff_limit = if absent(spec, "backoffLimitPerIndex") { 6 } else { i32::MAX };
+    set_if_absent(spec, "backoffLimit", backoff_limit);
+    set_if_absent(spec, "completionMode", "NonIndexed");
+    set_if_absent(spec, "suspend", false);
+    let replacement = if absent(spec, "podFailurePolicy") { "TerminatingOrFailed" } else { "Failed" };
+    set_if_absent(spec, "podReplacementPolicy", replacement);
+    set_if_absent(spec, "manualSelector", false);
+}
+
+/// Sets the defaults of a `JobSpec` or any type nested in it, in both Jobs and CronJobs.
+pub(crate) fn set_job_spec_defaults(type_name: &str, fields: &mut Fields) {
+    match type_name {
+        "JobSpec" => {
+            ensure_object(fields, &["template", "spec"]);
+        }
+        "PodFailurePolicyOnPodConditionsPattern" => set_if_zero(fields, "status", "True"),
+        _ => set_pod_spec_defaults(type_name, fields),
+    }
+}
+
+/// Labels the pod template with the Job's UID and name and selects on the UID, unless `manualSelector` is
+/// set.
+fn generate_selector(job: &mut Fields) {
+    let metadata = job.get("metadata").cloned().unwrap_or_default();
+    let (uid, name) = (text(&metadata, &["uid"]), text(&metadata, &["name"]));
+    let Some(spec) = ensure_object(job, &["spec"]) else { return };
+    if spec.get("manualSelector") == Some(&Value::Bool(true)) {
+        return;
+    }
+    if let Some(labels) = ensure_object(spec, &["template", "metadata", "labels"]) {
+        for key in ["controller-uid", "batch.kubernetes.io/controller-uid"] {
+            set_if_absent(labels, key, uid);
+        }
+        for key in ["job-name", "batch.kubernetes.io/job-name"] {
+            set_if_absent(labels, key, name);
+        }
+    }
+    if let Some(labels) = ensure_object(spec, &["selector", "matchLabels"]) {
+        set_if_absent(labels, "batch.kubernetes.io/controller-uid", uid);
+    }
+}
+
+/// Validates a `JobSpec`, except for its selector.
+pub(crate) fn validate_job_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for field in [
+        "parallelism",
+        "completions",
+        "activeDeadlineSeconds",
+        "backoffLimit",
+        "ttlSecondsAfterFinished",
+        "backoffLimitPerIndex",
+        "maxFailedIndexes",
+    ] {
+        spec.get(field).non_negative(errors);
+    }
+    let per_index = spec.get("backoffLimitPerIndex");
+    if !spec.get("maxFailedIndexes").is_absent() && per_index.is_absent() {
+        per_index.required(errors, "when maxFailedIndexes is specified");
+    }
+    let manager = spec.get("managedBy");
+    if !manager.is_absent() {
+        manager.require_name(errors, names::domain_prefixed_path);
+        if manager.len() > MANAGED_BY_BYTES_MAX {
+            errors.push(FieldError::too_long(&manager.path, MANAGED_BY_BYTES_MAX));
+        }
+    }
+    let mode = spec.get("completionMode");
+    mode.one_of(errors, &["NonIndexed", "Indexed"]);
+    let indexed = mode.text() == "Indexed";
+    if indexed {
+        validate_index_limits(spec, errors);
+    } else {
+        for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
+            if !spec.get(field).is_absent() {
+                spec.get(field).invalid(errors, "requires indexed completion mode");
+            }
+        }
+    }
+    validate_pod_failure_policy(spec, errors);
+    if indexed {
+        validate_success_policy(spec, errors);
+    }
+    validate_pod_replacement_policy(spec, errors);
+    validate_pod_template(&spec.get("template"), errors);
+    let policy = spec.get("template").get2("spec", "restartPolicy");
+    match policy.text() {
+        "" | "Always" => policy.required(errors, "valid values: \"OnFailure\", \"Never\""),
+        "OnFailure" if !spec.get("podFailurePolicy").is_absent() => {
+            policy.invalid(errors, "only \"Never\" is supported when podFailurePolicy is specified");
+        }
+        "OnFailure" | "Never" => {}
+        other => errors.push(FieldError::not_supported(&policy.path, other, &["OnFailure", "Never"])),
+    }
+}
+
+/// Bounds the number of indexes, because the status of an Indexed Job lists them.
+fn validate_index_limits(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (completions, parallelism, failed) =
+        (spec.get("completions"), spec.get("parallelism"), spec.get("maxFailedIndexes"));
+    let above = |field: &FieldRef<'_>, max: i64| field.int().is_some_and(|number| number > max);
+    if completions.is_absent() {
+        completions.required(errors, "when completion mode is Indexed");
+    }
+    if above(&parallelism, INDEXES_MAX) {
+        let detail = format!("must be less than or equal to {INDEXES_MAX} when completion mode is Indexed");
+        parallelism.invalid(errors, &detail);
+    }
+    if completions.int().is_some_and(|count| above(&failed, count)) {
+        failed.invalid(errors, "must be less than or equal to completions");
+    }
+    if above(&failed, INDEXES_MAX) {
+        failed.invalid(errors, &format!("must be less than or equal to {INDEXES_MAX}"));
+    }
+    if above(&completions, INDEXES_MAX) && !spec.get("backoffLimitPerIndex").is_absent() {
+        if failed.is_absent() {
+            failed.required(errors, &format!("must be specified when completions is above {INDEXES_MAX}"));
+        }
+        for field in [&parallelism, &failed].into_iter().filter(|field| above(field, LARGE_JOB_INDEXES_MAX)) {
+            let detail = format!(
+                "must be less than or equal to {LARGE_JOB_INDEXES_MAX} when completions are above \
+                 {INDEXES_MAX} and used with backoff limit per index"
+            );
+            field.invalid(errors, &detail);
+        }
+    }
+}
+
+/// Requires `<name>-<last index>`, the longest pod hostname of an Indexed Job, to be a DNS label.
+fn validate_pod_hostnames(name: &FieldRef<'_>, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let last = spec.get("completions").int().unwrap_or(0) - 1;
+    if spec.get("completionMode").text() != "Indexed" || last < 0 {
+        return;
+    }
+    let host = format!("{}-{last}", name.text());
+    if !names::dns1123_label(&host).is_empty() {
+        name.invalid(errors, &format!("will not able to create pod with invalid DNS label: {host}"));
+    }
+}
+
+/// Returns whether the Job is suspended and has no active pods. The metadata, scheduling directives and
+/// resources of its template may then change.
+fn is_template_mutable(job: &FieldRef<'_>) -> bool {
+    let status = job.get("status");
+    job.get2("spec", "suspend").is_true()
+        && status.get("active").is_zero()
+        && (status.get("startTime").is_absent() || job.has_condition("Suspended"))
+}
+
+/// Returns the part of the pod spec that is immutable even while the Job is suspended.
+fn immutable_pod_spec(spec: &Value) -> Value {
+    let mut spec = spec.clone();
+    let Some(fields) = spec.as_object_mut() else { return spec };
+    for name in ["nodeSelector", "tolerations", "schedulingGates"] {
+        fields.remove(name);
+    }
+    if let Some(affinity) = fields.get_mut("affinity").and_then(Value::as_object_mut) {
+        affinity.remove("nodeAffinity");
+    }
+    for list in ["containers", "initContainers"] {
+        let containers = fields.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+        for container in containers.filter_map(Value::as_object_mut) {
+            container.remove("resources");
+        }
+    }
+    spec
+}

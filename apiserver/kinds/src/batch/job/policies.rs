@@ -1,0 +1,196 @@
+//! Validation of a Job's pod failure policy (KEP-3329), success policy (KEP-3998) and pod replacement policy
+//! (KEP-3939).
+
+use std::collections::BTreeSet;
+
+use apimachinery::{FieldError, FieldErrors, names};
+use serde_json::Value;
+
+use crate::field_ref::FieldRef;
+
+const RULES_MAX: usize = 20;
+
+const PATTERNS_MAX: usize = 20;
+
+const EXIT_CODES_MAX: usize = 255;
+
+const INDEXES_BYTES_MAX: usize = 64 * 1024;
+
+/// Validates `podFailurePolicy`.
+pub(crate) fn validate_pod_failure_policy(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let rules = spec.get2("podFailurePolicy", "rules");
+    validate_max_items(&rules, RULES_MAX, errors);
+    let pod = spec.get2("template", "spec");
+    let lists = ["containers", "initContainers"].map(|list| pod.get(list).items());
+    let containers: BTreeSet<&str> = lists.iter().flatten().map(|item| item.get("name").text()).collect();
+    for rule in rules.items() {
+        let action = rule.get("action");
+        validate_enum(&action, &["Count", "FailIndex", "FailJob", "Ignore"], errors);
+        if action.text() == "FailIndex" && spec.get("backoffLimitPerIndex").is_absent() {
+            action.invalid(errors, "requires the backoffLimitPerIndex to be set");
+        }
+        let (codes, conditions) = (rule.get("onExitCodes"), rule.get("onPodConditions"));
+        if !codes.is_absent() {
+            validate_exit_codes(&codes, &containers, errors);
+        }
+        validate_max_items(&conditions, PATTERNS_MAX, errors);
+        for pattern in conditions.items() {
+            let name = pattern.get("type");
+            errors.push_invalid(&name.path, name.text(), names::qualified_name(name.text()));
+            validate_enum(&pattern.get("status"), &["False", "True", "Unknown"], errors);
+        }
+        match (codes.is_absent(), conditions.is_empty()) {
+            (false, false) => {
+                invalid_without_value(
+                    &rule,
+                    "specifying both OnExitCodes and OnPodConditions is not supported",
+                    errors,
+                );
+            }
+            (true, true) => {
+                invalid_without_value(
+                    &rule,
+                    "specifying one of OnExitCodes and OnPodConditions is required",
+                    errors,
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
+fn validate_exit_codes(codes: &FieldRef<'_>, containers: &BTreeSet<&str>, errors: &mut FieldErrors) {
+    let (operator, container, values) =
+        (codes.get("operator"), codes.get("containerName"), codes.get("values"));
+    validate_enum(&operator, &["In", "NotIn"], errors);
+    if !container.is_absent() && !containers.contains(container.text()) {
+        let detail = "must be one of the container or initContainer names in the pod template";
+        container.invalid(errors, detail);
+    }
+    if values.is_empty() {
+        values.invalid(errors, "at least one value is required");
+    }
+    validate_max_items(&values, EXIT_CODES_MAX, errors);
+    let mut seen = BTreeSet::new();
+    let mut ordered = true;
+    for value in values.items() {
+        let code = value.int().unwrap_or(0);
+        if operator.text() == "In" && code == 0 {
+            value.invalid(errors, "must not be 0 for the In operator");
+        }
+        ordered &= seen.last().is_none_or(|last| *last <= code);
+        if !seen.insert(code) {
+            errors.push(FieldError::duplicate(&value.path, code));
+        }
+    }
+    if !ordered {
+        values.invalid(errors, "must be ordered");
+    }
+}
+
+/// Validates the `successPolicy` of an Indexed Job.
+pub(crate) fn validate_success_policy(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if spec.get("successPolicy").is_absent() {
+        return;
+    }
+    let rules = spec.get2("successPolicy", "rules");
+    if rules.is_empty() {
+        rules.required(errors, "at least one rules must be specified when the successPolicy is specified");
+    }
+    validate_max_items(&rules, RULES_MAX, errors);
+    let completions = spec.get("completions").int().unwrap_or(0);
+    for rule in rules.items() {
+        let (indexes, count) = (rule.get("succeededIndexes"), rule.get("succeededCount"));
+        if indexes.is_absent() && count.is_absent() {
+            rule.required(errors, "at least one of succeededCount or succeededIndexes must be specified");
+        }
+        let mut index_count = None;
+        if !indexes.is_absent() {
+            if indexes.len() > INDEXES_BYTES_MAX {
+                errors.push(FieldError::too_long(&indexes.path, INDEXES_BYTES_MAX));
+            }
+            match count_indexes(indexes.text(), completions) {
+                Ok(total) => index_count = Some(total),
+                Err(reason) => indexes.invalid(errors, &format!("error parsing succeededIndexes: {reason}")),
+            }
+        }
+        count.non_negative(errors);
+        let check_max = |max: i64, of: &str, errors: &mut FieldErrors| {
+            if count.int().is_some_and(|count| count > max) {
+                count.invalid(errors, &format!("must be less than or equal to {max} (the number of {of})"));
+            }
+        };
+        check_max(completions, "specified completions", errors);
+        if let Some(total) = index_count {
+            check_max(total, "indexes in the specified succeededIndexes field", errors);
+        }
+    }
+}
+
+/// Counts the indexes in a list such as `1,3-5`. They must be increasing and less than `completions`.
+fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
+    let number = |text: &str| -> Result<i64, String> {
+        let index =
+            text.parse().map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
+        if index >= completions { Err(format!("too large index: {text:?}")) } else { Ok(index) }
+    };
+    let out_of_order =
+        |last: i64, next: i64| format!("non-increasing order, previous: {last}, current: {next}");
+    let mut last = None;
+    let mut total = 0;
+    for part in text.split(',').filter(|_| !text.is_empty()) {
+        let (first, end) = match part.split('-').collect::<Vec<_>>()[..] {
+            [one] => (number(one)?, None),
+            [first, end] => (number(first)?, Some(number(end)?)),
+            _ => {
+                return Err(format!(
+                    "the fragment {part:?} violates the requirement that an index interval can have at \
+                     most two parts separated by '-'"
+                ));
+            }
+        };
+        if let Some(end) = end.filter(|end| first >= *end) {
+            return Err(out_of_order(first, end));
+        }
+        if let Some(last) = last.filter(|last| *last >= first) {
+            return Err(out_of_order(last, first));
+        }
+        let end = end.unwrap_or(first);
+        total += end - first + 1;
+        last = Some(end);
+    }
+    Ok(total)
+}
+
+/// Validates `podReplacementPolicy`. A pod failure policy requires `Failed`, because it evaluates only failed
+/// pods.
+pub(crate) fn validate_pod_replacement_policy(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let policy = spec.get("podReplacementPolicy");
+    let known: &[&str] = if spec.get("podFailurePolicy").is_absent() {
+        &["Failed", "TerminatingOrFailed"]
+    } else {
+        &["Failed"]
+    };
+    if !policy.is_absent() && !known.contains(&policy.text()) {
+        errors.push(FieldError::not_supported(&policy.path, policy.text(), known));
+    }
+}
+
+fn validate_max_items(list: &FieldRef<'_>, max: usize, errors: &mut FieldErrors) {
+    if list.len() > max {
+        errors.push(FieldError::too_many(&list.path, list.len(), max));
+    }
+}
+
+fn validate_enum(value: &FieldRef<'_>, allowed: &[&str], errors: &mut FieldErrors) {
+    if value.is_zero() {
+        let quoted: Vec<String> = allowed.iter().map(|value| format!("{value:?}")).collect();
+        value.required(errors, &format!("valid values: [{}]", quoted.join(" ")));
+    }
+    value.one_of(errors, allowed);
+}
+
+/// Reports a field as invalid without echoing its value.
+fn invalid_without_value(field: &FieldRef<'_>, detail: &str, errors: &mut FieldErrors) {
+    errors.push(FieldError { value: None, ..FieldError::invalid(&field.path, Value::Null, detail) });
+}

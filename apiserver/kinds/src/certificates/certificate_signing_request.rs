@@ -1,0 +1,212 @@
+//! CertificateSigningRequest (CSR): validation, the `approval` and `status` subresources, and printer
+//! columns.
+//!
+//! The upstream counterpart is `pkg/registry/certificates/certificates`.
+
+use apimachinery::status::quote;
+use apimachinery::{FieldError, FieldErrors, names};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::generic::prepare::{restore_all_except, restore_field};
+use crate::json::{at, ensure_object, list, text};
+use crate::selectable_field::SelectableField;
+use crate::strategy::Strategy;
+use crate::table::format::human_duration;
+use crate::table::{Column, Row};
+
+/// The key usages that a CSR may request.
+const KEY_USAGES: [&str; 23] = [
+    "any",
+    "cert sign",
+    "client auth",
+    "code signing",
+    "content commitment",
+    "crl sign",
+    "data encipherment",
+    "decipher only",
+    "digital signature",
+    "email protection",
+    "encipher only",
+    "ipsec end system",
+    "ipsec tunnel",
+    "ipsec user",
+    "key agreement",
+    "key encipherment",
+    "microsoft sgc",
+    "netscape sgc",
+    "ocsp signing",
+    "s/mime",
+    "server auth",
+    "signing",
+    "timestamping",
+];
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CertificateSigningRequest>(|kind| {
+    kind.selectable_fields([SelectableField::new("spec.signerName")])
+        .strategy(CertificateSigningRequestStrategy)
+});
+
+struct CertificateSigningRequestStrategy;
+
+impl Strategy for CertificateSigningRequestStrategy {
+    fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        restore_field(new, old, "spec");
+    }
+
+    fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
+        // A signer may not edit the approval or the denial.
+        let conditions = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+        for condition in conditions.into_iter().flatten() {
+            let name = text(condition, &["type"]);
+            let is_decision = matches!(name, "Approved" | "Denied");
+            let before = list(old, &["status", "conditions"]).iter().find(|old| text(old, &["type"]) == name);
+            if let Some(before) = before.filter(|_| is_decision) {
+                condition.clone_from(before);
+            }
+        }
+    }
+
+    fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+        if subresource == "approval" {
+            let conditions = at(new, &["status", "conditions"]).clone();
+            restore_all_except(new, old, &["metadata"]);
+            if let Some(status) = new.as_object_mut().and_then(|fields| ensure_object(fields, &["status"])) {
+                status.insert("conditions".into(), conditions);
+            }
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        let request = spec.get("request");
+        if request.require(errors) {
+            let pem = STANDARD.decode(request.text()).unwrap_or_default();
+            if !pem.starts_with(b"-----BEGIN CERTIFICATE REQUEST-----") {
+                request.invalid(errors, "PEM block type must be CERTIFICATE REQUEST");
+            }
+        }
+        spec.get("signerName").require_name(errors, names::domain_prefixed_path);
+        if spec.get("signerName").text() == "kubernetes.io/legacy-unknown" {
+            spec.get("signerName")
+                .invalid(errors, "the legacy signerName is not allowed via this API version");
+        }
+        let usages = spec.get("usages");
+        if usages.is_empty() {
+            usages.required(errors, "");
+        }
+        let mut seen = Vec::new();
+        for usage in usages.items() {
+            usage.one_of(errors, &KEY_USAGES);
+            if seen.contains(&usage.text()) {
+                errors.push(FieldError::duplicate(&usage.path, usage.text()));
+            }
+            seen.push(usage.text());
+        }
+        let seconds = spec.get("expirationSeconds");
+        if seconds.int().is_some_and(|seconds| seconds < 600) {
+            seconds.invalid(errors, "may not specify a duration less than 600 seconds (10 minutes)");
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        // Permission to sign does not imply permission to approve.
+        validate_conditions_update(new, old, errors);
+        let (new, old) = (new.get2("status", "conditions"), old.get2("status", "conditions"));
+        for name in ["Approved", "Denied"] {
+            if count_conditions(&new, name) > count_conditions(&old, name) {
+                let detail = format!("updates may not add a condition of type {}", quote(name));
+                new.forbidden(errors, &detail);
+            }
+        }
+    }
+
+    fn validate_subresource_update(
+        &self,
+        subresource: &str,
+        new: &FieldRef<'_>,
+        old: &FieldRef<'_>,
+        errors: &mut FieldErrors,
+    ) {
+        if subresource == "approval" {
+            validate_conditions_update(new, old, errors);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::age(),
+            Column::string("SignerName"),
+            Column::string("Requestor"),
+            Column::string("RequestedDuration"),
+            Column::string("Condition"),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let has = |expected: &str| {
+            row.list(&["status", "conditions"]).iter().any(|item| text(item, &["type"]) == expected)
+        };
+        let mut status = if has("Denied") {
+            "Denied".to_owned()
+        } else if has("Approved") {
+            "Approved".to_owned()
+        } else {
+            "Pending".to_owned()
+        };
+        if has("Failed") {
+            status.push_str(",Failed");
+        }
+        if !row.text(&["status", "certificate"]).is_empty() {
+            status.push_str(",Issued");
+        }
+        let duration = row.at(&["spec", "expirationSeconds"]).as_i64().map(human_duration);
+        vec![
+            row.name(),
+            row.age(),
+            json!(row.text_or(&["spec", "signerName"], "<none>")),
+            json!(row.text(&["spec", "username"])),
+            json!(duration.unwrap_or_else(|| "<none>".to_owned())),
+            json!(status),
+        ]
+    }
+}
+
+/// Requires `Approved`, `Denied` and `Failed` to be permanent and true, and the first two to be mutually
+/// exclusive.
+fn validate_conditions_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (new, old) = (new.get2("status", "conditions"), old.get2("status", "conditions"));
+    for name in ["Approved", "Denied", "Failed"] {
+        if count_conditions(&new, name) < count_conditions(&old, name) {
+            let detail = format!("updates may not remove a condition of type {}", quote(name));
+            new.forbidden(errors, &detail);
+        }
+    }
+    let mut seen = Vec::new();
+    for condition in new.items() {
+        let name = condition.get("type");
+        if matches!(name.text(), "Approved" | "Denied" | "Failed") {
+            condition.get("status").one_of(errors, &["True"]);
+        }
+        let excluded = match name.text() {
+            "Approved" => Some("Denied"),
+            "Denied" => Some("Approved"),
+            _ => None,
+        };
+        if seen.contains(&name.text()) {
+            errors.push(FieldError::duplicate(&name.path, name.text()));
+        } else if excluded.is_some_and(|excluded| seen.contains(&excluded)) {
+            name.invalid(errors, "Approved and Denied conditions are mutually exclusive");
+        }
+        seen.push(name.text());
+    }
+}
+
+fn count_conditions(conditions: &FieldRef<'_>, name: &str) -> usize {
+    conditions.items().iter().filter(|condition| condition.get("type").text() == name).count()
+}

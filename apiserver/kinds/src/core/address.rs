@@ -1,0 +1,99 @@
+//! Validation of IP addresses, CIDRs and load balancer status, shared by the core, discovery and networking
+//! groups.
+
+use std::net::IpAddr;
+
+use apimachinery::{FieldErrors, names};
+use ipnet::IpNet;
+
+use crate::field_ref::FieldRef;
+use crate::json::text;
+use crate::table::Row;
+
+/// The supported port protocols.
+pub(crate) const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
+
+/// Rejects unspecified, loopback and link-local addresses, which refer to a different host on every node.
+pub(crate) fn validate_endpoint_ip(field: &FieldRef<'_>, ip: IpAddr, errors: &mut FieldErrors) {
+    let (is_link_local, is_multicast) = match ip {
+        IpAddr::V4(ip) => (ip.is_link_local(), ip.octets().starts_with(&[224, 0, 0])),
+        IpAddr::V6(ip) => (ip.is_unicast_link_local(), ip.segments()[0] & 0xff0f == 0xff02),
+    };
+    if ip.is_unspecified() {
+        field.invalid(errors, &format!("may not be unspecified ({ip})"));
+    } else if ip.is_loopback() {
+        field.invalid(errors, "may not be in the loopback range (127.0.0.0/8, ::1/128)");
+    } else if is_link_local {
+        field.invalid(errors, "may not be in the link-local range (169.254.0.0/16, fe80::/10)");
+    } else if is_multicast {
+        field.invalid(errors, "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
+    }
+}
+
+/// Validates a CIDR and returns it if it can be parsed.
+///
+/// Validation ratchets: a value that occurs anywhere in `old` is accepted, because earlier releases were more
+/// lenient.
+pub(crate) fn validate_cidr(
+    cidr: &FieldRef<'_>,
+    old: Option<&FieldRef<'_>>,
+    errors: &mut FieldErrors,
+) -> Option<IpNet> {
+    let parsed = cidr
+        .text()
+        .split_once('/')
+        .and_then(|(ip, prefix_len)| IpNet::new(ip.parse().ok()?, prefix_len.parse().ok()?).ok());
+    let detail = match parsed {
+        None => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
+        Some(net) if net.network() != net.addr() => "must not have bits set beyond the prefix length",
+        Some(_) => return parsed,
+    };
+    if old.is_none_or(|old| !old.value.to_string().contains(&cidr.value.to_string())) {
+        cidr.invalid(errors, detail);
+    }
+    parsed
+}
+
+/// Returns `status.loadBalancer.ingress` of a Service or an Ingress if the update changes it.
+pub(crate) fn changed_load_balancer_ingress<'a>(
+    new: &FieldRef<'a>,
+    old: &FieldRef<'_>,
+) -> Option<FieldRef<'a>> {
+    let ingress = new.get2("status", "loadBalancer").get("ingress");
+    (ingress.value != old.get2("status", "loadBalancer").get("ingress").value).then_some(ingress)
+}
+
+/// Validates the entries of `status.loadBalancer.ingress`.
+pub(crate) fn validate_load_balancer_ingress(ingress: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for entry in ingress.items() {
+        let (ip, mode, hostname) = (entry.get("ip"), entry.get("ipMode"), entry.get("hostname"));
+        if !ip.is_zero() {
+            ip.ip(errors);
+            mode.one_of(errors, &["Proxy", "VIP"]);
+        } else if !mode.is_absent() {
+            mode.forbidden(errors, "may not be specified when `ip` is not set");
+        }
+        hostname.check_name(errors, names::dns1123_subdomain);
+        if hostname.text().parse::<std::net::IpAddr>().is_ok() {
+            hostname.invalid(errors, "must be a DNS name, not an IP address");
+        }
+    }
+}
+
+/// Returns the sorted IPs and host names in the load balancer status, for a table cell.
+pub(crate) fn load_balancer_addresses(row: &Row<'_>) -> Vec<String> {
+    let ingress = row.list(&["status", "loadBalancer", "ingress"]);
+    let mut all: Vec<String> = ingress
+        .iter()
+        .map(
+            |item| {
+                if text(item, &["ip"]).is_empty() { text(item, &["hostname"]) } else { text(item, &["ip"]) }
+            },
+        )
+        .filter(|address| !address.is_empty())
+        .map(str::to_owned)
+        .collect();
+    all.sort();
+    all.dedup();
+    all
+}

@@ -1,0 +1,77 @@
+//! Endpoints: defaults, validation and printer columns. The upstream counterpart is
+//! `pkg/registry/core/endpoint`.
+
+use apimachinery::{FieldErrors, names};
+use k8s_openapi::api::core::v1::Endpoints;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::core::address::{PROTOCOLS, validate_endpoint_ip};
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, int, list, set_if_absent, text};
+use crate::strategy::Strategy;
+use crate::table::format::first_of;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<Endpoints>(|kind| kind.create_on_update(true).strategy(EndpointsStrategy));
+
+struct EndpointsStrategy;
+
+impl Strategy for EndpointsStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "EndpointPort" {
+            set_if_absent(fields, "protocol", "TCP");
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        for subset in object.get("subsets").items() {
+            let (ready, others) = (subset.get("addresses"), subset.get("notReadyAddresses"));
+            if ready.is_empty() && others.is_empty() {
+                subset.required(errors, "must specify `addresses` or `notReadyAddresses`");
+            }
+            for address in ready.items().iter().chain(&others.items()) {
+                let ip = address.get("ip");
+                if let Some(found) = ip.ip(errors) {
+                    validate_endpoint_ip(&ip, found, errors);
+                }
+                address.get("hostname").check_name(errors, names::dns1123_label);
+                address.get("nodeName").check_name(errors, names::dns1123_subdomain);
+            }
+            let ports = subset.get("ports");
+            for port in ports.items() {
+                let name = port.get("name");
+                if name.is_zero() && ports.len() > 1 {
+                    name.required(errors, "");
+                }
+                name.check_name(errors, names::dns1123_label);
+                port.get("port").port_number(errors);
+                port.get("protocol").require_one_of(errors, PROTOCOLS);
+                port.get("appProtocol").check_name(errors, names::qualified_name);
+            }
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![Column::name(), Column::string("Endpoints"), Column::age()]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let mut all = Vec::new();
+        for subset in row.list(&["subsets"]) {
+            let ips = || list(subset, &["addresses"]).iter().map(|address| text(address, &["ip"]));
+            let ports = list(subset, &["ports"]);
+            if ports.is_empty() {
+                all.extend(ips().map(str::to_owned));
+            }
+            for port in ports {
+                let number = int(port, &["port"]).unwrap_or(0);
+                all.extend(ips().map(|ip| {
+                    if ip.contains(':') { format!("[{ip}]:{number}") } else { format!("{ip}:{number}") }
+                }));
+            }
+        }
+        vec![row.name(), json!(first_of(&all, 3, "<none>")), row.age()]
+    }
+}

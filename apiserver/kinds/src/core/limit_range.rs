@@ -1,0 +1,114 @@
+//! LimitRange: defaults and validation. The upstream counterpart is `pkg/registry/core/limitrange`.
+
+use apimachinery::{FieldError, FieldErrors, names};
+use k8s_openapi::api::core::v1::LimitRange;
+use resources::Quantity;
+use serde_json::Value;
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, ensure_object, field};
+use crate::strategy::Strategy;
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<LimitRange>(|kind| kind.create_on_update(true).strategy(LimitRangeStrategy));
+
+struct LimitRangeStrategy;
+
+impl Strategy for LimitRangeStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "LimitRangeItem" && field(fields, "type") == "Container" {
+            set_container_limit_defaults(fields);
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let mut seen = Vec::new();
+        for item in object.get2("spec", "limits").items() {
+            let limited = item.get("type");
+            let name = limited.text();
+            let messages = names::qualified_name(name);
+            let known = name.contains('/') || ["Pod", "Container", "PersistentVolumeClaim"].contains(&name);
+            if messages.is_empty() && !known {
+                limited.invalid(errors, "must be a standard limit type or fully qualified");
+            }
+            errors.push_invalid(&limited.path, name, messages);
+            if seen.contains(&name) {
+                errors.push(FieldError::duplicate(&limited.path, name));
+            }
+            seen.push(name);
+            let sizes = [item.get2("min", "storage"), item.get2("max", "storage")];
+            if name == "PersistentVolumeClaim" && sizes.iter().all(FieldRef::is_absent) {
+                let detail = "either minimum or maximum storage value is required, but neither was provided";
+                item.get("limits").required(errors, detail);
+            }
+            if name == "Pod" {
+                for name in ["default", "defaultRequest"] {
+                    if !item.get(name).is_empty() {
+                        item.get(name).forbidden(errors, "may not be specified when `type` is 'Pod'");
+                    }
+                }
+            }
+            let order = [
+                ("min", "min", "max", "min value {} is greater than max value {}"),
+                (
+                    "defaultRequest",
+                    "min",
+                    "defaultRequest",
+                    "min value {} is greater than default request value {}",
+                ),
+                (
+                    "defaultRequest",
+                    "defaultRequest",
+                    "max",
+                    "default request value {} is greater than max value {}",
+                ),
+                (
+                    "defaultRequest",
+                    "defaultRequest",
+                    "default",
+                    "default request value {} is greater than default limit value {}",
+                ),
+                ("default", "min", "default", "min value {} is greater than default value {}"),
+                ("default", "default", "max", "default value {} is greater than max value {}"),
+            ];
+            for (reported, small, large, detail) in order {
+                for (name, low) in item.get(small).entries() {
+                    let high = item.get(large).get(name);
+                    let amounts = (Quantity::from_value(low.value), Quantity::from_value(high.value));
+                    if let (Some(a), Some(b)) = amounts
+                        && a.millis() > b.millis()
+                    {
+                        let detail = detail.replacen("{}", low.text(), 1).replacen("{}", high.text(), 1);
+                        // For some pairs, upstream reports the value being compared against.
+                        let shown = if (reported == large) == (reported == "default") {
+                            low.value
+                        } else {
+                            high.value
+                        };
+                        errors.push(FieldError::invalid(
+                            &item.get(reported).path.key(name),
+                            shown.clone(),
+                            detail,
+                        ));
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Defaults the limit to `max`, and the request to the default limit or else to `min`.
+fn set_container_limit_defaults(fields: &mut Fields) {
+    for (target, source) in [("default", "max"), ("defaultRequest", "default"), ("defaultRequest", "min")] {
+        let from = fields.get(source).and_then(Value::as_object).cloned().unwrap_or_default();
+        if from.is_empty() {
+            continue;
+        }
+        if let Some(to) = ensure_object(fields, &[target]) {
+            for (name, quantity) in from {
+                to.entry(name).or_insert(quantity);
+            }
+        }
+    }
+}

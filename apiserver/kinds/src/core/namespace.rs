@@ -1,0 +1,78 @@
+//! Namespace: the name label, the `kubernetes` finalizer and the `finalize` subresource.
+//!
+//! The upstream counterpart is `pkg/registry/core/namespace`.
+
+use k8s_openapi::api::core::v1::Namespace;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::generic::prepare::{restore_field, restore_generation};
+use crate::json::{Fields, ensure_object, set_if_zero};
+use crate::kind::Deletion;
+use crate::name_rule::NameRule;
+use crate::selectable_field::SelectableField;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Namespace>(|kind| {
+    kind.name_rule(NameRule::Label)
+        .deletion(Deletion::FinalizeContents)
+        .selectable_fields([SelectableField::new("status.phase")])
+        .strategy(NamespaceStrategy)
+});
+
+struct NamespaceStrategy;
+
+impl Strategy for NamespaceStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        let name = fields.get("metadata").and_then(|metadata| metadata.get("name")).and_then(Value::as_str);
+        let Some(name) = name.filter(|name| !name.is_empty()).map(str::to_owned) else { return };
+        if let Some(labels) = ensure_object(fields, &["metadata", "labels"]) {
+            labels.insert("kubernetes.io/metadata.name".to_owned(), Value::from(name));
+        }
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "NamespaceStatus" {
+            set_if_zero(fields, "phase", "Active");
+        }
+    }
+
+    fn prepare_for_create(&self, fields: &mut Fields) {
+        fields.insert("status".into(), json!({"phase": "Active"}));
+        add_kubernetes_finalizer(fields);
+    }
+
+    fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        restore_field(new, old, "spec");
+    }
+
+    fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+        if subresource == "finalize" {
+            restore_field(new, old, "status");
+            restore_generation(new, old);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![Column::name(), Column::string("Status"), Column::age()]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![row.name(), json!(row.text(&["status", "phase"])), row.age()]
+    }
+}
+
+/// Adds the finalizer that keeps a Namespace until its contents have been deleted.
+fn add_kubernetes_finalizer(fields: &mut Fields) {
+    let Some(spec) = ensure_object(fields, &["spec"]) else { return };
+    let finalizers = spec.entry("finalizers").or_insert_with(|| json!([]));
+    if finalizers.is_null() {
+        *finalizers = json!([]);
+    }
+    if let Some(items) = finalizers.as_array_mut()
+        && !items.iter().any(|item| item == "kubernetes")
+    {
+        items.push(json!("kubernetes"));
+    }
+}

@@ -1,0 +1,160 @@
+//! Node: validation of taints, pod CIDRs and addresses, and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/core/node`.
+
+use std::collections::BTreeSet;
+
+use apimachinery::{FieldError, FieldErrors, Path, names};
+use k8s_openapi::api::core::v1::Node;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::core::address::validate_cidr;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, entries, set_if_absent, text};
+use crate::selectable_field::SelectableField;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Node>(|kind| {
+    kind.selectable_fields([SelectableField::new("spec.unschedulable").with_default("false")])
+        .strategy(NodeStrategy)
+});
+
+struct NodeStrategy;
+
+impl Strategy for NodeStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "NodeStatus"
+            && let Some(capacity) = fields.get("capacity").filter(|value| !value.is_null()).cloned()
+        {
+            set_if_absent(fields, "allocatable", capacity);
+        }
+    }
+
+    fn allows_status_on_create(&self) -> bool {
+        // The kubelet registers its Node together with the status.
+        true
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        validate_taints(&object.get2("spec", "taints"), errors);
+        for cidr in object.get2("spec", "podCIDRs").items() {
+            validate_cidr(&cidr, None, errors);
+        }
+        validate_addresses(&object.get("status"), errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let (after, before) = (new.get("spec"), old.get("spec"));
+        if !before.get("podCIDRs").is_empty() && after.get("podCIDRs").value != before.get("podCIDRs").value {
+            let detail = "node updates may not change podCIDR except from \"\" to valid";
+            after.get("podCIDRs").forbidden(errors, detail);
+        }
+        if !before.get("providerID").is_zero()
+            && after.get("providerID").value != before.get("providerID").value
+        {
+            let detail = "node updates may not change providerID except from \"\" to valid";
+            after.get("providerID").forbidden(errors, detail);
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_addresses(&new.get("status"), errors);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Status"),
+            Column::string("Roles"),
+            Column::age(),
+            Column::string("Version"),
+            Column::string("Internal-IP").wide(),
+            Column::string("External-IP").wide(),
+            Column::string("OS-Image").wide(),
+            Column::string("Kernel-Version").wide(),
+            Column::string("Container-Runtime").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let mut status = match row.condition("Ready") {
+            "True" => "Ready".to_owned(),
+            "" => "Unknown".to_owned(),
+            _ => "NotReady".to_owned(),
+        };
+        if row.is_true(&["spec", "unschedulable"]) {
+            status.push_str(",SchedulingDisabled");
+        }
+        let mut roles: Vec<&str> = entries(row.object, &["metadata", "labels"])
+            .filter_map(|(key, value)| match key.strip_prefix("node-role.kubernetes.io/") {
+                Some(role) => Some(role),
+                None if key == "kubernetes.io/role" => value.as_str(),
+                None => None,
+            })
+            .filter(|role| !role.is_empty())
+            .collect();
+        roles.sort_unstable();
+        roles.dedup();
+        let address = |expected: &str| {
+            let all = row.list(&["status", "addresses"]);
+            let found = all.iter().find(|address| text(address, &["type"]) == expected);
+            found.map_or("<none>", |address| text(address, &["address"]))
+        };
+        let info = |field: &str| row.text_or(&["status", "nodeInfo", field], "<unknown>");
+        let mut kernel = info("kernelVersion").to_owned();
+        let architecture = row.text(&["status", "nodeInfo", "architecture"]);
+        if !architecture.is_empty() {
+            kernel = format!("{kernel} ({architecture})");
+        }
+        vec![
+            row.name(),
+            json!(status),
+            json!(if roles.is_empty() { "<none>".to_owned() } else { roles.join(",") }),
+            row.age(),
+            json!(row.text(&["status", "nodeInfo", "kubeletVersion"])),
+            json!(address("InternalIP")),
+            json!(address("ExternalIP")),
+            json!(info("osImage")),
+            json!(kernel),
+            json!(info("containerRuntimeVersion")),
+        ]
+    }
+}
+
+fn validate_addresses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let mut seen = Vec::new();
+    for address in status.get("addresses").items() {
+        if seen.contains(&address.value) {
+            errors.push(FieldError::duplicate(&address.path, address.value.clone()));
+        }
+        seen.push(address.value);
+    }
+}
+
+fn validate_taints(taints: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let mut seen = BTreeSet::new();
+    // Upstream reports these errors under `metadata`.
+    let base = Path::new("metadata").child("taints");
+    for (index, taint) in taints.items().iter().enumerate() {
+        let path = base.index(index);
+        let (key, value, effect) = (taint.get("key").text(), taint.get("value").text(), taint.get("effect"));
+        errors.push_invalid(&path.child("key"), key, names::qualified_name(key));
+        let messages = names::label_value(value);
+        if !messages.is_empty() {
+            errors.push(FieldError::invalid(&path.child("value"), value, messages.join(";")));
+        }
+        let effects = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+        if effect.is_zero() {
+            errors.push(FieldError::required(&path.child("effect"), ""));
+        } else if !effects.contains(&effect.text()) {
+            errors.push(FieldError::not_supported(&path.child("effect"), effect.text(), &effects));
+        }
+        if !seen.insert((key, effect.text())) {
+            let mut error = FieldError::duplicate(&path, taint.value.clone());
+            error.detail = "taints must be unique by key and effect pair".to_owned();
+            errors.push(error);
+        }
+    }
+}

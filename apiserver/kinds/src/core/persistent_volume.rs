@@ -1,0 +1,166 @@
+//! PersistentVolume: defaults, validation of the volume source and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/core/persistentvolume`.
+
+use apimachinery::{FieldError, FieldErrors, Path, names};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::core::persistent_volume_claim::{
+    format_access_modes, phase_or_terminating, set_pending_phase, validate_access_modes,
+    validate_storage_size, validate_volume_mode_update,
+};
+use crate::core::pod::volume::validate_volume_source;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, semantic_eq, set_if_absent, set_if_zero, text};
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+/// The fields of the spec that are not volume sources.
+const NON_SOURCE_FIELDS: [&str; 9] = [
+    "accessModes",
+    "capacity",
+    "claimRef",
+    "mountOptions",
+    "nodeAffinity",
+    "persistentVolumeReclaimPolicy",
+    "storageClassName",
+    "volumeAttributesClassName",
+    "volumeMode",
+];
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<PersistentVolume>(|kind| kind.strategy(PersistentVolumeStrategy));
+
+struct PersistentVolumeStrategy;
+
+impl Strategy for PersistentVolumeStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        set_pending_phase(fields);
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        set_volume_spec_defaults(type_name, fields);
+    }
+
+    fn prepare_for_create(&self, fields: &mut Fields) {
+        fields.insert("status".into(), json!({"phase": "Pending"}));
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        validate_access_modes(&spec, "", errors);
+        let capacity = spec.get("capacity");
+        let storage = capacity.get("storage").with_path(capacity.path.key("storage"));
+        capacity.require(errors);
+        if storage.is_absent() || capacity.len() > 1 {
+            errors.push(FieldError::not_supported(&capacity.path, capacity.value.clone(), &["storage"]));
+        }
+        validate_storage_size(&storage, errors);
+        spec.get("storageClassName").check_name(errors, names::dns1123_subdomain);
+        spec.get("persistentVolumeReclaimPolicy").one_of(errors, &["Delete", "Recycle", "Retain"]);
+        validate_single_source(&spec, errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let (after, before) = (new.get("spec"), old.get("spec"));
+        let source_values = |spec: &FieldRef<'_>| -> Vec<(String, Value)> {
+            sources(spec).into_iter().map(|(name, source)| (name.to_owned(), source.value.clone())).collect()
+        };
+        let (new_sources, previous) = (source_values(&after), source_values(&before));
+        let unchanged = new_sources.len() == previous.len()
+            && new_sources
+                .iter()
+                .zip(&previous)
+                .all(|(after, previous)| after.0 == previous.0 && semantic_eq(&after.1, &previous.1));
+        if !unchanged {
+            let detail = "spec.persistentvolumesource is immutable after creation";
+            after.get("persistentvolumesource").forbidden(errors, detail);
+        }
+        validate_volume_mode_update(new, old, errors);
+        let affinity = after.get("nodeAffinity").with_path(Path::new("nodeAffinity"));
+        let previous = before.get("nodeAffinity");
+        if !previous.is_absent() && !semantic_eq(affinity.value, previous.value) {
+            affinity.invalid(errors, "field is immutable, except for updating from beta label to GA");
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Capacity"),
+            Column::string("Access Modes"),
+            Column::string("Reclaim Policy"),
+            Column::string("Status"),
+            Column::string("Claim"),
+            Column::string("StorageClass"),
+            Column::string("VolumeAttributesClass"),
+            Column::string("Reason"),
+            Column::age(),
+            Column::string("VolumeMode").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let claim = row.at(&["spec", "claimRef"]);
+        let claim = if claim.is_null() {
+            String::new()
+        } else {
+            format!("{}/{}", text(claim, &["namespace"]), text(claim, &["name"]))
+        };
+        vec![
+            row.name(),
+            json!(row.text_or(&["spec", "capacity", "storage"], "0")),
+            json!(format_access_modes(row.list(&["spec", "accessModes"]))),
+            json!(row.text(&["spec", "persistentVolumeReclaimPolicy"])),
+            json!(phase_or_terminating(row)),
+            json!(claim),
+            json!(row.text(&["spec", "storageClassName"])),
+            json!(row.text_or(&["spec", "volumeAttributesClassName"], "<unset>")),
+            json!(row.text(&["status", "reason"])),
+            row.age(),
+            json!(row.text_or(&["spec", "volumeMode"], "<unset>")),
+        ]
+    }
+}
+
+/// Sets the defaults of a `PersistentVolumeSpec` and of the types nested in it.
+pub(crate) fn set_volume_spec_defaults(type_name: &str, fields: &mut Fields) {
+    match type_name {
+        "PersistentVolumeSpec" => {
+            set_if_zero(fields, "persistentVolumeReclaimPolicy", "Retain");
+            set_if_absent(fields, "volumeMode", "Filesystem");
+        }
+        "HostPathVolumeSource" => set_if_absent(fields, "type", ""),
+        _ => {}
+    }
+}
+
+/// Returns the volume sources that are set in the spec, with their field names.
+fn sources<'a>(spec: &FieldRef<'a>) -> Vec<(&'a str, FieldRef<'a>)> {
+    let given = spec.value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+    given
+        .filter(|(name, _)| !NON_SOURCE_FIELDS.contains(&name.as_str()))
+        .map(|(name, value)| (name.as_str(), FieldRef { value, path: spec.path.child(name) }))
+        .collect()
+}
+
+fn validate_single_source(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    match sources(spec).as_slice() {
+        [] => spec.required(errors, "must specify a volume type"),
+        [(kind, source), others @ ..] => {
+            validate_volume_source(kind, source, errors);
+            if *kind == "local" {
+                source.get("path").require(errors);
+                let affinity = spec.get("nodeAffinity");
+                if affinity.get("required").is_absent() {
+                    affinity.required(errors, "Local volume requires node affinity");
+                }
+            }
+            for (_, other) in others {
+                other.forbidden(errors, "may not specify more than 1 volume type");
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! PersistentVolumeClaim: defaults, validation, volume expansion rules and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/core/persistentvolumeclaim`.
+
+use apimachinery::{FieldErrors, Path, names};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use resources::Quantity;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, ensure_object, semantic_eq, set_if_absent, set_if_zero};
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<PersistentVolumeClaim>(|kind| kind.strategy(PersistentVolumeClaimStrategy));
+
+struct PersistentVolumeClaimStrategy;
+
+impl Strategy for PersistentVolumeClaimStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        set_pending_phase(fields);
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        set_claim_defaults(type_name, fields);
+    }
+
+    fn prepare_for_create(&self, fields: &mut Fields) {
+        fields.insert("status".into(), json!({"phase": "Pending"}));
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        validate_claim_spec(&object.get("spec"), errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let [new_annotation, old_annotation] = [new, old].map(|claim| {
+            claim.get("metadata").get2("annotations", "volume.beta.kubernetes.io/storage-class")
+        });
+        // Quota is charged by this annotation, so it may be removed only if `storageClassName` has the same
+        // value.
+        if !(new_annotation.is_absent() && old_annotation.value == new.get2("spec", "storageClassName").value)
+        {
+            new_annotation.require_unchanged(&old_annotation, errors);
+        }
+        // A claim created without a class may be assigned the default class retroactively.
+        let gets_class = old.get2("spec", "storageClassName").is_absent()
+            && (old_annotation.is_absent()
+                || old_annotation.value == new.get2("spec", "storageClassName").value);
+        // Only a bound claim can be resized or change its volume attributes class.
+        let is_bound = new.get2("status", "phase").text() == "Bound";
+        let strip = |field: &FieldRef<'_>| {
+            let mut spec = field.get("spec").value.clone();
+            let requests = spec.pointer_mut("/resources/requests").and_then(Value::as_object_mut);
+            if let Some(requests) = requests.filter(|_| is_bound) {
+                requests.remove("storage");
+            }
+            if let Some(fields) = spec.as_object_mut() {
+                if is_bound {
+                    fields.remove("volumeAttributesClassName");
+                }
+                if old.get2("spec", "volumeName").is_zero() {
+                    fields.remove("volumeName");
+                }
+                if gets_class {
+                    fields.remove("storageClassName");
+                }
+            }
+            spec
+        };
+        if !semantic_eq(&strip(new), &strip(old)) {
+            new.get("spec").forbidden(
+                errors,
+                "spec is immutable after creation except resources.requests and \
+             volumeAttributesClassName for bound claims",
+            );
+        }
+        let size = |field: &FieldRef<'_>| Quantity::from_value(field.value).unwrap_or(Quantity::ZERO);
+        let after = new.get2("spec", "resources").get2("requests", "storage");
+        let before = old.get2("spec", "resources").get2("requests", "storage");
+        // An expansion may be reduced as long as the request stays above the current capacity.
+        if size(&after) < size(&before)
+            && size(&after) <= size(&old.get2("status", "capacity").get("storage"))
+        {
+            after.forbidden(errors, "field can not be less than status.capacity");
+        }
+        validate_volume_mode_update(new, old, errors);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Status"),
+            Column::string("Volume"),
+            Column::string("Capacity"),
+            Column::string("Access Modes"),
+            Column::string("StorageClass"),
+            Column::string("VolumeAttributesClass"),
+            Column::age(),
+            Column::string("VolumeMode").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let bound = !row.text(&["spec", "volumeName"]).is_empty();
+        vec![
+            row.name(),
+            json!(phase_or_terminating(row)),
+            json!(row.text(&["spec", "volumeName"])),
+            json!(if bound { row.text_or(&["status", "capacity", "storage"], "0") } else { "" }),
+            json!(if bound {
+                format_access_modes(row.list(&["status", "accessModes"]))
+            } else {
+                String::new()
+            }),
+            json!(row.text(&["spec", "storageClassName"])),
+            json!(row.text_or(&["spec", "volumeAttributesClassName"], "<unset>")),
+            row.age(),
+            json!(row.text_or(&["spec", "volumeMode"], "<unset>")),
+        ]
+    }
+}
+
+/// Sets the defaults of a claim template or a claim spec, wherever it is nested.
+pub(crate) fn set_claim_defaults(type_name: &str, fields: &mut Fields) {
+    match type_name {
+        "PersistentVolumeClaim" => set_pending_phase(fields),
+        "PersistentVolumeClaimSpec" => set_if_absent(fields, "volumeMode", "Filesystem"),
+        _ => {}
+    }
+}
+
+/// Defaults the phase of a claim or a volume to `Pending`.
+pub(crate) fn set_pending_phase(fields: &mut Fields) {
+    if fields.contains_key("spec")
+        && let Some(status) = ensure_object(fields, &["status"])
+    {
+        set_if_zero(status, "phase", "Pending");
+    }
+}
+
+/// Validates the spec of a claim or of a claim template.
+pub(crate) fn validate_claim_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    validate_access_modes(spec, "at least 1 access mode is required", errors);
+    let resources = spec.get("resources");
+    let storage = resources.get2("requests", "storage").with_path(resources.path.key("storage"));
+    if storage.is_absent() {
+        storage.required(errors, "");
+    }
+    validate_storage_size(&storage, errors);
+    spec.get("storageClassName").check_name(errors, names::dns1123_subdomain);
+    spec.get("selector").selector(errors);
+}
+
+/// Validates the access modes and the volume mode of a claim or a volume.
+pub(crate) fn validate_access_modes(spec: &FieldRef<'_>, required_detail: &str, errors: &mut FieldErrors) {
+    let modes = spec.get("accessModes");
+    if modes.is_empty() {
+        modes.required(errors, required_detail);
+    }
+    // Upstream reports the path of the list, not of the item.
+    modes.items().iter().for_each(|mode| mode.with_path(modes.path.clone()).one_of(errors, ACCESS_MODES));
+    let (exclusive, others): (Vec<_>, Vec<_>) =
+        modes.items().into_iter().partition(|mode| mode.text() == "ReadWriteOncePod");
+    if !exclusive.is_empty() && !others.is_empty() {
+        modes.forbidden(errors, "may not use ReadWriteOncePod with other access modes");
+    }
+    spec.get("volumeMode").one_of(errors, &["Block", "Filesystem"]);
+}
+
+/// Requires a storage size to be positive.
+pub(crate) fn validate_storage_size(storage: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if Quantity::from_value(storage.value).is_some_and(|size| size.is_negative() || size.is_zero()) {
+        storage.invalid(errors, "must be greater than zero");
+    }
+}
+
+/// Rejects a change of the volume mode of a claim or a volume.
+pub(crate) fn validate_volume_mode_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let after = new.get2("spec", "volumeMode").with_path(Path::new("volumeMode"));
+    after.require_unchanged(&old.get2("spec", "volumeMode"), errors);
+}
+
+/// Abbreviates access modes for a table cell, such as `RWO,ROX`.
+pub(crate) fn format_access_modes(modes: &[Value]) -> String {
+    let known = [
+        ("ReadWriteOnce", "RWO"),
+        ("ReadOnlyMany", "ROX"),
+        ("ReadWriteMany", "RWX"),
+        ("ReadWriteOncePod", "RWOP"),
+    ];
+    let found: Vec<&str> = known
+        .iter()
+        .filter(|(mode, _)| modes.iter().any(|item| item == mode))
+        .map(|(_, short)| *short)
+        .collect();
+    found.join(",")
+}
+
+/// Returns the phase of a claim or a volume, or `Terminating` if it is being deleted.
+pub(crate) fn phase_or_terminating<'a>(row: &Row<'a>) -> &'a str {
+    if row.deleted() { "Terminating" } else { row.text(&["status", "phase"]) }
+}

@@ -1,0 +1,175 @@
+//! Pod: its strategy, including the `status`, `ephemeralcontainers` and `resize` subresources.
+//!
+//! The submodules also serve the kinds that embed a pod template. The upstream counterpart is
+//! `pkg/registry/core/pod`.
+
+mod columns;
+pub(crate) mod container;
+pub(crate) mod defaults;
+mod ephemeral_containers;
+mod local_path;
+mod probe;
+mod resize;
+pub(crate) mod scheduling;
+mod security_context;
+mod update;
+pub(crate) mod validation;
+pub(crate) mod volume;
+pub(crate) mod warnings;
+
+use apimachinery::FieldErrors;
+use k8s_openapi::api::core::v1::Pod;
+use resources::QosClass;
+use resources::json::JsonPodSpec;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::columns::pod_cells;
+use crate::core::pod::defaults::{set_pod_defaults, set_pod_spec_defaults};
+use crate::core::pod::ephemeral_containers::{
+    prepare_ephemeral_containers, validate_ephemeral_containers_update,
+};
+use crate::core::pod::resize::{prepare_resize, validate_resize};
+use crate::core::pod::update::{validate_pod_status_update, validate_pod_update};
+use crate::core::pod::validation::validate_pod;
+use crate::core::pod::warnings::pod_warnings;
+use crate::field_ref::FieldRef;
+use crate::generic::prepare::{restore_metadata_field, restore_user_metadata, update_generation};
+use crate::json::{Fields, at, ensure_object, list, text};
+use crate::kind::Deletion;
+use crate::selectable_field::SelectableField;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Pod>(|kind| {
+    kind.generation(true)
+        .deletion(Deletion::Graceful)
+        .selectable_fields([
+            SelectableField::new("spec.nodeName"),
+            SelectableField::new("spec.restartPolicy"),
+            SelectableField::new("spec.schedulerName"),
+            SelectableField::new("spec.serviceAccountName"),
+            SelectableField::new("spec.hostNetwork").with_default("false"),
+            SelectableField::new("status.phase"),
+            SelectableField::new("status.podIP"),
+            SelectableField::new("status.nominatedNodeName"),
+        ])
+        .strategy(PodStrategy)
+});
+
+struct PodStrategy;
+
+impl Strategy for PodStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        set_pod_defaults(fields);
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        set_pod_spec_defaults(type_name, fields);
+    }
+
+    fn prepare_for_create(&self, fields: &mut Fields) {
+        let spec = fields.get("spec").unwrap_or(&Value::Null);
+        let mut status = json!({"phase": "Pending", "qosClass": QosClass::of(&JsonPodSpec(spec)).as_str()});
+        if !list(spec, &["schedulingGates"]).is_empty() {
+            let created = fields.get("metadata").map(|metadata| at(metadata, &["creationTimestamp"]));
+            status["conditions"] = json!([{
+                "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
+                "message": "Scheduling is blocked due to non-empty scheduling gates",
+                "lastTransitionTime": created,
+            }]);
+        }
+        fields.insert("status".into(), status);
+    }
+
+    fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
+        restore_metadata_field(new, old, "ownerReferences");
+        let qos = at(old, &["status", "qosClass"]).clone();
+        let Some(status) = new.as_object_mut().and_then(|fields| ensure_object(fields, &["status"])) else {
+            return;
+        };
+        if status.get("qosClass").is_none_or(Value::is_null) && !qos.is_null() {
+            status.insert("qosClass".into(), qos);
+        }
+        for (primary, all) in [("podIP", "podIPs"), ("hostIP", "hostIPs")] {
+            let first = status.get(all).and_then(|ips| ips.get(0)).and_then(|ip| ip.get("ip")).cloned();
+            match (status.get(primary).and_then(Value::as_str).map(str::to_owned), first) {
+                (Some(ip), None) if !ip.is_empty() && primary == "podIP" => {
+                    status.insert(all.into(), json!([{"ip": ip}]));
+                }
+                (None, Some(ip)) => {
+                    status.insert(primary.into(), ip);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+        match subresource {
+            "ephemeralcontainers" => prepare_ephemeral_containers(new, old),
+            "resize" => prepare_resize(new, old),
+            _ => return,
+        }
+        restore_user_metadata(new, old);
+        update_generation(new, old, &[]);
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        validate_pod(object, old.is_none(), errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_pod_update(new, old, errors);
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_pod_status_update(new, old, errors);
+    }
+
+    fn validate_subresource_update(
+        &self,
+        subresource: &str,
+        new: &FieldRef<'_>,
+        old: &FieldRef<'_>,
+        errors: &mut FieldErrors,
+    ) {
+        match subresource {
+            "ephemeralcontainers" => validate_ephemeral_containers_update(new, old, errors),
+            "resize" => validate_resize(new, old, errors),
+            _ => {}
+        }
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        // Pods are updated by controllers, which do not read warnings.
+        if old.is_none() { pod_warnings(new) } else { Vec::new() }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Ready"),
+            Column::string("Status"),
+            Column::string("Restarts"),
+            Column::age(),
+            Column::string("IP").wide(),
+            Column::string("Node").wide(),
+            Column::string("Nominated Node").wide(),
+            Column::string("Readiness Gates").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        pod_cells(row)
+    }
+
+    fn row_condition(&self, object: &Value) -> Option<Value> {
+        let (reason, message) = match text(object, &["status", "phase"]) {
+            "Succeeded" => ("Succeeded", "The pod has completed successfully."),
+            "Failed" => ("Failed", "The pod failed."),
+            _ => return None,
+        };
+        Some(json!({"type": "Completed", "status": "True", "reason": reason, "message": message}))
+    }
+}

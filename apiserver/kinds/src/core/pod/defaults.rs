@@ -1,0 +1,141 @@
+//! Defaults of Pods and of the types nested in a pod spec. The upstream counterpart is
+//! `pkg/apis/core/v1/defaults.go`.
+
+use resources::Section;
+use resources::json::JsonPodSpec;
+use resources::pod::containers_total;
+use serde_json::{Value, json};
+
+use crate::core::persistent_volume_claim::set_claim_defaults;
+use crate::json::{Fields, ensure_object, field, is_zero, set_if_absent, set_if_zero};
+
+/// Sets the defaults that apply to a Pod but not to a pod template.
+pub(crate) fn set_pod_defaults(fields: &mut Fields) {
+    let Some(spec) = ensure_object(fields, &["spec"]) else { return };
+    for list in ["containers", "initContainers"] {
+        for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(resources) = container.get_mut("resources").and_then(Value::as_object_mut) {
+                default_requests_to_limits(resources);
+            }
+        }
+    }
+    // With pod-level limits, pod-level requests default to the aggregate container requests, or else to the
+    // limit.
+    if spec.get("resources").and_then(|resources| resources.get("limits")).is_some_and(|all| !is_zero(all)) {
+        let totals = containers_total(&JsonPodSpec(&Value::Object(spec.clone())), Section::Requests);
+        for name in ["cpu", "memory"] {
+            if let Some(amount) = totals.get(name)
+                && let Some(requests) = ensure_object(spec, &["resources", "requests"])
+            {
+                requests.entry(name).or_insert_with(|| Value::from(amount.to_string()));
+            }
+        }
+    }
+    if let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) {
+        default_requests_to_limits(resources);
+    }
+    set_if_absent(spec, "enableServiceLinks", true);
+    if spec.get("hostNetwork") == Some(&Value::Bool(true)) {
+        for list in ["containers", "initContainers"] {
+            for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+                let ports = container.get_mut("ports").and_then(Value::as_array_mut);
+                for port in ports.into_iter().flatten().filter_map(Value::as_object_mut) {
+                    if let Some(number) = port.get("containerPort").cloned() {
+                        set_if_zero(port, "hostPort", number);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Sets the defaults of a pod template, a pod spec or any type nested in it.
+pub(crate) fn set_pod_spec_defaults(type_name: &str, fields: &mut Fields) {
+    match type_name {
+        "PodTemplateSpec" => {
+            ensure_object(fields, &["spec"]);
+        }
+        "PodSpec" => {
+            sync_service_account_alias(fields);
+            set_if_zero(fields, "dnsPolicy", "ClusterFirst");
+            set_if_zero(fields, "restartPolicy", "Always");
+            set_if_zero(fields, "schedulerName", "default-scheduler");
+            set_if_absent(fields, "securityContext", json!({}));
+            set_if_absent(fields, "terminationGracePeriodSeconds", 30);
+        }
+        "Container" | "EphemeralContainer" => {
+            let policy = default_pull_policy(field(fields, "image"));
+            set_if_zero(fields, "imagePullPolicy", policy);
+            set_if_absent(fields, "resources", json!({}));
+            set_if_zero(fields, "terminationMessagePath", "/dev/termination-log");
+            set_if_zero(fields, "terminationMessagePolicy", "File");
+        }
+        "Volume" => set_volume_defaults(fields),
+        "ConfigMapVolumeSource"
+        | "DownwardAPIVolumeSource"
+        | "ProjectedVolumeSource"
+        | "SecretVolumeSource" => {
+            set_if_absent(fields, "defaultMode", 0o644);
+        }
+        "GRPCAction" => set_if_absent(fields, "service", ""),
+        "HTTPGetAction" => {
+            set_if_zero(fields, "path", "/");
+            set_if_zero(fields, "scheme", "HTTP");
+        }
+        "HostPathVolumeSource" => set_if_absent(fields, "type", ""),
+        "ObjectFieldSelector" => set_if_zero(fields, "apiVersion", "v1"),
+        "Probe" => {
+            set_if_zero(fields, "failureThreshold", 3);
+            set_if_zero(fields, "periodSeconds", 10);
+            set_if_zero(fields, "successThreshold", 1);
+            set_if_zero(fields, "timeoutSeconds", 1);
+        }
+        "ServiceAccountTokenProjection" => set_if_absent(fields, "expirationSeconds", 3600),
+        _ => set_claim_defaults(type_name, fields),
+    }
+}
+
+/// Returns `Always` for the tag `latest`, which is implied if the image has neither a tag nor a digest.
+fn default_pull_policy(image: &str) -> &'static str {
+    let last = image.rsplit('/').next().unwrap_or(image);
+    let digest = last.contains('@');
+    let tag = last.split('@').next().unwrap_or(last).split_once(':').map(|(_, tag)| tag);
+    match tag {
+        Some("latest") => "Always",
+        None if !digest && !image.is_empty() => "Always",
+        _ => "IfNotPresent",
+    }
+}
+
+fn default_requests_to_limits(resources: &mut Fields) {
+    let limits = resources.get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
+    if limits.is_empty() {
+        return;
+    }
+    if let Some(requests) = ensure_object(resources, &["requests"]) {
+        for (name, quantity) in limits {
+            requests.entry(name).or_insert(quantity);
+        }
+    }
+}
+
+/// Keeps `serviceAccountName` and its deprecated alias `serviceAccount` equal.
+fn sync_service_account_alias(spec: &mut Fields) {
+    let old = field(spec, "serviceAccount").to_owned();
+    let new = field(spec, "serviceAccountName").to_owned();
+    if new.is_empty() && !old.is_empty() {
+        spec.insert("serviceAccountName".to_owned(), Value::from(old));
+    } else if !new.is_empty() {
+        spec.insert("serviceAccount".to_owned(), Value::from(new));
+    }
+}
+
+fn set_volume_defaults(fields: &mut Fields) {
+    if fields.iter().all(|(name, value)| name == "name" || value.is_null()) {
+        fields.insert("emptyDir".to_owned(), json!({}));
+    }
+    if let Some(image) = fields.get_mut("image").and_then(Value::as_object_mut) {
+        let policy = default_pull_policy(field(image, "reference"));
+        set_if_zero(image, "pullPolicy", policy);
+    }
+}

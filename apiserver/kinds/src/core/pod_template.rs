@@ -1,0 +1,121 @@
+//! PodTemplate, and helpers for the workload kinds that embed a pod template.
+//!
+//! The upstream counterpart is `pkg/registry/core/podtemplate`.
+
+use apimachinery::selector::LabelSelector;
+use apimachinery::{FieldError, FieldErrors};
+use k8s_openapi::api::core::v1::PodTemplate;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::validation::validate_pod_template;
+use crate::core::pod::warnings::template_warnings;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, at, ensure_object, set_if_zero};
+use crate::strategy::Strategy;
+use crate::table::format::{join, labels};
+use crate::table::{Column, Row};
+
+/// The path of the pod template in most workload kinds.
+pub(crate) const TEMPLATE: &[&str] = &["spec", "template"];
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<PodTemplate>(|kind| kind.generation(true).strategy(PodTemplateStrategy));
+
+struct PodTemplateStrategy;
+
+impl Strategy for PodTemplateStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        ensure_object(fields, &["template", "spec"]);
+    }
+
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        set_pod_spec_defaults(type_name, fields);
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        validate_pod_template(&object.get("template"), errors);
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        template_warnings(&["template"], new, old)
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Containers"),
+            Column::string("Images"),
+            Column::string("Pod Labels"),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![
+            row.name(),
+            containers_cell(row, &["template"], "name"),
+            containers_cell(row, &["template"], "image"),
+            json!(labels(row.at(&["template", "metadata", "labels"]))),
+        ]
+    }
+}
+
+/// Joins one field of every container in the pod template at the path `template`.
+pub(crate) fn containers_cell(row: &Row<'_>, template: &[&str], field: &str) -> Value {
+    let containers = at(row.at(template), &["spec", "containers"]).as_array();
+    json!(join(containers.map_or(&[], Vec::as_slice), field, ","))
+}
+
+/// Defaults the labels of a workload to those of its pod template.
+pub(crate) fn default_labels_from_template(fields: &mut Fields) {
+    let labels = fields.get("spec").and_then(|spec| spec.pointer("/template/metadata/labels")).cloned();
+    if let Some(labels) = labels.filter(|labels| !labels.is_null())
+        && let Some(metadata) = ensure_object(fields, &["metadata"])
+    {
+        set_if_zero(metadata, "labels", labels);
+    }
+}
+
+/// Requires the selector to match the labels of the pod template in `spec`.
+pub(crate) fn validate_selector_matches_template(
+    selector: &LabelSelector,
+    spec: &FieldRef<'_>,
+    errors: &mut FieldErrors,
+) {
+    let labels = spec.get("template").get2("metadata", "labels");
+    if !selector.is_everything() && !selector.matches_labels(labels.value.as_object()) {
+        labels.invalid(errors, "`selector` does not match template `labels`");
+    }
+}
+
+/// Rejects negative replica counts, history limits and durations in the spec of a long-running workload.
+pub(crate) fn validate_workload_counts(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for field in ["replicas", "minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"] {
+        spec.get(field).non_negative(errors);
+    }
+}
+
+/// Validates the pod template of a workload whose pods run indefinitely. Errors refer to the workload as
+/// `owner`.
+pub(crate) fn validate_long_running_template(template: &FieldRef<'_>, owner: &str, errors: &mut FieldErrors) {
+    validate_pod_template(template, errors);
+    let policy = template.get2("spec", "restartPolicy");
+    if policy.text() != "Always" && !policy.is_zero() {
+        errors.push(FieldError::not_supported(&policy.path, policy.text(), &["Always"]));
+    }
+    let deadline = template.get2("spec", "activeDeadlineSeconds");
+    if !deadline.is_absent() {
+        deadline.forbidden(errors, &format!("activeDeadlineSeconds in {owner} is not Supported"));
+    }
+}
+
+/// Rejects negative counters in the status of a workload.
+pub(crate) fn validate_workload_status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let status = object.get("status");
+    for (name, value) in status.value.as_object().into_iter().flatten() {
+        if value.is_i64() {
+            status.get(name).non_negative(errors);
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! EndpointSlice: defaults, validation and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/discovery/endpointslice`.
+
+use std::collections::BTreeSet;
+
+use apimachinery::{FieldError, FieldErrors, names};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::core::address::{PROTOCOLS, validate_endpoint_ip};
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, at, int, list, set_if_absent, text};
+use crate::strategy::Strategy;
+use crate::table::format::first_of;
+use crate::table::{Column, Row};
+
+const ENDPOINTS_MAX: usize = 1000;
+
+const ADDRESSES_MAX: usize = 100;
+
+const PORTS_MAX: usize = 20_000;
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<EndpointSlice>(|kind| kind.generation(true).strategy(EndpointSliceStrategy));
+
+struct EndpointSliceStrategy;
+
+impl Strategy for EndpointSliceStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "EndpointPort" {
+            set_if_absent(fields, "protocol", "TCP");
+            set_if_absent(fields, "name", "");
+        }
+    }
+
+    fn generation_metadata(&self) -> &[&str] {
+        &["labels", "annotations"]
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let family = object.get("addressType");
+        family.require_one_of(errors, &["FQDN", "IPv4", "IPv6"]);
+        let ports = object.get("ports");
+        if ports.len() > PORTS_MAX {
+            errors.push(FieldError::too_many(&ports.path, ports.len(), PORTS_MAX));
+        }
+        let mut seen = BTreeSet::new();
+        for port in ports.items() {
+            let name = port.get("name");
+            name.check_name(errors, names::dns1123_label);
+            if !seen.insert(name.text()) {
+                errors.push(FieldError::duplicate(&name.path, name.text()));
+            }
+            port.get("protocol").require_one_of(errors, PROTOCOLS);
+            port.get("appProtocol").check_name(errors, names::qualified_name);
+        }
+        let endpoints = object.get("endpoints");
+        if endpoints.len() > ENDPOINTS_MAX {
+            errors.push(FieldError::too_many(&endpoints.path, endpoints.len(), ENDPOINTS_MAX));
+            return;
+        }
+        for endpoint in endpoints.items() {
+            let addresses = endpoint.get("addresses");
+            if addresses.is_empty() {
+                addresses.required(errors, "must contain at least 1 address");
+            } else if addresses.len() > ADDRESSES_MAX {
+                errors.push(FieldError::too_many(&addresses.path, addresses.len(), ADDRESSES_MAX));
+            }
+            for address in addresses.items() {
+                validate_endpoint_address(family.text(), &addresses, &address, errors);
+            }
+            endpoint.get("nodeName").check_name(errors, names::dns1123_subdomain);
+            endpoint.get("hostname").check_name(errors, names::dns1123_label);
+        }
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        new.get("addressType").require_unchanged(&old.get("addressType"), errors);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("AddressType"),
+            Column::string("Ports"),
+            Column::string("Endpoints"),
+            Column::age(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![
+            row.name(),
+            json!(row.text(&["addressType"])),
+            json!(first_of(&format_ports(row.list(&["ports"])), 3, "<unset>")),
+            json!(first_of(&all_addresses(row.list(&["endpoints"])), 3, "<unset>")),
+            row.age(),
+        ]
+    }
+}
+
+fn validate_endpoint_address(
+    family: &str,
+    list: &FieldRef<'_>,
+    address: &FieldRef<'_>,
+    errors: &mut FieldErrors,
+) {
+    match family {
+        "IPv4" | "IPv6" => {}
+        "FQDN" => return address.check_name(errors, names::dns1123_subdomain),
+        _ => return,
+    }
+    let Some(ip) = address.ip(errors) else { return };
+    if (family == "IPv4") != ip.is_ipv4() {
+        let detail = format!("must be an {family} address");
+        errors.push(FieldError::invalid(&list.path, address.text(), detail));
+    }
+    validate_endpoint_ip(address, ip, errors);
+}
+
+fn format_ports(ports: &[Value]) -> Vec<String> {
+    let one = |port: &Value| match int(port, &["port"]) {
+        Some(number) => number.to_string(),
+        None if at(port, &["name"]).is_null() => "*".to_owned(),
+        None => text(port, &["name"]).to_owned(),
+    };
+    ports.iter().map(one).collect()
+}
+
+fn all_addresses(endpoints: &[Value]) -> Vec<String> {
+    let all = endpoints.iter().flat_map(|endpoint| list(endpoint, &["addresses"]));
+    all.filter_map(Value::as_str).map(str::to_owned).collect()
+}

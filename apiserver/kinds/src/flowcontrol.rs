@@ -1,0 +1,10 @@
+//! The `flowcontrol.apiserver.k8s.io` API group: API Priority and Fairness (KEP-1040).
+//!
+//! The upstream counterparts are `pkg/apis/flowcontrol` and `pkg/registry/flowcontrol`.
+
+mod flow_schema;
+mod priority_level_configuration;
+
+use crate::builtin_kind::BuiltinKind;
+
+pub(crate) const KINDS: &[BuiltinKind] = &[flow_schema::KIND, priority_level_configuration::KIND];

@@ -1,0 +1,41 @@
+//! RuntimeClass: validation and printer columns. The upstream counterpart is
+//! `pkg/registry/node/runtimeclass`.
+
+use apimachinery::{FieldErrors, Path, names};
+use k8s_openapi::api::node::v1::RuntimeClass;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::container::validate_resource_requirements;
+use crate::core::pod::scheduling::validate_tolerations;
+use crate::field_ref::FieldRef;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<RuntimeClass>(|kind| {
+    kind.create_on_update(true).unconditional_update(false).strategy(RuntimeClassStrategy)
+});
+
+struct RuntimeClassStrategy;
+
+impl Strategy for RuntimeClassStrategy {
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        object.get("handler").require_name(errors, names::dns1123_label);
+        let overhead = json!({"limits": object.get2("overhead", "podFixed").value});
+        validate_resource_requirements(&FieldRef { value: &overhead, path: Path::new("overhead") }, errors);
+        object.get2("scheduling", "nodeSelector").labels(errors);
+        validate_tolerations(&object.get2("scheduling", "tolerations"), errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        new.get("handler").require_unchanged(&old.get("handler"), errors);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![Column::name(), Column::string("Handler"), Column::age()]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![row.name(), json!(row.text(&["handler"])), row.age()]
+    }
+}

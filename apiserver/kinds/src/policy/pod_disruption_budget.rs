@@ -1,0 +1,54 @@
+//! PodDisruptionBudget (PDB): validation and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/policy/poddisruptionbudget`.
+
+use apimachinery::FieldErrors;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row, format};
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<PodDisruptionBudget>(|kind| {
+    kind.generation(true).unconditional_update(false).strategy(PodDisruptionBudgetStrategy)
+});
+
+struct PodDisruptionBudgetStrategy;
+
+impl Strategy for PodDisruptionBudgetStrategy {
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        let amounts = [spec.get("minAvailable"), spec.get("maxUnavailable")];
+        if amounts.iter().all(|amount| !amount.is_absent()) {
+            spec.invalid(errors, "minAvailable and maxUnavailable cannot be both set");
+        }
+        for amount in amounts.iter().filter(|amount| !amount.is_absent()) {
+            amount.int_or_percent(errors);
+            amount.at_most_100_percent(errors);
+        }
+        spec.get("selector").selector(errors);
+        spec.get("unhealthyPodEvictionPolicy").one_of(errors, &["AlwaysAllow", "IfHealthyBudget"]);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Min Available"),
+            Column::string("Max Unavailable"),
+            Column::integer("Allowed Disruptions"),
+            Column::age(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![
+            row.name(),
+            json!(format::scalar_or(row.at(&["spec", "minAvailable"]), "N/A")),
+            json!(format::scalar_or(row.at(&["spec", "maxUnavailable"]), "N/A")),
+            json!(row.count(&["status", "disruptionsAllowed"])),
+            row.age(),
+        ]
+    }
+}

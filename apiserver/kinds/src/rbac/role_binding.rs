@@ -1,0 +1,117 @@
+//! RoleBinding and ClusterRoleBinding: defaults, validation and printer columns.
+//!
+//! The upstream counterparts are `pkg/registry/rbac/rolebinding` and `pkg/registry/rbac/clusterrolebinding`.
+
+use apimachinery::{FieldError, FieldErrors, names};
+use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, field, set_if_zero, text};
+use crate::name_rule::NameRule;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+const GROUP: &str = "rbac.authorization.k8s.io";
+
+pub(super) const ROLE_BINDING: BuiltinKind = BuiltinKind::new::<RoleBinding>(|kind| {
+    kind.create_on_update(true)
+        .name_rule(NameRule::PathSegment)
+        .strategy(RoleBindingStrategy { namespaced: true })
+});
+
+pub(super) const CLUSTER_ROLE_BINDING: BuiltinKind = BuiltinKind::new::<ClusterRoleBinding>(|kind| {
+    kind.create_on_update(true)
+        .name_rule(NameRule::PathSegment)
+        .strategy(RoleBindingStrategy { namespaced: false })
+});
+
+struct RoleBindingStrategy {
+    namespaced: bool,
+}
+
+impl Strategy for RoleBindingStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        match type_name {
+            "RoleRef" => set_if_zero(fields, "apiGroup", GROUP),
+            "Subject" if matches!(field(fields, "kind"), "User" | "Group") => {
+                set_if_zero(fields, "apiGroup", GROUP)
+            }
+            _ => {}
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let role = object.get("roleRef");
+        validate_supported(&role.get("apiGroup"), &[GROUP], errors);
+        let kinds: &[&str] = if self.namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
+        validate_supported(&role.get("kind"), kinds, errors);
+        role.get("name").require_name(errors, names::path_segment_name);
+        for subject in object.get("subjects").items() {
+            let name = subject.get("name");
+            name.require(errors);
+            match subject.get("kind").text() {
+                "ServiceAccount" => {
+                    name.check_name(errors, names::dns1123_subdomain);
+                    if !subject.get("apiGroup").is_zero() {
+                        validate_supported(&subject.get("apiGroup"), &[""], errors);
+                    }
+                    if !self.namespaced && subject.get("namespace").is_zero() {
+                        subject.get("namespace").required(errors, "");
+                    }
+                }
+                "User" | "Group" => validate_supported(&subject.get("apiGroup"), &[GROUP], errors),
+                _ => validate_supported(&subject.get("kind"), &["ServiceAccount", "User", "Group"], errors),
+            }
+        }
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        if new.get("roleRef").value != old.get("roleRef").value {
+            new.get("roleRef").invalid(errors, "cannot change roleRef");
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Role"),
+            Column::age(),
+            Column::string("Users").wide(),
+            Column::string("Groups").wide(),
+            Column::string("ServiceAccounts").wide(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let subjects = |expected: &str| -> String {
+            let all = row.list(&["subjects"]).iter().filter(|subject| text(subject, &["kind"]) == expected);
+            let names: Vec<String> = all
+                .map(|subject| {
+                    let name = text(subject, &["name"]);
+                    match text(subject, &["namespace"]) {
+                        namespace if expected == "ServiceAccount" => format!("{namespace}/{name}"),
+                        _ => name.to_owned(),
+                    }
+                })
+                .collect();
+            names.join(", ")
+        };
+        vec![
+            row.name(),
+            json!(format!("{}/{}", row.text(&["roleRef", "kind"]), row.text(&["roleRef", "name"]))),
+            row.age(),
+            json!(subjects("User")),
+            json!(subjects("Group")),
+            json!(subjects("ServiceAccount")),
+        ]
+    }
+}
+
+/// Requires one of the `allowed` values. Unlike `FieldRef::one_of`, also checks an empty value.
+fn validate_supported(field: &FieldRef<'_>, allowed: &[&str], errors: &mut FieldErrors) {
+    if !allowed.contains(&field.text()) {
+        errors.push(FieldError::not_supported(&field.path, field.text(), allowed));
+    }
+}

@@ -1,0 +1,13 @@
+//! The `resource.k8s.io` API group: dynamic resource allocation (DRA).
+//!
+//! The upstream counterparts are `pkg/apis/resource` and `pkg/registry/resource`.
+
+mod device_class;
+mod resource_claim;
+mod resource_claim_template;
+mod resource_slice;
+
+use crate::builtin_kind::BuiltinKind;
+
+pub(crate) const KINDS: &[BuiltinKind] =
+    &[device_class::KIND, resource_claim::KIND, resource_claim_template::KIND, resource_slice::KIND];

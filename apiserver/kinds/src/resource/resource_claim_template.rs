@@ -1,0 +1,42 @@
+//! ResourceClaimTemplate: defaults, validation and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/resource/resourceclaimtemplate`.
+
+use apimachinery::FieldErrors;
+use k8s_openapi::api::resource::v1::ResourceClaimTemplate;
+use serde_json::Value;
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::Fields;
+use crate::resource::resource_claim::{set_device_request_defaults, validate_device_claim};
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<ResourceClaimTemplate>(|kind| kind.strategy(ResourceClaimTemplateStrategy));
+
+struct ResourceClaimTemplateStrategy;
+
+impl Strategy for ResourceClaimTemplateStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        set_device_request_defaults(type_name, fields);
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        validate_device_claim(&spec.get2("spec", "devices"), errors);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        new.get("spec").require_unchanged(&old.get("spec"), errors);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![Column::name(), Column::age()]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![row.name(), row.age()]
+    }
+}

@@ -1,0 +1,84 @@
+//! CSIDriver: defaults, validation and printer columns. The upstream counterpart is
+//! `pkg/registry/storage/csidriver`.
+
+use apimachinery::{FieldErrors, Path};
+use k8s_openapi::api::storage::v1::CSIDriver;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, set_if_absent, set_if_zero};
+use crate::storage::names::validate_driver_name;
+use crate::strategy::Strategy;
+use crate::table::format::join_strings;
+use crate::table::{Column, Row, format};
+
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSIDriver>(|kind| {
+    kind.generation(true).unconditional_update(false).strategy(CSIDriverStrategy)
+});
+
+struct CSIDriverStrategy;
+
+impl Strategy for CSIDriverStrategy {
+    fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "CSIDriverSpec" {
+            set_if_absent(fields, "attachRequired", true);
+            set_if_absent(fields, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+            set_if_absent(fields, "podInfoOnMount", false);
+            set_if_absent(fields, "requiresRepublish", false);
+            set_if_absent(fields, "seLinuxMount", false);
+            set_if_absent(fields, "storageCapacity", false);
+            set_if_zero(fields, "volumeLifecycleModes", json!(["Persistent"]));
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let spec = object.get("spec");
+        validate_driver_name(&object.get2("metadata", "name"), errors);
+        // Upstream reports the path of the list, not of the item.
+        let modes = spec.get("volumeLifecycleModes");
+        for mode in modes.items() {
+            mode.with_path(modes.path.clone()).one_of(errors, &["Persistent", "Ephemeral"]);
+        }
+        spec.get("fsGroupPolicy").one_of(errors, &["File", "None", "ReadWriteOnceWithFSType"]);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        // The second name is the field name in upstream's error.
+        for (name, reported) in
+            [("attachRequired", "attachedRequired"), ("volumeLifecycleModes", "volumeLifecycleModes")]
+        {
+            let after = new.get2("spec", name).with_path(Path::new("spec").child(reported));
+            after.require_unchanged(&old.get2("spec", name), errors);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::boolean("AttachRequired"),
+            Column::boolean("PodInfoOnMount"),
+            Column::boolean("StorageCapacity"),
+            Column::string("TokenRequests"),
+            Column::boolean("RequiresRepublish"),
+            Column::string("Modes"),
+            Column::age(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let requests = row.at(&["spec", "tokenRequests"]).as_array();
+        let audiences = requests.map(|requests| format::join(requests, "audience", ","));
+        let modes = join_strings(row.list(&["spec", "volumeLifecycleModes"]));
+        vec![
+            row.name(),
+            json!(row.at(&["spec", "attachRequired"]).as_bool().unwrap_or(true)),
+            json!(row.is_true(&["spec", "podInfoOnMount"])),
+            json!(row.is_true(&["spec", "storageCapacity"])),
+            json!(audiences.unwrap_or_else(|| "<unset>".to_owned())),
+            json!(row.is_true(&["spec", "requiresRepublish"])),
+            json!(if modes.is_empty() { "<none>".to_owned() } else { modes }),
+            row.age(),
+        ]
+    }
+}

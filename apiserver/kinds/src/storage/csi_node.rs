@@ -1,0 +1,60 @@
+//! CSINode: validation and printer columns. The upstream counterpart is `pkg/registry/storage/csinode`.
+
+use std::collections::BTreeSet;
+
+use apimachinery::{FieldError, FieldErrors, Path};
+use k8s_openapi::api::storage::v1::CSINode;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::semantic_eq;
+use crate::storage::names::validate_driver_name;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<CSINode>(|kind| kind.unconditional_update(false).strategy(CSINodeStrategy));
+
+struct CSINodeStrategy;
+
+impl Strategy for CSINodeStrategy {
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let drivers = object.get2("spec", "drivers");
+        let mut seen = BTreeSet::new();
+        for driver in drivers.items() {
+            validate_driver_name(&driver.get("name"), errors);
+            driver.get("nodeID").require(errors);
+            if !seen.insert(driver.get("name").text()) {
+                errors.push(FieldError::duplicate(&driver.get("name").path, driver.get("name").text()));
+            }
+        }
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let before = old.get2("spec", "drivers").items();
+        for driver in new.get2("spec", "drivers").items() {
+            let same_name = |old: &&FieldRef<'_>| old.get("name").value == driver.get("name").value;
+            // `allocatable` is mutable: the driver refreshes it periodically.
+            let immutable_part = |driver: &FieldRef<'_>| {
+                let mut driver = driver.value.clone();
+                driver.as_object_mut().map(|fields| fields.remove("allocatable"));
+                driver
+            };
+            if let Some(before) = before.iter().find(same_name)
+                && !semantic_eq(&immutable_part(&driver), &immutable_part(before))
+            {
+                let path = Path::new("spec.drivers");
+                errors.push(FieldError::immutable(&path, immutable_part(&driver)));
+            }
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![Column::name(), Column::integer("Drivers"), Column::age()]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        vec![row.name(), json!(row.len(&["spec", "drivers"])), row.age()]
+    }
+}

@@ -1,0 +1,65 @@
+//! StorageClass: defaults, validation and printer columns.
+//!
+//! The upstream counterpart is `pkg/registry/storage/storageclass`.
+
+use apimachinery::FieldErrors;
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::{Value, json};
+
+use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::json::{Fields, set_if_absent, text};
+use crate::storage::names::validate_provisioner;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row};
+
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<StorageClass>(|kind| kind.strategy(StorageClassStrategy));
+
+struct StorageClassStrategy;
+
+impl Strategy for StorageClassStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        set_if_absent(fields, "reclaimPolicy", "Delete");
+        set_if_absent(fields, "volumeBindingMode", "Immediate");
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        validate_provisioner(&object.get("provisioner"), errors);
+        object.get("reclaimPolicy").one_of(errors, &["Delete", "Retain"]);
+        object.get("volumeBindingMode").one_of(errors, &["Immediate", "WaitForFirstConsumer"]);
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        for name in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
+            new.get(name).require_unchanged(&old.get(name), errors);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            Column::name(),
+            Column::string("Provisioner"),
+            Column::string("ReclaimPolicy"),
+            Column::string("VolumeBindingMode"),
+            Column::string("AllowVolumeExpansion"),
+            Column::age(),
+        ]
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let annotations = row.at(&["metadata", "annotations"]);
+        let marked = |key: &str| text(annotations, &[key]) == "true";
+        let default = marked("storageclass.kubernetes.io/is-default-class")
+            || marked("storageclass.beta.kubernetes.io/is-default-class");
+        let name = row.text(&["metadata", "name"]);
+        vec![
+            json!(if default { format!("{name} (default)") } else { name.to_owned() }),
+            json!(row.text(&["provisioner"])),
+            json!(row.text_or(&["reclaimPolicy"], "Delete")),
+            json!(row.text_or(&["volumeBindingMode"], "Immediate")),
+            json!(row.is_true(&["allowVolumeExpansion"])),
+            row.age(),
+        ]
+    }
+}

@@ -1,0 +1,43 @@
+//! Tests of the conversion of built-in kinds to and from their storage version.
+
+use serde_json::{Value, json};
+
+use crate::support::kind;
+
+#[test]
+fn events_and_autoscalers_round_trip() {
+    let check = |group: &str, version: &str, name: &str, object: Value, stored: Value| {
+        let kind = kind(group, version, name);
+        let mut converted = object.clone();
+        kind.convert_to_storage_sync(&mut converted).expect("local conversion");
+        assert_eq!(converted, stored);
+        kind.convert_from_storage_sync(&mut converted).expect("local conversion");
+        assert_eq!(converted, object);
+    };
+    check(
+        "events.k8s.io",
+        "v1",
+        "Event",
+        json!({"apiVersion": "events.k8s.io/v1", "kind": "Event", "regarding": {"name": "a"}, "note": "b"}),
+        json!({"apiVersion": "v1", "kind": "Event", "involvedObject": {"name": "a"}, "message": "b"}),
+    );
+    check(
+        "autoscaling",
+        "v1",
+        "HorizontalPodAutoscaler",
+        json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler",
+            "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50}}),
+        json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "spec": {"maxReplicas": 3,
+            "metrics": [{"type": "Resource", "resource": {"name": "cpu",
+                "target": {"type": "Utilization", "averageUtilization": 50}}}]}}),
+    );
+}
+
+#[test]
+fn v1_autoscaler_defaults_to_80_percent_cpu() {
+    let old = kind("autoscaling", "v1", "HorizontalPodAutoscaler");
+    let mut object = json!({"spec": {"maxReplicas": 3}});
+    old.convert_to_storage_sync(&mut object).expect("local conversion");
+    old.convert_from_storage_sync(&mut object).expect("local conversion");
+    assert_eq!(object["spec"], json!({"maxReplicas": 3, "targetCPUUtilizationPercentage": 80}));
+}
