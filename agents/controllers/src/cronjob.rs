@@ -146,9 +146,9 @@ struct CronJobSync<'a> {
 
 impl CronJobSync<'_> {
     fn event(&mut self, is_warning: bool, reason: &'static str, message: String) {
-        let about = self.view.cron_job;
+        let cron_job = self.view.cron_job;
         let event = if is_warning { Action::warning } else { Action::normal };
-        self.events.push(event(about, reason, message));
+        self.events.push(event(cron_job, reason, message));
     }
 
     fn last_schedule(&self) -> Option<Timestamp> {

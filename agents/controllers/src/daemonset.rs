@@ -286,11 +286,11 @@ impl DaemonSetSync<'_> {
             return all.skip(1).map(AsRef::as_ref).collect();
         }
         // Keep the old pod until the new one is available, unless the old one is not ready either.
-        let old_stays = match (old.first(), new.first()) {
+        let keeps_old = match (old.first(), new.first()) {
             (Some(before), Some(after)) => pod::is_ready(before) && !self.is_available(after),
             _ => true,
         };
-        let rest = old.into_iter().skip(usize::from(old_stays)).chain(new.into_iter().skip(1));
+        let rest = old.into_iter().skip(usize::from(keeps_old)).chain(new.into_iter().skip(1));
         rest.map(AsRef::as_ref).collect()
     }
 

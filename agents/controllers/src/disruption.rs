@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_status_is_not_written_again() {
+    fn unchanged_status_is_not_rewritten() {
         let pods = [pod("a", true, None)];
         let (status, ..) = planned(json!({"minAvailable": 1}), json!(null), &pods);
         let (_, _, again) = planned(json!({"minAvailable": 1}), status, &pods);

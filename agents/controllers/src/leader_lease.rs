@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_holder_takes_over_and_renews() {
+    fn holder_acquires_and_renews_the_lease() {
         let spec = |holder: &str, acquired: &str, renewed: &str, transitions: i32| {
             json!({
                 "holderIdentity": holder, "leaseDurationSeconds": 40, "leaseTransitions": transitions,

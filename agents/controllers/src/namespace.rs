@@ -230,12 +230,12 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
 mod tests {
     use super::*;
 
-    fn namespace(ending: bool, finalizers: &[&str]) -> Namespace {
+    fn namespace(terminating: bool, finalizers: &[&str]) -> Namespace {
         let mut object = json!({
             "apiVersion": "v1", "kind": "Namespace",
             "metadata": {"name": "ns", "resourceVersion": "5"}, "spec": {"finalizers": finalizers},
         });
-        if ending {
+        if terminating {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
         serde_json::from_value(object).expect("valid namespace")
@@ -256,10 +256,10 @@ mod tests {
 
     #[test]
     fn content_is_deleted_before_the_finalizer_is_removed() {
-        let ending = namespace(true, &["kubernetes", "mine"]);
-        let first = plan(&ending, None, Timestamp::UNIX_EPOCH);
+        let terminating = namespace(true, &["kubernetes", "mine"]);
+        let first = plan(&terminating, None, Timestamp::UNIX_EPOCH);
         assert_eq!(first.actions, [Action::DeleteNamespaceContent { name: "ns".to_owned() }]);
-        let last = plan(&ending, Some(&remaining(0)), Timestamp::UNIX_EPOCH);
+        let last = plan(&terminating, Some(&remaining(0)), Timestamp::UNIX_EPOCH);
         let [Action::Update { subresource: "finalize", object, .. }] = &last.actions[..] else {
             panic!("expected a finalize call, got {last:?}")
         };

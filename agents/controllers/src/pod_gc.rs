@@ -153,12 +153,12 @@ pub fn plan(
 mod tests {
     use super::*;
 
-    fn pod(name: &str, node: &str, phase: &str, ending: bool) -> Arc<Pod> {
+    fn pod(name: &str, node: &str, phase: &str, terminating: bool) -> Arc<Pod> {
         let mut object = json!({
             "metadata": {"name": name, "namespace": "ns", "uid": name},
             "spec": {"nodeName": node, "containers": []}, "status": {"phase": phase},
         });
-        if ending {
+        if terminating {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
         Arc::new(serde_json::from_value(object).expect("valid Pod"))

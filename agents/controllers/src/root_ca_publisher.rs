@@ -102,9 +102,9 @@ pub fn plan_root_ca(
 mod tests {
     use super::*;
 
-    fn namespace(ending: bool) -> Namespace {
+    fn namespace(terminating: bool) -> Namespace {
         let mut object = json!({"metadata": {"name": "ns"}});
-        if ending {
+        if terminating {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
         serde_json::from_value(object).expect("valid namespace")

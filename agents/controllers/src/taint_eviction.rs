@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_counts_from_when_it_was_added_or_first_seen() {
+    fn missing_time_added_defaults_to_first_observation() {
         let at = |second| Timestamp::from_second(second).expect("valid timestamp");
         let since = |taints: &[Taint]| -> Vec<Option<i64>> {
             taints.iter().map(|taint| taint.time_added.as_ref().map(|Time(at)| at.as_second())).collect()

@@ -116,11 +116,7 @@ fn concurrency_policy_applies_to_active_jobs() {
     check("Forbid", &["JobAlreadyActive"]);
     let planned = check("Replace", &[&old, &new]);
     let Some(Action::Update { object, .. }) = planned.actions.first() else { panic!("{planned:?}") };
-    assert_eq!(
-        object["replaced Jobs must leave the active list"]["active"],
-        Value::Null,
-        "what is replaced is not missed"
-    );
+    assert_eq!(object["status"]["active"], Value::Null, "replaced Jobs must leave the active list");
 }
 
 #[test]

@@ -51,17 +51,13 @@ mod tests {
         let mut now = Timestamp::UNIX_EPOCH;
         for _ in 0..12 {
             assert_eq!(backoffs.wait("n", now), None);
-            let wait = backoffs.wait("backoff is active", now).expect("valid pause");
+            let wait = backoffs.wait("n", now).expect("backoff is active");
             waits.push(wait.as_secs());
             now = now.checked_add(wait).expect("valid timestamp");
         }
         assert_eq!(waits, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 900, 900]);
         assert_eq!(backoffs.wait("other", now), None);
         backoffs.prune(Some(2), now);
-        assert_eq!(
-            backoffs.wait("a new generation must reset the backoff", now),
-            None,
-            "a new generation begins anew"
-        );
+        assert_eq!(backoffs.wait("n", now), None, "a new generation must reset the backoff");
     }
 }

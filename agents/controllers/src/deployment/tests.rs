@@ -86,10 +86,7 @@ impl Cluster {
         if target.plural == "deployments" {
             return &mut self.deployment;
         }
-        self.sets
-            .iter_mut()
-            .find(|set| set["ReplicaSet exists"]["name"] == target.name)
-            .expect("the set is there")
+        self.sets.iter_mut().find(|set| set["metadata"]["name"] == target.name).expect("ReplicaSet exists")
     }
 
     /// Updates each ReplicaSet's status to match its spec, subject to `healthy_max`.
@@ -244,7 +241,7 @@ fn scaling_during_rollout_is_proportional() {
 }
 
 #[test]
-fn a_paused_deployment_scales_but_does_not_roll() {
+fn paused_deployment_scales_but_does_not_roll_out() {
     let mut cluster = Cluster::of(deployment(2, rolling(json!(1), json!(1)), "a"));
     cluster.converge();
     cluster.deployment["spec"]["paused"] = json!(true);

@@ -182,14 +182,14 @@ fn endpoint_port(port: Port) -> EndpointPort {
 mod tests {
     use super::*;
 
-    fn pod(name: &str, ready: &str, ending: bool) -> Arc<Pod> {
+    fn pod(name: &str, ready: &str, terminating: bool) -> Arc<Pod> {
         let mut object = json!({
             "metadata": {"name": name, "namespace": "ns", "labels": {"app": "a"}},
             "spec": {"containers": []},
             "status": {"podIP": format!("10.0.0.{}", name.len()),
                 "conditions": [{"type": "Ready", "status": ready}]},
         });
-        if ending {
+        if terminating {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
         Arc::new(serde_json::from_value(object).expect("valid Pod"))

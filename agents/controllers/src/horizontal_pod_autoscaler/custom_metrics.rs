@@ -25,10 +25,10 @@ pub(super) fn unavailable(metric: &MetricSpec, autoscaler: &ObjectMeta) -> Metri
         };
     }
     if let Some(source) = &metric.object {
-        let (name, about) = (&source.metric.name, &source.described_object);
+        let (name, described) = (&source.metric.name, &source.described_object);
         let message = format!(
             "unable to get metric {name}: {} on {namespace} {}/{NO_CUSTOM_API}",
-            about.kind, about.name
+            described.kind, described.name
         );
         return MetricError {
             reason: "FailedGetObjectMetric",
@@ -97,9 +97,9 @@ mod tests {
             "FailedGetPodsMetric",
             &format!("unable to get metric qps: {custom}"),
         );
-        let about = json!({"kind": "Service", "name": "web", "apiVersion": "v1"});
+        let described = json!({"kind": "Service", "name": "web", "apiVersion": "v1"});
         check(
-            json!({"type": "Object", "object": {"metric": {"name": "qps"}, "describedObject": about, "target": target}}),
+            json!({"type": "Object", "object": {"metric": {"name": "qps"}, "describedObject": described, "target": target}}),
             "FailedGetObjectMetric",
             &format!("unable to get metric qps: Service on ns web/{custom}"),
         );

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_matching_rule_decides() {
+    fn first_matching_rule_applies() {
         let message = "Container main for pod ns/p failed with exit code 42 matching FailJob rule at index 1";
         let disrupted =
             json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});

@@ -125,7 +125,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_job_runs_to_completion_and_every_pod_is_counted_once() {
+fn job_completes_and_counts_each_pod_once() {
     let mut cluster = cluster(json!({"parallelism": 2, "completions": 3}));
     assert_eq!(cluster.converge().0, [""; 0]);
     assert_eq!(cluster.running(), ["p0", "p1"]);
@@ -145,8 +145,8 @@ fn a_job_runs_to_completion_and_every_pod_is_counted_once() {
     assert_eq!(cluster.status("uncountedTerminatedPods"), json!({}));
     assert_eq!(cluster.status("completionTime"), "1970-01-01T00:16:40Z");
     assert!(
-        cluster.pods.iter().all(|pod| pod["all finalizers must be removed"]["finalizers"] == json!([])),
-        "all are let go"
+        cluster.pods.iter().all(|pod| pod["metadata"]["finalizers"] == json!([])),
+        "all finalizers must be removed"
     );
 }
 
@@ -170,7 +170,7 @@ fn failures_are_retried_with_backoff_until_the_limit() {
 }
 
 #[test]
-fn an_indexed_job_has_a_pod_for_each_index() {
+fn indexed_job_creates_one_pod_per_index() {
     let mut cluster = cluster(json!({"parallelism": 5, "completions": 3, "completionMode": "Indexed"}));
     cluster.converge();
     let pod = cluster.pod("p1").clone();

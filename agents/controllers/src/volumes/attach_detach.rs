@@ -352,12 +352,12 @@ pub fn plan_node_status(
     pods_in: &dyn Fn(&str) -> Vec<Arc<Pod>>,
 ) -> Vec<Action> {
     let node_name = node.metadata.name.as_deref().unwrap_or_default();
-    let here = attachments.iter().filter(|attachment| {
+    let on_node = attachments.iter().filter(|attachment| {
         attachment.spec.node_name == node_name
             && attachment.status.as_ref().is_some_and(|status| status.attached)
             && attachment.metadata.deletion_timestamp.is_none()
     });
-    let found = here.filter_map(|attachment| {
+    let found = on_node.filter_map(|attachment| {
         let volume = volume(attachment.spec.source.persistent_volume_name.as_deref()?)?;
         let csi = csi(&volume)?;
         let name = format!("kubernetes.io/csi/{}^{}", csi.driver, csi.volume_handle);
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_attached_where_a_pod_uses_it() {
+    fn volume_is_attached_to_nodes_that_use_it() {
         let check = |attach_required: bool, pods: Vec<Arc<Pod>>, attached_to: &[&str], expected: &[&str]| {
             assert_eq!(describe_plan("ReadWriteOnce", attach_required, pods, attached_to), expected);
         };
@@ -499,8 +499,8 @@ mod tests {
         check(true, vec![pod("a", "n1", json!({"phase": "Succeeded"}))], &["n1"], &["-n1"]);
         check(true, vec![pod("a", "n1", json!({"deleted": true}))], &["n1"], &["-n1"]);
         let running = json!([{"name": "c", "state": {"running": {}}}]);
-        let ending = json!({"deleted": true, "containerStatuses": running});
-        check(true, vec![pod("a", "n1", ending)], &["n1"], &[]);
+        let terminating = json!({"deleted": true, "containerStatuses": running});
+        check(true, vec![pod("a", "n1", terminating)], &["n1"], &[]);
     }
 
     #[test]

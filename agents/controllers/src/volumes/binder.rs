@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_bound_to_a_free_volume() {
+    fn claim_binds_to_an_available_volume() {
         let all = ["v names \"data\"", "v=Bound", "data names \"v\"", "data=Bound"];
         check(
             &claim(json!({}), json!({}), "Pending"),

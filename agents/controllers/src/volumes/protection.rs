@@ -116,8 +116,9 @@ pub fn is_used(claim: &PersistentVolumeClaim, in_namespace: &[Arc<Pod>]) -> bool
         let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         volumes.any(|volume| {
             // A shut-down pod may itself be waiting for its ephemeral claims to be deleted.
-            let is_its_own = || is_owned_by_pod(claim, pod) && !is_shut_down(pod);
-            claim_name(pod, volume) == claim.metadata.name && (volume.ephemeral.is_none() || is_its_own())
+            let is_owned_and_running = || is_owned_by_pod(claim, pod) && !is_shut_down(pod);
+            claim_name(pod, volume) == claim.metadata.name
+                && (volume.ephemeral.is_none() || is_owned_and_running())
         })
     })
 }

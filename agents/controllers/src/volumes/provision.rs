@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_volume_is_pinned_to_its_node() {
+    fn volume_has_node_affinity() {
         let claim = serde_json::from_value(json!({
             "metadata": {"name": "data", "namespace": "ns", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
