@@ -43,7 +43,7 @@ pub(crate) fn run(options: &Sim) -> ExitCode {
         replay: options.replay,
         jobs: options.jobs,
         seed: SeedOptions {
-            trouble: Duration::from_secs(options.seconds),
+            fault_duration: Duration::from_secs(options.seconds),
             mutant: options.mutant,
             ..SeedOptions::default()
         },

@@ -261,7 +261,7 @@ mod tests {
             client_url: client_url.to_owned(),
         };
         let recorded = member("recorded:1", "http://recorded");
-        for (client_url, expected) in [("", "http://recorded"), ("http://told", "http://configured")] {
+        for (client_url, expected) in [("", "http://recorded"), ("http://configured", "http://configured")] {
             let configured = member("configured:1", client_url);
             let mut config = ReplicaConfig::new("c", configured.clone(), vec![configured]);
             assert_eq!(config.resolve_member(MemberId(1), &recorded), member("configured:1", expected));

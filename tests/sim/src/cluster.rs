@@ -1,71 +1,74 @@
-//! The members of a run: which of them are up, and how to ask them something.
+//! The simulated cluster: starts, kills and calls members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use store_api::{MemberId, Operations, StoreHandle};
 use store_raft::{Replica, ReplicaConfig};
 
-use crate::env::{Death, SimEnv, SimRuntime, Tag, World};
+use crate::env::{Crash, SimEnv, SimRuntime, Tag, World};
 
-/// The members. Clones are the same members.
+/// A shared handle on the members of a run.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     world: World,
-    shape: Arc<dyn Fn(ReplicaConfig) -> ReplicaConfig + Send + Sync>,
+    configure: Arc<dyn Fn(ReplicaConfig) -> ReplicaConfig + Send + Sync>,
     shared: Arc<Mutex<Shared>>,
 }
 
-/// In place of the count of its starts: a member that is shutting down.
-const GOING: u64 = 0;
+/// Time allowed for the cluster to converge after fault injection ends.
+pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The incarnation number that marks a member as shutting down.
+const SHUTTING_DOWN: u64 = 0;
 
 #[derive(Default)]
 struct Shared {
-    /// Who belongs to the cluster, up or down.
+    /// All members, running or not.
     members: BTreeSet<MemberId>,
     replicas: BTreeMap<MemberId, Arc<Replica<SimEnv>>>,
-    /// Counts the starts of each member; it is down where it is missing.
+    /// The incarnation number of each running member.
     up: BTreeMap<MemberId, u64>,
     starts: u64,
     failures: Vec<String>,
-    /// The member whose state is not to be compared with the others'.
-    astray: Option<MemberId>,
+    /// The member that was made to diverge, which is excluded from state comparison.
+    diverged: Option<MemberId>,
 }
 
 impl Cluster {
-    /// No member runs yet. `shape` turns the product's configuration into this run's.
+    /// Creates a cluster with no running members. `configure` adapts the default configuration to this run.
     pub(crate) fn new(
         world: World,
-        shape: impl Fn(ReplicaConfig) -> ReplicaConfig + Send + Sync + 'static,
+        configure: impl Fn(ReplicaConfig) -> ReplicaConfig + Send + Sync + 'static,
     ) -> Cluster {
         let shared = Shared { members: world.members().into_iter().collect(), ..Shared::default() };
-        Cluster { world, shape: Arc::new(shape), shared: Arc::new(Mutex::new(shared)) }
+        Cluster { world, configure: Arc::new(configure), shared: Arc::new(Mutex::new(shared)) }
     }
 
     pub(crate) fn world(&self) -> &World {
         &self.world
     }
 
-    /// Who belongs to the cluster, up or down.
+    /// Returns all members, running or not.
     pub(crate) fn members(&self) -> Vec<MemberId> {
         self.shared().members.iter().copied().collect()
     }
 
-    /// Starts a member that was never there before, on an empty disk: it waits to be added.
+    /// Starts a new member on an empty disk. It waits to be added to the membership.
     pub(crate) fn admit(&self, id: MemberId) {
         self.shared().members.insert(id);
         self.start(id);
     }
 
-    /// Kills a member for good: nobody starts it again.
+    /// Kills a member permanently.
     pub(crate) fn dismiss(&self, id: MemberId) {
         self.shared().members.remove(&id);
-        self.kill(id, Death::Power);
+        self.kill(id, Crash::Power);
     }
 
-    /// Starts a member, if it is down. It is there for clients once it has read its disk.
+    /// Starts a member if it is down. Clients can reach it once it has recovered from its disk.
     pub(crate) fn start(&self, id: MemberId) {
         let incarnation = {
             let mut shared = self.shared();
@@ -80,12 +83,12 @@ impl Cluster {
         let first = self.world.members();
         let members = first.iter().map(|id| self.world.member(*id)).collect();
         let config = ReplicaConfig::new("simulated", self.world.member(id), members);
-        let config = (self.shape)(ReplicaConfig { bootstrap: first.contains(&id), ..config });
+        let config = (self.configure)(ReplicaConfig { bootstrap: first.contains(&id), ..config });
         let cluster = self.clone();
         let history = Arc::new(self.world.history(id));
         self.world.start(id, move |env| async move {
-            let why = match Replica::start_with_history(env, config, history).await {
-                Err(error) => format!("member {id} did not start: {error}"),
+            let reason = match Replica::start_with_history(env, config, history).await {
+                Err(error) => format!("member {id} failed to start: {error}"),
                 Ok(replica) => {
                     let replica = Arc::new(replica);
                     cluster.shared().replicas.insert(id, replica.clone());
@@ -95,41 +98,41 @@ impl Cluster {
             };
             let mut shared = cluster.shared();
             if shared.up.get(&id) == Some(&incarnation) {
-                shared.failures.push(why);
+                shared.failures.push(reason);
                 shared.replicas.remove(&id);
             }
         });
     }
 
-    /// Kills a member, if it is up.
-    pub(crate) fn kill(&self, id: MemberId, death: Death) {
+    /// Kills a member if it is running.
+    pub(crate) fn kill(&self, id: MemberId, crash_kind: Crash) {
         if self.shared().up.remove(&id).is_none() {
             return;
         }
         let replica = self.shared().replicas.remove(&id);
-        self.world.kill(id, death);
+        self.world.kill(id, crash_kind);
         drop(replica);
     }
 
-    /// Stops a member in good order, if it is up; for clients it is gone at once.
+    /// Shuts a member down gracefully if it is running. Clients lose access immediately.
     pub(crate) async fn shut_down(&self, id: MemberId) {
         let replica = {
             let mut shared = self.shared();
             let Some(replica) = shared.replicas.remove(&id) else { return };
-            // Neither up for clients, nor down, so that nobody starts it.
-            shared.up.insert(id, GOING);
+            // Keep the member marked as running, so that it is not restarted during the shutdown.
+            shared.up.insert(id, SHUTTING_DOWN);
             replica
         };
         SimRuntime::spawn_as(Tag::member(id), async move { replica.shutdown().await }).await.ok();
-        if self.shared().up.get(&id) == Some(&GOING) {
-            self.kill(id, Death::Process);
+        if self.shared().up.get(&id) == Some(&SHUTTING_DOWN) {
+            self.kill(id, Crash::Process);
         }
     }
 
-    /// Hands leadership over, if `from` has it.
+    /// Transfers leadership if `from` is the leader.
     pub(crate) fn transfer(&self, from: MemberId, to: MemberId) {
         if let Some(replica) = self.replica(from) {
-            // It may fail; then the members elect somebody.
+            // A failed transfer is acceptable: it leads to an election.
             SimRuntime::spawn_as(Tag::member(from), async move { replica.transfer_leader(to).await.ok() });
         }
     }
@@ -138,34 +141,34 @@ impl Cluster {
         self.replica(id).map(|replica| replica.handle())
     }
 
-    /// The members that clients can ask.
+    /// Returns the members that accept client requests.
     pub(crate) fn ready(&self) -> Vec<MemberId> {
         self.shared().replicas.keys().copied().collect()
     }
 
-    /// Why members stopped that nobody killed, and which of their tasks panicked.
+    /// Returns the reasons for unexpected stops, and all task panics.
     pub(crate) fn failures(&self) -> Vec<String> {
         [self.shared().failures.clone(), self.world.panics()].concat()
     }
 
-    /// Why a member stopped that nobody killed, if it did, for whoever expected that: it no longer counts.
+    /// Removes and returns the failure of a member that was expected to stop.
     pub(crate) fn take_failure(&self, id: MemberId) -> Option<String> {
         let (mut shared, subject) = (self.shared(), format!("member {id} "));
-        let at = shared.failures.iter().position(|why| why.starts_with(&subject))?;
+        let at = shared.failures.iter().position(|reason| reason.starts_with(&subject))?;
         Some(shared.failures.remove(at))
     }
 
-    /// From now on this member may have another state than the others.
-    pub(crate) fn note_astray(&self, id: MemberId) {
-        self.shared().astray = Some(id);
+    /// Excludes a member from state comparison.
+    pub(crate) fn mark_diverged(&self, id: MemberId) {
+        self.shared().diverged = Some(id);
     }
 
-    pub(crate) fn is_astray(&self, id: MemberId) -> bool {
-        self.shared().astray == Some(id)
+    pub(crate) fn is_diverged(&self, id: MemberId) -> bool {
+        self.shared().diverged == Some(id)
     }
 
-    /// Runs `work` on a member, as the handling of a request: it goes if the member does. `None` then,
-    /// or if the member is not there.
+    /// Runs `work` as a task of member `id`, like a request handler. Returns `None` if the member is down or
+    /// is killed in the meantime.
     pub(crate) async fn on<T, F>(&self, id: MemberId, work: impl FnOnce(StoreHandle) -> F) -> Option<T>
     where
         F: Future<Output = T> + Send + 'static,
@@ -175,7 +178,7 @@ impl Cluster {
         SimRuntime::spawn_as(Tag::member(id), work(handle)).await.ok()
     }
 
-    /// As [`Cluster::on`], with the operator's side of the member.
+    /// Like [`Cluster::on`], but with the member's administrative interface.
     pub(crate) async fn operate<T, F>(
         &self,
         id: MemberId,
@@ -198,6 +201,6 @@ impl Cluster {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 }

@@ -1,17 +1,17 @@
-//! The world that the simulator puts under the store: its traits on virtual time, one thread, one seed.
+//! The simulated environment: the `store_env` traits implemented on virtual time, with one thread and one
+//! seed.
 //!
 //! # Invariants
-//! - A run depends on its seed and the code, on nothing else: two runs of one seed have the same trace
-//!   hash. No hash order, no thread, no clock and no randomness of the machine is looked at.
-//! - A disk loses in a crash only what was not synced, unless it is told to lie.
-//! - A message in flight belongs to the network, not to the member that sent it.
+//! - A run depends only on its seed and the code, so two runs of a seed have the same trace hash. Nothing
+//!   depends on hash order, threads, the real clock or system randomness.
+//! - A crash loses only unsynced data, unless the disk is configured to be faulty.
+//! - A message in flight belongs to the network and survives a crash of its sender.
 //!
-//! # Deliberately absent
-//! Computing takes no time here: only disk and network do. Clocks of members differ in where they
-//! start, not in how fast they go.
+//! # Limitations
+//! Computation takes no virtual time; only disk and network operations do. Members' clocks differ in offset,
+//! but not in rate.
 //!
-//! Reading order: [`world`], which a scenario starts from, then [`disk`], [`history`], [`net`], [`runtime`],
-//! [`executor`], [`random`].
+//! Start with [`world`], the entry point for scenarios.
 
 pub mod disk;
 pub mod executor;
@@ -23,11 +23,11 @@ mod trace;
 mod watch;
 pub mod world;
 
-pub use disk::{DiskConfig, Honesty, SimDisk};
+pub use disk::{DiskConfig, Durability, SimDisk};
 pub use executor::{Stalled, Tag, record};
 pub use history::SimHistory;
 pub use net::{NetConfig, SimNet, SimPeers};
 pub use random::SimRng;
 pub use runtime::{JoinHandle, Killed, SimRuntime};
 pub(crate) use world::STACK_BYTES;
-pub use world::{Death, Run, SimEnv, World, WorldConfig, passes, run};
+pub use world::{Crash, Run, SimEnv, World, WorldConfig, passes, run};

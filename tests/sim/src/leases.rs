@@ -1,8 +1,8 @@
-//! A client with a key of its own on store leases: they end, by time or by request, and take the key
-//! with them, but never before their time.
+//! The store lease workload: attaches a key to leases that expire or are revoked. The key must be deleted
+//! with its lease, and never early.
 //!
-//! The end of a lease is recorded as a delete that the client asked for at the earliest moment at
-//! which the lease may end, and of which it never heard again.
+//! The end of a lease is recorded as a delete with an unknown outcome, invoked at the earliest time at which
+//! the lease may end.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use store_api::{
 
 use crate::cluster::Cluster;
 use crate::recorder::Recorder;
-use crate::workload::PATIENCE;
+use crate::workload::REQUEST_TIMEOUT;
 
 const CLIENT: u64 = 50;
 const KEY: &str = "leased";
 
-/// Grants leases, attaches the key to them, and lets them end, until the time is over.
+/// Grants leases, attaches the key to them and lets them end, until `until`.
 pub(crate) async fn run(cluster: Cluster, recorder: Recorder, until: Duration) {
     let mut rng = cluster.world().rng("leases");
     for number in 1_u64.. {
@@ -53,12 +53,13 @@ async fn propose(
     member: MemberId,
     command: Command,
 ) -> Option<Result<CommandOutcome, WriteError>> {
-    let ask =
-        |store: StoreHandle| async move { store.propose(command, WriteContext::default(), PATIENCE).await };
-    cluster.on(member, ask).await
+    let request = |store: StoreHandle| async move {
+        store.propose(command, WriteContext::default(), REQUEST_TIMEOUT).await
+    };
+    cluster.on(member, request).await
 }
 
-/// Writes the key; its revision, or `None` if that is not known.
+/// Writes the key and returns its revision, or `None` if the write was not acknowledged.
 async fn put(
     cluster: &Cluster,
     recorder: &Recorder,
@@ -68,13 +69,13 @@ async fn put(
 ) -> Option<u64> {
     let put = Op::Put { key: Bytes::from(KEY), value: Bytes::from(value.clone()), lease };
     let called = recorder.now();
-    let answer = propose(cluster, member, Command::Txn(Txn { success: vec![put], ..Txn::default() })).await;
-    let (outcome, revision) = match answer {
+    let reply = propose(cluster, member, Command::Txn(Txn { success: vec![put], ..Txn::default() })).await;
+    let (outcome, revision) = match reply {
         Some(Ok(CommandOutcome::Txn(result))) => {
             let revision = result.revision.0;
             (Outcome::Txn { succeeded: true, changed: true, revision }, Some(revision))
         }
-        // The lease may have ended before the key came.
+        // The lease may have expired before the write.
         Some(Err(WriteError::LeaseNotFound(_) | WriteError::NoLeader { .. })) => (Outcome::Refused, None),
         _ => (Outcome::Open, None),
     };

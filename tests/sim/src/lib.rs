@@ -1,27 +1,30 @@
-//! The simulator: the store's own code, several members of it, on virtual time, with everything going
-//! wrong that can, and a verdict at the end.
+//! Deterministic simulation testing of the store, in the style of FoundationDB: several members run the
+//! production code on virtual time under injected faults, and the recorded history is checked afterward.
 //!
-//! [`run`] is `xebec sim`: it runs seeds and prints what they came to. [`run_seed`] runs one.
+//! [`run`] implements `xebec sim`, which runs a range of seeds and prints the results. [`run_seed`] runs one
+//! seed.
 //!
 //! # Invariants
-//! - A run depends on nothing but its seed and options: run again, it is the same to the byte.
-//! - The store has no switch for the simulator. What it is to survive, and the mutants that must be
-//!   found, come through the environment that it is given.
-//! - The verdict is the `checker`'s, which knows nothing of the store.
+//! - A run depends only on its seed and options, and replays byte for byte.
+//! - The store has no simulator switches. All faults and mutants are injected through its environment.
+//! - The verdict comes from the `checker` crate, which shares no code with the store.
 //!
-//! # Deliberately absent
-//! No threads inside a run, no real clock, no real disk, no real network: those are the drill's.
+//! # Non-goals
+//! A run uses no threads and no real clock, disk or network. The drill covers those.
 //!
-//! Reading order: `scenario`, `cluster`, `workload`, `leases`, `watchers`, `nemesis`, `operator`, `astray`,
-//! `observer`, `recorder`, [`verdict`]; below them [`env`].
+//! # Modules
+//! `scenario` drives one run on a `cluster`. `workload`, `leases` and `watchers` are the clients; `nemesis`,
+//! `operator` and `divergence` inject faults; `observer` and `recorder` collect the history for the
+//! [`verdict`]. All of them run on [`env`](mod@env).
 
-mod astray;
 mod cluster;
+mod divergence;
 pub mod env;
 mod leases;
 mod nemesis;
 mod observer;
 mod operator;
+mod options;
 mod recorder;
 mod scenario;
 pub mod verdict;
@@ -29,53 +32,15 @@ mod watchers;
 mod workload;
 
 use std::io::{self, Write};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 pub use checker::Verdict;
 use env::runtime::panic_text;
 pub use nemesis::Faults;
-pub use scenario::Mutant;
+pub use options::{Mutant, SeedOptions, SimOptions};
 pub use verdict::SeedReport;
 
-/// What one seed is run with.
-#[derive(Clone, Debug)]
-pub struct SeedOptions {
-    /// How long there is trouble, in virtual time.
-    pub trouble: Duration,
-    /// The fault built into the world, if any.
-    pub mutant: Option<Mutant>,
-    /// How many of the last events are kept as text.
-    pub trace_lines_max: usize,
-}
-
-impl Default for SeedOptions {
-    fn default() -> SeedOptions {
-        SeedOptions { trouble: Duration::from_secs(15), mutant: None, trace_lines_max: 0 }
-    }
-}
-
-/// What `xebec sim` is told.
-#[derive(Clone, Debug)]
-pub struct SimOptions {
-    /// How many seeds to run.
-    pub seeds: u64,
-    /// The first of them.
-    pub first_seed: u64,
-    /// Run only this one, twice, and compare.
-    pub replay: Option<u64>,
-    /// How many run at a time.
-    pub jobs: usize,
-    /// What each is run with. With a mutant, the run passes if some seed catches it.
-    pub seed: SeedOptions,
-}
-
-impl Default for SimOptions {
-    fn default() -> SimOptions {
-        SimOptions { seeds: 20, first_seed: 1, replay: None, jobs: 2, seed: SeedOptions::default() }
-    }
-}
-
-/// Runs one seed, on a thread of its own: what thread-local state libraries keep starts afresh.
+/// Runs one seed on a new thread, so that the thread-local state of libraries starts fresh.
 pub fn run_seed(seed: u64, options: &SeedOptions) -> SeedReport {
     let options = options.clone();
     std::thread::Builder::new()
@@ -84,11 +49,10 @@ pub fn run_seed(seed: u64, options: &SeedOptions) -> SeedReport {
         .spawn(move || scenario::run(seed, &options))
         .map_err(|error| error.to_string())
         .and_then(|thread| thread.join().map_err(|panic| panic_text(panic.as_ref()).to_owned()))
-        .unwrap_or_else(|why| SeedReport::broken(seed, why))
+        .unwrap_or_else(|reason| SeedReport::panicked(seed, reason))
 }
 
-/// Runs seeds, `jobs` at a time, and gives each report to `each`, in order of the seeds, until that
-/// says to stop.
+/// Runs `seeds`, `jobs` at a time, and passes the reports to `each` in seed order until it returns `false`.
 pub fn run_seeds(
     seeds: impl IntoIterator<Item = u64>,
     jobs: usize,
@@ -105,7 +69,7 @@ pub fn run_seeds(
                 .into_iter()
                 .map(|(seed, thread)| {
                     thread.join().unwrap_or_else(|panic| {
-                        SeedReport::broken(seed, panic_text(panic.as_ref()).to_owned())
+                        SeedReport::panicked(seed, panic_text(panic.as_ref()).to_owned())
                     })
                 })
                 .collect()
@@ -119,7 +83,7 @@ pub fn run_seeds(
     Ok(())
 }
 
-/// Runs a seed twice and says whether both runs were the same.
+/// Runs a seed twice. Returns the first report and whether the runs were identical.
 pub fn replay(seed: u64, options: &SeedOptions) -> (SeedReport, bool) {
     let (first, second) = (run_seed(seed, options), run_seed(seed, options));
     let same = (first.trace_hash, first.trace_events) == (second.trace_hash, second.trace_events)
@@ -127,29 +91,30 @@ pub fn replay(seed: u64, options: &SeedOptions) -> (SeedReport, bool) {
     (first, same)
 }
 
-/// `xebec sim`: prints the configuration, each seed's report, the verdict and how to see it again.
+/// Runs `xebec sim`: prints the configuration, a report per seed, the verdict, and the command to replay a
+/// failure.
 pub fn run(options: &SimOptions, out: &mut dyn Write) -> io::Result<Verdict> {
-    let SeedOptions { trouble, mutant, .. } = &options.seed;
+    let SeedOptions { fault_duration, mutant, .. } = &options.seed;
     writeln!(
         out,
-        "three members, six clients, {:.0} s of trouble a seed{}",
-        trouble.as_secs_f64(),
-        mutant.map(|mutant| format!(", the fault {mutant}")).unwrap_or_default()
+        "three members, six clients, {:.0} s of fault injection per seed{}",
+        fault_duration.as_secs_f64(),
+        mutant.map(|mutant| format!(", mutant {mutant}")).unwrap_or_default()
     )?;
-    let began = Instant::now();
+    let started = Instant::now();
     let verdict = match (options.replay, mutant) {
         (Some(seed), _) => run_replay(seed, options, out)?,
         (None, None) => run_all(options, out)?,
         (None, Some(_)) => run_mutant(options, out)?,
     };
     writeln!(out, "verdict: {verdict}")?;
-    writeln!(out, "took {:.1} s", began.elapsed().as_secs_f64())?;
+    writeln!(out, "took {:.1} s", started.elapsed().as_secs_f64())?;
     Ok(verdict)
 }
 
 fn replay_line(seed: u64, options: &SimOptions) -> String {
     let mutant = options.seed.mutant.map(|mutant| format!(" --mutant {mutant}")).unwrap_or_default();
-    format!("replay: xebec sim --replay {seed} --seconds {}{mutant}", options.seed.trouble.as_secs())
+    format!("replay: xebec sim --replay {seed} --seconds {}{mutant}", options.seed.fault_duration.as_secs())
 }
 
 fn run_replay(seed: u64, options: &SimOptions, out: &mut dyn Write) -> io::Result<Verdict> {
@@ -187,7 +152,7 @@ fn run_mutant(options: &SimOptions, out: &mut dyn Write) -> io::Result<Verdict> 
         writeln!(out, "{report}")?;
         if let Verdict::Violation { what, .. } = &report.verdict {
             caught = true;
-            writeln!(out, "the mutant is caught: {what}")?;
+            writeln!(out, "mutant caught: {what}")?;
             writeln!(out, "{}", replay_line(report.seed, options))?;
         }
         Ok(!caught)

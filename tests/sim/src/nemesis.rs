@@ -1,66 +1,66 @@
-//! What goes wrong: crashes of members and of the whole cluster, cut and bad links, stalling disks, wall
-//! clocks that jump.
+//! The fault injector (a nemesis, in Jepsen's terms): crashes of one or all members, partitions, lossy links,
+//! stalled and full disks, and wall clock jumps.
 
 use std::time::Duration;
 
 use store_api::{MemberId, MemberRole};
 
 use crate::cluster::Cluster;
-use crate::env::{Death, DiskConfig, NetConfig, SimRng, record};
+use crate::env::{Crash, DiskConfig, NetConfig, SimRng, record};
 
-/// How often things went wrong.
+/// Counts of the faults injected in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// Members killed one at a time.
+    /// Crashes of a single member.
     pub crashes: u64,
-    /// Times when several or all members were killed at once.
+    /// Simultaneous crashes of several or all members.
     pub mass_crashes: u64,
-    /// Leadership handed over, or members stopped in good order.
+    /// Leadership transfers and graceful restarts.
     pub handovers: u64,
-    /// Cuts of the network.
+    /// Network partitions.
     pub partitions: u64,
-    /// Times of bad links or stalling disks.
-    pub bad_times: u64,
-    /// Histories that rotted or found no room.
-    pub bad_histories: u64,
-    /// Members exchanged for others, and learners that came and went.
+    /// Periods of lossy links or stalled or full disks, and wall clock jumps.
+    pub degradations: u64,
+    /// Corrupted or full history databases.
+    pub history_faults: u64,
+    /// Member replacements and temporary learners.
     pub changes: u64,
-    /// Members that had another state than the majority, and stopped for good.
+    /// Members quarantined after diverging from the majority.
     pub quarantines: u64,
 }
 
-/// How often a crash waits for a bad moment, 200 µs each, before it takes any.
-const BAD_MOMENT_LOOKS_MAX: u64 = 5_000;
+/// Number of 200 µs polls for which a crash waits for an unsynced directory operation.
+const UNSYNCED_POLLS_MAX: u64 = 5_000;
 
-/// Makes trouble until the time is over, then mends the network.
+/// Injects faults until `until`, then heals the network.
 pub(crate) async fn run(cluster: Cluster, until: Duration) -> Faults {
     let rng = cluster.world().rng("nemesis");
-    let ordinary = cluster.world().net().config();
-    let ordinary_disk = cluster.world().disk(MemberId(1)).config();
-    let mut nemesis = Nemesis { cluster, rng, ordinary, ordinary_disk, faults: Faults::default() };
+    let normal_net = cluster.world().net().config();
+    let normal_disk = cluster.world().disk(MemberId(1)).config();
+    let mut nemesis = Nemesis { cluster, rng, normal_net, normal_disk, faults: Faults::default() };
     while nemesis.cluster.world().now() < until {
-        // Now blow on blow, now time to recover.
+        // Alternate between bursts of faults and time to recover.
         let (min, max) = if nemesis.rng.chance(1, 3) { (20, 400) } else { (500, 4000) };
         let quiet = nemesis.rng.duration(Duration::from_millis(min), Duration::from_millis(max));
         nemesis.cluster.sleep(quiet).await;
-        nemesis.strike();
+        nemesis.inject_fault();
     }
-    nemesis.mend();
+    nemesis.heal();
     nemesis.faults
 }
 
 struct Nemesis {
     cluster: Cluster,
     rng: SimRng,
-    ordinary: NetConfig,
-    ordinary_disk: DiskConfig,
+    normal_net: NetConfig,
+    normal_disk: DiskConfig,
     faults: Faults,
 }
 
 impl Nemesis {
-    fn strike(&mut self) {
+    fn inject_fault(&mut self) {
         match self.rng.below(100) {
-            // Only when all go at once does nobody remember what was not on a disk.
+            // Only a full-cluster crash exposes data that no disk had synced.
             0..25 => self.crash_all(),
             25..42 => self.crash_one(),
             42..46 => self.crash_most(),
@@ -68,7 +68,7 @@ impl Nemesis {
             50..54 => self.restart(),
             54..62 => self.transfer(),
             62..77 => self.cut(),
-            77..84 => self.bad_links(),
+            77..84 => self.degrade_links(),
             84..89 => self.stall_disks(),
             89..96 => self.damage_history(),
             96..97 => self.jump_clock(),
@@ -81,7 +81,7 @@ impl Nemesis {
         self.cluster.members()
     }
 
-    /// Any member, more often the leader than another.
+    /// Picks a random member, with a bias toward the leader.
     fn victim(&mut self) -> MemberId {
         let leads = |id: &MemberId| {
             self.cluster.handle(*id).is_some_and(|store| store.status().role == MemberRole::Leader)
@@ -91,12 +91,12 @@ impl Nemesis {
         from[self.rng.below(from.len() as u64) as usize]
     }
 
-    fn death(&mut self) -> Death {
-        if self.rng.chance(4, 5) { Death::Power } else { Death::Process }
+    fn crash_kind(&mut self) -> Crash {
+        if self.rng.chance(4, 5) { Crash::Power } else { Crash::Process }
     }
 
-    fn crash(&mut self, id: MemberId, death: Death, down_max: Duration) {
-        self.cluster.kill(id, death);
+    fn crash(&mut self, id: MemberId, crash_kind: Crash, down_max: Duration) {
+        self.cluster.kill(id, crash_kind);
         let down = self.rng.duration(Duration::from_millis(20), down_max);
         let cluster = self.cluster.clone();
         self.cluster.world().spawn(async move {
@@ -108,14 +108,14 @@ impl Nemesis {
     fn crash_one(&mut self) {
         self.faults.crashes += 1;
         let victim = self.victim();
-        // Sometimes long enough to need a snapshot when it comes back.
+        // Sometimes stay down long enough to need a snapshot.
         let down_max = if self.rng.chance(1, 3) { 5000 } else { 800 };
-        let death = self.death();
-        self.crash(victim, death, Duration::from_millis(down_max));
+        let crash_kind = self.crash_kind();
+        self.crash(victim, crash_kind, Duration::from_millis(down_max));
     }
 
-    /// The processes, at a bad moment, and soon after they are back, the power: what the second run
-    /// found, the first need not have synced.
+    /// Kills every process while it has an unsynced directory operation, and cuts the power soon after the
+    /// restart. This checks that recovery syncs whatever it relies on.
     fn crash_twice(&mut self) {
         self.faults.mass_crashes += 1;
         let second_run = self.rng.duration(Duration::from_millis(1), Duration::from_millis(700));
@@ -123,22 +123,22 @@ impl Nemesis {
             let cluster = self.cluster.clone();
             self.cluster.world().spawn(async move {
                 let disk = cluster.world().disk(id);
-                for _ in 0..BAD_MOMENT_LOOKS_MAX {
+                for _ in 0..UNSYNCED_POLLS_MAX {
                     if disk.unsynced_names() > 0 {
                         break;
                     }
                     cluster.sleep(Duration::from_micros(200)).await;
                 }
-                cluster.kill(id, Death::Process);
+                cluster.kill(id, Crash::Process);
                 cluster.start(id);
                 cluster.sleep(second_run).await;
-                cluster.kill(id, Death::Power);
+                cluster.kill(id, Crash::Power);
                 cluster.start(id);
             });
         }
     }
 
-    /// In good order, as for a new version.
+    /// Restarts a member gracefully, as in an upgrade.
     fn restart(&mut self) {
         self.faults.handovers += 1;
         let victim = self.victim();
@@ -160,20 +160,20 @@ impl Nemesis {
 
     fn crash_all(&mut self) {
         self.faults.mass_crashes += 1;
-        // They share a socket.
-        let death = self.death();
+        // Simulate a shared power supply.
+        let crash_kind = self.crash_kind();
         for id in self.members() {
-            self.crash(id, death, Duration::from_millis(300));
+            self.crash(id, crash_kind, Duration::from_millis(300));
         }
     }
 
     fn crash_most(&mut self) {
         self.faults.mass_crashes += 1;
         let spared = self.victim();
-        let death = self.death();
+        let crash_kind = self.crash_kind();
         for id in self.members() {
             if id != spared {
-                self.crash(id, death, Duration::from_millis(1000));
+                self.crash(id, crash_kind, Duration::from_millis(1000));
             }
         }
     }
@@ -189,23 +189,23 @@ impl Nemesis {
             2 => net.cut(victim, others[0]),
             _ => net.partition(&[victim], &others),
         }
-        self.mend_later();
+        self.heal_later();
     }
 
-    /// Trouble with links passes, or nothing else would happen any more.
-    fn mend_later(&mut self) {
+    /// Heals the network after a delay, so that the run keeps making progress.
+    fn heal_later(&mut self) {
         let lasts = self.rng.duration(Duration::from_millis(50), Duration::from_millis(2500));
-        let (cluster, ordinary) = (self.cluster.clone(), self.ordinary.clone());
+        let (cluster, normal_net) = (self.cluster.clone(), self.normal_net.clone());
         self.cluster.world().spawn(async move {
             cluster.sleep(lasts).await;
             cluster.world().net().heal();
-            cluster.world().net().set_config(ordinary);
+            cluster.world().net().set_config(normal_net);
         });
     }
 
-    fn bad_links(&mut self) {
-        self.faults.bad_times += 1;
-        record(format_args!("bad links"));
+    fn degrade_links(&mut self) {
+        self.faults.degradations += 1;
+        record(format_args!("links are degraded"));
         let bad = NetConfig {
             delay: (Duration::from_micros(500), Duration::from_millis(30)),
             late_one_in: 5,
@@ -213,32 +213,32 @@ impl Nemesis {
             lost_one_in: 4 + self.rng.below(20),
         };
         self.cluster.world().net().set_config(bad);
-        self.mend_later();
+        self.heal_later();
     }
 
     fn stall_disks(&mut self) {
-        self.faults.bad_times += 1;
+        self.faults.degradations += 1;
         let victim = self.victim();
         record(format_args!("disk {victim} stalls"));
         let disk = self.cluster.world().disk(victim);
-        let ordinary = self.ordinary_disk.clone();
-        let mut stalling = ordinary.clone();
+        let normal = self.normal_disk.clone();
+        let mut stalling = normal.clone();
         stalling.stall_one_in = 3;
         stalling.stall_max = Duration::from_millis(700);
         disk.set_config(stalling);
-        // Sometimes long enough for leadership to leave it.
+        // Sometimes stall long enough to trigger a leadership transfer.
         let (min, max) = if self.rng.chance(1, 4) { (7000, 12_000) } else { (200, 2000) };
         let lasts = self.rng.duration(Duration::from_millis(min), Duration::from_millis(max));
         let cluster = self.cluster.clone();
         self.cluster.world().spawn(async move {
             cluster.sleep(lasts).await;
-            disk.set_config(ordinary);
+            disk.set_config(normal);
         });
     }
 
-    /// Somebody sets the wall clock of a member, by up to a day.
+    /// Steps a member's wall clock by up to one day.
     fn jump_clock(&mut self) {
-        self.faults.bad_times += 1;
+        self.faults.degradations += 1;
         let victim = self.victim();
         let seconds = self.rng.below(2 * 86_400).cast_signed() - 86_400;
         self.cluster.world().jump_wall_clock(victim, seconds);
@@ -246,11 +246,11 @@ impl Nemesis {
 
     fn damage_history(&mut self) {
         let victim = self.victim();
-        self.faults.bad_histories += u64::from(self.cluster.world().history(victim).damage());
+        self.faults.history_faults += u64::from(self.cluster.world().history(victim).damage());
     }
 
     fn fill_history(&mut self) {
-        self.faults.bad_histories += 1;
+        self.faults.history_faults += 1;
         let victim = self.victim();
         let history = self.cluster.world().history(victim);
         history.set_full(true);
@@ -262,13 +262,14 @@ impl Nemesis {
         });
     }
 
-    /// Of a member that runs; one that finds no room when it starts is right not to start.
+    /// Fills the disk of a running member. Others are skipped, because failing to start on a full disk is
+    /// correct.
     fn fill_disk(&mut self) {
         let victim = self.victim();
         if self.cluster.handle(victim).is_none() {
             return;
         }
-        self.faults.bad_times += 1;
+        self.faults.degradations += 1;
         let disk = self.cluster.world().disk(victim);
         disk.set_full(true);
         let lasts = self.rng.duration(Duration::from_millis(500), Duration::from_millis(4000));
@@ -279,9 +280,9 @@ impl Nemesis {
         });
     }
 
-    fn mend(&mut self) {
+    fn heal(&mut self) {
         let net = self.cluster.world().net();
         net.heal();
-        net.set_config(self.ordinary.clone());
+        net.set_config(self.normal_net.clone());
     }
 }

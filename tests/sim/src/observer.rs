@@ -1,4 +1,4 @@
-//! Looks at the members all the time: their state hashes, and who says that it holds the leader lease.
+//! Samples the members' state hashes and leader lease claims throughout a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,26 +9,26 @@ use store_api::{MemberId, StoreHandle};
 use crate::cluster::Cluster;
 use crate::recorder::Recorder;
 
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// Every so many looks the states are compared too.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of samples between two state hash samples.
 const HASH_EVERY: u64 = 8;
 
-/// Looks for ever.
+/// Samples all members until the run ends.
 pub(crate) async fn observe(cluster: Cluster, recorder: Recorder) {
     let mut claims: BTreeMap<MemberId, LeaseClaim> = BTreeMap::new();
-    for look in 0_u64.. {
+    for tick in 0_u64.. {
         for id in cluster.members() {
             let store = cluster.handle(id);
             let claim = store.as_ref().and_then(|store| claim(id, store, recorder.now()));
-            note(&recorder, &mut claims, id, claim);
+            record_claim(&recorder, &mut claims, id, claim);
             if let Some(store) = store
-                && look.is_multiple_of(HASH_EVERY)
-                && !cluster.is_astray(id)
+                && tick.is_multiple_of(HASH_EVERY)
+                && !cluster.is_diverged(id)
             {
                 recorder.history().replicas.push(sample(id, &store));
             }
         }
-        cluster.sleep(LOOK_EVERY).await;
+        cluster.sleep(SAMPLE_INTERVAL).await;
     }
 }
 
@@ -37,8 +37,8 @@ fn claim(id: MemberId, store: &StoreHandle, now: u64) -> Option<LeaseClaim> {
     Some(LeaseClaim { member: id.0, term: lease.term.0, from: now, until: now })
 }
 
-/// What is claimed at two looks in a row is claimed in between.
-fn note(
+/// Records a claim. A lease claimed in two consecutive samples counts as held in between.
+fn record_claim(
     recorder: &Recorder,
     claims: &mut BTreeMap<MemberId, LeaseClaim>,
     id: MemberId,
@@ -47,7 +47,7 @@ fn note(
     match (claims.get_mut(&id), claim) {
         (Some(known), Some(claim)) if known.term == claim.term => {
             known.until = claim.until;
-            // The history's copy grows with it.
+            // Extend the claim in the history too.
             let mut history = recorder.history();
             if let Some(last) = history.lease_claims.iter_mut().rev().find(|c| c.member == id.0) {
                 last.until = claim.until;
@@ -63,7 +63,7 @@ fn note(
     }
 }
 
-/// What a member says about its state, in one look.
+/// Samples a member's applied index, revision and state hash atomically.
 pub(crate) fn sample(id: MemberId, store: &StoreHandle) -> ReplicaSample {
     let status = store.status();
     ReplicaSample {

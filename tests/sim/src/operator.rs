@@ -1,5 +1,5 @@
-//! What an operator does while members fail: exchanges a member for one with an empty disk and a new id, has
-//! a learner for a while, moves leadership, and leaves one member a release behind until the middle of the
+//! A simulated operator who changes the membership during fault injection: replaces members, adds temporary
+//! learners, transfers leadership, and keeps one member on the previous release for the first half of the
 //! run.
 
 use std::time::Duration;
@@ -7,24 +7,23 @@ use std::time::Duration;
 use store_api::{ChangeError, MemberId};
 use store_raft::ReplicaConfig;
 
-use crate::cluster::Cluster;
-use crate::env::{Death, SimRng, World};
-use crate::scenario::PEACE_MAX;
+use crate::cluster::{CONVERGENCE_TIMEOUT, Cluster};
+use crate::env::{Crash, SimRng, World};
 
-/// How long a member may take to answer, before another one is asked.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// How long it waits before it asks again.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+/// Timeout of one membership request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before retrying a request.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The operator of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Operator {
     rng: SimRng,
-    /// How long there is trouble.
-    trouble: Duration,
-    /// The member that is a release behind.
+    /// The length of the fault injection phase.
+    fault_duration: Duration,
+    /// The member that runs the previous release.
     behind: MemberId,
-    /// The last id that was given: none is ever used again.
+    /// The last member ID assigned. IDs are never reused.
     newest: MemberId,
 }
 
@@ -36,65 +35,65 @@ enum Change {
 }
 
 impl Operator {
-    /// One seed in three has one.
-    pub(crate) fn draw(world: &World, trouble: Duration) -> Option<Operator> {
+    /// Returns an operator for one seed in three.
+    pub(crate) fn draw(world: &World, fault_duration: Duration) -> Option<Operator> {
         let mut rng = world.rng("operators");
         if !rng.chance(1, 3) {
             return None;
         }
         let members = world.members().len() as u64;
         let behind = MemberId(1 + rng.below(members));
-        Some(Operator { rng, trouble, behind, newest: MemberId(members) })
+        Some(Operator { rng, fault_duration, behind, newest: MemberId(members) })
     }
 
-    /// One who is called when the trouble is over. The ids that it gives, no other does.
+    /// Returns an operator for the recovery phase, with its own range of member IDs.
     pub(crate) fn late(world: &World) -> Operator {
-        let (rng, trouble) = (world.rng("late operator"), world.now());
-        Operator { rng, trouble, behind: MemberId(0), newest: MemberId(1000) }
+        let (rng, fault_duration) = (world.rng("late operator"), world.now());
+        Operator { rng, fault_duration, behind: MemberId(0), newest: MemberId(1000) }
     }
 
-    /// Gives a member that starts at `now` the release that it is to have.
+    /// Sets the feature level for a member that starts at `now`.
     pub(crate) fn release(&self, config: ReplicaConfig, now: Duration) -> ReplicaConfig {
-        let is_behind = config.member.id == self.behind && now < self.trouble / 2;
+        let is_behind = config.member.id == self.behind && now < self.fault_duration / 2;
         ReplicaConfig { feature_level: config.feature_level - u32::from(is_behind), ..config }
     }
 
-    /// Works until the trouble is over, and then ends what it has begun. Returns how many changes it made, or
-    /// which one came to no end.
+    /// Makes changes until fault injection ends, finishing the one in progress. Returns the number of
+    /// changes, or an error if one never completed.
     pub(crate) async fn run(mut self, cluster: Cluster) -> Result<u64, String> {
-        cluster.world().spawn(upgrade(cluster.clone(), self.behind, self.trouble / 2));
+        cluster.world().spawn(upgrade(cluster.clone(), self.behind, self.fault_duration / 2));
         let mut changes = 0;
         loop {
             let pause = self.rng.duration(Duration::from_millis(100), Duration::from_millis(1500));
             cluster.sleep(pause).await;
-            if cluster.world().now() >= self.trouble {
+            if cluster.world().now() >= self.fault_duration {
                 return Ok(changes);
             }
             if self.rng.chance(2, 3) {
-                self.exchange(&cluster).await?;
+                self.replace_random(&cluster).await?;
             } else {
-                self.teach(&cluster).await?;
+                self.add_temporary_learner(&cluster).await?;
             }
             changes += 1;
         }
     }
 
-    /// Exchanges a member for one with an empty disk, as is done when a disk is lost.
-    async fn exchange(&mut self, cluster: &Cluster) -> Result<(), String> {
+    /// Replaces a random member with one that has an empty disk, as after a disk failure.
+    async fn replace_random(&mut self, cluster: &Cluster) -> Result<(), String> {
         let members = cluster.members();
         let old = members[self.rng.below(members.len() as u64) as usize];
         let new = self.replace(cluster, old).await?;
         if self.rng.chance(1, 2) {
-            // Only the member that leads does it.
+            // Ask every member; only the leader acts on it.
             cluster.members().into_iter().for_each(|leader| cluster.transfer(leader, new));
         }
         Ok(())
     }
 
-    /// Puts a new member in the place of an old one; returns its id.
+    /// Replaces member `old` and returns the new member's ID.
     pub(crate) async fn replace(&mut self, cluster: &Cluster, old: MemberId) -> Result<MemberId, String> {
-        // It keeps its disk until it is removed: a power cut that tears the logs of all the others takes more
-        // than the store survives if one disk is gone already.
+        // Keep the disk until the member is removed. The store cannot survive losing one disk and then a
+        // power loss that tears all remaining logs.
         self.change(cluster, Change::Remove, old).await?;
         cluster.dismiss(old);
         let new = self.add(cluster).await?;
@@ -102,8 +101,8 @@ impl Operator {
         Ok(new)
     }
 
-    /// Has a learner for a while.
-    async fn teach(&mut self, cluster: &Cluster) -> Result<(), String> {
+    /// Adds a learner and removes it after a short time.
+    async fn add_temporary_learner(&mut self, cluster: &Cluster) -> Result<(), String> {
         let learner = self.add(cluster).await?;
         cluster.sleep(self.rng.duration(Duration::ZERO, Duration::from_secs(1))).await;
         self.change(cluster, Change::Remove, learner).await?;
@@ -118,54 +117,57 @@ impl Operator {
         Ok(self.newest)
     }
 
-    /// Asks the other members until the change is made.
+    /// Retries a change through the other members until it succeeds.
     async fn change(&mut self, cluster: &Cluster, change: Change, id: MemberId) -> Result<(), String> {
-        let mut answer = None;
-        while cluster.world().now() < self.trouble + PEACE_MAX {
+        let mut reply = None;
+        while cluster.world().now() < self.fault_duration + CONVERGENCE_TIMEOUT {
             let others: Vec<MemberId> = cluster.ready().into_iter().filter(|other| *other != id).collect();
             if let Some(&member) = self.rng.pick(&others) {
-                answer = ask(cluster, member, change, id).await;
+                reply = request(cluster, member, change, id).await;
             }
-            let is_made = match &answer {
+            let succeeded = match &reply {
                 Some(Ok(())) => true,
-                // An earlier attempt got as far as this.
+                // An earlier attempt succeeded.
                 Some(Err(ChangeError::MemberNotFound(_))) => change == Change::Remove,
                 Some(Err(ChangeError::NotLearner(_))) => change == Change::Promote,
                 Some(Err(_)) | None => false,
             };
-            if is_made {
+            if succeeded {
                 return Ok(());
             }
-            cluster.sleep(ASK_AGAIN).await;
+            cluster.sleep(RETRY_DELAY).await;
         }
-        Err(format!("{change:?} of member {id} came to no end {PEACE_MAX:?} after the trouble: {answer:?}"))
+        Err(format!(
+            "{change:?} of member {id} did not complete within {CONVERGENCE_TIMEOUT:?} after the last fault: \
+             {reply:?}"
+        ))
     }
 }
 
-/// Asks a member for a change. `None` if it was killed over it.
-async fn ask(
+/// Requests a change from one member. Returns `None` if the member was killed during the request.
+async fn request(
     cluster: &Cluster,
     member: MemberId,
     change: Change,
     id: MemberId,
 ) -> Option<Result<(), ChangeError>> {
     let subject = cluster.world().member(id);
-    let asked = cluster.operate(member, move |store| async move {
+    let result = cluster.operate(member, move |store| async move {
         match change {
-            Change::Add => store.add_learner(subject, ANSWER_MAX).await,
-            Change::Promote => store.promote(id, ANSWER_MAX).await,
-            Change::Remove => store.remove(id, ANSWER_MAX).await,
+            Change::Add => store.add_learner(subject, REQUEST_TIMEOUT).await,
+            Change::Promote => store.promote(id, REQUEST_TIMEOUT).await,
+            Change::Remove => store.remove(id, REQUEST_TIMEOUT).await,
         }
     });
-    asked.await
+    result.await
 }
 
-/// Starts a member again at a certain time: from then on it has the release of the others.
+/// Restarts a member at time `at`, which upgrades it to the current release.
 async fn upgrade(cluster: Cluster, id: MemberId, at: Duration) {
     cluster.world().sleep_until(at).await;
     cluster.shut_down(id).await;
-    // If it was not up yet, it is not shut down.
-    cluster.kill(id, Death::Process);
+    // `shut_down` does nothing if the member was still starting.
+    cluster.kill(id, Crash::Process);
     cluster.start(id);
 }
 
@@ -176,10 +178,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_member_is_a_release_behind_until_the_middle() {
-        let trouble = Duration::from_secs(6);
+    fn one_member_runs_the_previous_release_for_the_first_half() {
+        let fault_duration = Duration::from_secs(6);
         let (behind, newest) = (MemberId(2), MemberId(3));
-        let operator = Operator { rng: SimRng::new(1, 1), trouble, behind, newest };
+        let operator = Operator { rng: SimRng::new(1, 1), fault_duration, behind, newest };
         let level = |id, seconds| {
             let (name, peer_address, client_url) = (String::new(), String::new(), String::new());
             let member = Member { id: MemberId(id), name, peer_address, client_url };

@@ -1,13 +1,14 @@
-//! What clients, watches and members said, as the checker takes it.
+//! Records client operations, watch events and member samples in the checker's format.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use checker::{Action, History, KeyHistoryLog, Kv, Operation, Outcome, KeyChange, WatchEvent, WatchItem};
+use checker::{Action, History, KeyChange, KeyHistoryLog, Kv, Operation, Outcome, WatchEvent, WatchItem};
+use parking_lot::{Mutex, MutexGuard};
 use store_api::{Event, EventKind, KeyHistory, KeyValue};
 
 use crate::env::World;
 
-/// Collects the history of one run. Clones collect the same.
+/// A shared handle on the history of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Recorder {
     world: World,
@@ -19,23 +20,23 @@ impl Recorder {
         Recorder { world, history: Arc::default() }
     }
 
-    /// The time by which everything is recorded.
+    /// Returns the timestamp used in the history: virtual nanoseconds since the start.
     pub(crate) fn now(&self) -> u64 {
         self.world.now().as_nanos() as u64
     }
 
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
-    /// Adds an operation that was called at `called` and is answered now, or never if it is open.
+    /// Records an operation that was invoked at `called` and returns now, or never if its outcome is unknown.
     pub(crate) fn operation(&self, client: u64, called: u64, action: Action, outcome: Outcome) {
         let returned = (outcome != Outcome::Open).then(|| self.now());
         self.history().operations.push(Operation { client, called, returned, action, outcome });
     }
 }
 
-/// Keys and values of the workloads are text.
+/// Converts a key or value to a string. The workloads write only text.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -50,8 +51,8 @@ pub(crate) fn kv(kv: &KeyValue) -> Kv {
     }
 }
 
-/// The writers of the workloads are the clients' numbers.
-pub(crate) fn past(key: String, past: &KeyHistory) -> KeyHistoryLog {
+/// Converts a key history. The workloads use the client number as the author.
+pub(crate) fn key_history(key: String, key_history: &KeyHistory) -> KeyHistoryLog {
     let version = |version: &store_api::KeyVersion| KeyChange {
         revision: version.revision.0,
         deleted: version.kind == EventKind::Delete,
@@ -59,9 +60,9 @@ pub(crate) fn past(key: String, past: &KeyHistory) -> KeyHistoryLog {
     };
     KeyHistoryLog {
         key,
-        oldest: past.oldest.0,
-        revision: past.revision.0,
-        versions: past.versions.iter().map(version).collect(),
+        oldest: key_history.oldest.0,
+        revision: key_history.revision.0,
+        versions: key_history.versions.iter().map(version).collect(),
     }
 }
 

@@ -1,116 +1,73 @@
-//! One run: a cluster under load and trouble, then peace, then a look at everything that was said.
+//! The main scenario: runs a cluster under load and injected faults, lets it recover, and checks the recorded
+//! history.
 
-use std::fmt::{self, Display, Formatter};
-use std::str::FromStr;
 use std::time::Duration;
 
-use checker::History;
 use store_api::{Consistency, MemberId, Revision};
 use store_log::LogConfig;
 use store_mvcc::ArchiveConfig;
 use store_raft::{ReplicaConfig, Retention, SnapshotConfig, Timings};
 
-use crate::cluster::Cluster;
-use crate::env::{self, Honesty, SimRng, World, WorldConfig, record};
+use crate::cluster::{CONVERGENCE_TIMEOUT, Cluster};
+use crate::env::{self, Durability, SimRng, World, WorldConfig, record};
 use crate::nemesis::{self, Faults};
 use crate::operator::Operator;
+use crate::options::{Mutant, SeedOptions};
 use crate::recorder::Recorder;
-use crate::verdict::{SeedReport, judge};
+use crate::verdict::{Observations, SeedReport, evaluate};
 use crate::watchers::Watcher;
 use crate::workload::{self, Client};
-use crate::{SeedOptions, astray, leases, observer};
+use crate::{divergence, leases, observer};
 
-/// How many clients write and read.
+/// The number of read-write clients.
 const CLIENTS: u64 = 6;
-/// How long after the trouble everybody has to agree.
-pub(crate) const PEACE_MAX: Duration = Duration::from_secs(30);
 
-/// A fault built into the world, which the verdict must not overlook.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutant {
-    /// Disks report a sync as done before it is: writes are acknowledged that no disk has.
-    AcknowledgeBeforeSync,
-    /// A power cut empties a disk, and its member votes on under its old id: it has forgotten whom it voted
-    /// for and what it acknowledged.
-    ForgetInPowerCuts,
-}
-
-impl Display for Mutant {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Mutant::AcknowledgeBeforeSync => "early-sync",
-            Mutant::ForgetInPowerCuts => "empty-disk",
-        })
-    }
-}
-
-impl FromStr for Mutant {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Mutant, String> {
-        let mut all = [Mutant::AcknowledgeBeforeSync, Mutant::ForgetInPowerCuts].into_iter();
-        let found = all.find(|mutant| mutant.to_string() == name);
-        found.ok_or_else(|| "the faults are early-sync and empty-disk".to_owned())
-    }
-}
-
-/// What a run leaves behind for the verdict.
-pub(crate) struct Remains {
-    pub(crate) history: History,
-    pub(crate) faults: Faults,
-    /// Why the members did not agree in the end.
-    pub(crate) discord: Option<String>,
-    /// Why members stopped or did not start though nobody killed them.
-    pub(crate) failures: Vec<String>,
-}
-
-/// Runs one seed on this thread. A run on a thread of its own depends on nothing but the seed and the
-/// options; see [`crate::run_seed`].
+/// Runs one seed on this thread. Use [`crate::run_seed`] for a fresh thread, which determinism requires.
 pub(crate) fn run(seed: u64, options: &SeedOptions) -> SeedReport {
     let mut config = WorldConfig::new(seed);
     config.trace_lines_max = options.trace_lines_max;
-    config.time_max = options.trouble + PEACE_MAX * 6;
-    config.disk.honesty = match options.mutant {
-        None => Honesty::Honest,
-        Some(Mutant::AcknowledgeBeforeSync) => Honesty::AcknowledgesBefore(Duration::from_millis(50)),
-        Some(Mutant::ForgetInPowerCuts) => Honesty::ForgetsInPowerCuts,
+    config.time_max = options.fault_duration + CONVERGENCE_TIMEOUT * 6;
+    config.disk.durability = match options.mutant {
+        None => Durability::Durable,
+        Some(Mutant::AcknowledgeBeforeSync) => Durability::AcknowledgesEarly(Duration::from_millis(50)),
+        Some(Mutant::WipeOnPowerLoss) => Durability::WipedOnPowerLoss,
     };
-    let trouble = options.trouble;
-    judge(seed, env::run(config, |world| live(world, trouble)))
+    let fault_duration = options.fault_duration;
+    evaluate(seed, env::run(config, |world| simulate(world, fault_duration)))
 }
 
-async fn live(world: World, trouble: Duration) -> Remains {
-    let mut shape_rng = world.rng("shape");
-    let shape = Shape::draw(&mut shape_rng);
+async fn simulate(world: World, fault_duration: Duration) -> Observations {
+    let mut parameters_rng = world.rng("shape");
+    let parameters = Parameters::draw(&mut parameters_rng);
     let recorder = Recorder::new(world.clone());
-    let operator = Operator::draw(&world, trouble);
+    let operator = Operator::draw(&world, fault_duration);
     let (clock, releases) = (world.clone(), operator.clone());
     let cluster = Cluster::new(world.clone(), move |config| match &releases {
-        Some(operator) => operator.release(shape.apply(config), clock.now()),
-        None => shape.apply(config),
+        Some(operator) => operator.release(parameters.apply(config), clock.now()),
+        None => parameters.apply(config),
     });
     for id in cluster.members() {
         cluster.start(id);
     }
     world.spawn(observer::observe(cluster.clone(), recorder.clone()));
-    let watchers = Watcher::crowd(shape.forgets);
+    let watchers = Watcher::all(parameters.auto_compacts);
     for watcher in &watchers {
         world.spawn(watcher.clone().run(cluster.clone()));
     }
     let seen = {
         let watchers = watchers.clone();
-        // What the record has; only that may be compacted.
+        // Compact only revisions that a full watcher has recorded.
         move || {
-            watchers.iter().filter(|w| w.is_of_everything()).map(Watcher::cursor).max().unwrap_or_default()
+            watchers.iter().filter(|w| w.records_everything()).map(Watcher::cursor).max().unwrap_or_default()
         }
     };
-    world.spawn(workload::compact(cluster.clone(), seen, trouble));
-    let leases = world.spawn(leases::run(cluster.clone(), recorder.clone(), trouble));
+    world.spawn(workload::compact(cluster.clone(), seen, fault_duration));
+    let leases = world.spawn(leases::run(cluster.clone(), recorder.clone(), fault_duration));
     let clients: Vec<_> = (1..=CLIENTS)
-        .map(|id| world.spawn(Client::new(id, cluster.clone(), recorder.clone()).run(trouble)))
+        .map(|id| world.spawn(Client::new(id, cluster.clone(), recorder.clone()).run(fault_duration)))
         .collect();
     let operator = operator.map(|operator| world.spawn(operator.run(cluster.clone())));
-    let mut faults = nemesis::run(cluster.clone(), trouble).await;
+    let mut faults = nemesis::run(cluster.clone(), fault_duration).await;
     for client in clients {
         client.await.ok();
     }
@@ -122,9 +79,9 @@ async fn live(world: World, trouble: Duration) -> Remains {
     let end = match changes {
         Ok(changes) => {
             faults.changes = changes;
-            peace(&cluster, &recorder, &watchers, shape, &mut faults).await
+            recover(&cluster, &recorder, &watchers, parameters, &mut faults).await
         }
-        Err(why) => Err(format!("{why}\n{}", state(&cluster))),
+        Err(reason) => Err(format!("{reason}\n{}", state(&cluster))),
     };
     let mut history = recorder.history().clone();
     history.final_revision = end.as_ref().ok().map(|revision| revision.0);
@@ -135,62 +92,66 @@ async fn live(world: World, trouble: Duration) -> Remains {
         }
         history.watches.extend(logs);
     }
-    Remains { history, faults, discord: end.err(), failures: cluster.failures() }
+    Observations { history, faults, convergence_error: end.err(), failures: cluster.failures() }
 }
 
-/// When the trouble is over, all agree. What takes its time and is easily disturbed comes then, if the seed has it.
-async fn peace(
+/// Runs the recovery phase: waits for convergence, then runs the slow checks that faults would disturb, if
+/// the seed enables them.
+async fn recover(
     cluster: &Cluster,
     recorder: &Recorder,
     watchers: &[Watcher],
-    shape: Shape,
+    parameters: Parameters,
     faults: &mut Faults,
 ) -> Result<Revision, String> {
-    let revision = agree(cluster, recorder, watchers, 900).await?;
-    if !shape.forgets && !shape.strays {
+    let revision = converge(cluster, recorder, watchers, 900).await?;
+    if !parameters.auto_compacts && !parameters.diverges {
         return Ok(revision);
     }
-    if shape.strays {
-        faults.quarantines += u64::from(astray::run(cluster).await?);
+    if parameters.diverges {
+        faults.quarantines += u64::from(divergence::run(cluster).await?);
     }
-    if shape.forgets {
-        forget(cluster, revision).await?;
+    if parameters.auto_compacts {
+        wait_for_compaction(cluster, revision).await?;
     }
-    agree(cluster, recorder, watchers, 10_000).await
+    converge(cluster, recorder, watchers, 10_000).await
 }
 
-/// Waits until nobody has a revision any more that nobody asked to forget.
-async fn forget(cluster: &Cluster, revision: Revision) -> Result<(), String> {
-    let until = cluster.world().now() + PEACE_MAX;
-    let has_forgotten =
+/// Waits until every member has auto-compacted `revision`.
+async fn wait_for_compaction(cluster: &Cluster, revision: Revision) -> Result<(), String> {
+    let until = cluster.world().now() + CONVERGENCE_TIMEOUT;
+    let has_compacted =
         |id: MemberId| cluster.handle(id).is_some_and(|store| store.status().compacted >= revision);
-    while !cluster.members().into_iter().all(has_forgotten) {
+    while !cluster.members().into_iter().all(has_compacted) {
         if cluster.world().now() > until {
-            return Err(format!("revision {revision} is there after {PEACE_MAX:?}\n{}", state(cluster)));
+            return Err(format!(
+                "revision {revision} was not compacted within {CONVERGENCE_TIMEOUT:?}\n{}",
+                state(cluster)
+            ));
         }
         cluster.sleep(Duration::from_millis(100)).await;
     }
-    record(format_args!("revision {revision} is forgotten"));
+    record(format_args!("revision {revision} was auto-compacted"));
     Ok(())
 }
 
-/// Every member comes up, takes a write from a client of its own, whose number is beyond `clients`, and arrives where
-/// the others are.
-async fn agree(
+/// Starts every member, writes through each, and waits until all converge. The writers' client IDs start
+/// after `clients`.
+async fn converge(
     cluster: &Cluster,
     recorder: &Recorder,
     watchers: &[Watcher],
     clients: u64,
 ) -> Result<Revision, String> {
     let world = cluster.world().clone();
-    let until = world.now() + PEACE_MAX;
+    let until = world.now() + CONVERGENCE_TIMEOUT;
     for id in cluster.members() {
         cluster.start(id);
         let mut client = Client::new(clients + id.0, cluster.clone(), recorder.clone());
         while !client.put_on(id).await {
             if world.now() > until {
                 return Err(format!(
-                    "member {id} takes no writes {PEACE_MAX:?} after the trouble\n{}",
+                    "member {id} accepts no writes {CONVERGENCE_TIMEOUT:?} after the last fault\n{}",
                     state(cluster)
                 ));
             }
@@ -198,13 +159,14 @@ async fn agree(
         }
     }
     loop {
-        if let Some(revision) = agreed(cluster, watchers).await {
+        if let Some(revision) = converged_revision(cluster, watchers).await {
             return Ok(revision);
         }
         if world.now() > until {
             let cursors: Vec<u64> = watchers.iter().map(|watcher| watcher.cursor().0).collect();
             return Err(format!(
-                "the members do not agree {PEACE_MAX:?} after the trouble; watches are at {cursors:?}\n{}",
+                "members have not converged {CONVERGENCE_TIMEOUT:?} after the last fault; \
+                 watches are at {cursors:?}\n{}",
                 state(cluster)
             ));
         }
@@ -212,7 +174,7 @@ async fn agree(
     }
 }
 
-async fn agreed(cluster: &Cluster, watchers: &[Watcher]) -> Option<Revision> {
+async fn converged_revision(cluster: &Cluster, watchers: &[Watcher]) -> Option<Revision> {
     let barrier = |store: store_api::StoreHandle| async move {
         store.barrier(Consistency::Linearizable, Duration::from_secs(2)).await
     };
@@ -229,16 +191,17 @@ async fn agreed(cluster: &Cluster, watchers: &[Watcher]) -> Option<Revision> {
     (equal && delivered).then_some(revision)
 }
 
-/// What the members say about themselves, for people.
+/// Formats the status of all members for a failure report.
 fn state(cluster: &Cluster) -> String {
     let of = |id: MemberId| match cluster.handle(id) {
         Some(store) => format!("{:?}", store.status()),
-        None => format!("member {id} is not up"),
+        None => format!("member {id} is down"),
     };
     cluster.members().into_iter().map(of).chain(cluster.failures()).collect::<Vec<_>>().join("\n")
 }
 
-/// What is kept where the store forgets by itself: long enough for a watcher that is quick, at however bad a time.
+/// The auto-compaction policy for seeds that enable it. It retains enough for a fast watcher even under
+/// faults.
 const RETENTION: Retention = Retention {
     min_age: Duration::from_millis(1500),
     max_age: Duration::from_secs(3),
@@ -247,9 +210,10 @@ const RETENTION: Retention = Retention {
     revisions: 100,
 };
 
-/// The sizes of a run: small, so that segments are recycled and snapshots needed within seconds.
+/// The randomized parameters of a run. Sizes are small, so that segments are recycled and snapshots are
+/// needed within seconds.
 #[derive(Clone, Copy, Debug)]
-struct Shape {
+struct Parameters {
     segment_bytes: u64,
     log_entries: u64,
     entries_kept: u64,
@@ -257,16 +221,16 @@ struct Shape {
     chunk_bytes: usize,
     resident_bytes: u64,
     block_bytes: u64,
-    /// Old revisions are compacted without being asked to.
-    forgets: bool,
-    /// A member goes astray in the end.
-    strays: bool,
+    /// Whether auto-compaction is enabled.
+    auto_compacts: bool,
+    /// Whether the run ends with the divergence scenario.
+    diverges: bool,
 }
 
-impl Shape {
-    fn draw(rng: &mut SimRng) -> Shape {
+impl Parameters {
+    fn draw(rng: &mut SimRng) -> Parameters {
         let mut pick = |choices: &[u64]| choices[rng.below(choices.len() as u64) as usize];
-        Shape {
+        Parameters {
             segment_bytes: pick(&[32 << 10, 64 << 10, 256 << 10]),
             log_entries: pick(&[15, 40, 150]),
             entries_kept: pick(&[0, 3, 20]),
@@ -274,8 +238,8 @@ impl Shape {
             chunk_bytes: pick(&[300, 2000, 100_000]) as usize,
             resident_bytes: pick(&[0, 30, 300]),
             block_bytes: pick(&[10, 50, 300]),
-            forgets: pick(&[0, 0, 1]) == 1,
-            strays: pick(&[0, 0, 0, 1]) == 1,
+            auto_compacts: pick(&[0, 0, 1]) == 1,
+            diverges: pick(&[0, 0, 0, 1]) == 1,
         }
     }
 
@@ -294,10 +258,10 @@ impl Shape {
                 frame_bytes: self.frame_bytes,
                 chunk_bytes: self.chunk_bytes,
             },
-            retention: self.forgets.then_some(RETENTION),
+            retention: self.auto_compacts.then_some(RETENTION),
             archive: ArchiveConfig { resident_bytes: self.resident_bytes, block_bytes: self.block_bytes },
             archive_interval: Duration::from_millis(30),
-            // What is lost on the way must be tried again within the run.
+            // Keep this short, so that a lost snapshot transfer is retried within the run.
             timings: Timings { install_timeout: Duration::from_secs(3), ..config.timings },
             ..config
         }

@@ -1,4 +1,4 @@
-//! What a run came to.
+//! The verdict and report of a run.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -7,47 +7,56 @@ use checker::{History, Outcome, Verdict, WatchItem};
 
 use crate::env::Run;
 use crate::nemesis::Faults;
-use crate::scenario::Remains;
 
-/// What a seed came to.
+/// The observations from which a run's verdict is computed.
+pub(crate) struct Observations {
+    pub(crate) history: History,
+    pub(crate) faults: Faults,
+    /// The reason why the members did not converge, if they did not.
+    pub(crate) convergence_error: Option<String>,
+    /// The reasons for unexpected stops and failed starts.
+    pub(crate) failures: Vec<String>,
+}
+
+/// The result of one seed.
 #[derive(Clone, Debug)]
 pub struct SeedReport {
     /// The seed.
     pub seed: u64,
-    /// Whether the store kept its promises.
+    /// Whether the store upheld its guarantees.
     pub verdict: Verdict,
-    /// The hash of everything that happened: equal in every run of the seed.
+    /// The hash of all events; identical in every run of the seed.
     pub trace_hash: u64,
-    /// How many events it covers.
+    /// The number of events hashed.
     pub trace_events: u64,
-    /// How much time went by in the simulation.
+    /// The virtual duration of the run.
     pub simulated: Duration,
-    /// What went wrong in it.
+    /// The faults injected.
     pub faults: Faults,
-    /// What was recorded.
+    /// The recorded history.
     pub history: History,
-    /// The last events, if they were asked for.
+    /// The most recent events, if requested.
     pub trace_lines: Vec<String>,
 }
 
-pub(crate) fn judge(seed: u64, run: Run<Remains>) -> SeedReport {
+pub(crate) fn evaluate(seed: u64, run: Run<Observations>) -> SeedReport {
     let (verdict, faults, history) = match run.outcome {
         Err(stalled) => (
-            Verdict::violation("the run came to no end", stalled.to_string()),
+            Verdict::violation("the run did not finish", stalled.to_string()),
             Faults::default(),
             History::default(),
         ),
-        Ok(Remains { history, faults, discord, failures }) => {
-            // A member that nobody killed has no reason to stop: its disk does not fail.
+        Ok(Observations { history, faults, convergence_error, failures }) => {
+            // The disks never fail in this scenario, so a member that stops on its own is a bug.
             let failed = || match failures.as_slice() {
                 [] => Verdict::Pass,
                 [first, ..] => Verdict::violation(first.clone(), failures.join("\n")),
             };
-            let disagreed = || match discord {
+            let unconverged = || match convergence_error {
                 None => Verdict::Pass,
-                Some(why) => Verdict::violation("the members did not come together again", why),
+                Some(reason) => Verdict::violation("the members did not converge", reason),
             };
-            (checker::check(&history).and(failed).and(disagreed), faults, history)
+            (checker::check(&history).and(failed).and(unconverged), faults, history)
         }
     };
     SeedReport {
@@ -63,11 +72,11 @@ pub(crate) fn judge(seed: u64, run: Run<Remains>) -> SeedReport {
 }
 
 impl SeedReport {
-    /// A run that did not get as far as a report.
-    pub(crate) fn broken(seed: u64, why: String) -> SeedReport {
+    /// Returns the report of a run that panicked.
+    pub(crate) fn panicked(seed: u64, reason: String) -> SeedReport {
         SeedReport {
             seed,
-            verdict: Verdict::violation("the run panicked", why),
+            verdict: Verdict::violation("the run panicked", reason),
             trace_hash: 0,
             trace_events: 0,
             simulated: Duration::ZERO,
@@ -100,18 +109,18 @@ impl Display for SeedReport {
             mass_crashes,
             handovers,
             partitions,
-            bad_times,
-            bad_histories,
+            degradations,
+            history_faults,
             changes,
             quarantines,
         } = faults;
         write!(
             f,
-            "seed {seed}: {verdict}; {:.1} s simulated, {} operations ({open} open, {refused} refused), \
-             {delivered} revisions watched, {} terms with a leader lease, {crashes} crashes, \
-             {mass_crashes} mass crashes, {handovers} handovers, {partitions} cuts, {bad_times} bad times, \
-             {bad_histories} bad histories, {changes} changes of the members, {quarantines} quarantines; \
-             trace {trace_hash:016x}",
+            "seed {seed}: {verdict}; {:.1} s simulated, {} operations ({open} indeterminate, {refused} rejected), \
+             {delivered} revisions watched, {} leader lease periods, {crashes} crashes, \
+             {mass_crashes} mass crashes, {handovers} handovers, {partitions} partitions, \
+             {degradations} degradations, {history_faults} history faults, {changes} membership changes, \
+             {quarantines} quarantines; trace {trace_hash:016x}",
             simulated.as_secs_f64(),
             history.operations.len(),
             history.lease_claims.len(),

@@ -1,10 +1,11 @@
-//! Clients that watch, lose their member, and go on watching elsewhere.
+//! The watch workload: clients that watch a member and resume on another when the watch ends.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use checker::{Span, WatchItem, WatchLog};
 use openraft_rt::AsyncRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use store_api::{Revision, StoreHandle, WatchError, WatchRequest};
 
 use crate::cluster::Cluster;
@@ -12,70 +13,71 @@ use crate::env::{SimRng, SimRuntime};
 use crate::recorder;
 use crate::workload::{KEYS, key_range};
 
-/// How a watcher goes on after a watch of its ended.
+/// The policy for restarting a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Habit {
-    /// Where it was: it misses nothing.
-    Faithful,
-    /// As it comes: some revisions back, from now on, or ahead.
-    Wandering,
-    /// Where it was, and soon on another member: it is never far behind.
-    Restless,
+pub(crate) enum RestartPolicy {
+    /// Resume from the last delivered revision, missing nothing.
+    Resume,
+    /// Restart at a random past, current or future revision.
+    Random,
+    /// Like `Resume`, but switch members frequently, so that the watcher never falls far behind.
+    Fast,
 }
 
-/// A watching client. Clones are the same one.
+/// A shared handle on one watch client.
 #[derive(Clone)]
 pub(crate) struct Watcher {
     id: u64,
     span: Span,
-    habit: Habit,
+    policy: RestartPolicy,
     seen: Arc<Mutex<Seen>>,
 }
 
 #[derive(Default)]
 struct Seen {
-    /// The last is the one that runs.
+    /// One log per watch; the last is the current one.
     logs: Vec<WatchLog>,
-    /// Everything up to here was delivered.
+    /// The revision up to which all events have been delivered.
     cursor: u64,
 }
 
 impl Watcher {
-    /// Two of everything, which together are the record of what happened; some of parts. Where the store forgets by
-    /// itself, it does not wait for these two, and one that is quick completes the record.
-    pub(crate) fn crowd(forgets: bool) -> Vec<Watcher> {
-        let folder = |name: &str| Span { start: format!("{name}/"), end: Some(format!("{name}0")) };
+    /// Returns the watchers of a run: two that record the whole keyspace, and several others. Auto-compaction
+    /// does not wait for those two, so with `auto_compacts` a fast watcher is added to keep the record
+    /// complete.
+    pub(crate) fn all(auto_compacts: bool) -> Vec<Watcher> {
+        let prefix = |name: &str| Span { start: format!("{name}/"), end: Some(format!("{name}0")) };
         let spans = [
-            (Span::all(), Habit::Faithful),
-            (Span::all(), Habit::Faithful),
-            (folder("a"), Habit::Faithful),
-            (folder("b"), Habit::Wandering),
-            (Span::key(KEYS[0]), Habit::Faithful),
-            (Span::all(), Habit::Wandering),
+            (Span::all(), RestartPolicy::Resume),
+            (Span::all(), RestartPolicy::Resume),
+            (prefix("a"), RestartPolicy::Resume),
+            (prefix("b"), RestartPolicy::Random),
+            (Span::key(KEYS[0]), RestartPolicy::Resume),
+            (Span::all(), RestartPolicy::Random),
         ];
-        let quick = forgets.then(|| (Span::all(), Habit::Restless));
+        let fast = auto_compacts.then(|| (Span::all(), RestartPolicy::Fast));
         spans
             .into_iter()
-            .chain(quick)
+            .chain(fast)
             .zip(100..)
-            .map(|((span, habit), id)| Watcher { id, span, habit, seen: Arc::default() })
+            .map(|((span, policy), id)| Watcher { id, span, policy, seen: Arc::default() })
             .collect()
     }
 
-    /// Up to where everything was delivered.
+    /// Returns the revision up to which all events have been delivered.
     pub(crate) fn cursor(&self) -> Revision {
         Revision(self.seen().cursor)
     }
 
-    pub(crate) fn is_of_everything(&self) -> bool {
-        self.span == Span::all() && self.habit == Habit::Faithful
+    pub(crate) fn records_everything(&self) -> bool {
+        self.span == Span::all() && self.policy == RestartPolicy::Resume
     }
 
-    fn is_restless(&self) -> bool {
-        self.habit == Habit::Restless
+    fn is_fast(&self) -> bool {
+        self.policy == RestartPolicy::Fast
     }
 
-    /// What all its watches delivered. The one that runs must have delivered everything by now.
+    /// Returns the logs of all watches. The current one is marked complete, so it must have caught up.
     pub(crate) fn logs(&self) -> Vec<WatchLog> {
         let mut logs = self.seen().logs.clone();
         if let Some(last) = logs.last_mut() {
@@ -85,7 +87,7 @@ impl Watcher {
         logs
     }
 
-    /// Watches for ever.
+    /// Watches until the run ends.
     pub(crate) async fn run(self, cluster: Cluster) {
         let mut rng = cluster.world().rng(&format!("watcher {}", self.id));
         loop {
@@ -93,7 +95,7 @@ impl Watcher {
                 let watcher = self.clone();
                 let mut own_rng = rng.clone();
                 rng.next();
-                let (min, max) = if self.is_restless() { (20, 120) } else { (1000, 10_000) };
+                let (min, max) = if self.is_fast() { (20, 120) } else { (1000, 10_000) };
                 let lasts = rng.duration(Duration::from_millis(min), Duration::from_millis(max));
                 let until = cluster.world().now() + lasts;
                 let world = cluster.world().clone();
@@ -102,25 +104,25 @@ impl Watcher {
                     .on(member, |store| async move { watcher.watch(store, left, &mut own_rng).await })
                     .await;
             }
-            let pause_max = if self.is_restless() { 20 } else { 200 };
+            let pause_max = if self.is_fast() { 20 } else { 200 };
             let pause = rng.duration(Duration::from_millis(1), Duration::from_millis(pause_max));
             cluster.sleep(pause).await;
         }
     }
 
-    /// One watch on one member, as one of the member's tasks.
+    /// Runs one watch, as a task of the member that serves it.
     async fn watch(&self, store: StoreHandle, left: impl Fn() -> Duration, rng: &mut SimRng) {
         let request = self.begin(&store, rng);
         let mut watch = match store.watch(request) {
             Ok(watch) => watch,
             Err(error) => return self.end(&error),
         };
-        // Some read faster than others, and some ask again and again without waiting long.
-        let is_slow = !self.is_restless() && rng.chance(1, 3);
+        // Vary the read rate and the poll timeout, to cover slow consumers and canceled reads.
+        let is_slow = !self.is_fast() && rng.chance(1, 3);
         let slow = if is_slow { Duration::from_millis(rng.below(300)) } else { Duration::ZERO };
-        let patience = Duration::from_millis(1 + rng.below(if self.is_restless() { 20 } else { 500 }));
+        let poll_timeout = Duration::from_millis(1 + rng.below(if self.is_fast() { 20 } else { 500 }));
         while !left().is_zero() {
-            match SimRuntime::timeout(patience, watch.next()).await {
+            match SimRuntime::timeout(poll_timeout, watch.next()).await {
                 Ok(Ok(item)) => self.take(&item),
                 Ok(Err(error)) => return self.end(&error),
                 Err(_) => {}
@@ -134,11 +136,11 @@ impl Watcher {
     fn begin(&self, store: &StoreHandle, rng: &mut SimRng) -> WatchRequest {
         let mut seen = self.seen();
         let now = store.revision().0;
-        let start = match (self.habit, rng.below(3)) {
-            (Habit::Faithful | Habit::Restless, _) => Some(seen.cursor + 1),
-            (Habit::Wandering, 0) => None,
-            (Habit::Wandering, 1) => Some(now + rng.below(4)),
-            (Habit::Wandering, _) => Some(now.saturating_sub(rng.below(50)).max(1)),
+        let start = match (self.policy, rng.below(3)) {
+            (RestartPolicy::Resume | RestartPolicy::Fast, _) => Some(seen.cursor + 1),
+            (RestartPolicy::Random, 0) => None,
+            (RestartPolicy::Random, 1) => Some(now + rng.below(4)),
+            (RestartPolicy::Random, _) => Some(now.saturating_sub(rng.below(50)).max(1)),
         };
         let first = start.unwrap_or(now + 1);
         seen.cursor = first - 1;
@@ -178,6 +180,6 @@ impl Watcher {
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 }

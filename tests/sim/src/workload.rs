@@ -1,5 +1,5 @@
-//! What clients do while members fail: writes, compare-and-sets, deletes and reads of a few keys that
-//! all fight over, on whichever member comes up.
+//! The key-value workload: puts, compare-and-swaps, deletes and reads on a few contended keys, sent to random
+//! members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use crate::cluster::Cluster;
 use crate::env::SimRng;
 use crate::recorder::{self, Recorder};
 
-/// How long a client waits for an answer.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(1200);
+/// The timeout of a client request.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1200);
 
-/// The keys. Few, so that clients meet; in two folders, so that a watch of one misses the other.
+/// The keys: few enough to cause contention, and under two prefixes so that a prefix watch excludes some.
 pub(crate) const KEYS: [&str; 7] = ["a/1", "a/2", "a/3", "a/33", "b/1", "b/2", "c"];
 
-/// One client.
+/// A read-write client.
 pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) cluster: Cluster,
     pub(crate) recorder: Recorder,
     pub(crate) rng: SimRng,
-    /// The last that this client knows of each key: what it sets its compare-and-sets on.
+    /// The last observed state of each key, which compare-and-swaps are conditioned on.
     known: BTreeMap<String, Option<Kv>>,
     writes: u64,
 }
@@ -39,7 +39,7 @@ impl Client {
         Client { id, cluster, recorder, rng, known: BTreeMap::new(), writes: 0 }
     }
 
-    /// Works until the time is over.
+    /// Issues random operations until `until`.
     pub(crate) async fn run(mut self, until: Duration) {
         while self.cluster.world().now() < until {
             let pause = self.rng.duration(Duration::ZERO, Duration::from_millis(30));
@@ -52,12 +52,12 @@ impl Client {
                 60..80 => self.read(true).await,
                 80..88 => self.read(false).await,
                 88..96 => self.read_old().await,
-                _ => self.read_past().await,
+                _ => self.read_key_history().await,
             }
         }
     }
 
-    /// A write whose values nobody else writes.
+    /// Returns a globally unique value.
     fn value(&mut self) -> String {
         self.writes += 1;
         format!("{}.{}", self.id, self.writes)
@@ -72,7 +72,7 @@ impl Client {
         self.write(vec![], vec![write]).await;
     }
 
-    /// A write through a certain member; whether it was acknowledged.
+    /// Writes through `member` and returns whether the write was acknowledged.
     pub(crate) async fn put_on(&mut self, member: MemberId) -> bool {
         let write = Write { key: self.key(), value: Some(self.value()) };
         self.write_on(member, vec![], vec![write]).await
@@ -90,7 +90,7 @@ impl Client {
         self.write(vec![condition], vec![Write { key, value }]).await;
     }
 
-    /// Several keys in one revision, which nobody may ever see by half.
+    /// Writes several keys in one revision, which must be atomic.
     async fn write_several(&mut self) {
         let first = self.key();
         let conditions = if self.rng.chance(1, 2) { vec![self.unchanged(&first)] } else { vec![] };
@@ -104,7 +104,7 @@ impl Client {
         self.write(conditions, writes).await;
     }
 
-    /// That the key is as this client knows it.
+    /// Returns the condition that `key` is unchanged since this client last observed it.
     fn unchanged(&self, key: &str) -> Condition {
         let known = self.known.get(key).cloned().flatten();
         Condition {
@@ -125,7 +125,7 @@ impl Client {
         let txn = Txn {
             compare: conditions.iter().map(compare).collect(),
             success: writes.iter().map(op).collect(),
-            // A failed compare-and-set learns what is there instead.
+            // A failed compare-and-swap reads the current value.
             failure: conditions
                 .iter()
                 .map(|c| Op::Get { range: key_range(&Span::key(&c.key)), limit: 0 })
@@ -142,7 +142,7 @@ impl Client {
             .cluster
             .on(member, move |store| async move {
                 let fence = if fenced { store.leader_lease().map(|lease| lease.term) } else { None };
-                store.txn(txn, WriteContext { author, fence }, PATIENCE).await
+                store.txn(txn, WriteContext { author, fence }, REQUEST_TIMEOUT).await
             })
             .await;
         let outcome = match &result {
@@ -190,16 +190,16 @@ impl Client {
                     self.known.extend(prev.iter().map(|kv| (recorder::text(&kv.key), None)));
                 }
                 OpResult::Get(read) => {
-                    // Part of the transaction, and a read like any other.
+                    // A read inside a transaction is checked like any other.
                     debug_assert!(!succeeded, "invariant: only the failure branch reads");
-                    self.note_read(called, Span::key(&conditions[at].key), None, true, read);
+                    self.record_read(called, Span::key(&conditions[at].key), None, true, read);
                 }
                 OpResult::Txn { .. } => {}
             }
         }
     }
 
-    fn note_read(
+    fn record_read(
         &mut self,
         called: u64,
         span: Span,
@@ -233,7 +233,7 @@ impl Client {
         self.read_at(span, consistency, None).await;
     }
 
-    /// A read at a revision of the past, as the next page of a long list is.
+    /// Reads at a historical revision, as a paginated list does.
     async fn read_old(&mut self) {
         let Some(&member) = self.rng.pick(&self.cluster.ready()) else { return };
         let Some(store) = self.cluster.handle(member) else { return };
@@ -243,14 +243,14 @@ impl Client {
         self.read_at(span, Consistency::NotOlderThan(at), Some(at)).await;
     }
 
-    /// What became of a key, as any member tells it.
-    async fn read_past(&mut self) {
+    /// Reads the history of a key from a random member.
+    async fn read_key_history(&mut self) {
         let Some(&member) = self.rng.pick(&self.cluster.ready()) else { return };
         let key = self.key();
-        let asked = Bytes::from(key.clone());
-        let answer = self.cluster.on(member, move |store| async move { store.key_history(&asked, 0) });
-        if let Some(Ok(past)) = answer.await {
-            self.recorder.history().pasts.push(recorder::past(key, &past));
+        let requested = Bytes::from(key.clone());
+        let reply = self.cluster.on(member, move |store| async move { store.key_history(&requested, 0) });
+        if let Some(Ok(key_history)) = reply.await {
+            self.recorder.history().pasts.push(recorder::key_history(key, &key_history));
         }
     }
 
@@ -263,14 +263,14 @@ impl Client {
             if in_transaction {
                 return read_in_transaction(&store, range, consistency).await;
             }
-            store.range(&range, consistency, PATIENCE).await
+            store.range(&range, consistency, REQUEST_TIMEOUT).await
         });
         match result.await {
             Some(Ok(read)) => {
                 let linearizable = consistency == Consistency::Linearizable;
-                self.note_read(called, span, revision, linearizable, &read);
+                self.record_read(called, span, revision, linearizable, &read);
             }
-            // A read that was not answered says nothing.
+            // A failed read provides no information.
             None
             | Some(Err(
                 ReadError::NoQuorum(_)
@@ -283,21 +283,21 @@ impl Client {
     }
 }
 
-/// A read by a transaction that changes nothing, which no entry carries.
+/// Reads through a read-only transaction, which bypasses the log.
 async fn read_in_transaction(
     store: &StoreHandle,
     range: Range,
     consistency: Consistency,
 ) -> Result<RangeResult, ReadError> {
-    store.barrier(consistency, PATIENCE).await?;
+    store.barrier(consistency, REQUEST_TIMEOUT).await?;
     let txn = Txn { success: vec![Op::Read(range)], ..Txn::default() };
-    match store.read_txn(&txn, PATIENCE).await?.results.pop() {
+    match store.read_txn(&txn, REQUEST_TIMEOUT).await?.results.pop() {
         Some(OpResult::Get(read)) => Ok(read),
-        other => panic!("a read was answered with {other:?}"),
+        other => panic!("unexpected result for a read: {other:?}"),
     }
 }
 
-/// Compacts now and then, to somewhere below what `seen` says is no longer needed.
+/// Periodically compacts to a random revision at or below `seen()`.
 pub(crate) async fn compact(cluster: Cluster, seen: impl Fn() -> Revision, until: Duration) {
     let mut rng = cluster.world().rng("compactor");
     while cluster.world().now() < until {
@@ -305,11 +305,11 @@ pub(crate) async fn compact(cluster: Cluster, seen: impl Fn() -> Revision, until
         cluster.sleep(pause).await;
         let revision = Revision(seen().0.saturating_sub(rng.below(40)));
         let Some(&member) = rng.pick(&cluster.ready()) else { continue };
-        let answer = cluster.on(member, move |store| async move {
-            store.propose(Command::Compact { revision }, WriteContext::default(), PATIENCE).await
+        let reply = cluster.on(member, move |store| async move {
+            store.propose(Command::Compact { revision }, WriteContext::default(), REQUEST_TIMEOUT).await
         });
-        // Whether it succeeds is of no interest: what it does to reads and watches is.
-        if let Some(Ok(CommandOutcome::Compacted(revision))) = answer.await {
+        // Failures are ignored; only the effect on reads and watches is checked.
+        if let Some(Ok(CommandOutcome::Compacted(revision))) = reply.await {
             crate::env::record(format_args!("compacted to {revision}"));
         }
     }

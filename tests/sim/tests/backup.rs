@@ -1,11 +1,11 @@
-//! A backup of a store that runs while members fail, and a new cluster that begins with it: what was acknowledged
-//! before is there, on disks that lose power at once, and nobody sees time go back.
+//! Backs up a partitioned cluster under load and restores it. Acknowledged writes must survive, even across a
+//! power loss right after the restore, and revisions must not go backward.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sim::env::{self, Death, SimEnv, World, WorldConfig};
+use sim::env::{self, Crash, SimEnv, World, WorldConfig};
 use store_api::{
     Consistency, KeyRange, Member, MemberId, Op, Range, ReadError, Revision, StoreHandle, StoreLeaseId, Txn,
     WriteContext,
@@ -16,10 +16,10 @@ use store_raft::{Replica, ReplicaConfig};
 use tokio::sync::oneshot;
 
 const WAIT: Duration = Duration::from_secs(5);
-/// By how much the revision is raised.
+/// The revision bump applied by the restore.
 const BUMP: u64 = 1_000_000;
 
-/// A member that runs.
+/// A running member.
 struct Running {
     id: MemberId,
     store: StoreHandle,
@@ -36,13 +36,13 @@ async fn start(world: &World, cluster: &'static str, members: &[Member]) -> Vec<
             sender.send((replica.handle(), replica.backups())).ok();
             replica.stopped().await;
         }));
-        let (store, backups) = receiver.await.expect("it runs");
+        let (store, backups) = receiver.await.expect("the task is not killed");
         running.push(Running { id: member.id, store, backups });
     }
     running
 }
 
-/// Writes the number under one key; whether that was acknowledged.
+/// Writes `number` to a fixed key and returns whether the write was acknowledged.
 async fn write(world: &World, through: &Running, number: u64) -> bool {
     let put = Op::Put { key: "n".into(), value: number.to_string().into(), lease: StoreLeaseId(0) };
     let (store, txn) = (through.store.clone(), Txn { success: vec![put], ..Txn::default() });
@@ -54,12 +54,12 @@ async fn read(world: &World, from: &Running, revision: Option<Revision>) -> Resu
     let range = Range { revision, ..Range::now(KeyRange::key("n")) };
     let store = from.store.clone();
     let read = async move { store.range(&range, Consistency::Linearizable, WAIT).await };
-    let found = world.start(from.id, move |_: SimEnv| read).await.expect("it runs")?;
+    let found = world.start(from.id, move |_: SimEnv| read).await.expect("the task is not killed")?;
     Ok(found.kvs.first().map_or(0, |kv| number(&kv.value)))
 }
 
 fn number(value: &Bytes) -> u64 {
-    std::str::from_utf8(value).expect("text").parse().expect("a number")
+    std::str::from_utf8(value).expect("valid UTF-8").parse().expect("a number")
 }
 
 async fn back_up_and_restore(world: World) {
@@ -70,7 +70,7 @@ async fn back_up_and_restore(world: World) {
     let writes = 20 + rng.below(40);
     for number in 1..=writes {
         if number == writes / 2 {
-            // The other two go on, whoever led.
+            // The other two members keep a quorum, whichever was the leader.
             world.net().partition(&[members[0].id], &[members[1].id, members[2].id]);
         }
         if write(&world, &before[1 + rng.below(2) as usize], number).await {
@@ -83,25 +83,29 @@ async fn back_up_and_restore(world: World) {
         let (view, _pin) = backups.view();
         backup::frames(&view).await.expect("a backup")
     });
-    // The store goes on meanwhile.
+    // Write concurrently with the backup.
     write(&world, &before[2], writes + 1).await;
-    let content = Content::from_snapshot(&taking.await.expect("it runs")).expect("it is whole");
+    let content =
+        Content::from_snapshot(&taking.await.expect("the task is not killed")).expect("the backup is valid");
     let kept = content.kvs.first().map_or(0, |kv| number(&kv.value));
-    assert!((acknowledged..=writes + 1).contains(&kept), "{kept} is kept, {acknowledged} was acknowledged");
+    assert!(
+        (acknowledged..=writes + 1).contains(&kept),
+        "the backup has {kept}, but {acknowledged} was acknowledged"
+    );
     drop(before);
-    members.iter().for_each(|member| world.kill(member.id, Death::Power));
+    members.iter().for_each(|member| world.kill(member.id, Crash::Power));
     world.net().heal();
 
     let members: Vec<Member> = (11..=13).map(|id| world.member(MemberId(id))).collect();
     for member in &members {
         let (content, all) = (content.clone(), members.clone());
-        let planted = world.start(member.id, move |env| async move {
+        let restored = world.start(member.id, move |env| async move {
             let state = content.restore(BUMP, backup::RESTORED_AT).expect("a state");
             backup::restore(&env, &state, &all).await
         });
-        planted.await.expect("nobody kills it").expect("planted");
-        // It is durable once it says so.
-        world.kill(member.id, Death::Power);
+        restored.await.expect("the task is not killed").expect("the restore succeeds");
+        // The restore must be durable on return.
+        world.kill(member.id, Crash::Power);
     }
     let after = start(&world, "after", &members).await;
     for member in &after {
@@ -109,12 +113,12 @@ async fn back_up_and_restore(world: World) {
         let past = read(&world, member, Some(content.revision)).await;
         assert!(matches!(past, Err(ReadError::Compacted { .. })), "{past:?}");
     }
-    assert!(write(&world, &after[0], kept + 1).await, "the new cluster takes writes");
+    assert!(write(&world, &after[0], kept + 1).await, "the new cluster accepts writes");
     assert!(after[0].store.revision().0 > content.revision.0 + BUMP);
 }
 
 #[test]
-fn a_cluster_begins_with_a_backup_of_one_in_trouble() {
+fn backup_of_partitioned_cluster_restores() {
     for seed in 1..=4 {
         assert!(env::passes(WorldConfig::new(seed), back_up_and_restore), "seed {seed}");
     }

@@ -1,15 +1,17 @@
-//! What the scenarios rely on in the simulated environment.
+//! Tests of the simulated environment itself.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
 use openraft_rt::testing::Suite;
+use parking_lot::Mutex;
 use sim::env::{
-    Death, DiskConfig, Honesty, Killed, NetConfig, Run, SimEnv, SimRuntime, Stalled, World, WorldConfig, run,
+    Crash, DiskConfig, Durability, Killed, NetConfig, Run, SimEnv, SimRuntime, Stalled, World, WorldConfig,
+    run,
 };
 use store_api::MemberId;
 use store_env::{Disk, DiskFile, Env, OpenMode, PeerCallError, PeerMethod, PeerNet, PeerService};
@@ -26,11 +28,11 @@ fn world<F: Future>(seed: u64, scenario: impl FnOnce(World) -> F) -> F::Output {
 }
 
 #[test]
-fn the_runtime_keeps_what_openraft_expects() {
+fn runtime_passes_openraft_conformance_suite() {
     Suite::<SimRuntime>::test_all();
 }
 
-/// Answers with what it was asked, after a while, and counts.
+/// Records each request and echoes it after a delay.
 #[derive(Default)]
 struct Echo {
     calls: Mutex<Vec<Bytes>>,
@@ -39,7 +41,7 @@ struct Echo {
 #[async_trait]
 impl PeerService for Echo {
     async fn handle(&self, _: MemberId, _: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
-        self.calls.lock().expect("no panic under it").push(body.clone());
+        self.calls.lock().push(body.clone());
         SimRuntime::sleep(millis(1)).await;
         Ok(body)
     }
@@ -56,10 +58,10 @@ async fn call(
     body: &'static [u8],
 ) -> Result<Bytes, PeerCallError> {
     let to = world.member(to);
-    let asking = world.start(from, |env: SimEnv| async move {
+    let caller = world.start(from, |env: SimEnv| async move {
         env.net().call(&to, PeerMethod::Status, Bytes::from_static(body), millis(100)).await
     });
-    asking.await.expect("nobody kills the caller")
+    caller.await.expect("the task is not killed")
 }
 
 #[test]
@@ -81,15 +83,15 @@ fn calls_reach_their_member_unless_the_link_is_cut() {
         assert_eq!(call(&world, ONE, TWO, b"unanswered").await, Err(PeerCallError::Timeout));
         world.net().heal();
 
-        world.kill(TWO, Death::Process);
+        world.kill(TWO, Crash::Process);
         assert!(matches!(call(&world, ONE, TWO, b"late").await, Err(PeerCallError::Unreachable(_))));
-        let calls = echo.calls.lock().expect("no panic under it").clone();
+        let calls = echo.calls.lock().clone();
         assert_eq!(calls, vec![Bytes::from_static(b"heard"), Bytes::from_static(b"unanswered")]);
     });
 }
 
 #[test]
-fn a_killed_member_ends_with_all_its_tasks_and_nobody_else_does() {
+fn kill_drops_only_that_members_tasks() {
     world(2, |world| async move {
         let alive = Arc::new(Mutex::new(0));
         let counted = alive.clone();
@@ -97,7 +99,7 @@ fn a_killed_member_ends_with_all_its_tasks_and_nobody_else_does() {
             let child = SimRuntime::spawn(async move {
                 loop {
                     SimRuntime::sleep(millis(1)).await;
-                    *counted.lock().expect("no panic under it") += 1;
+                    *counted.lock() += 1;
                 }
             });
             let ended: Result<(), Killed> = child.await;
@@ -105,30 +107,30 @@ fn a_killed_member_ends_with_all_its_tasks_and_nobody_else_does() {
         });
         let other = world.start(TWO, |_| async { SimRuntime::sleep(millis(50)).await });
         world.sleep(millis(10)).await;
-        world.kill(ONE, Death::Power);
-        let count = *alive.lock().expect("no panic under it");
+        world.kill(ONE, Crash::Power);
+        let count = *alive.lock();
         assert!((8..=10).contains(&count), "{count}");
         assert_eq!(main.await, Err(Killed));
         assert_eq!(other.await, Ok(()));
-        assert_eq!(*alive.lock().expect("no panic under it"), count);
+        assert_eq!(*alive.lock(), count);
     });
 }
 
 #[test]
-fn a_scenario_that_cannot_end_is_told() {
+fn deadlock_and_time_limit_are_reported() {
     let deadlocked = run(WorldConfig::new(3), |_| std::future::pending::<()>());
     assert_eq!(deadlocked.outcome, Err(Stalled::Deadlock(Duration::ZERO)));
     let config = WorldConfig { time_max: millis(100), ..WorldConfig::new(3) };
     let late = run(config, |world| async move { world.sleep(millis(101)).await });
-    assert_eq!(late.outcome, Err(Stalled::TimeOver(millis(100))));
+    assert_eq!(late.outcome, Err(Stalled::TimeLimit(millis(100))));
 }
 
-/// Two members that call each other over bad links while one is killed, again and again.
-fn turmoil(seed: u64) -> Run<u64> {
+/// Makes calls over lossy links while repeatedly killing members.
+fn crash_and_call(seed: u64) -> Run<u64> {
     let config = WorldConfig { trace_lines_max: 10_000, ..WorldConfig::new(seed) };
     run(config, |world| async move {
         let mut rng = world.rng("turmoil");
-        let mut heard = 0;
+        let mut replies = 0;
         for _ in 0..20 {
             for id in world.members() {
                 world.start(id, |env: SimEnv| async move {
@@ -138,26 +140,26 @@ fn turmoil(seed: u64) -> Run<u64> {
                 });
             }
             world.sleep(rng.duration(millis(1), millis(20))).await;
-            heard += u64::from(call(&world, MemberId(3), ONE, b"hello").await.is_ok());
-            world.kill(*rng.pick(&world.members()).expect("there are members"), Death::Power);
+            replies += u64::from(call(&world, MemberId(3), ONE, b"hello").await.is_ok());
+            world.kill(*rng.pick(&world.members()).expect("there are members"), Crash::Power);
         }
-        heard
+        replies
     })
 }
 
 #[test]
 fn a_seed_replays_to_the_byte() {
-    let (first, second, other) = (turmoil(4), turmoil(4), turmoil(5));
+    let (first, second, other) = (crash_and_call(4), crash_and_call(4), crash_and_call(5));
     assert!(first.events > 500, "{}", first.events);
     assert_eq!(first.trace_lines, second.trace_lines);
     assert_eq!((first.trace_hash, first.events, first.time), (second.trace_hash, second.events, second.time));
     assert_ne!(first.trace_hash, other.trace_hash);
 }
 
-/// Writes 16 synced bytes, then 2,000 that are not, and crashes; returns what the file holds then.
-fn crashed_file(seed: u64, honesty: Honesty, wait: Duration) -> Vec<u8> {
+/// Writes 16 synced and 2,000 unsynced bytes, cuts the power, and returns the file's contents.
+fn crashed_file(seed: u64, durability: Durability, wait: Duration) -> Vec<u8> {
     world(seed, |world| async move {
-        world.disk(ONE).set_config(DiskConfig { honesty, ..DiskConfig::default() });
+        world.disk(ONE).set_config(DiskConfig { durability, ..DiskConfig::default() });
         let path = Path::new("file");
         let writing = world.start(ONE, |env: SimEnv| async move {
             let file = env.disk().open(path, OpenMode::CreateNew).await?;
@@ -165,35 +167,35 @@ fn crashed_file(seed: u64, honesty: Honesty, wait: Duration) -> Vec<u8> {
             file.write_at_and_sync(0, Bytes::from_static(&[1; 16])).await?;
             file.write_at(16, Bytes::from_static(&[2; 2000])).await
         });
-        writing.await.expect("it lives").expect("the disk works");
+        writing.await.expect("the task is not killed").expect("the disk works");
         world.sleep(wait).await;
-        world.kill(ONE, Death::Power);
+        world.kill(ONE, Crash::Power);
         let files = world.disk(ONE).files();
-        files.first().map(|(_, bytes)| bytes.to_vec()).expect("its name is durable")
+        files.first().map(|(_, bytes)| bytes.to_vec()).expect("the directory entry is durable")
     })
 }
 
 #[test]
 fn a_crash_keeps_what_was_synced_and_tears_the_rest() {
     let after: Vec<Vec<u8>> =
-        (0..60).map(|seed| crashed_file(seed, Honesty::Honest, Duration::ZERO)).collect();
+        (0..60).map(|seed| crashed_file(seed, Durability::Durable, Duration::ZERO)).collect();
     assert!(after.iter().all(|bytes| bytes[..16] == [1; 16]), "synced bytes survive");
     let survived = |bytes: &Vec<u8>| bytes.iter().filter(|byte| **byte == 2).count();
     assert!(after.iter().any(|bytes| survived(bytes) == 0), "all may be lost");
     assert!(after.iter().any(|bytes| survived(bytes) == 2000), "all may survive");
-    assert!(after.iter().any(|bytes| (1..2000).contains(&survived(bytes))), "it may tear");
+    assert!(after.iter().any(|bytes| (1..2000).contains(&survived(bytes))), "the write may be torn");
 }
 
 #[test]
-fn a_disk_that_acknowledges_too_early_loses_what_it_promised() {
-    let lying = Honesty::AcknowledgesBefore(millis(20));
-    let lost = |wait| (0..40).filter(|seed| !crashed_file(*seed, lying, wait).starts_with(&[1; 16])).count();
+fn early_acknowledgment_loses_synced_data() {
+    let faulty = Durability::AcknowledgesEarly(millis(20));
+    let lost = |wait| (0..40).filter(|seed| !crashed_file(*seed, faulty, wait).starts_with(&[1; 16])).count();
     assert!(lost(Duration::ZERO) > 0);
-    assert_eq!(lost(millis(30)), 0, "once the time is over, it is durable");
+    assert_eq!(lost(millis(30)), 0, "data is durable after the delay");
 }
 
 #[test]
-fn names_that_are_not_synced_may_be_lost() {
+fn unsynced_directory_entries_may_be_lost() {
     let survives = |seed, sync| {
         world(seed, |world| async move {
             let work = world.start(ONE, move |env: SimEnv| async move {
@@ -204,8 +206,8 @@ fn names_that_are_not_synced_may_be_lost() {
                 disk.rename(&dir.join("new"), &dir.join("final")).await?;
                 if sync { disk.sync_dir(dir).await } else { Ok(()) }
             });
-            work.await.expect("it lives").expect("the disk works");
-            world.kill(ONE, Death::Power);
+            work.await.expect("the task is not killed").expect("the disk works");
+            world.kill(ONE, Crash::Power);
             let files = world.disk(ONE).files();
             assert!(files.iter().all(|(_, bytes)| bytes == "whole"));
             files.iter().any(|(path, _)| path == Path::new("dir/final"))

@@ -1,16 +1,20 @@
-//! The past goes through everything that the simulator has for it.
+//! Checks that the seeds exercise every fault of the history database.
 
 use std::time::Duration;
 
 use sim::{SeedOptions, Verdict};
 
-/// What happens to histories: written, lost in a crash, found damaged at a start and while running, no room.
+/// Trace lines for an append, a crash, corruption found at startup, corruption found at run time, and a full
+/// disk.
 const WANTED: [&str; 5] = [" blocks", "crashes", "is wiped", "is cleared", "full: true"];
 
 #[test]
-fn old_values_leave_memory_are_lost_and_found_again() {
-    let options =
-        SeedOptions { trouble: Duration::from_secs(8), trace_lines_max: 200_000, ..SeedOptions::default() };
+fn seeds_cover_all_history_faults() {
+    let options = SeedOptions {
+        fault_duration: Duration::from_secs(8),
+        trace_lines_max: 200_000,
+        ..SeedOptions::default()
+    };
     let mut missing = WANTED.to_vec();
     for seed in 101..=130 {
         let report = sim::run_seed(seed, &options);
@@ -23,5 +27,5 @@ fn old_values_leave_memory_are_lost_and_found_again() {
             return;
         }
     }
-    panic!("in 30 seeds, no history {missing:?}");
+    panic!("history events not seen in 30 seeds: {missing:?}");
 }

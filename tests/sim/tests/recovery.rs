@@ -1,10 +1,10 @@
-//! A lost quorum, under everything that the simulated disks do: what a survivor has is what it had, and a
-//! cluster that begins again from it goes on.
+//! Recovery from quorum loss on simulated disks: survivors must report their state accurately, and a cluster
+//! created from one must work.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use sim::env::{self, Death, SimEnv, World, WorldConfig};
+use sim::env::{self, Crash, SimEnv, World, WorldConfig};
 use store_api::{
     Consistency, KeyRange, Member, MemberId, Op, Range, Revision, StoreHandle, StoreLeaseId, Txn,
     WriteContext,
@@ -15,7 +15,7 @@ use store_raft::{Replica, ReplicaConfig, backup};
 
 const MEMBERS: u64 = 5;
 const WAIT: Duration = Duration::from_secs(5);
-/// A member that is cut off does not get further by waiting longer.
+/// A short timeout, because a write through a partitioned member will not succeed anyway.
 const WRITE_WAIT: Duration = Duration::from_millis(700);
 
 fn start(world: &World, cluster: &'static str, id: MemberId, members: Vec<Member>) -> Handles {
@@ -30,7 +30,7 @@ fn start(world: &World, cluster: &'static str, id: MemberId, members: Vec<Member
     Handles(Some(receiver), None)
 }
 
-/// The door to a member that starts.
+/// The store handle of a member that may still be starting.
 struct Handles(Option<tokio::sync::oneshot::Receiver<StoreHandle>>, Option<StoreHandle>);
 
 impl Handles {
@@ -42,7 +42,7 @@ impl Handles {
     }
 }
 
-/// Writes the number under one key, through some member.
+/// Writes `number` to a fixed key through member `id`.
 async fn write(world: &World, store: &StoreHandle, id: MemberId, number: u64) -> bool {
     let value = bytes::Bytes::from(number.to_string());
     let put = Op::Put { key: "n".into(), value, lease: StoreLeaseId(0) };
@@ -52,14 +52,16 @@ async fn write(world: &World, store: &StoreHandle, id: MemberId, number: u64) ->
     world.start(id, move |_: SimEnv| written).await.unwrap_or(false)
 }
 
-async fn examine(world: &World, id: MemberId) -> (Survivor, Mvcc) {
-    let examined = world.start(id, |env| async move { recovery::inspect(&env).await });
-    examined.await.expect("nobody kills it").expect("the folder can be read")
+async fn inspect_member(world: &World, id: MemberId) -> (Survivor, Mvcc) {
+    let inspected = world.start(id, |env| async move { recovery::inspect(&env).await });
+    inspected.await.expect("the task is not killed").expect("the data directory is readable")
 }
 
 fn number(state: &Mvcc) -> u64 {
-    let read = state.view().range(&Range::now(KeyRange::key("n"))).expect("now");
-    read.kvs.first().map_or(0, |kv| std::str::from_utf8(&kv.value).expect("text").parse().expect("a number"))
+    let read = state.view().range(&Range::now(KeyRange::key("n"))).expect("read the current state");
+    read.kvs
+        .first()
+        .map_or(0, |kv| std::str::from_utf8(&kv.value).expect("valid UTF-8").parse().expect("a number"))
 }
 
 async fn lose_a_quorum(world: World) {
@@ -75,7 +77,7 @@ async fn lose_a_quorum(world: World) {
     let writes = 10 + rng.below(20);
     for number in 1..=writes {
         let through = rng.below(MEMBERS) as usize;
-        // One that is cut off now and then has another log in the end.
+        // Partition random members, so that the logs end up different.
         if number % 6 == 0 {
             let victim = MemberId(1 + rng.below(MEMBERS));
             let others: Vec<MemberId> = world.members().into_iter().filter(|id| *id != victim).collect();
@@ -86,68 +88,67 @@ async fn lose_a_quorum(world: World) {
             acknowledged = number;
         }
     }
-    let death = if rng.chance(1, 2) { Death::Power } else { Death::Process };
+    let crash_kind = if rng.chance(1, 2) { Crash::Power } else { Crash::Process };
     drop(stores);
     drop(handles);
     for id in world.members() {
-        world.kill(id, death);
+        world.kill(id, crash_kind);
     }
     world.net().heal();
 
     let mut all = Vec::new();
     for id in world.members() {
-        all.push(examine(&world, id).await);
+        all.push(inspect_member(&world, id).await);
     }
-    // A majority has everything that was acknowledged, and is refused.
+    // A majority has every acknowledged write, so recovery is rejected.
     let majority: Vec<Survivor> = all[..3].iter().map(|(survivor, _)| survivor.clone()).collect();
     let refused = recovery::plan(&majority, &BTreeSet::new());
     assert_eq!(refused, Err(RecoveryError::Majority { survivors: 3, voters: 5 }));
     let furthest = majority.iter().enumerate().max_by_key(|(_, one)| (one.last.1, one.last.0));
-    let (furthest, _) = furthest.expect("three");
-    assert!(number(&all[furthest].1) >= acknowledged, "a majority lost what was acknowledged");
+    let (furthest, _) = furthest.expect("three survivors");
+    assert!(number(&all[furthest].1) >= acknowledged, "a majority lost an acknowledged write");
 
     let survivors: Vec<Survivor> = all[3..].iter().map(|(survivor, _)| survivor.clone()).collect();
-    let plan = recovery::plan(&survivors, &BTreeSet::new()).expect("two of five");
+    let plan = recovery::plan(&survivors, &BTreeSet::new()).expect("two of five survivors allow recovery");
     let (_, state) = &all[3 + plan.best];
     let kept = number(state);
     assert!(kept <= writes);
     let bumped = Revision(state.view().revision().0 + 1_000_000);
     let view = state.view();
-    let kvs = view.range(&Range::now(KeyRange::all())).expect("now").kvs;
+    let kvs = view.range(&Range::now(KeyRange::all())).expect("read the current state").kvs;
     let kvs = kvs.iter().map(|kv| store_api::KeyValue::clone(kv));
     let fresh =
         Mvcc::from_contents(bumped, backup::RESTORED_AT, kvs, view.leases().into_iter(), view.settings())
             .expect("a state");
 
-    // It is durable once it says so.
+    // The new data directory must be durable on return.
     let me = MemberId(11);
     let member = world.member(me);
-    let planted = world.start(me, move |env| async move {
+    let restored = world.start(me, move |env| async move {
         recovery::force_new_cluster(&env, &fresh, "after", &member).await
     });
-    planted.await.expect("nobody kills it").expect("begun");
-    world.kill(me, Death::Power);
+    restored.await.expect("the task is not killed").expect("the recovery succeeds");
+    world.kill(me, Crash::Power);
     let store = start(&world, "after", me, vec![world.member(me)]).get().await;
     let reader = store.clone();
     let read = world.start(me, move |_: SimEnv| async move {
         reader.range(&Range::now(KeyRange::key("n")), Consistency::Linearizable, WAIT).await
     });
-    let read = read.await.expect("it runs").expect("a read");
-    let found = read
-        .kvs
-        .first()
-        .map_or(0, |kv| std::str::from_utf8(&kv.value).expect("text").parse::<u64>().expect("a number"));
+    let read = read.await.expect("the task is not killed").expect("a read");
+    let found = read.kvs.first().map_or(0, |kv| {
+        std::str::from_utf8(&kv.value).expect("valid UTF-8").parse::<u64>().expect("a number")
+    });
     assert_eq!(found, kept);
-    let mut taken = false;
+    let mut accepted = false;
     for _ in 0..10 {
-        taken = taken || write(&world, &store, me, writes + 1).await;
+        accepted = accepted || write(&world, &store, me, writes + 1).await;
     }
-    assert!(taken, "the new cluster takes writes");
+    assert!(accepted, "the new cluster accepts writes");
     assert!(store.revision() > bumped);
 }
 
 #[test]
-fn survivors_tell_the_truth_and_a_new_cluster_goes_on() {
+fn recovered_cluster_keeps_the_best_survivors_state() {
     for seed in 1..=4 {
         let config = WorldConfig { members: MEMBERS, ..WorldConfig::new(seed) };
         assert!(env::passes(config, lose_a_quorum), "seed {seed}");

@@ -1,25 +1,25 @@
-//! The first seeds pass, a seed is always the same, and a lie of the disks is not overlooked.
+//! Checks that the first seeds pass, that seeds are deterministic, and that mutants are caught.
 
 use std::time::Duration;
 
 use sim::{Mutant, SeedOptions, SimOptions, Verdict};
 
-/// Shorter than what `xebec sim` does by itself: this is run with every change.
+/// Returns options with a shorter run than `xebec sim`'s default, because these tests run on every change.
 fn options() -> SeedOptions {
-    SeedOptions { trouble: Duration::from_secs(6), ..SeedOptions::default() }
+    SeedOptions { fault_duration: Duration::from_secs(6), ..SeedOptions::default() }
 }
 
 #[test]
-fn twenty_seeds_keep_every_promise() {
+fn first_twenty_seeds_pass() {
     let mut out = Vec::new();
     let options = SimOptions { seed: options(), ..SimOptions::default() };
-    let verdict = sim::run(&options, &mut out).expect("a buffer takes everything");
+    let verdict = sim::run(&options, &mut out).expect("writing to a Vec succeeds");
     assert_eq!(verdict, Verdict::Pass, "{}", String::from_utf8_lossy(&out));
 }
 
 #[test]
-fn a_seed_is_always_the_same() {
-    // In seed 6 there is an operator, who exchanges members.
+fn seeds_are_deterministic() {
+    // Seed 6 has an operator that replaces members.
     for (seed, has_operator) in [(4, false), (6, true)] {
         let (report, same) = sim::replay(seed, &options());
         assert!(report.trace_events > 10_000, "{report}");
@@ -29,9 +29,9 @@ fn a_seed_is_always_the_same() {
 }
 
 #[test]
-fn some_members_go_astray_and_some_stores_forget_by_themselves() {
+fn seeds_cover_divergence_and_auto_compaction() {
     let options = SeedOptions { trace_lines_max: 200_000, ..options() };
-    let mut missing = vec![" went astray", " is forgotten"];
+    let mut missing = vec![" was quarantined", " was auto-compacted"];
     for seed in 201..=230 {
         let report = sim::run_seed(seed, &options);
         assert_eq!(report.verdict, Verdict::Pass, "{report}");
@@ -40,7 +40,7 @@ fn some_members_go_astray_and_some_stores_forget_by_themselves() {
             return;
         }
     }
-    panic!("in 30 seeds, nothing {missing:?}");
+    panic!("events not seen in 30 seeds: {missing:?}");
 }
 
 #[track_caller]
@@ -48,7 +48,7 @@ fn check_caught_within_ten_seeds(mutant: Mutant) {
     let mut out = Vec::new();
     let seed = SeedOptions { mutant: Some(mutant), ..options() };
     let options = SimOptions { seeds: 10, seed, ..SimOptions::default() };
-    let verdict = sim::run(&options, &mut out).expect("a buffer takes everything");
+    let verdict = sim::run(&options, &mut out).expect("writing to a Vec succeeds");
     assert_eq!(verdict, Verdict::Pass, "{}", String::from_utf8_lossy(&out));
 }
 
@@ -59,5 +59,5 @@ fn disks_that_acknowledge_before_they_sync_are_caught() {
 
 #[test]
 fn members_that_lost_their_disks_and_vote_under_their_old_ids_are_caught() {
-    check_caught_within_ten_seeds(Mutant::ForgetInPowerCuts);
+    check_caught_within_ten_seeds(Mutant::WipeOnPowerLoss);
 }

@@ -191,7 +191,8 @@ pub(crate) enum ReadIndexReply {
 }
 
 /// A request for the chain hash at a revision, which earlier releases send through
-/// [`store_env::PeerMethod::Status`]. LatestSnapshot releases use [`store_env::PeerMethod::StateHash`] instead.
+/// [`store_env::PeerMethod::Status`]. LatestSnapshot releases use [`store_env::PeerMethod::StateHash`]
+/// instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HashCall {
     pub(crate) revision: Revision,

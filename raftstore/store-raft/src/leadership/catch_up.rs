@@ -70,17 +70,17 @@ impl<E: Env> VoteGuard<E> {
 
     /// Polls all voters for their last log ID until this member has caught up.
     ///
-    /// Once every voter has responded, this member may vote for a candidate whose log is at least as up to date
-    /// as the most advanced one: no entry beyond that survives anywhere. This lets a cluster recover after all of
-    /// its members lost power.
+    /// Once every voter has responded, this member may vote for a candidate whose log is at least as up to
+    /// date as the most advanced one: no entry beyond that survives anywhere. This lets a cluster recover
+    /// after all of its members lost power.
     pub(crate) async fn run(&self) {
         loop {
             if !self.must_catch_up() {
                 return;
             }
             if let Some(floor) = self.most_advanced().await {
-                let mine = last_log_id(&self.state.storage.log);
-                self.state.raft.runtime_config().elect(mine >= floor);
+                let local = last_log_id(&self.state.storage.log);
+                self.state.raft.runtime_config().elect(local >= floor);
                 self.voting.lock().floor = Some(floor);
             }
             if self.state.sleep_or_stop(CATCH_UP_POLL).await.is_break() {

@@ -120,8 +120,8 @@ impl<E: Env> ElectionTimeouts<E> {
         self.restart.notified().await;
     }
 
-    /// Reconciles the election timeout until the replica stops. Runs in its own task, because polling peers can
-    /// block.
+    /// Reconciles the election timeout until the replica stops. Runs in its own task, because polling peers
+    /// can block.
     pub(crate) async fn run(&self) {
         loop {
             if self.state.sleep_or_stop(INTERVAL).await.is_break() {
@@ -213,7 +213,8 @@ impl<E: Env> ElectionTimeouts<E> {
         members.iter().map(version).collect()
     }
 
-    /// Sends a [`ProfileCall`] to one member. Returns `None` if it is unreachable or its release has no profiles.
+    /// Sends a [`ProfileCall`] to one member. Returns `None` if it is unreachable or its release has no
+    /// profiles.
     async fn call(&self, id: MemberId, adopt: bool) -> Option<ProfileReply> {
         let config = &self.state.config;
         if id == config.member.id {
@@ -225,7 +226,8 @@ impl<E: Env> ElectionTimeouts<E> {
         rpc::decode_reply(&called.await.ok()?).ok()
     }
 
-    /// Handles a [`ProfileCall`]. Adoption is deferred to [`Self::reconcile`], which the caller cannot cancel.
+    /// Handles a [`ProfileCall`]. Adoption is deferred to [`Self::reconcile`], which the caller cannot
+    /// cancel.
     pub(crate) fn handle(&self, call: ProfileCall) -> ProfileReply {
         if call.adopt {
             self.adopt_requested.store(true, Ordering::Relaxed);

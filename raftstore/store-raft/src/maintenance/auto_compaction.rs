@@ -80,10 +80,10 @@ impl AutoCompactor {
     }
 
     fn sample(&mut self, now: BootInstant, newest: Position) {
-        let went_back = |last: &Sample| {
+        let regressed = |last: &Sample| {
             newest.superseded_bytes < last.newest.superseded_bytes || newest.revision < last.newest.revision
         };
-        if self.samples.back().is_some_and(went_back) {
+        if self.samples.back().is_some_and(regressed) {
             self.samples.clear();
         }
         let Some(last) = self.samples.back() else {

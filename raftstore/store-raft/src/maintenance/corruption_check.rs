@@ -88,7 +88,8 @@ async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) {
     match finding {
         Finding::Agreement => {}
         Finding::Others(others) => {
-            tracing::error!(members = state.member_names(&others), %entry, "members have diverged from the majority");
+            let members = state.member_names(&others);
+            tracing::error!(members, %entry, "members have diverged from the majority");
         }
         Finding::Undecided => {
             let hashes: Vec<_> = hashes.iter().map(|(id, hash)| (state.member_name(*id), *hash)).collect();
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_majority_decides() {
+    fn majority_decides_who_diverged() {
         check(&[(1, 7), (2, 7), (3, 7)], 3, Finding::Agreement);
         check(&[(1, 7)], 3, Finding::Agreement);
         check(&[(1, 7), (2, 7), (3, 8)], 3, Finding::Others([MemberId(3)].into()));

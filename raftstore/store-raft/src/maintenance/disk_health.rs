@@ -229,7 +229,8 @@ impl<E: Env> DiskMonitor<E> {
             let eligible = self.caught_up_voters();
             others.retain(|id, _| eligible.contains(id));
             if let Some(to) = transfer_target(local, &others) {
-                tracing::warn!(to = self.state.member_name(to), local = ?local, remote = ?others.get(&to), "transferring leadership: disk is slow or full");
+                let (name, remote) = (self.state.member_name(to), others.get(&to));
+                tracing::warn!(to = name, ?local, ?remote, "transferring leadership: disk is slow or full");
                 trigger.record_transfer(now);
                 transfer::start(&self.leadership, to).await;
             }

@@ -124,7 +124,7 @@ impl Archiver {
 
     fn failed(&mut self, error: HistoryError) -> Duration {
         if self.logged_error.as_ref() != Some(&error) {
-            tracing::warn!(%error, "history database operation failed; old values stay in memory or are unavailable");
+            tracing::warn!(%error, "history database failed; old values stay in memory or are unavailable");
             self.logged_error = Some(error);
         }
         ERROR_BACKOFF

@@ -92,8 +92,8 @@ async fn scrub_memory<E: Env>(leadership: &Leadership<E>) {
                 Ok(more) => more,
                 Err(key) => {
                     let reason = format!(
-                        "memory corruption detected in the value of {:?}; restart the member and test the machine's \
-                         memory",
+                        "memory corruption detected in the value of {:?}; restart the member and test \
+                         the machine's memory",
                         String::from_utf8_lossy(&key)
                     );
                     tracing::error!(reason, "stopping replica");

@@ -63,10 +63,11 @@ async fn of_peer<E: Env>(state: &ReplicaState<E>, peer: &Member) -> Option<u32> 
 /// accepted; it stops itself if it later receives an entry that it cannot read.
 pub(crate) async fn check_new_member<E: Env>(state: &ReplicaState<E>, candidate: &Member) -> Option<String> {
     let level = state.storage.feature_gate.reached();
-    let theirs = of_peer(state, candidate).await?;
-    (theirs < level).then(|| {
+    let peer_level = of_peer(state, candidate).await?;
+    (peer_level < level).then(|| {
         format!(
-            "member supports feature level {theirs}, but the cluster is at {level}; upgrade it to a newer release"
+            "member supports feature level {peer_level}, but the cluster is at {level}; \
+             upgrade it to a newer release"
         )
     })
 }

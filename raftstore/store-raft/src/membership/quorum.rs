@@ -35,7 +35,8 @@ pub(crate) fn check_change(
             let unreachable: Vec<String> = voters.difference(live).map(|id| name(*id)).collect();
             let unreachable = unreachable.join(", ");
             return Err(Rejection::QuorumLost(format!(
-                "only {reachable} of the {which} voters are reachable and a quorum is {quorum}; {remedy} {unreachable}"
+                "only {reachable} of the {which} voters are reachable and a quorum is {quorum}; \
+                 {remedy} {unreachable}"
             )));
         }
     }

@@ -195,7 +195,7 @@ impl<E: Env> SnapshotStore<E> {
                     return Ok(Some((SnapshotFile { path, sum, meta }, restored)));
                 }
                 Err(error) => {
-                    tracing::error!(file = %path.display(), %error, "failed to load snapshot; renaming it to *.damaged");
+                    tracing::error!(file = %path.display(), %error, "moving unreadable snapshot aside");
                     archive.reset();
                     self.env.disk().rename(&path, &path.with_extension("damaged")).await?;
                     self.env.disk().sync_dir(&self.dir).await?;
@@ -310,7 +310,7 @@ impl<E: Env> SnapshotStore<E> {
     pub(crate) async fn discard(&self, temporary: &Path) {
         match self.env.disk().remove(temporary).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, "failed to remove temporary snapshot; it will be removed at the next start");
+                tracing::warn!(%error, "failed to remove temporary snapshot");
             }
             _ => {}
         }

@@ -99,9 +99,9 @@ async fn recovery_accepts_one_survivor_of_three_and_rejects_two() {
     let mut after = Cluster::start(1).await;
     after.kill(1).await;
     let me = member(17);
-    recovery::force_new_cluster(&after.env(17).await, &bump_revision(&state), "force a new cluster", &me)
+    recovery::force_new_cluster(&after.env(17).await, &bump_revision(&state), "again", &me)
         .await
-        .expect("begun");
+        .expect("force a new cluster");
     let stranger = Replica::start(after.env(17).await, after.config(17)).await.map(drop);
     assert!(matches!(stranger, Err(StartError::IdentityMismatch { .. })), "{stranger:?}");
     let config = ReplicaConfig {

@@ -37,5 +37,5 @@ async fn diverged_member_is_quarantined() {
     cluster.kill(victim).await;
     let refused = Replica::start(cluster.env(victim).await, cluster.config(victim)).await;
     assert!(matches!(refused, Err(StartError::Damaged(_))), "a quarantined member must not restart");
-    put(&cluster.handle(others[0]), "the majority accepts writes", "3").await.expect("the majority goes on");
+    put(&cluster.handle(others[0]), "b", "3").await.expect("the majority accepts writes");
 }

@@ -57,16 +57,16 @@ async fn full_cluster_restart_loses_no_writes() {
 async fn lagging_member_catches_up_by_snapshot() {
     let mut cluster = Cluster::start_with(3, small_snapshots()).await;
     put(&cluster.handle(1), "first", "v").await.expect("write");
-    let away = cluster.follower().await;
-    cluster.kill(away).await;
+    let lagging = cluster.follower().await;
+    cluster.kill(lagging).await;
     let writer = cluster.holder().await;
     for n in 0..300 {
         put(&cluster.handle(writer), &format!("k{}", n % 50), "v").await.expect("write");
     }
-    cluster.run(away).await;
-    assert_eq!(get(&cluster.handle(away), "k49").await.as_deref(), Some("v"));
+    cluster.run(lagging).await;
+    assert_eq!(get(&cluster.handle(lagging), "k49").await.as_deref(), Some("v"));
     assert_eq!(cluster.converge().await, Revision(302));
-    put(&cluster.handle(away), "last", "v").await.expect("write");
+    put(&cluster.handle(lagging), "last", "v").await.expect("write");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,8 +78,8 @@ async fn isolated_leader_loses_its_lease_and_fails_linearizable_reads() {
     // `holder_now` is polled continuously and panics if two members hold the lease.
     let others = |cluster: &Cluster| cluster.holder_now().filter(|id| *id != first);
     cluster.eventually("another member holds the lease", others).await;
-    let signalled = tokio::time::timeout(WAIT, changes.changed()).await;
-    signalled.expect("the lease loss is signaled").expect("the replica runs");
+    let signaled = tokio::time::timeout(WAIT, changes.changed()).await;
+    signaled.expect("the lease loss is signaled").expect("the replica runs");
     let old = cluster.handle(first);
     let read = old.barrier(Consistency::Linearizable, Duration::from_millis(300)).await;
     assert!(matches!(read, Err(ReadError::NoQuorum(_))), "{read:?}");

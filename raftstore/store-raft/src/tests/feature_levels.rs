@@ -103,7 +103,7 @@ async fn rolling_upgrade_allows_downgrade_until_all_members_upgrade() {
     };
     assert!(reason.contains("feature level"), "{reason}");
     cluster.set_level(FEATURE_LEVEL);
-    put(&cluster.handle(cluster.holder().await), "the other members accept writes", "v")
+    put(&cluster.handle(cluster.holder().await), "after", "v")
         .await
-        .expect("the others go on");
+        .expect("the other members accept writes");
 }

@@ -93,9 +93,7 @@ async fn rejects_changes_that_lose_quorum_and_replaces_failed_member() {
     cluster.grow(4).await;
     cluster.voters(one, 3).await;
     cluster.kill(other).await;
-    put(&cluster.handle(4), "the new member completes the quorum", "w")
-        .await
-        .expect("the new member makes the quorum");
+    put(&cluster.handle(4), "k", "w").await.expect("the new member completes the quorum");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,7 +110,7 @@ async fn unreachable_learner_is_not_promoted() {
     cluster.kill(2).await;
     let refused = cluster.replica(1).promote(MemberId(2), WAIT).await;
     assert!(matches!(refused, Err(ChangeError::QuorumLost(_))), "{refused:?}");
-    put(&cluster.handle(1), "the single voter accepts writes", "v").await.expect("one member goes on alone");
+    put(&cluster.handle(1), "k", "v").await.expect("the single voter accepts writes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -90,8 +90,8 @@ impl<E: Env> Batcher<E> {
     pub(crate) async fn run(&self, mut waiting: ProposalReceiver) {
         let before = &self.queue.last_round;
         loop {
-            let concurrent_writers = concurrent_writers(before.load(Ordering::Relaxed), waiting.len());
-            let take = take::<E>(&mut waiting, concurrent_writers.unwrap_or(1).min(ROUND_MAX));
+            let writers = concurrent_writers(before.load(Ordering::Relaxed), waiting.len());
+            let take = take::<E>(&mut waiting, writers.unwrap_or(1).min(ROUND_MAX));
             let mut taken = match select(self.state.stopping(), std::pin::pin!(take)).await {
                 Either::Right((taken, _)) if !taken.is_empty() => taken,
                 _ => return,
@@ -171,7 +171,7 @@ impl<E: Env> Batcher<E> {
 /// Returns the estimated number of concurrent writers if it is high enough to linger. `before` is the size of
 /// the previous round and `waiting` the current queue length.
 fn concurrent_writers(before: usize, waiting: usize) -> Option<usize> {
-    Some(before + waiting).filter(|concurrent_writers| *concurrent_writers >= LINGER_WRITERS_MIN)
+    Some(before + waiting).filter(|writers| *writers >= LINGER_WRITERS_MIN)
 }
 
 /// Waits for one proposal, lingers briefly until there are `expected`, and returns all that arrived. Returns
@@ -179,7 +179,7 @@ fn concurrent_writers(before: usize, waiting: usize) -> Option<usize> {
 async fn take<E: Env>(waiting: &mut ProposalReceiver, expected: usize) -> Vec<QueuedProposal> {
     let mut taken = Vec::new();
     waiting.recv_many(&mut taken, ROUND_MAX).await;
-    let concurrent_writers = async {
+    let linger = async {
         while taken.len() < expected {
             let capacity = ROUND_MAX - taken.len();
             if waiting.recv_many(&mut taken, capacity).await == 0 {
@@ -188,7 +188,7 @@ async fn take<E: Env>(waiting: &mut ProposalReceiver, expected: usize) -> Vec<Qu
         }
     };
     // Use one timer for the whole wait: each new earliest timer costs a system call.
-    Deadline::<E>::after(LINGER).limit(concurrent_writers).await;
+    Deadline::<E>::after(LINGER).limit(linger).await;
     taken
 }
 

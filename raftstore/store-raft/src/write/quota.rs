@@ -14,7 +14,8 @@ use crate::state::ReplicaState;
 /// Rejects writes that add data while the store is over its quota or the NOSPACE alarm is raised.
 pub(crate) struct Quota<E: Env> {
     state: Arc<ReplicaState<E>>,
-    /// The reason for the NOSPACE alarm, if raised: this member's disk is nearly full, or too many others are.
+    /// The reason for the NOSPACE alarm, if raised: this member's disk is nearly full, or too many others
+    /// are.
     alarm: Mutex<Option<String>>,
 }
 

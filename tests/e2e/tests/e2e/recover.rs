@@ -40,12 +40,12 @@ fn lost_quorum() -> Result<()> {
     stores.kill("m2")?;
     stores.kill("m3")?;
     // Two of three members still form a quorum, so recovery is rejected.
-    rejected(&["--plan", "--data-dir", &one, "--data-dir", &two], "2 of 3 voters are here")?;
+    rejected(&["--plan", "--data-dir", &one, "--data-dir", &two], "2 of 3 voters survive")?;
     // The same holds when the survivors are on different hosts.
     let file = stores.dir().join("host-2.json").to_string_lossy().into_owned();
     let (_, output) = recover(&["--plan", "--data-dir", &two, "--output", &file])?;
     ensure!(output.contains("1 survivors of this host") && output.contains("best: m2"), "{output}");
-    rejected(&["--plan", "--data-dir", &one, "--from", &file], "2 of 3 voters are here")?;
+    rejected(&["--plan", "--data-dir", &one, "--from", &file], "2 of 3 voters survive")?;
 
     for name in ["m2", "m3"] {
         fs::remove_dir_all(stores.data(name))?;

@@ -1,14 +1,16 @@
-//! A disk in memory that keeps what is not synced apart, takes virtual time, and loses things in a crash.
+//! A simulated disk: in-memory files with virtual latency, fault injection and loss of unsynced data on a
+//! crash.
 
 mod state;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use store_api::MemberId;
 use store_env::{Disk, DiskFile, OpenMode};
 
@@ -17,31 +19,32 @@ use super::executor::{Executor, record};
 use super::random::SimRng;
 use super::runtime::SimRuntime;
 
-/// How a disk behaves.
+/// The latency and durability of a disk.
 #[derive(Clone, Debug)]
 pub struct DiskConfig {
-    /// What a read, a write or a name operation takes, from and to.
+    /// Latency range of a read, write or directory operation.
     pub access: (Duration, Duration),
-    /// What a sync takes, from and to.
+    /// Latency range of an fsync.
     pub sync: (Duration, Duration),
-    /// Of how many syncs one takes up to [`DiskConfig::stall_max`].
+    /// One in this many fsyncs stalls for up to [`DiskConfig::stall_max`].
     pub stall_one_in: u64,
-    /// The longest a sync takes.
+    /// Maximum latency of a stalled fsync.
     pub stall_max: Duration,
-    /// What a sync promises.
-    pub honesty: Honesty,
+    /// The guarantee that an fsync provides.
+    pub durability: Durability,
 }
 
-/// Whether a sync keeps its word. The product has no such switch: the mutant lives here.
+/// The durability guarantee of an fsync. The faulty variants implement the mutants, so the store itself needs
+/// no test switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Honesty {
-    /// When a sync returns, what was written before survives a crash.
-    Honest,
-    /// A sync returns at once, and the bytes follow after this time: what is acknowledged in between is
-    /// lost in a crash.
-    AcknowledgesBefore(Duration),
-    /// When a sync returns, what was written survives the process, but a power cut takes the whole disk.
-    ForgetsInPowerCuts,
+pub enum Durability {
+    /// Everything written before an fsync survives a crash.
+    Durable,
+    /// An fsync returns immediately, but the data becomes durable only after this delay. A crash in between
+    /// loses acknowledged writes.
+    AcknowledgesEarly(Duration),
+    /// Synced data survives a process crash, but a power loss wipes the whole disk.
+    WipedOnPowerLoss,
 }
 
 impl Default for DiskConfig {
@@ -51,12 +54,12 @@ impl Default for DiskConfig {
             sync: (Duration::from_micros(200), Duration::from_millis(3)),
             stall_one_in: 500,
             stall_max: Duration::from_millis(200),
-            honesty: Honesty::Honest,
+            durability: Durability::Durable,
         }
     }
 }
 
-/// The disk of one member. Clones are the same disk.
+/// A shared handle on one member's disk.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     shared: Arc<SharedDisk>,
@@ -73,7 +76,7 @@ struct Controlled {
     files: DiskState,
     config: DiskConfig,
     rng: SimRng,
-    /// Counts crashes: what was open before is no longer.
+    /// Incremented on every crash, which invalidates open files.
     epoch: u64,
     failing: bool,
     full: bool,
@@ -96,15 +99,15 @@ impl SimDisk {
         SimDisk { shared: Arc::new(SharedDisk { member, state: Mutex::new(state) }) }
     }
 
-    /// The power fails: of what is not synced, a part drawn from the seed survives, perhaps torn. Every
-    /// open file is closed.
+    /// Simulates a power loss. A random part of the unsynced data survives, possibly torn, and all files are
+    /// closed.
     pub fn crash(&self) {
         let lost = {
             let mut state = self.state();
             let Controlled { files, config, rng, epoch, full, .. } = &mut *state;
             *epoch += 1;
             *full = false;
-            if config.honesty == Honesty::ForgetsInPowerCuts {
+            if config.durability == Durability::WipedOnPowerLoss {
                 *files = DiskState::default();
             }
             files.crash(rng, now())
@@ -112,58 +115,58 @@ impl SimDisk {
         record(format_args!("disk {} crashes: {lost}", self.shared.member));
     }
 
-    /// The process ends, the machine goes on: nothing is lost, but every open file is closed.
+    /// Simulates a process crash: all files are closed and no data is lost.
     pub fn close_all(&self) {
         let mut state = self.state();
         state.epoch += 1;
         state.full = false;
     }
 
-    /// From now on writes and syncs fail, or no longer.
+    /// Sets whether writes and fsyncs fail.
     pub fn set_failing(&self, failing: bool) {
         record(format_args!("disk {} failing: {failing}", self.shared.member));
         self.state().failing = failing;
     }
 
-    /// From now on no file can grow, or no longer.
+    /// Sets whether the disk is full, which prevents files from growing.
     pub fn set_full(&self, full: bool) {
         record(format_args!("disk {} full: {full}", self.shared.member));
         self.state().full = full;
     }
 
-    /// Changes how the disk behaves from now on.
+    /// Replaces the disk's configuration.
     pub fn set_config(&self, config: DiskConfig) {
         self.state().config = config;
     }
 
-    /// How it behaves.
+    /// Returns the disk's configuration.
     pub fn config(&self) -> DiskConfig {
         self.state().config.clone()
     }
 
-    /// Turns over the bits of `mask` in a byte of a file, as a failing disk does.
+    /// Simulates bit rot by flipping the bits of `mask` in one byte of a file.
     pub fn damage(&self, path: &Path, offset: u64, mask: u8) -> io::Result<()> {
-        record(format_args!("disk {} damages {} at {offset}", self.shared.member, path.display()));
+        record(format_args!("disk {} corrupts {} at {offset}", self.shared.member, path.display()));
         self.state().files.damage(path, offset, mask)
     }
 
-    /// Puts other content in the place of a file's, as a disk does that mixes up what it was given.
+    /// Replaces the contents of a file, as a misdirected write would.
     pub fn replace(&self, path: &Path, content: Bytes) -> io::Result<()> {
         record(format_args!("disk {} replaces {}", self.shared.member, path.display()));
         self.state().files.replace(path, content)
     }
 
-    /// How many changes of names are not synced: what makes now a bad moment to be killed.
+    /// Returns the number of unsynced directory operations, so that a crash can be timed to hit them.
     pub fn unsynced_names(&self) -> usize {
         self.state().files.unsynced_names()
     }
 
-    /// The files and what they hold now, synced or not.
+    /// Returns all files with their current contents, synced or not.
     pub fn files(&self) -> Vec<(PathBuf, Bytes)> {
         self.state().files.contents()
     }
 
-    /// Removes everything, as a wiped disk.
+    /// Removes all files.
     pub fn wipe(&self) {
         record(format_args!("disk {} is wiped", self.shared.member));
         let mut state = self.state();
@@ -172,7 +175,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, Controlled> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.lock()
     }
 
     fn access_time(&self) -> Duration {
@@ -183,7 +186,7 @@ impl SimDisk {
 
     fn sync_time(&self) -> Duration {
         let mut state = self.state();
-        if matches!(state.config.honesty, Honesty::AcknowledgesBefore(_)) {
+        if matches!(state.config.durability, Durability::AcknowledgesEarly(_)) {
             return Duration::from_micros(1);
         }
         let (min, mut max) = state.config.sync;
@@ -199,7 +202,7 @@ impl SimDisk {
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        if self.state().failing { Err(io::Error::other("the simulated disk fails")) } else { Ok(()) }
+        if self.state().failing { Err(io::Error::other("injected disk failure")) } else { Ok(()) }
     }
 
     async fn change<T>(&self, work: impl FnOnce(&mut DiskState) -> io::Result<T> + Send) -> io::Result<T> {
@@ -207,7 +210,7 @@ impl SimDisk {
         self.access().await;
         let mut state = self.state();
         if state.failing || state.epoch != epoch {
-            return Err(io::Error::other("the simulated disk fails"));
+            return Err(io::Error::other("injected disk failure"));
         }
         work(&mut state.files)
     }
@@ -264,7 +267,7 @@ impl Disk for SimDisk {
     async fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         SimRuntime::sleep(self.sync_time()).await;
         self.change(|files| files.sync_dir(dir)).await?;
-        record(format_args!("disk {} syncs folder {}", self.shared.member, dir.display()));
+        record(format_args!("disk {} syncs directory {}", self.shared.member, dir.display()));
         Ok(())
     }
 }
@@ -274,7 +277,7 @@ impl SimFile {
         if self.disk.state().epoch == self.epoch {
             Ok(())
         } else {
-            Err(io::Error::other("the file was open before the crash"))
+            Err(io::Error::other("file was opened before the crash"))
         }
     }
 
@@ -284,8 +287,8 @@ impl SimFile {
         if self.writable { Ok(()) } else { Err(io::ErrorKind::PermissionDenied.into()) }
     }
 
-    /// Whether the file may reach up to `end`.
-    fn check_room(&self, end: u64) -> io::Result<()> {
+    /// Fails if the disk is full and the file would have to grow to `end`.
+    fn check_space(&self, end: u64) -> io::Result<()> {
         let state = self.disk.state();
         if state.full && end > state.files.size(self.inode)? {
             return Err(io::ErrorKind::StorageFull.into());
@@ -293,7 +296,7 @@ impl SimFile {
         Ok(())
     }
 
-    fn note(&self, what: &str, offset: u64, len: usize) {
+    fn trace(&self, what: &str, offset: u64, len: usize) {
         let path = self.path.display();
         record(format_args!("disk {} {what} {path} {offset}+{len}", self.disk.shared.member));
     }
@@ -308,9 +311,9 @@ impl DiskFile for SimFile {
 
     async fn write_at(&self, offset: u64, data: Bytes) -> io::Result<()> {
         self.check_writable()?;
-        self.check_room(offset + data.len() as u64)?;
-        self.note("writes", offset, data.len());
-        // In the file at once: the caller may go before the disk answers.
+        self.check_space(offset + data.len() as u64)?;
+        self.trace("writes", offset, data.len());
+        // Apply the write immediately, because the caller may be killed before it completes.
         self.disk.state().files.write(self.inode, offset, data)?;
         self.disk.access().await;
         self.check_writable()
@@ -328,22 +331,22 @@ impl DiskFile for SimFile {
         self.check_writable()?;
         {
             let mut state = self.disk.state();
-            let honesty = state.config.honesty;
-            match honesty {
-                Honesty::Honest | Honesty::ForgetsInPowerCuts => state.files.sync(self.inode, up_to)?,
-                Honesty::AcknowledgesBefore(delay) => {
+            let durability = state.config.durability;
+            match durability {
+                Durability::Durable | Durability::WipedOnPowerLoss => state.files.sync(self.inode, up_to)?,
+                Durability::AcknowledgesEarly(delay) => {
                     let due = now() + delay.as_nanos() as u64;
                     state.files.sync_later(self.inode, up_to, now(), due)?;
                 }
             }
         }
-        self.note("syncs", 0, 0);
+        self.trace("syncs", 0, 0);
         Ok(())
     }
 
     async fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_writable()?;
-        self.check_room(len)?;
+        self.check_space(len)?;
         self.disk.state().files.set_len(self.inode, len)?;
         self.disk.access().await;
         self.check_writable()

@@ -1,7 +1,7 @@
-//! One thread, virtual time: tasks run in an order drawn from the seed, and when none can, the clock
-//! jumps to the next timer.
+//! A deterministic single-threaded executor on virtual time. Runnable tasks are polled in an order drawn from
+//! the seed; when none is runnable, the clock jumps to the next timer.
 //!
-//! The executor is found through the thread, because openraft's runtime trait has only static functions.
+//! The executor is stored in a thread-local, because openraft's runtime trait has only static functions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -9,27 +9,28 @@ use std::fmt::{self, Arguments, Display, Formatter};
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use store_api::MemberId;
 
 use super::random::SimRng;
 use super::trace::Trace;
 
-/// Whom a task belongs to. A task that another one spawns belongs to the same.
+/// The owner of a task. Spawned tasks inherit the tag of their parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tag(pub u64);
 
 impl Tag {
-    /// Clients, and whoever makes the trouble.
+    /// Clients and fault injectors.
     pub const OUTSIDE: Tag = Tag(0);
-    /// Messages in flight: no crash of a member takes them back.
+    /// Messages in flight, which survive a crash of their sender.
     pub const NETWORK: Tag = Tag(u64::MAX);
 
-    /// The tasks of a member.
+    /// Returns the tag of a member's tasks.
     pub fn member(id: MemberId) -> Tag {
         Tag(id.0)
     }
@@ -45,21 +46,21 @@ impl Display for Tag {
     }
 }
 
-/// Why a run came to no end.
+/// The reason why a run did not finish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stalled {
-    /// Every task waits for another one.
-    #[error("after {0:?} nothing can go on: every task waits, and no timer is set")]
+    /// All tasks are blocked and no timer is set.
+    #[error("deadlock after {0:?}: all tasks are blocked and no timer is set")]
     Deadlock(Duration),
-    /// The time allowed is over.
-    #[error("after {0:?} the scenario has not come to an end")]
-    TimeOver(Duration),
-    /// The tasks keep each other busy without time passing.
-    #[error("at {0:?} the tasks go round in circles without any time passing")]
+    /// The virtual time limit was reached.
+    #[error("scenario did not finish within {0:?}")]
+    TimeLimit(Duration),
+    /// Tasks keep waking each other without advancing time.
+    #[error("livelock at {0:?}: tasks keep running without advancing time")]
     Livelock(Duration),
 }
 
-/// How many polls one instant may take before the run is given up.
+/// Number of polls at a single instant after which a livelock is reported.
 const POLLS_PER_INSTANT_MAX: u64 = 5_000_000;
 const ROOT: u64 = 0;
 
@@ -83,7 +84,7 @@ pub(crate) struct Executor {
 
 struct Task {
     tag: Tag,
-    /// Taken out while it is polled.
+    /// `None` while the task is being polled.
     future: Option<TaskFuture>,
     waker: Waker,
     woken: Arc<TaskWaker>,
@@ -96,7 +97,7 @@ struct Ready(Mutex<VecDeque<u64>>);
 
 impl Ready {
     fn queue(&self) -> MutexGuard<'_, VecDeque<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -118,7 +119,7 @@ impl Wake for TaskWaker {
     }
 }
 
-/// What is left of a run.
+/// The final time and trace of a run.
 pub(crate) struct Finished {
     pub(crate) now: Duration,
     pub(crate) trace: Trace,
@@ -141,7 +142,7 @@ impl Executor {
         }
     }
 
-    /// The executor of this thread. `None` outside of a run, and while one is taken down.
+    /// Returns this thread's executor, or `None` outside a run and during teardown.
     pub(crate) fn try_current() -> Option<Rc<Executor>> {
         CURRENT.try_with(|current| current.try_borrow().ok()?.clone()).ok().flatten()
     }
@@ -150,7 +151,7 @@ impl Executor {
         Executor::try_current().expect("invariant: called inside a simulation")
     }
 
-    /// Runs `future` and every task to which it leads, until `future` is done or `time_max` is over.
+    /// Runs `future` and the tasks that it spawns until it completes or `time_max` is reached.
     pub(crate) fn run<T>(
         self,
         time_max: Duration,
@@ -169,7 +170,7 @@ impl Executor {
         (outcome, Finished { now, trace })
     }
 
-    /// Runs `future` on the executor of this thread.
+    /// Drives `future` as the root task. The executor must already be installed on this thread.
     pub(crate) fn run_root<T: Future>(&self, future: T, time_max: u64) -> Result<T::Output, Stalled> {
         let mut future = pin!(future);
         let root =
@@ -199,7 +200,7 @@ impl Executor {
         }
     }
 
-    /// Which of the tasks that can go on does is drawn: any order is possible on real threads too.
+    /// Picks a runnable task at random, because real threads could run them in any order.
     fn next_ready(&self) -> Option<u64> {
         let mut queue = self.ready.queue();
         let chosen = match queue.len() {
@@ -231,19 +232,19 @@ impl Executor {
                 return;
             }
         }
-        // Done, or killed by what it did: dropped where the executor is not borrowed.
+        // The task finished or killed itself. Drop it after releasing the borrow of the task table.
         drop(future);
         self.tag.set(before);
     }
 
-    /// Goes to the time of the next timer and wakes those who wait for it.
+    /// Advances the clock to the next timer and fires all timers that are due.
     fn jump(&self, time_max: u64) -> Result<(), Stalled> {
         let Some(due) = self.timers.borrow().first_key_value().map(|((due, _), _)| *due) else {
             return Err(Stalled::Deadlock(self.elapsed()));
         };
         if due > time_max {
             self.now.set(self.now.get().max(time_max));
-            return Err(Stalled::TimeOver(self.elapsed()));
+            return Err(Stalled::TimeLimit(self.elapsed()));
         }
         self.now.set(self.now.get().max(due));
         loop {
@@ -275,7 +276,7 @@ impl Executor {
         woken.wake_by_ref();
     }
 
-    /// Drops every task of `tag`. Their join handles resolve with an error.
+    /// Drops all tasks of `tag`. Their join handles resolve to an error.
     pub(crate) fn kill(&self, tag: Tag) {
         self.drop_tasks(|of| of == tag);
     }
@@ -288,12 +289,12 @@ impl Executor {
             };
             let Some((id, tag)) = found else { return };
             let task = self.tasks.borrow_mut().remove(&id);
-            // What is dropped may wake and spawn: that belongs to the same tag, and goes next.
+            // Destructors may spawn tasks; those inherit the tag and are dropped in a later iteration.
             self.as_tag(tag, || drop(task));
         }
     }
 
-    /// Does `work` in the name of `tag`.
+    /// Runs `work` with `tag` as the current owner.
     pub(crate) fn as_tag<T>(&self, tag: Tag, work: impl FnOnce() -> T) -> T {
         let before = self.tag.replace(tag);
         let result = work();
@@ -309,7 +310,7 @@ impl Executor {
         self.seed
     }
 
-    /// Nanoseconds since the start.
+    /// Returns the virtual time since the start, in nanoseconds.
     pub(crate) fn now(&self) -> u64 {
         self.now.get()
     }
@@ -324,7 +325,7 @@ impl Executor {
         key
     }
 
-    /// Wakes another one at the time of `key`. False if that timer has fired.
+    /// Replaces the waker of timer `key`. Returns `false` if the timer has already fired.
     pub(crate) fn reset_timer(&self, key: (u64, u64), waker: &Waker) -> bool {
         match self.timers.borrow_mut().get_mut(&key) {
             Some(set) => {
@@ -340,15 +341,15 @@ impl Executor {
         drop(waker);
     }
 
-    /// A number from the generator of whoever runs now.
+    /// Returns a random number from the current owner's generator.
     pub(crate) fn random(&self) -> u64 {
         let tag = self.tag.get();
         let mut rngs = self.rngs.borrow_mut();
         rngs.entry(tag).or_insert_with(|| SimRng::new(self.seed, tag.0)).next()
     }
 
-    /// A task of a member panicked.
-    pub(crate) fn note_panic(&self, text: &str) {
+    /// Records a panic in a member's task.
+    pub(crate) fn record_panic(&self, text: &str) {
         self.record(format_args!("a task panics: {text}"));
         self.panics.borrow_mut().push(format!("a task of {} panicked: {text}", self.tag.get()));
     }
@@ -369,7 +370,7 @@ pub fn record(what: Arguments<'_>) {
     }
 }
 
-/// The executor of this thread, for as long as this lives.
+/// Guard that installs an executor in the thread-local until it is dropped.
 pub(crate) struct Installed;
 
 impl Installed {
@@ -384,7 +385,7 @@ impl Installed {
 
 impl Drop for Installed {
     fn drop(&mut self) {
-        // Taken out first, then dropped: what it owns looks for it while it goes.
+        // Take it out before dropping it, because the destructors of its tasks access the thread-local.
         let executor = CURRENT.with(|current| current.take());
         drop(executor);
     }

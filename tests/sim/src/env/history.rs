@@ -1,12 +1,13 @@
-//! History on a simulated disk: takes virtual time, loses what was not synced, rots, and fills up.
+//! A simulated history database with virtual latency, loss of unsynced blocks, bit rot and a full disk.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use store_api::{MemberId, Revision};
 use store_mvcc::{BlockMark, History, HistoryError, verify_block};
 
@@ -14,12 +15,12 @@ use super::executor::record;
 use super::random::SimRng;
 use super::runtime::SimRuntime;
 
-/// What a read takes, from and to.
+/// Latency range of a read.
 const READ: (Duration, Duration) = (Duration::from_micros(20), Duration::from_millis(2));
-/// What making blocks durable takes, from and to.
+/// Latency range of a commit.
 const SYNC: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(30));
 
-/// The history of one member. It outlives the member; clones are the same history.
+/// A shared handle on one member's history database. It survives restarts of the member.
 #[derive(Clone, Debug)]
 pub struct SimHistory {
     member: MemberId,
@@ -29,7 +30,7 @@ pub struct SimHistory {
 #[derive(Debug)]
 struct State {
     blocks: BTreeMap<Revision, (BlockMark, Bytes)>,
-    /// The blocks from here on are not durable.
+    /// The first block that is not yet durable.
     unsynced: Option<Revision>,
     full: bool,
     rng: SimRng,
@@ -41,8 +42,8 @@ impl SimHistory {
         SimHistory { member, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The power fails: of what was not synced, a part survives. Now and then the whole directory is
-    /// gone, or something in it rots.
+    /// Simulates a power loss. A prefix of the unsynced blocks survives; occasionally the whole database is
+    /// lost or a block is corrupted.
     pub fn crash(&self) {
         let mut state = self.lock();
         let State { blocks, unsynced, rng, .. } = &mut *state;
@@ -53,55 +54,55 @@ impl SimHistory {
         }
         match rng.below(5) {
             0 => blocks.clear(),
-            1 => drop(rot(blocks, rng)),
+            1 => drop(flip_bit(blocks, rng)),
             _ => {}
         }
         record(format_args!("history {} crashes: {} blocks left", self.member, blocks.len()));
     }
 
-    /// A bit of a block turns over; whether there was one.
+    /// Flips a bit in a random block. Returns `false` if there are no blocks.
     pub fn damage(&self) -> bool {
         let mut state = self.lock();
         let State { blocks, rng, .. } = &mut *state;
-        let rotten = rot(blocks, rng);
-        record(format_args!("history {} rots: {rotten:?}", self.member));
-        rotten.is_some()
+        let corrupted = flip_bit(blocks, rng);
+        record(format_args!("history {} is corrupted: {corrupted:?}", self.member));
+        corrupted.is_some()
     }
 
-    /// From now on its disk is full, or no longer.
+    /// Sets whether the disk is full.
     pub fn set_full(&self, full: bool) {
         record(format_args!("history {} full: {full}", self.member));
         self.lock().full = full;
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
-    async fn take_time(&self, (min, max): (Duration, Duration)) {
+    async fn delay(&self, (min, max): (Duration, Duration)) {
         let duration = self.lock().rng.duration(min, max);
         SimRuntime::sleep(duration).await;
     }
 }
 
-/// Turns a bit over in one of the blocks, and says in which.
-fn rot(blocks: &mut BTreeMap<Revision, (BlockMark, Bytes)>, rng: &mut SimRng) -> Option<Revision> {
+/// Flips a bit in a random block and returns the block's first revision.
+fn flip_bit(blocks: &mut BTreeMap<Revision, (BlockMark, Bytes)>, rng: &mut SimRng) -> Option<Revision> {
     let at = rng.below(blocks.len().max(1) as u64) as usize;
     let (first, (_, bytes)) = blocks.iter_mut().nth(at)?;
-    let mut rotten = bytes.to_vec();
-    let byte = rng.below(rotten.len() as u64) as usize;
-    rotten[byte] ^= 1 << rng.below(8);
-    *bytes = Bytes::from(rotten);
+    let mut corrupted = bytes.to_vec();
+    let byte = rng.below(corrupted.len() as u64) as usize;
+    corrupted[byte] ^= 1 << rng.below(8);
+    *bytes = Bytes::from(corrupted);
     Some(*first)
 }
 
 #[async_trait]
 impl History for SimHistory {
     async fn blocks(&self) -> Result<Vec<BlockMark>, HistoryError> {
-        self.take_time(READ).await;
+        self.delay(READ).await;
         let mut state = self.lock();
-        let whole = |(mark, bytes): &(BlockMark, Bytes)| verify_block(bytes).as_ref() == Ok(mark);
-        if !state.blocks.values().all(whole) {
+        let is_valid = |(mark, bytes): &(BlockMark, Bytes)| verify_block(bytes).as_ref() == Ok(mark);
+        if !state.blocks.values().all(is_valid) {
             record(format_args!("history {} is wiped", self.member));
             state.blocks.clear();
         }
@@ -114,12 +115,12 @@ impl History for SimHistory {
         {
             let mut state = self.lock();
             if state.full {
-                return Err(HistoryError::Io("no room is left on the disk".to_owned()));
+                return Err(HistoryError::Io("no space left on device".to_owned()));
             }
             state.unsynced = Some(state.unsynced.map_or(first, |earlier| earlier.min(first)));
             state.blocks.extend(blocks.into_iter().map(|(mark, bytes)| (mark.first, (mark, bytes))));
         }
-        self.take_time(SYNC).await;
+        self.delay(SYNC).await;
         let mut state = self.lock();
         state.unsynced = None;
         record(format_args!("history {} has {} blocks", self.member, state.blocks.len()));
@@ -127,8 +128,8 @@ impl History for SimHistory {
     }
 
     async fn read(&self, mark: BlockMark) -> Result<Bytes, HistoryError> {
-        self.take_time(READ).await;
-        let missing = || HistoryError::Damaged(format!("the block {mark:?} is missing"));
+        self.delay(READ).await;
+        let missing = || HistoryError::Damaged(format!("block {mark:?} is missing"));
         self.lock().blocks.get(&mark.first).map(|(_, bytes)| bytes.clone()).ok_or_else(missing)
     }
 
@@ -138,7 +139,7 @@ impl History for SimHistory {
     }
 
     async fn clear(&self) -> Result<(), HistoryError> {
-        self.take_time(SYNC).await;
+        self.delay(SYNC).await;
         record(format_args!("history {} is cleared", self.member));
         self.lock().blocks.clear();
         Ok(())

@@ -1,16 +1,17 @@
-//! The network between members: delay, loss, reordering, cuts in one direction or both.
+//! The simulated peer network: delay, loss, reordering, and one-way or two-way partitions.
 //!
-//! A message in flight belongs to the network. It outlives the member that sent it, and it reaches
-//! whatever runs under its addressee's id when it arrives.
+//! A message in flight belongs to the network. It survives a crash of its sender, and is delivered to
+//! whichever incarnation of the target is running when it arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Formatter};
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use store_api::{Member, MemberId};
 use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
 use tokio::sync::oneshot;
@@ -19,16 +20,16 @@ use super::executor::{Executor, Tag, record};
 use super::random::SimRng;
 use super::runtime::SimRuntime;
 
-/// How the links behave that are not cut.
+/// The latency and loss rate of links that are not cut.
 #[derive(Clone, Debug)]
 pub struct NetConfig {
-    /// What a message takes, from and to. Messages overtake each other.
+    /// Latency range of a message. Messages can be reordered.
     pub delay: (Duration, Duration),
-    /// Of how many messages one takes up to [`NetConfig::late_max`].
+    /// One in this many messages is delayed by up to [`NetConfig::late_max`].
     pub late_one_in: u64,
-    /// The longest that a message takes.
+    /// Maximum latency of a delayed message.
     pub late_max: Duration,
-    /// Of how many messages one is lost. 0 loses none.
+    /// One in this many messages is lost; 0 disables loss.
     pub lost_one_in: u64,
 }
 
@@ -43,13 +44,13 @@ impl Default for NetConfig {
     }
 }
 
-/// The whole network, to make trouble with. Clones are the same network.
+/// A shared handle on the network, for injecting faults.
 #[derive(Clone)]
 pub struct SimNet {
     core: Arc<Mutex<Core>>,
 }
 
-/// The network as one member sees it.
+/// One member's endpoint on the network.
 #[derive(Clone, Debug)]
 pub struct SimPeers {
     net: SimNet,
@@ -60,7 +61,7 @@ struct Core {
     config: NetConfig,
     rng: SimRng,
     services: BTreeMap<MemberId, Arc<dyn PeerService>>,
-    /// Directed: what the first sends does not reach the second.
+    /// The blocked directions, as `(from, to)`.
     cuts: BTreeSet<(MemberId, MemberId)>,
 }
 
@@ -74,13 +75,13 @@ impl SimNet {
         SimPeers { net: self.clone(), member }
     }
 
-    /// Cuts what `from` sends to `to`.
+    /// Drops all messages from `from` to `to`.
     pub fn cut_one_way(&self, from: MemberId, to: MemberId) {
         record(format_args!("cut {from} to {to}"));
         self.core().cuts.insert((from, to));
     }
 
-    /// Cuts a link, both ways.
+    /// Cuts a link in both directions.
     pub fn cut(&self, one: MemberId, other: MemberId) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
@@ -93,46 +94,47 @@ impl SimNet {
         }
     }
 
-    /// Mends a link, both ways.
-    pub fn mend(&self, one: MemberId, other: MemberId) {
-        record(format_args!("mend {one} and {other}"));
+    /// Restores a link in both directions.
+    pub fn reconnect(&self, one: MemberId, other: MemberId) {
+        record(format_args!("reconnect {one} and {other}"));
         let mut core = self.core();
         core.cuts.remove(&(one, other));
         core.cuts.remove(&(other, one));
     }
 
-    /// Mends every link.
+    /// Restores all links.
     pub fn heal(&self) {
         record(format_args!("heal the network"));
         self.core().cuts.clear();
     }
 
-    /// Whether what `from` sends reaches `to`.
+    /// Returns whether messages from `from` reach `to`.
     pub fn reaches(&self, from: MemberId, to: MemberId) -> bool {
         !self.core().cuts.contains(&(from, to))
     }
 
-    /// Changes how the links behave from now on.
+    /// Replaces the link configuration.
     pub fn set_config(&self, config: NetConfig) {
         self.core().config = config;
     }
 
-    /// How the links behave.
+    /// Returns the link configuration.
     pub fn config(&self) -> NetConfig {
         self.core().config.clone()
     }
 
-    /// The member no longer answers. Returns what answered for it, to be dropped where nothing is locked.
+    /// Unregisters a member's service and returns it, so that the caller can drop it without holding the
+    /// lock.
     pub(crate) fn remove_service(&self, member: MemberId) -> Option<Arc<dyn PeerService>> {
         self.core().services.remove(&member)
     }
 
     fn core(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+        self.core.lock()
     }
 
-    /// How long a message takes; `None` if it is lost.
-    fn fate(&self) -> Option<Duration> {
+    /// Draws the latency of a message, or `None` if it is lost.
+    fn draw_latency(&self) -> Option<Duration> {
         let mut core = self.core();
         let NetConfig { delay, late_one_in, late_max, lost_one_in } = core.config.clone();
         if lost_one_in > 0 && core.rng.chance(1, lost_one_in) {
@@ -143,14 +145,14 @@ impl SimNet {
         Some(core.rng.duration(min, if late { late_max } else { max }))
     }
 
-    /// Carries a message. `None` if it does not arrive.
-    async fn carry(&self, from: MemberId, to: MemberId, what: &str, method: PeerMethod) -> Option<()> {
-        let fate = self.fate();
-        if !self.reaches(from, to) || fate.is_none() {
+    /// Simulates the transit of one message. Returns `None` if it is not delivered.
+    async fn deliver(&self, from: MemberId, to: MemberId, what: &str, method: PeerMethod) -> Option<()> {
+        let latency = self.draw_latency();
+        if !self.reaches(from, to) || latency.is_none() {
             record(format_args!("{what} {method:?} {from} to {to} is lost"));
             return None;
         }
-        SimRuntime::sleep(fate?).await;
+        SimRuntime::sleep(latency?).await;
         if !self.reaches(from, to) {
             record(format_args!("{what} {method:?} {from} to {to} is cut off"));
             return None;
@@ -159,33 +161,33 @@ impl SimNet {
         Some(())
     }
 
-    /// Takes a call to its addressee and the answer back.
+    /// Delivers a call to its target and the reply to the caller.
     async fn round_trip(
         self,
         from: MemberId,
         to: MemberId,
         method: PeerMethod,
         body: Bytes,
-        reply: oneshot::Sender<Result<Bytes, PeerCallError>>,
+        reply_to: oneshot::Sender<Result<Bytes, PeerCallError>>,
     ) {
-        if self.carry(from, to, "call", method).await.is_none() {
+        if self.deliver(from, to, "call", method).await.is_none() {
             return;
         }
         let service = self.core().services.get(&to).cloned();
-        let answer = match service {
-            None => Err(PeerCallError::Unreachable(format!("member {to} does not run"))),
+        let reply = match service {
+            None => Err(PeerCallError::Unreachable(format!("member {to} is not running"))),
             Some(service) => {
                 let handler = async move { service.handle(from, method, body).await };
-                // A member that is killed over it gives no answer at all.
+                // A member that is killed during the call sends no reply.
                 match SimRuntime::spawn_as(Tag::member(to), handler).await {
-                    Ok(answer) => answer,
+                    Ok(reply) => reply,
                     Err(_) => return,
                 }
             }
         };
-        if self.carry(to, from, "answer to", method).await.is_some() {
-            // Whoever asked may be gone.
-            reply.send(answer).ok();
+        if self.deliver(to, from, "reply to", method).await.is_some() {
+            // The caller may have timed out or been killed.
+            reply_to.send(reply).ok();
         }
     }
 }
@@ -204,13 +206,13 @@ impl PeerNet for SimPeers {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, PeerCallError> {
-        let (reply, answer) = oneshot::channel();
-        let trip = self.net.clone().round_trip(self.member, to.id, method, body, reply);
+        let (reply_to, reply) = oneshot::channel();
+        let trip = self.net.clone().round_trip(self.member, to.id, method, body, reply_to);
         SimRuntime::spawn_as(Tag::NETWORK, trip);
         let wait = async {
-            match answer.await {
-                Ok(answer) => answer,
-                // Lost on the way: that shows only in the time it takes.
+            match reply.await {
+                Ok(reply) => reply,
+                // The caller notices a lost message only by timing out.
                 Err(_) => pending().await,
             }
         };
@@ -220,7 +222,7 @@ impl PeerNet for SimPeers {
     fn serve(&self, service: Arc<dyn PeerService>) {
         debug_assert!(
             Executor::current().tag() == Tag::member(self.member),
-            "invariant: a member serves for itself"
+            "invariant: a member registers only its own service"
         );
         let before = self.net.core().services.insert(self.member, service);
         drop(before);

@@ -1,28 +1,28 @@
-//! A small seeded generator, so that a run depends on nothing but its seed.
+//! A small seeded random number generator, so that a run depends only on its seed.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use rand_core::TryRng;
 
-/// A splitmix64 generator. Every user of randomness has its own, split off from the seed by a name, so
-/// that one more draw in one place does not change what the others see.
+/// A SplitMix64 generator. Each consumer derives its own named stream from the seed, so that an extra draw in
+/// one place does not affect the others.
 #[derive(Clone, Debug)]
 pub struct SimRng {
     state: u64,
 }
 
 impl SimRng {
-    /// The generator that belongs to `stream` of `seed`.
+    /// Returns the generator for `stream` of `seed`.
     pub fn new(seed: u64, stream: u64) -> SimRng {
         let mut rng = SimRng { state: seed ^ stream.wrapping_mul(0xd6e8_feb8_6659_fd93) };
-        // Neighbouring seeds start far apart.
+        // Decorrelate adjacent seeds.
         rng.state = rng.next() ^ rng.next().rotate_left(17);
         rng
     }
 
-    /// A number, all equally likely.
-    // Not an iterator: it never ends, and nobody may adapt it.
+    /// Returns a uniformly distributed number.
+    // Deliberately not an `Iterator`: the sequence is infinite and adapters would hide draws.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -31,23 +31,23 @@ impl SimRng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `end`; 0 if there is none.
+    /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(end)) >> 64) as u64
     }
 
-    /// True `times` times in `of`.
+    /// Returns `true` with probability `times / of`.
     pub fn chance(&mut self, times: u64, of: u64) -> bool {
         self.below(of) < times
     }
 
-    /// A time from `min` to `max`.
+    /// Returns a duration in `min..=max`.
     pub fn duration(&mut self, min: Duration, max: Duration) -> Duration {
         let span = max.saturating_sub(min).as_nanos() as u64;
         min + Duration::from_nanos(self.below(span + 1))
     }
 
-    /// One of `items`, if there are any.
+    /// Returns a random element, or `None` if `items` is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         items.get(self.below(items.len() as u64) as usize)
     }

@@ -1,4 +1,4 @@
-//! Virtual time as [`Runtime`].
+//! The [`Runtime`] implementation on top of the deterministic executor.
 
 use std::fmt::{self, Debug, Display, Formatter};
 use std::future::Future;
@@ -7,30 +7,31 @@ use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::FutureExt;
 use openraft_rt::{AsyncRuntime, Instant, OptionalSend};
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
+use parking_lot::{Mutex, MutexGuard};
 use store_env::Runtime;
 
 use super::executor::{Executor, Installed, Tag};
 use super::random::SimRng;
 use super::watch::SimWatch;
 
-/// The runtime whose tasks and timers belong to the simulation of this thread.
+/// An async runtime whose tasks and timers belong to this thread's simulation.
 ///
-/// Its channels are tokio's where these depend on nothing but the calls made; tokio's watch channel
-/// draws from a generator of the thread, so that one is our own.
+/// It reuses tokio's channels where they are deterministic. tokio's watch channel uses a thread-local random
+/// number generator, so that one is reimplemented.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SimRuntime;
 
 impl Runtime for SimRuntime {}
 
 impl SimRuntime {
-    /// Spawns a task that belongs to `tag`, whoever asks for it.
+    /// Spawns a task owned by `tag`, regardless of the current owner.
     pub fn spawn_as<T>(tag: Tag, future: T) -> JoinHandle<T::Output>
     where
         T: Future + Send + 'static,
@@ -42,10 +43,10 @@ impl SimRuntime {
             if tag == Tag::OUTSIDE || tag == Tag::NETWORK {
                 return completion.complete(future.await);
             }
-            // As on real threads: a member's task that panics ends, and whoever waits for it hears that.
+            // As in production, a panic ends only this task and is reported through its join handle.
             match AssertUnwindSafe(future).catch_unwind().await {
                 Ok(output) => completion.complete(output),
-                Err(panic) => Executor::current().note_panic(panic_text(panic.as_ref())),
+                Err(panic) => Executor::current().record_panic(panic_text(panic.as_ref())),
             }
         };
         Executor::current().spawn(tag, Box::pin(task));
@@ -53,10 +54,10 @@ impl SimRuntime {
     }
 }
 
-/// What a panic said.
+/// Returns the message of a panic.
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text")
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("non-string panic payload")
 }
 
 impl AsyncRuntime for SimRuntime {
@@ -97,7 +98,7 @@ impl AsyncRuntime for SimRuntime {
     }
 
     fn is_panic(_: &Killed) -> bool {
-        // A panic ends the whole run.
+        // Panics are recorded separately and fail the run.
         false
     }
 
@@ -116,7 +117,7 @@ impl AsyncRuntime for SimRuntime {
     {
         let executor = Rc::new(Executor::new(0, 0));
         let _installed = Installed::new(executor.clone());
-        executor.run_root(future, u64::MAX).expect("invariant: what is blocked on comes to an end")
+        executor.run_root(future, u64::MAX).expect("invariant: the future completes")
     }
 
     async fn spawn_blocking<F, T>(f: F) -> Result<T, io::Error>
@@ -128,7 +129,8 @@ impl AsyncRuntime for SimRuntime {
     }
 }
 
-/// A point of virtual time, in nanoseconds. The start is far from zero, because openraft subtracts.
+/// A point in virtual time, in nanoseconds. It starts far from zero, because openraft subtracts durations
+/// from instants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SimInstant(u64);
 
@@ -180,7 +182,7 @@ impl SubAssign<Duration> for SimInstant {
     }
 }
 
-/// Waits for a time.
+/// A future that completes at a virtual time.
 #[derive(Debug)]
 pub struct Sleep {
     due: u64,
@@ -211,19 +213,19 @@ impl Drop for Sleep {
     }
 }
 
-/// The time allowed was over.
+/// The error returned when a [`Timeout`] expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Elapsed;
 
 impl Display for Elapsed {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str("the time allowed is over")
+        f.write_str("deadline has elapsed")
     }
 }
 
 impl std::error::Error for Elapsed {}
 
-/// Waits for a future, but no longer than to a time.
+/// A future with a deadline.
 pub struct Timeout<F> {
     future: Pin<Box<F>>,
     sleep: Sleep,
@@ -240,7 +242,7 @@ impl<F: Future> Future for Timeout<F> {
     }
 }
 
-/// The task went with its member.
+/// The error returned for a task whose member was killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Killed;
 
@@ -252,7 +254,7 @@ impl Display for Killed {
 
 impl std::error::Error for Killed {}
 
-/// Waits for a task. Dropped, the task goes on.
+/// A handle for awaiting a task. Dropping it detaches the task.
 #[derive(Debug)]
 pub struct JoinHandle<T> {
     join: Arc<Join<T>>,
@@ -275,7 +277,7 @@ impl<T> Default for Join<T> {
 
 impl<T> Join<T> {
     fn state(&self) -> MutexGuard<'_, JoinState<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -294,7 +296,7 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// Held by the task: dropped with it, it says so.
+/// Owned by the task. Wakes the join handle on drop, with [`Killed`] if the task did not complete.
 struct Completion<T> {
     join: Arc<Join<T>>,
 }

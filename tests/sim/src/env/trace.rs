@@ -1,4 +1,4 @@
-//! What happened, in order, as a hash: two runs of one seed must have the same.
+//! The event trace of a run and its hash, which must be identical for two runs of a seed.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Arguments, Write};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::executor::Tag;
 
-/// The events of a run. All of them are hashed; the last ones are kept as text.
+/// Hashes all events and keeps the most recent ones as text.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: Hash,
@@ -20,7 +20,7 @@ impl Trace {
         Trace { hash: Hash(0xcbf2_9ce4_8422_2325), events: 0, lines: VecDeque::new(), lines_max }
     }
 
-    /// Adds an event that is only hashed: there are too many of its kind to read.
+    /// Adds an event to the hash only, for events too frequent to keep as text.
     pub(crate) fn tick(&mut self, now: u64, what: u64) {
         self.events += 1;
         self.hash.number(now);

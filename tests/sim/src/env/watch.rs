@@ -1,25 +1,26 @@
-//! A watch channel that wakes its receivers in the order of their birth.
+//! A deterministic watch channel that wakes receivers in creation order.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use openraft_rt::watch::{RecvError, SendError};
 use openraft_rt::{OptionalSend, OptionalSync, Watch, WatchReceiver, WatchSender};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
-/// Makes watch channels.
+/// The watch channel implementation of the simulated runtime.
 #[derive(Debug)]
 pub struct SimWatch;
 
-/// Sends the values of a watch channel.
+/// The sending half of a watch channel.
 #[derive(Debug)]
 pub struct Sender<T> {
     channel: Arc<Channel<T>>,
 }
 
-/// Sees the newest value of a watch channel.
+/// The receiving half of a watch channel.
 #[derive(Debug)]
 pub struct Receiver<T> {
     channel: Arc<Channel<T>>,
@@ -27,7 +28,7 @@ pub struct Receiver<T> {
     seen: u64,
 }
 
-/// The newest value, borrowed.
+/// A borrow of the latest value.
 #[derive(Debug)]
 pub struct Ref<'a, T>(RwLockReadGuard<'a, T>);
 
@@ -48,11 +49,11 @@ struct State {
 
 impl<T> Channel<T> {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn value(&self) -> Ref<'_, T> {
-        Ref(self.value.read().unwrap_or_else(PoisonError::into_inner))
+        Ref(self.value.read())
     }
 
     fn wake_all(&self) {
@@ -62,7 +63,7 @@ impl<T> Channel<T> {
         }
     }
 
-    /// A receiver that has seen everything up to `seen`, or up to now.
+    /// Creates a receiver that has seen version `seen`, or the current version if `None`.
     fn receiver(self: &Arc<Self>, seen: Option<u64>) -> Receiver<T> {
         let mut state = self.state();
         let id = state.next_receiver;
@@ -111,7 +112,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for Sender<T> {
         F: FnOnce(&mut T) -> bool,
     {
         let modified = {
-            let mut value = self.channel.value.write().unwrap_or_else(PoisonError::into_inner);
+            let mut value = self.channel.value.write();
             modify(&mut value)
         };
         if modified {

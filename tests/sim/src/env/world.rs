@@ -1,4 +1,5 @@
-//! A world of members: what a scenario runs in, and what it makes trouble with.
+//! The simulated world: the members' disks, network and clocks, and the controls that a scenario uses to
+//! inject faults.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -6,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use openraft_rt::AsyncRuntime;
+use parking_lot::Mutex;
 use store_api::{Member, MemberId};
 use store_env::{BootInstant, Env};
 
@@ -16,28 +18,28 @@ use super::net::{NetConfig, SimNet, SimPeers};
 use super::random::SimRng;
 use super::runtime::{JoinHandle, SimRuntime};
 
-/// A run needs room for the stacks of deep futures in unoptimised builds.
+/// Stack size of a simulation thread, large enough for deeply nested futures in debug builds.
 pub(crate) const STACK_BYTES: usize = 32 << 20;
 
-/// What a world is made of.
+/// The configuration of a simulated world.
 #[derive(Clone, Debug)]
 pub struct WorldConfig {
-    /// Everything that is drawn, is drawn from this.
+    /// The seed of all randomness.
     pub seed: u64,
-    /// How many members there are at the start; their ids are 1 to this. More can be added.
+    /// The initial number of members, with IDs starting at 1. More can be added later.
     pub members: u64,
-    /// The disks.
+    /// The initial configuration of every disk.
     pub disk: DiskConfig,
-    /// The links.
+    /// The initial configuration of the network.
     pub net: NetConfig,
-    /// The scenario is given up after this much virtual time.
+    /// The virtual time after which the scenario is aborted.
     pub time_max: Duration,
-    /// How many of the last events are kept as text. Does not change the hash.
+    /// Number of most recent events kept as text. Does not affect the trace hash.
     pub trace_lines_max: usize,
 }
 
 impl WorldConfig {
-    /// Three members, ordinary disks and links, ten minutes.
+    /// Returns a configuration with three members, default disks and network, and a limit of ten minutes.
     pub fn new(seed: u64) -> WorldConfig {
         WorldConfig {
             seed,
@@ -50,22 +52,22 @@ impl WorldConfig {
     }
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Run<T> {
-    /// What the scenario returned, or why it did not.
+    /// The scenario's return value, or the reason why it did not finish.
     pub outcome: Result<T, Stalled>,
-    /// The hash of everything that happened: equal for equal seeds.
+    /// The hash of all events; identical for identical seeds.
     pub trace_hash: u64,
-    /// How many events it covers.
+    /// The number of events hashed.
     pub events: u64,
     /// The virtual time at the end.
     pub time: Duration,
-    /// The last events.
+    /// The most recent events, as text.
     pub trace_lines: Vec<String>,
 }
 
-/// Handle on the world for the scenario. Clones are the same world.
+/// A shared handle on the simulated world.
 #[derive(Clone, Debug)]
 pub struct World {
     shared: Arc<SharedWorld>,
@@ -75,24 +77,24 @@ pub struct World {
 struct SharedWorld {
     config: WorldConfig,
     net: SimNet,
-    disks: std::sync::Mutex<BTreeMap<MemberId, SimDisk>>,
-    histories: std::sync::Mutex<BTreeMap<MemberId, SimHistory>>,
+    disks: Mutex<BTreeMap<MemberId, SimDisk>>,
+    histories: Mutex<BTreeMap<MemberId, SimHistory>>,
     jumps: Jumps,
 }
 
-/// How many seconds each member's wall clock was set forward, or back.
-type Jumps = Arc<std::sync::Mutex<BTreeMap<MemberId, i64>>>;
+/// The accumulated offset of each member's wall clock, in seconds.
+type Jumps = Arc<Mutex<BTreeMap<MemberId, i64>>>;
 
-/// What becomes of what the member had not synced.
+/// The way a member is killed, which determines what happens to its unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Death {
-    /// The process is killed; the machine goes on and keeps what was written.
+pub enum Crash {
+    /// A process crash: everything written survives.
     Process,
-    /// The power fails; of what was not synced only a part survives.
+    /// A power loss: only part of the unsynced data survives.
     Power,
 }
 
-/// Makes a world and runs `scenario` in it, on this thread, until it returns.
+/// Creates a world and runs `scenario` to completion on this thread.
 pub fn run<S, F>(config: WorldConfig, scenario: S) -> Run<F::Output>
 where
     S: FnOnce(World) -> F,
@@ -105,8 +107,8 @@ where
     Run { outcome, trace_hash, events, time: now, trace_lines }
 }
 
-/// The same on a thread of its own, whose stack has room for the deep futures of unoptimised builds. Whether it came to
-/// its end; if it panicked, why is on standard error.
+/// Like [`run`], but on a new thread with a large stack. Returns whether the scenario finished; a panic is
+/// printed to standard error.
 pub fn passes<S, F>(config: WorldConfig, scenario: S) -> bool
 where
     S: FnOnce(World) -> F + Send + 'static,
@@ -124,19 +126,19 @@ impl World {
             shared: Arc::new(SharedWorld {
                 config,
                 net,
-                disks: std::sync::Mutex::default(),
-                histories: std::sync::Mutex::default(),
+                disks: Mutex::default(),
+                histories: Mutex::default(),
                 jumps: Jumps::default(),
             }),
         }
     }
 
-    /// The ids of the first members.
+    /// Returns the IDs of the initial members.
     pub fn members(&self) -> Vec<MemberId> {
         (1..=self.shared.config.members).map(MemberId).collect()
     }
 
-    /// A member as the others know it.
+    /// Returns the name and addresses of member `id`.
     pub fn member(&self, id: MemberId) -> Member {
         Member {
             id,
@@ -146,41 +148,41 @@ impl World {
         }
     }
 
-    /// The world as member `id` sees it.
+    /// Returns the environment of member `id`.
     pub fn env(&self, id: MemberId) -> SimEnv {
         let jumps = self.shared.jumps.clone();
         SimEnv { member: id, disk: self.disk(id), peers: self.shared.net.of(id), jumps }
     }
 
-    /// Sets the wall clock of a member forward, or back. Its boot clock does not care.
+    /// Steps a member's wall clock forward or back. Its boot clock is unaffected.
     pub fn jump_wall_clock(&self, id: MemberId, seconds: i64) {
         record(format_args!("the wall clock of {id} jumps by {seconds} s"));
-        let mut jumps = self.shared.jumps.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut jumps = self.shared.jumps.lock();
         *jumps.entry(id).or_default() += seconds;
     }
 
-    /// The network.
+    /// Returns the network.
     pub fn net(&self) -> &SimNet {
         &self.shared.net
     }
 
-    /// The disk of member `id`. It outlives the member.
+    /// Returns the disk of member `id`, which survives restarts.
     pub fn disk(&self, id: MemberId) -> SimDisk {
         let config = &self.shared.config;
-        let mut disks = self.shared.disks.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut disks = self.shared.disks.lock();
         let new = || SimDisk::new(id, config.disk.clone(), SimRng::new(config.seed, 0x6469_736b_0000 + id.0));
         disks.entry(id).or_insert_with(new).clone()
     }
 
-    /// The history of member `id`. It outlives the member.
+    /// Returns the history database of member `id`, which survives restarts.
     pub fn history(&self, id: MemberId) -> SimHistory {
         let seed = self.shared.config.seed;
-        let mut histories = self.shared.histories.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut histories = self.shared.histories.lock();
         let new = || SimHistory::new(id, SimRng::new(seed, 0x6869_7374_0000 + id.0));
         histories.entry(id).or_insert_with(new).clone()
     }
 
-    /// Starts member `id`: `boot` gets its world and runs as one of its tasks, as does what it spawns.
+    /// Runs `boot` with the environment of member `id`. It and everything it spawns are tasks of that member.
     pub fn start<B, F>(&self, id: MemberId, boot: B) -> JoinHandle<F::Output>
     where
         B: FnOnce(SimEnv) -> F,
@@ -193,26 +195,26 @@ impl World {
         SimRuntime::spawn_as(tag, future)
     }
 
-    /// Kills member `id`: all its tasks end where they are, and it answers no more.
-    pub fn kill(&self, id: MemberId, death: Death) {
-        record(format_args!("kill member {id}: {death:?}"));
+    /// Kills member `id`: drops all of its tasks and unregisters its service.
+    pub fn kill(&self, id: MemberId, crash_kind: Crash) {
+        record(format_args!("kill member {id}: {crash_kind:?}"));
         let executor = Executor::current();
         let tag = Tag::member(id);
         executor.kill(tag);
         let service = self.shared.net.remove_service(id);
         executor.as_tag(tag, || drop(service));
-        // Dropping the service may have left tasks of its own.
+        // Dropping the service may have spawned more tasks.
         executor.kill(tag);
-        match death {
-            Death::Process => self.disk(id).close_all(),
-            Death::Power => {
+        match crash_kind {
+            Crash::Process => self.disk(id).close_all(),
+            Crash::Power => {
                 self.disk(id).crash();
                 self.history(id).crash();
             }
         }
     }
 
-    /// Spawns a task of a client, which no kill touches.
+    /// Spawns a client task, which is unaffected by kills.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -221,27 +223,27 @@ impl World {
         SimRuntime::spawn_as(Tag::OUTSIDE, future)
     }
 
-    /// Lets time pass.
+    /// Sleeps for `duration` of virtual time.
     pub async fn sleep(&self, duration: Duration) {
         SimRuntime::sleep(duration).await;
     }
 
-    /// Lets time pass up to a point since the start.
+    /// Sleeps until `time` after the start of the run.
     pub async fn sleep_until(&self, time: Duration) {
         self.sleep(time.saturating_sub(self.now())).await;
     }
 
-    /// The panics of members' tasks so far. Each ended its task, as on real threads.
+    /// Returns the panics of members' tasks so far. As in production, each ended only its own task.
     pub fn panics(&self) -> Vec<String> {
         Executor::current().panics()
     }
 
-    /// Virtual time since the start.
+    /// Returns the virtual time since the start of the run.
     pub fn now(&self) -> Duration {
         Executor::current().elapsed()
     }
 
-    /// The generator for a part of the scenario. The same name gives the same generator.
+    /// Returns the random number generator named `stream`. The same name and seed give the same sequence.
     pub fn rng(&self, stream: &str) -> SimRng {
         let stream = stream
             .bytes()
@@ -250,7 +252,7 @@ impl World {
     }
 }
 
-/// The world as one member sees it.
+/// The [`Env`] of one simulated member.
 #[derive(Clone, Debug)]
 pub struct SimEnv {
     member: MemberId,
@@ -259,7 +261,7 @@ pub struct SimEnv {
     jumps: Jumps,
 }
 
-/// 2026-01-01 in UTC: what the wall clocks show at the start, each a little off.
+/// The initial wall clock time, 2026-01-01 UTC. Each member adds a random skew.
 const WALL_START: Duration = Duration::from_secs(1_767_225_600);
 
 impl Env for SimEnv {
@@ -276,7 +278,7 @@ impl Env for SimEnv {
     }
 
     fn now(&self) -> BootInstant {
-        // Each machine booted at another time, and long ago.
+        // Give each machine a different, large uptime.
         BootInstant(Executor::current().now()).plus(Duration::from_secs(1000 * self.member.0))
     }
 
@@ -284,15 +286,10 @@ impl Env for SimEnv {
         let executor = Executor::current();
         let mut rng = SimRng::new(executor.seed(), 0x7761_6c6c_0000 + self.member.0);
         let off = rng.duration(Duration::ZERO, Duration::from_secs(300));
-        let jumped = *self
-            .jumps
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-            .get(&self.member)
-            .unwrap_or(&0);
+        let jumped = *self.jumps.lock().get(&self.member).unwrap_or(&0);
         let by = Duration::from_secs(jumped.unsigned_abs());
         let steady = SystemTime::UNIX_EPOCH + WALL_START + executor.elapsed() + off;
-        // Never set back to before there were any clocks.
+        // Fall back to the epoch if the subtraction overflows.
         if jumped < 0 { steady.checked_sub(by).unwrap_or(SystemTime::UNIX_EPOCH) } else { steady + by }
     }
 

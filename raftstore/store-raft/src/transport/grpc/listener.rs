@@ -251,11 +251,12 @@ async fn dispatch(net: TonicNet, named: Option<MemberId>, call: Call) -> Result<
     if call.to != me.0 && method != PeerMethod::Introduce {
         return Err(PeerCallError::Refused(format!("this is member {me}, not member {}", call.to)));
     }
-    let mine = &net.inner.cluster;
-    if !mine.is_empty() && !call.cluster.is_empty() && *mine != call.cluster {
+    let local_cluster = &net.inner.cluster;
+    if !local_cluster.is_empty() && !call.cluster.is_empty() && *local_cluster != call.cluster {
         return Err(PeerCallError::Refused(format!(
-            "cluster ID mismatch: this member is in cluster {mine}, the caller in cluster {}; after a restore or \
-             recovery, members of the old cluster must rejoin with empty data directories",
+            "cluster ID mismatch: this member is in cluster {local_cluster}, the caller in cluster {}; \
+             after a restore or recovery, members of the old cluster must rejoin with empty data \
+             directories",
             call.cluster
         )));
     }

@@ -1,4 +1,5 @@
-//! Files as they are, and as they would be after a crash. Pure: time and choice come from outside.
+//! The file system model: the current and the durable state of every file. Pure; the caller supplies time and
+//! randomness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
@@ -12,7 +13,7 @@ use crate::env::random::SimRng;
 
 pub(super) type InodeId = u64;
 
-/// A disk writes a sector whole or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR_BYTES: u64 = 512;
 
 /// The files of a disk.
@@ -23,23 +24,23 @@ pub(super) struct DiskState {
     next_write: u64,
     names: BTreeMap<PathBuf, InodeId>,
     durable_names: BTreeMap<PathBuf, InodeId>,
-    /// Changes of names that are not synced, in order.
+    /// Unsynced directory operations, in order.
     name_changes: Vec<NameChange>,
-    folders: BTreeSet<PathBuf>,
+    dirs: BTreeSet<PathBuf>,
 }
 
 #[derive(Debug, Default)]
 struct Inode {
     now: Vec<u8>,
     durable: Vec<u8>,
-    /// Not synced, in order.
+    /// Unsynced changes, in order.
     changes: Vec<Change>,
 }
 
 #[derive(Debug)]
 struct Change {
     number: u64,
-    /// When it becomes durable, if a sync has promised it before it was.
+    /// The time at which the change becomes durable, if an fsync acknowledged it early.
     due: Option<u64>,
     kind: ChangeKind,
 }
@@ -57,7 +58,7 @@ enum NameChange {
     Remove { path: PathBuf },
 }
 
-/// What a crash took.
+/// A summary of the data lost in a crash.
 #[derive(Debug, Default)]
 pub(super) struct Lost {
     changes: usize,
@@ -68,7 +69,10 @@ pub(super) struct Lost {
 impl Display for Lost {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Lost { changes, survived, names } = self;
-        write!(f, "of {changes} unsynced writes {survived} survived whole, {names} names lost")
+        write!(
+            f,
+            "{survived} of {changes} unsynced writes survived intact, {names} directory operations lost"
+        )
     }
 }
 
@@ -80,7 +84,7 @@ impl DiskState {
             (None, OpenMode::Read) => return Err(io::ErrorKind::NotFound.into()),
             (None, OpenMode::Write | OpenMode::CreateNew) => {}
         }
-        self.check_folder(folder_of(path))?;
+        self.check_dir(parent_dir(path))?;
         let inode = self.next_inode;
         self.next_inode += 1;
         self.inodes.insert(inode, Inode::default());
@@ -89,11 +93,11 @@ impl DiskState {
     }
 
     pub(super) fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.check_folder(dir)?;
+        self.check_dir(dir)?;
         let files = self.names.keys();
         Ok(files
-            .chain(&self.folders)
-            .filter(|path| folder_of(path) == dir && !path.as_os_str().is_empty())
+            .chain(&self.dirs)
+            .filter(|path| parent_dir(path) == dir && !path.as_os_str().is_empty())
             .filter_map(|path| path.file_name().map(PathBuf::from))
             .collect::<BTreeSet<PathBuf>>()
             .into_iter()
@@ -101,8 +105,8 @@ impl DiskState {
     }
 
     pub(super) fn create_dir_all(&mut self, dir: &Path) {
-        for folder in dir.ancestors() {
-            self.folders.insert(folder.to_owned());
+        for ancestor in dir.ancestors() {
+            self.dirs.insert(ancestor.to_owned());
         }
     }
 
@@ -110,7 +114,7 @@ impl DiskState {
         if !self.names.contains_key(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        self.check_folder(folder_of(to))?;
+        self.check_dir(parent_dir(to))?;
         self.change_name(NameChange::Rename { from: from.to_owned(), to: to.to_owned() });
         Ok(())
     }
@@ -124,7 +128,7 @@ impl DiskState {
     }
 
     pub(super) fn sync_dir(&mut self, dir: &Path) -> io::Result<()> {
-        self.check_folder(dir)?;
+        self.check_dir(dir)?;
         let changes = std::mem::take(&mut self.name_changes);
         for change in changes {
             if change.touches(dir) {
@@ -155,7 +159,7 @@ impl DiskState {
         Ok(self.inode(inode)?.now.len() as u64)
     }
 
-    /// The number of the last write to a file: what a sync that begins now makes durable.
+    /// Returns the number of the file's last unsynced write, which an fsync starting now will cover.
     pub(super) fn last_write(&self, inode: InodeId) -> io::Result<u64> {
         Ok(self.inode(inode)?.changes.last().map_or(0, |change| change.number))
     }
@@ -165,7 +169,7 @@ impl DiskState {
         Ok(())
     }
 
-    /// Promises durability for `due`, and keeps the promises that are due by `now`.
+    /// Schedules writes up to `up_to` to become durable at `due`, and persists those that are due by `now`.
     pub(super) fn sync_later(&mut self, inode: InodeId, up_to: u64, now: u64, due: u64) -> io::Result<()> {
         let inode = self.inode_mut(inode)?;
         for change in inode.changes.iter_mut().filter(|change| change.number <= up_to) {
@@ -175,7 +179,7 @@ impl DiskState {
         Ok(())
     }
 
-    /// Turns over bits of a byte, on the disk too.
+    /// Flips bits in one byte of both the current and the durable contents.
     pub(super) fn damage(&mut self, path: &Path, offset: u64, mask: u8) -> io::Result<()> {
         let inode = *self.names.get(path).ok_or(io::ErrorKind::NotFound)?;
         let inode = self.inode_mut(inode)?;
@@ -188,7 +192,7 @@ impl DiskState {
         Ok(())
     }
 
-    /// Gives a file another content, on the disk too.
+    /// Replaces both the current and the durable contents of a file.
     pub(super) fn replace(&mut self, path: &Path, content: Bytes) -> io::Result<()> {
         let inode = *self.names.get(path).ok_or(io::ErrorKind::NotFound)?;
         let content = Vec::from(content);
@@ -209,10 +213,10 @@ impl DiskState {
             .collect()
     }
 
-    /// What is not synced survives in part.
+    /// Discards a random part of the unsynced state.
     pub(super) fn crash(&mut self, rng: &mut SimRng, now: u64) -> Lost {
         let mut lost = Lost::default();
-        // A journal keeps its order: of the names a prefix survives.
+        // The journal is ordered, so a prefix of the directory operations survives.
         let kept = rng.below(self.name_changes.len() as u64 + 1) as usize;
         lost.names = self.name_changes.len() - kept;
         for change in self.name_changes.drain(..).take(kept) {
@@ -242,8 +246,8 @@ impl DiskState {
         self.name_changes.push(change);
     }
 
-    fn check_folder(&self, dir: &Path) -> io::Result<()> {
-        if dir.as_os_str().is_empty() || self.folders.contains(dir) {
+    fn check_dir(&self, dir: &Path) -> io::Result<()> {
+        if dir.as_os_str().is_empty() || self.dirs.contains(dir) {
             Ok(())
         } else {
             Err(io::ErrorKind::NotFound.into())
@@ -259,13 +263,13 @@ impl DiskState {
     }
 }
 
-/// What a crash does to the unsynced writes of a file.
-enum Fate {
+/// The effect of a crash on a file's unsynced writes.
+enum CrashEffect {
     AllLost,
     AllSurvive,
-    /// A prefix, and a prefix of the sectors of the next.
+    /// This many writes survive, followed by a prefix of the sectors of the next.
     TornAfter(usize),
-    /// Every sector for itself, this many in four.
+    /// Each sector survives independently, with a probability of this value divided by four.
     Scattered(u64),
 }
 
@@ -280,27 +284,27 @@ impl Inode {
     fn crash(&mut self, rng: &mut SimRng, lost: &mut Lost) {
         if !self.changes.is_empty() {
             let count = self.changes.len() as u64;
-            let fate = match rng.below(6) {
-                0 => Fate::AllLost,
-                1 => Fate::AllSurvive,
-                2 | 3 => Fate::TornAfter(rng.below(count) as usize),
-                _ => Fate::Scattered(rng.below(3) + 1),
+            let effect = match rng.below(6) {
+                0 => CrashEffect::AllLost,
+                1 => CrashEffect::AllSurvive,
+                2 | 3 => CrashEffect::TornAfter(rng.below(count) as usize),
+                _ => CrashEffect::Scattered(rng.below(3) + 1),
             };
             lost.changes += self.changes.len();
             for (at, change) in std::mem::take(&mut self.changes).into_iter().enumerate() {
-                match fate {
-                    Fate::AllLost => {}
-                    Fate::TornAfter(prefix) if at > prefix => {}
-                    Fate::TornAfter(prefix) if at == prefix => {
+                match effect {
+                    CrashEffect::AllLost => {}
+                    CrashEffect::TornAfter(prefix) if at > prefix => {}
+                    CrashEffect::TornAfter(prefix) if at == prefix => {
                         let sectors = change.kind.sectors();
                         let kept = rng.below(sectors + 1);
                         change.kind.apply_sectors(&mut self.durable, |sector| sector < kept);
                     }
-                    Fate::AllSurvive | Fate::TornAfter(_) => {
+                    CrashEffect::AllSurvive | CrashEffect::TornAfter(_) => {
                         lost.survived += 1;
                         change.kind.apply(&mut self.durable);
                     }
-                    Fate::Scattered(in_four) => {
+                    CrashEffect::Scattered(in_four) => {
                         change.kind.apply_sectors(&mut self.durable, |_| rng.chance(in_four, 4));
                     }
                 }
@@ -318,7 +322,7 @@ impl ChangeKind {
         }
     }
 
-    /// How many sectors it writes to.
+    /// Returns the number of sectors that the change touches.
     fn sectors(&self) -> u64 {
         match self {
             ChangeKind::Write { offset, data } if !data.is_empty() => {
@@ -329,7 +333,7 @@ impl ChangeKind {
         }
     }
 
-    /// Writes only some of its sectors, counted from its first.
+    /// Applies only the sectors selected by `which`, numbered from the first one touched.
     fn apply_sectors(&self, bytes: &mut Vec<u8>, mut which: impl FnMut(u64) -> bool) {
         match self {
             ChangeKind::Write { offset, data } => {
@@ -370,13 +374,13 @@ impl NameChange {
 
     fn touches(&self, dir: &Path) -> bool {
         match self {
-            NameChange::Create { path, .. } | NameChange::Remove { path } => folder_of(path) == dir,
-            NameChange::Rename { from, to } => folder_of(from) == dir || folder_of(to) == dir,
+            NameChange::Create { path, .. } | NameChange::Remove { path } => parent_dir(path) == dir,
+            NameChange::Rename { from, to } => parent_dir(from) == dir || parent_dir(to) == dir,
         }
     }
 }
 
-fn folder_of(path: &Path) -> &Path {
+fn parent_dir(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new(""))
 }
 

@@ -1,11 +1,11 @@
-//! The election time is changed, up and back, while members crash and are cut off: no two hold the leader lease
-//! at a time, nothing acknowledged is lost, and all come to run what is wanted.
+//! Raises and lowers the election timeout during crashes and partitions. At most one member may hold the
+//! leader lease, no acknowledged write may be lost, and all members must reach the desired timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sim::env::{self, Death, SimEnv, World, WorldConfig};
+use sim::env::{self, Crash, SimEnv, World, WorldConfig};
 use store_api::{
     Command, Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Txn, WriteContext,
     election_timeout,
@@ -13,18 +13,19 @@ use store_api::{
 use store_raft::{Replica, ReplicaConfig};
 use tokio::sync::oneshot;
 
-const LOOK: Duration = Duration::from_millis(5);
-const TROUBLE: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const FAULT_DURATION: Duration = Duration::from_secs(15);
 const WAIT: Duration = Duration::from_secs(1);
-/// A message that was under way to a member when it died is sent again to its successor after two seconds.
+/// Timeout of the final read. A message that was in flight to a crashed member is retried only after two
+/// seconds.
 const LAST_READ: Duration = Duration::from_secs(3);
 
-/// One run of a member, from its start on.
+/// One incarnation of a member.
 struct Run {
     starting: oneshot::Receiver<StoreHandle>,
     store: Option<StoreHandle>,
-    /// It has shut down, to be started again.
-    over: oneshot::Receiver<()>,
+    /// Signals that the member has shut down and should be restarted.
+    stopped: oneshot::Receiver<()>,
 }
 
 struct Cluster {
@@ -37,7 +38,7 @@ impl Cluster {
         let members = self.world.members().into_iter().map(|id| self.world.member(id)).collect();
         let config = ReplicaConfig::new("simulated", self.world.member(id), members);
         let (started, starting) = oneshot::channel();
-        let (shut_down, over) = oneshot::channel();
+        let (shut_down, stopped) = oneshot::channel();
         drop(self.world.start(id, move |env| async move {
             let replica = Replica::start(env, config).await.expect("the replica starts");
             started.send(replica.handle()).ok();
@@ -45,13 +46,13 @@ impl Cluster {
             replica.shutdown().await;
             shut_down.send(()).ok();
         }));
-        self.runs.insert(id, Run { starting, store: None, over });
+        self.runs.insert(id, Run { starting, store: None, stopped });
     }
 
-    fn restart(&mut self, id: MemberId, death: Death) {
-        // What a dead member says does not count.
+    fn restart(&mut self, id: MemberId, crash_kind: Crash) {
+        // Ignore the state of a killed member.
         drop(self.runs.remove(&id));
-        self.world.kill(id, death);
+        self.world.kill(id, crash_kind);
         self.start(id);
     }
 
@@ -59,15 +60,15 @@ impl Cluster {
         self.runs.values().filter_map(|run| run.store.as_ref())
     }
 
-    /// Starts again who wants that, and sees who holds the leader lease.
-    fn look(&mut self) {
+    /// Restarts members that asked for it, and checks that at most one holds the leader lease.
+    fn poll(&mut self) {
         for id in self.world.members() {
             let run = self.runs.get_mut(&id).expect("every member was started");
             if let Ok(store) = run.starting.try_recv() {
                 run.store = Some(store);
             }
-            if run.over.try_recv().is_ok() {
-                self.restart(id, Death::Process);
+            if run.stopped.try_recv().is_ok() {
+                self.restart(id, Crash::Process);
             }
         }
         let leases = self.stores().filter_map(|store| store.leader_lease());
@@ -76,7 +77,7 @@ impl Cluster {
         assert!(holders.len() < 2, "{holders:?} hold the leader lease at {:?}", self.world.now());
     }
 
-    /// Proposes a command through a member; whether it was acknowledged.
+    /// Proposes a command through a member and returns whether it was acknowledged.
     fn propose(&self, through: MemberId, command: Command) -> impl Future<Output = bool> + use<> {
         let store = self.runs[&through].store.clone();
         let work = async move {
@@ -95,50 +96,51 @@ async fn change(world: World) {
     let mut cluster = Cluster { world: world.clone(), runs: BTreeMap::new() };
     world.members().into_iter().for_each(|id| cluster.start(id));
     let mut writes = Vec::new();
-    for (expected, wanted) in [(0, 700), (1, election_timeout::DEFAULT_MILLIS)] {
-        let calm = world.now() + TROUBLE;
-        let mut strike = world.now() + WAIT;
-        for look in 0_u64.. {
-            cluster.look();
+    for (expected, desired) in [(0, 700), (1, election_timeout::DEFAULT_MILLIS)] {
+        let faults_end = world.now() + FAULT_DURATION;
+        let mut next_fault = world.now() + WAIT;
+        for poll in 0_u64.. {
+            cluster.poll();
             let any = MemberId(1 + rng.below(3));
-            if look.is_multiple_of(20) {
+            if poll.is_multiple_of(20) {
                 let key = Bytes::from(writes.len().to_string());
                 let put = Op::Put { key, value: Bytes::new(), lease: StoreLeaseId(0) };
                 let txn = Txn { success: vec![put], ..Txn::default() };
                 writes.push(cluster.propose(any, Command::Txn(txn)));
             }
-            if look.is_multiple_of(200) {
-                // Refused once it is set.
-                let (name, value) = (election_timeout::DESIRED_SETTING.to_owned(), election_timeout::encode(wanted));
+            if poll.is_multiple_of(200) {
+                // Rejected once the setting has been changed.
+                let (name, value) =
+                    (election_timeout::DESIRED_SETTING.to_owned(), election_timeout::encode(desired));
                 drop(cluster.propose(any, Command::Set { name, expected, value }));
             }
-            if world.now() >= strike {
+            if world.now() >= next_fault {
                 world.net().heal();
-                strike = world.now() + rng.duration(WAIT, 4 * WAIT);
+                next_fault = world.now() + rng.duration(WAIT, 4 * WAIT);
                 let others: Vec<MemberId> = world.members().into_iter().filter(|id| *id != any).collect();
                 match rng.below(3) {
-                    _ if strike > calm => {}
-                    0 => cluster.restart(any, Death::Power),
+                    _ if next_fault > faults_end => {}
+                    0 => cluster.restart(any, Crash::Power),
                     1 => world.net().partition(&[any], &others),
                     _ => {}
                 }
             }
-            let runs_it = |store: &StoreHandle| store.status().election_millis == wanted;
-            if world.now() > calm && cluster.stores().filter(|store| runs_it(store)).count() == 3 {
+            let has_desired = |store: &StoreHandle| store.status().election_millis == desired;
+            if world.now() > faults_end && cluster.stores().filter(|store| has_desired(store)).count() == 3 {
                 break;
             }
-            world.sleep(LOOK).await;
+            world.sleep(POLL_INTERVAL).await;
         }
     }
     let mut acknowledged = Vec::new();
     for write in writes {
         acknowledged.push(write.await);
     }
-    let store = cluster.stores().next().cloned().expect("all run");
+    let store = cluster.stores().next().cloned().expect("all members are running");
     let read = world.start(MemberId(1), move |_: SimEnv| async move {
         store.range(&Range::now(KeyRange::all()), Consistency::Linearizable, LAST_READ).await
     });
-    let read = read.await.expect("it runs").expect("a read");
+    let read = read.await.expect("the task is not killed").expect("a read");
     let kept: BTreeSet<Bytes> = read.kvs.iter().map(|kv| kv.key.clone()).collect();
     for (number, _) in acknowledged.iter().enumerate().filter(|(_, acknowledged)| **acknowledged) {
         assert!(kept.contains(number.to_string().as_bytes()), "write {number} was lost");
@@ -146,7 +148,7 @@ async fn change(world: World) {
 }
 
 #[test]
-fn the_election_time_changes_and_the_leader_lease_stays_with_one() {
+fn election_timeout_change_keeps_leader_lease_exclusive() {
     for seed in 1..=2 {
         assert!(env::passes(WorldConfig::new(seed), change), "seed {seed}");
     }

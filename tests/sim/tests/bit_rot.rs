@@ -1,9 +1,9 @@
-//! What a disk damages while the member runs, is made whole before a start needs it.
+//! Bit rot in a running member's files must be repaired by scrubbing before a restart depends on them.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sim::env::{self, Death, SimEnv, World, WorldConfig};
+use sim::env::{self, Crash, SimEnv, World, WorldConfig};
 use store_api::{Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Txn, WriteContext};
 use store_log::LogConfig;
 use store_raft::{Replica, ReplicaConfig, SnapshotConfig};
@@ -25,7 +25,7 @@ async fn start(world: &World, snapshots: &SnapshotConfig) -> StoreHandle {
         sender.send(replica.handle()).ok();
         replica.stopped().await;
     }));
-    receiver.await.expect("it runs")
+    receiver.await.expect("the task is not killed")
 }
 
 async fn write(world: &World, store: &StoreHandle, number: u8) -> bool {
@@ -36,10 +36,15 @@ async fn write(world: &World, store: &StoreHandle, number: u8) -> bool {
     world.start(ONE, move |_: SimEnv| work).await.unwrap_or(false)
 }
 
-/// Which of the files of a kind, oldest first, is damaged.
+/// Picks the file to corrupt from a list sorted oldest first.
 type Choice = fn(&[PathBuf]) -> Option<&PathBuf>;
 
-async fn rot(world: World, snapshots: SnapshotConfig, extension: &'static str, choose: Choice) {
+async fn corrupt_and_restart(
+    world: World,
+    snapshots: SnapshotConfig,
+    extension: &'static str,
+    choose: Choice,
+) {
     let store = start(&world, &snapshots).await;
     for number in 1..=WRITES {
         while !write(&world, &store, number).await {}
@@ -51,34 +56,34 @@ async fn rot(world: World, snapshots: SnapshotConfig, extension: &'static str, c
         names.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
     };
     let files_of_kind = files(extension);
-    disk.damage(choose(&files_of_kind).expect("there is one"), 4104, 1).expect("it is there");
+    disk.damage(choose(&files_of_kind).expect("a file to corrupt"), 4104, 1).expect("the file exists");
     world.sleep(Duration::from_secs(60)).await;
     drop(store);
-    world.kill(ONE, Death::Power);
+    world.kill(ONE, Crash::Power);
 
     let store = start(&world, &snapshots).await;
-    assert_eq!(files("damaged"), Vec::<PathBuf>::new(), "nothing had to be set aside");
+    assert_eq!(files("damaged"), Vec::<PathBuf>::new(), "no snapshot is corrupt at startup");
     let read = world.start(ONE, move |_: SimEnv| async move {
         store.range(&Range::now(KeyRange::key("k")), Consistency::Linearizable, WAIT).await
     });
-    let read = read.await.expect("it lives").expect("a read");
+    let read = read.await.expect("the task is not killed").expect("a read");
     assert_eq!(read.kvs[0].value, vec![WRITES; 1000]);
 }
 
 #[track_caller]
 fn check(snapshots: SnapshotConfig, extension: &'static str, choose: Choice) {
     let config = WorldConfig { members: 1, ..WorldConfig::new(1) };
-    assert!(env::passes(config, move |world| rot(world, snapshots, extension, choose)));
+    assert!(env::passes(config, move |world| corrupt_and_restart(world, snapshots, extension, choose)));
 }
 
 #[test]
-fn a_damaged_snapshot_is_made_anew() {
-    // The log behind it is gone.
+fn corrupt_snapshot_is_rewritten() {
+    // Keep no log entries, so that a restart depends on the snapshot.
     let snapshots = SnapshotConfig { log_entries: 50, entries_kept: 0, ..SnapshotConfig::default() };
     check(snapshots, "snapshot", <[PathBuf]>::last);
 }
 
 #[test]
-fn a_damaged_segment_of_the_log_is_covered_by_a_snapshot_and_purged() {
+fn corrupt_wal_segment_is_covered_by_a_snapshot_and_purged() {
     check(SnapshotConfig::default(), "seg", <[PathBuf]>::first);
 }

@@ -1,5 +1,5 @@
-//! A member whose state is no longer what the log says: its disk gave back another one, whole by every checksum. The
-//! majority contradicts it, it stops for good, and another one takes its place.
+//! The divergence scenario: one member's snapshot is replaced by a different state with valid checksums. The
+//! corruption check must quarantine that member, which is then replaced.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,43 +8,43 @@ use bytes::Bytes;
 use store_api::{Command, LogIndex, MemberId, StoreLeaseId};
 use store_mvcc::SnapshotReader;
 
-use crate::cluster::Cluster;
-use crate::env::{Death, record};
+use crate::cluster::{CONVERGENCE_TIMEOUT, Cluster};
+use crate::env::{Crash, record};
 use crate::operator::Operator;
-use crate::scenario::PEACE_MAX;
 
-/// What a member says that stops, or does not start, because of it.
-const REASON: &str = "another state than the majority";
-/// About how many bytes a frame of the other state has.
+/// Text in the stop reason, and in the start error, of a quarantined member.
+const REASON: &str = "diverged from the majority";
+/// Approximate frame size of the forged snapshot, in bytes.
 const FRAME_BYTES: usize = 1000;
 
-/// Has a member go astray, once all members agree. Whether one did: it takes a snapshot to do so, and one of the
-/// leader's may put the member right before anybody notices.
+/// Makes one member diverge, once all members agree, and returns whether it was quarantined. It is not if it
+/// has no snapshot yet, or if a snapshot from the leader repairs it before the check runs.
 pub(crate) async fn run(cluster: &Cluster) -> Result<bool, String> {
     let world = cluster.world().clone();
     let members = cluster.members();
     let Some(&victim) = world.rng("astray").pick(&members) else { return Ok(false) };
-    let Some((path, other)) = other_state(cluster, victim).await else { return Ok(false) };
-    cluster.note_astray(victim);
-    cluster.kill(victim, Death::Process);
+    let Some((path, other)) = forge_snapshot(cluster, victim).await else { return Ok(false) };
+    cluster.mark_diverged(victim);
+    cluster.kill(victim, Crash::Process);
     world.disk(victim).replace(&path, other).map_err(|error| format!("{}: {error}", path.display()))?;
     cluster.start(victim);
     if !stops(cluster, victim).await? {
         return Ok(false);
     }
-    record(format_args!("member {victim} went astray"));
-    // Neither a restart nor a power cut brings it back.
-    cluster.kill(victim, Death::Power);
+    record(format_args!("member {victim} was quarantined"));
+    // The quarantine must survive a power loss and a restart.
+    cluster.kill(victim, Crash::Power);
     cluster.start(victim);
     if !stops(cluster, victim).await? {
-        return Err(format!("member {victim} came back after it went astray"));
+        return Err(format!("member {victim} restarted despite its quarantine"));
     }
     Operator::late(&world).replace(cluster, victim).await?;
     Ok(true)
 }
 
-/// The newest snapshot of a member with one store lease more, which no client ever sees; `None` if it has none.
-async fn other_state(cluster: &Cluster, id: MemberId) -> Option<(PathBuf, Bytes)> {
+/// Returns a member's latest snapshot with one extra store lease, which no client can observe. Returns `None`
+/// if the member has no snapshot.
+async fn forge_snapshot(cluster: &Cluster, id: MemberId) -> Option<(PathBuf, Bytes)> {
     let files = cluster.world().disk(id).files().into_iter().rev();
     let mut snapshots = files.filter(|(path, _)| path.extension().is_some_and(|end| end == "snapshot"));
     let (path, written) = snapshots.next()?;
@@ -62,15 +62,15 @@ async fn other_state(cluster: &Cluster, id: MemberId) -> Option<(PathBuf, Bytes)
     Some((path, Bytes::from(other)))
 }
 
-/// Waits until a member says that it has another state than the majority. False: it has the others' again.
+/// Waits until a member stops because it has diverged. Returns `false` if its state converges instead.
 async fn stops(cluster: &Cluster, id: MemberId) -> Result<bool, String> {
-    let until = cluster.world().now() + PEACE_MAX;
+    let until = cluster.world().now() + CONVERGENCE_TIMEOUT;
     let state = |id: MemberId| -> Option<(LogIndex, u64)> {
         cluster.handle(id).map(|store| store.status()).map(|status| (status.applied, status.state_hash))
     };
     while cluster.world().now() < until {
-        if let Some(why) = cluster.take_failure(id) {
-            return if why.contains(REASON) { Ok(true) } else { Err(why) };
+        if let Some(reason) = cluster.take_failure(id) {
+            return if reason.contains(REASON) { Ok(true) } else { Err(reason) };
         }
         let mut others = cluster.members().into_iter().filter(|other| *other != id);
         if state(id).is_some_and(|own| others.any(|other| state(other) == Some(own))) {
@@ -78,5 +78,5 @@ async fn stops(cluster: &Cluster, id: MemberId) -> Result<bool, String> {
         }
         cluster.sleep(Duration::from_millis(100)).await;
     }
-    Err(format!("member {id} went astray, and nobody noticed within {PEACE_MAX:?}"))
+    Err(format!("divergence of member {id} was not detected within {CONVERGENCE_TIMEOUT:?}"))
 }

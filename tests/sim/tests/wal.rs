@@ -1,20 +1,22 @@
-//! The Raft log on simulated disks that lose power: every completed call is there again, in order.
+//! Crash tests of the write-ahead log (WAL): after a power loss, every completed call must be recovered, in
+//! order.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
-use sim::env::{Death, DiskConfig, Honesty, Run, SimEnv, SimRng, SimRuntime, World, WorldConfig, run};
+use parking_lot::{Mutex, MutexGuard};
+use sim::env::{Crash, DiskConfig, Durability, Run, SimEnv, SimRng, SimRuntime, World, WorldConfig, run};
 use store_api::{LogIndex, MemberId, Term};
 use store_env::Env;
 use store_log::{Log, LogConfig, LogEntry, LogPosition, Recovered, Vote};
 
 const ONE: MemberId = MemberId(1);
 
-/// What a log should hold after a call.
+/// The expected contents of the log after a call.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     entries: BTreeMap<u64, LogEntry>,
@@ -28,7 +30,7 @@ impl Model {
     }
 }
 
-/// The states that the log went through, and up to which the calls were completed.
+/// The expected state after each call, and the number of calls that have completed.
 #[derive(Debug, Default)]
 struct History {
     states: Vec<Model>,
@@ -43,10 +45,10 @@ struct Member {
 
 impl Member {
     fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().expect("no panic under it")
+        self.history.lock()
     }
 
-    /// Notes a call before it is made, and returns its number.
+    /// Records a call before it is made and returns its number.
     fn called(&self, change: impl FnOnce(&mut Model)) -> usize {
         let mut history = self.history();
         let mut model = history.states.last().cloned().unwrap_or_default();
@@ -61,10 +63,11 @@ impl Member {
     }
 
     fn violation(&self, what: String) {
-        self.violations.lock().expect("no panic under it").push(what);
+        self.violations.lock().push(what);
     }
 
-    /// What was recovered must be one of the states since the last completed call: it goes on from there.
+    /// Checks that the recovered log matches a state at or after the last completed call, and continues from
+    /// that state.
     async fn check_recovered(&self, log: &Log<SimEnv>, recovered: &Recovered) -> Option<()> {
         let first = log.first_index().unwrap_or(LogIndex(u64::MAX));
         let entries = match log.entries(first, LogIndex(u64::MAX), u64::MAX).await {
@@ -93,8 +96,8 @@ impl Member {
         Some(())
     }
 
-    /// One life: opens the log, then calls it until it is killed.
-    async fn live(self, env: SimEnv, mut rng: SimRng) {
+    /// Runs one incarnation: opens the log and makes random calls until it is killed.
+    async fn run_incarnation(self, env: SimEnv, mut rng: SimRng) {
         let config = LogConfig {
             segment_bytes: 24 * 1024,
             first_segment_bytes: 16 * 1024,
@@ -154,7 +157,7 @@ impl Member {
             }
             3 => {
                 if let Some(last) = model.last() {
-                    log.save_committed(last).await.expect("the log accepts it");
+                    log.save_committed(last).await.expect("the log accepts the call");
                 }
             }
             _ => {
@@ -164,7 +167,7 @@ impl Member {
                         payload: Bytes::from(vec![rng.next() as u8; rng.below(1200) as usize]),
                     })
                     .collect();
-                // A crash may keep the first entries of a call and not the others.
+                // A crash may keep only a prefix of the entries of one call.
                 let call = entries.iter().fold(0, |_, entry| {
                     self.called(|model| drop(model.entries.insert(entry.position.index.0, entry.clone())))
                 });
@@ -174,55 +177,56 @@ impl Member {
                         member.completed(call);
                     }
                 };
-                log.append(entries, done).await.expect("the log accepts it");
+                log.append(entries, done).await.expect("the log accepts the call");
             }
         }
     }
 }
 
-/// Lives of one member, each ended by a loss of power at a random moment.
-fn lives(seed: u64, honesty: Honesty) -> Run<Vec<String>> {
-    let disk = DiskConfig { honesty, ..DiskConfig::default() };
+/// Runs several incarnations of one member, each ended by a power loss at a random time.
+fn crash_loop(seed: u64, durability: Durability) -> Run<Vec<String>> {
+    let disk = DiskConfig { durability, ..DiskConfig::default() };
     let config = WorldConfig { disk, members: 1, ..WorldConfig::new(seed) };
     run(config, |world: World| async move {
         let mut rng = world.rng("lives");
         let member = Member { history: Arc::default(), violations: Arc::default() };
         for _ in 0..12 {
-            let (of_life, rng_of_life) = (member.clone(), SimRng::new(rng.next(), 0));
-            world.start(ONE, |env| of_life.live(env, rng_of_life));
+            let (incarnation, incarnation_rng) = (member.clone(), SimRng::new(rng.next(), 0));
+            world.start(ONE, |env| incarnation.run_incarnation(env, incarnation_rng));
             let span = if rng.chance(1, 3) { 10 } else { 400 };
             world.sleep(rng.duration(Duration::ZERO, Duration::from_millis(span))).await;
-            world.kill(ONE, Death::Power);
+            world.kill(ONE, Crash::Power);
         }
-        let violations = member.violations.lock().expect("no panic under it");
+        let violations = member.violations.lock();
         violations.clone()
     })
 }
 
 #[test]
-fn power_may_fail_at_any_moment() {
+fn completed_calls_survive_power_loss() {
     for seed in 0..25 {
-        let violations = lives(seed, Honesty::Honest).outcome.expect("the lives end");
+        let violations = crash_loop(seed, Durability::Durable).outcome.expect("the run finishes");
         assert_eq!(violations, Vec::<String>::new(), "seed {seed}");
     }
 }
 
 #[test]
 fn a_disk_that_acknowledges_too_early_is_caught() {
-    let lying = Honesty::AcknowledgesBefore(Duration::from_millis(20));
-    let caught =
-        (0..20).filter(|seed| !lives(*seed, lying).outcome.expect("the lives end").is_empty()).count();
+    let lying = Durability::AcknowledgesEarly(Duration::from_millis(20));
+    let caught = (0..20)
+        .filter(|seed| !crash_loop(*seed, lying).outcome.expect("the run finishes").is_empty())
+        .count();
     assert!(caught >= 10, "{caught} of 20");
 }
 
 #[test]
 fn the_log_is_deterministic() {
-    let (one, two) = (lives(7, Honesty::Honest), lives(7, Honesty::Honest));
+    let (one, two) = (crash_loop(7, Durability::Durable), crash_loop(7, Durability::Durable));
     assert_eq!((one.trace_hash, one.events), (two.trace_hash, two.events));
 }
 
 #[test]
-fn a_failed_write_poisons_the_log_and_tells_everybody() {
+fn failed_write_poisons_the_log_and_fails_all_callers() {
     let config = WorldConfig { members: 1, ..WorldConfig::new(1) };
     let run = run(config, |world: World| async move {
         let disk = world.disk(ONE);
@@ -238,23 +242,23 @@ fn a_failed_write_poisons_the_log_and_tells_everybody() {
                 position: LogPosition { index: LogIndex(index), ..LogPosition::default() },
                 payload: Bytes::from_static(b"x"),
             };
-            log.append(vec![entry(0)], |_| {}).await.expect("the log is sound");
+            log.append(vec![entry(0)], |_| {}).await.expect("the log is healthy");
             log.flush().await.expect("the disk works");
             disk.set_failing(true);
-            let told = Arc::new(Mutex::new(None));
-            let tell = told.clone();
+            let reported = Arc::new(Mutex::new(None));
+            let report = reported.clone();
             log.append(vec![entry(1)], move |result| {
-                *tell.lock().expect("no panic under it") = Some(result.is_err());
+                *report.lock() = Some(result.is_err());
             })
             .await
-            .expect("it is not known yet");
+            .expect("the failure is not detected yet");
             let vote = log.save_vote(Vote::default()).await;
             env.disk().set_failing(false);
             let later = log.append(vec![entry(2)], |_| {}).await;
-            let told = *told.lock().expect("no panic under it");
-            (told, vote.is_err(), later.is_err())
+            let reported = *reported.lock();
+            (reported, vote.is_err(), later.is_err())
         });
-        work.await.expect("it lives")
+        work.await.expect("the task is not killed")
     });
     assert_eq!(run.outcome, Ok((Some(true), true, true)));
 }

@@ -1,6 +1,6 @@
-//! A leader whose disk is slow, or full, gives leadership to a member whose disk is well; and does nothing
-//! where all disks are alike. Where the others' disks are full, it takes only what makes room. However slow they are,
-//! a write through a member that does not lead takes no longer than they and the messages do.
+//! Slow and full disks. A leader with an unhealthy disk transfers leadership, unless all disks are equally
+//! bad. If the followers' disks are full, it accepts only writes that free space. A write through a follower
+//! takes no longer than the fsync and the messages it needs.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use sim::env::{self, DiskConfig, NetConfig, SimEnv, World, WorldConfig};
 use store_api::{KeyRange, MemberId, Op, StoreHandle, StoreLeaseId, Txn, WriteContext};
 use store_raft::{Replica, ReplicaConfig};
 
-/// What goes wrong with the leader's disk, or with others.
+/// The disk fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Slow,
@@ -32,7 +32,7 @@ async fn start(world: &World) -> Vec<StoreHandle> {
     }
     let mut stores = Vec::new();
     for handle in handles {
-        stores.push(handle.await.expect("it runs"));
+        stores.push(handle.await.expect("the task is not killed"));
     }
     stores
 }
@@ -55,8 +55,8 @@ async fn propose(world: &World, stores: &[StoreHandle], number: u64, op: Op) -> 
     world.start(MemberId(1 + at as u64), move |_: SimEnv| work).await.unwrap_or(false)
 }
 
-/// Writes for a while, and returns who led at the end of it and how often that changed.
-async fn live(world: &World, stores: &[StoreHandle], lasts: Duration) -> (Option<MemberId>, u32) {
+/// Writes for the duration `lasts`. Returns the final leader and the number of leader changes.
+async fn write_for(world: &World, stores: &[StoreHandle], lasts: Duration) -> (Option<MemberId>, u32) {
     let until = world.now() + lasts;
     let (mut last, mut changes, mut number) = (leader(stores), 0, 0);
     while world.now() < until {
@@ -73,10 +73,10 @@ async fn live(world: &World, stores: &[StoreHandle], lasts: Duration) -> (Option
     (last, changes)
 }
 
-async fn trouble(world: World, fault: Fault) {
+async fn run_with_fault(world: World, fault: Fault) {
     let stores = start(&world).await;
-    let (first, _) = live(&world, &stores, Duration::from_secs(3)).await;
-    let first = first.expect("somebody leads");
+    let (first, _) = write_for(&world, &stores, Duration::from_secs(3)).await;
+    let first = first.expect("there is a leader");
     let slow = DiskConfig {
         sync: (Duration::from_millis(150), Duration::from_millis(250)),
         ..DiskConfig::default()
@@ -88,64 +88,64 @@ async fn trouble(world: World, fault: Fault) {
         Fault::Full => world.disk(first).set_full(true),
         Fault::OthersFull => others.iter().for_each(|id| world.disk(*id).set_full(true)),
     }
-    let (second, changes) = live(&world, &stores, Duration::from_secs(15)).await;
+    let (second, changes) = write_for(&world, &stores, Duration::from_secs(15)).await;
     if matches!(fault, Fault::AllSlow | Fault::OthersFull) {
-        assert_eq!((second, changes), (Some(first), 0), "nobody's disk is better");
+        assert_eq!((second, changes), (Some(first), 0), "no member has a better disk");
         if fault == Fault::OthersFull {
-            assert!(!write(&world, &stores, 1).await, "no quorum has room");
+            assert!(!write(&world, &stores, 1).await, "no quorum has free space");
             let delete = Op::Delete { range: KeyRange::key("k") };
-            assert!(propose(&world, &stores, 1, delete).await, "a delete makes room");
+            assert!(propose(&world, &stores, 1, delete).await, "deletes are accepted");
             world.disk(others[0]).set_full(false);
-            live(&world, &stores, Duration::from_secs(5)).await;
-            assert!(write(&world, &stores, 1).await, "a quorum has room again");
+            write_for(&world, &stores, Duration::from_secs(5)).await;
+            assert!(write(&world, &stores, 1).await, "a quorum has free space again");
         }
         return;
     }
-    let second = second.expect("somebody leads");
-    assert_ne!(first, second, "leadership stayed with the bad disk");
-    assert_eq!(changes, 1, "it moves once");
-    assert!(write(&world, &stores, 2).await || write(&world, &stores, 3).await, "writes are taken");
-    // Well again, it does not get leadership back for that.
+    let second = second.expect("there is a leader");
+    assert_ne!(first, second, "leadership was not transferred");
+    assert_eq!(changes, 1, "leadership moves exactly once");
+    assert!(write(&world, &stores, 2).await || write(&world, &stores, 3).await, "writes are accepted");
+    // Leadership does not move back when the disk recovers.
     world.disk(first).set_config(DiskConfig::default());
     world.disk(first).set_full(false);
-    assert_eq!(live(&world, &stores, Duration::from_secs(5)).await, (Some(second), 0));
+    assert_eq!(write_for(&world, &stores, Duration::from_secs(5)).await, (Some(second), 0));
 }
 
-/// Writes now and then through a member that does not lead, where a message takes a millisecond: the write to the
-/// leader, from there to the others and back, and the news that it is committed, which waits for nothing.
+/// Checks the latency of isolated writes through a follower on 1 ms links. Each needs four messages: the
+/// forward, the append, its acknowledgment, and the commit notification, which must not be delayed.
 async fn write_through_a_follower(world: World, sync: Duration) {
     const MESSAGES: u32 = 4;
     let stores = start(&world).await;
-    let (leader, _) = live(&world, &stores, Duration::from_secs(3)).await;
-    // The number of a write says which member it goes through.
+    let (leader, _) = write_for(&world, &stores, Duration::from_secs(3)).await;
+    // The number of a write selects the member that it goes through.
     let number = u64::from(leader == Some(MemberId(1)));
     for _ in 0..20 {
-        // Longer than the log takes to come to rest.
+        // Wait long enough for the log to go idle.
         world.sleep(Duration::from_millis(300)).await;
-        let begun = world.now();
-        assert!(write(&world, &stores, number).await, "nothing goes wrong here");
-        let took = world.now() - begun;
+        let started = world.now();
+        assert!(write(&world, &stores, number).await, "the write succeeds");
+        let took = world.now() - started;
         assert!(took < sync + Duration::from_millis(2) * MESSAGES, "{took:?} with syncs of {sync:?}");
     }
 }
 
 #[track_caller]
 fn check(seed: u64, fault: Fault) {
-    assert!(env::passes(WorldConfig::new(seed), move |world| trouble(world, fault)), "seed {seed}");
+    assert!(env::passes(WorldConfig::new(seed), move |world| run_with_fault(world, fault)), "seed {seed}");
 }
 
 #[test]
-fn leadership_leaves_a_slow_disk() {
+fn slow_disk_triggers_leadership_transfer() {
     check(1, Fault::Slow);
 }
 
 #[test]
-fn leadership_leaves_a_full_disk() {
+fn full_disk_triggers_leadership_transfer() {
     check(2, Fault::Full);
 }
 
 #[test]
-fn what_adds_is_refused_while_no_quorum_has_room() {
+fn puts_are_rejected_while_no_quorum_has_free_space() {
     check(4, Fault::OthersFull);
 }
 
@@ -155,7 +155,7 @@ fn leadership_stays_where_all_disks_are_slow() {
 }
 
 #[test]
-fn a_write_through_a_follower_is_not_kept_waiting() {
+fn forwarded_write_has_no_added_latency() {
     let message = Duration::from_millis(1);
     for sync in [1, 40].map(Duration::from_millis) {
         let config = WorldConfig {
