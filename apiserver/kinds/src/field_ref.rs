@@ -180,7 +180,7 @@ impl<'a> FieldRef<'a> {
                 let digits = text.strip_suffix('%').unwrap_or_default();
                 if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
                     let detail = "a valid percent string must be a numeric string followed by an ending '%' \
-                                  (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
+                        (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
                     self.invalid(errors, detail);
                 }
             }

@@ -100,9 +100,9 @@ impl Strategy for StatefulSetStrategy {
             new.get("spec").forbidden(
                 errors,
                 "updates to statefulset spec for fields other than 'replicas', \
-                     'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', \
-                     'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are \
-                     forbidden",
+                 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', \
+                 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are \
+                 forbidden",
             );
         }
     }

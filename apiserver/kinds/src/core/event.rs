@@ -130,8 +130,8 @@ pub(crate) fn event_columns() -> Vec<Column> {
 
 /// Returns the cells of an Event in either version.
 pub(crate) fn event_cells(row: &Row<'_>) -> Vec<Value> {
-    let either = |old: &'static [&'static str], new: &'static [&'static str]| {
-        if row.at(old).is_null() { row.at(new) } else { row.at(old) }
+    let either = |core: &[&str], events: &[&str]| {
+        if row.at(core).is_null() { row.at(events) } else { row.at(core) }
     };
     let since = |value: &Value| format::since(text(value, &[]), row.now);
     let first = either(&["firstTimestamp"], &["deprecatedFirstTimestamp"]);
@@ -148,15 +148,12 @@ pub(crate) fn event_cells(row: &Row<'_>) -> Vec<Value> {
     let kind = text(object, &["kind"]).to_lowercase();
     let name = text(object, &["name"]);
     let source = either(&["source"], &["deprecatedSource"]);
-    let or = |first: &'static str, other: &'static [&'static str], new: &'static [&'static str]| match text(
-        source,
-        &[first],
-    ) {
-        "" => either(other, new).as_str().unwrap_or_default().to_owned(),
+    let source_or = |name: &str, fallback: &Value| match text(source, &[name]) {
+        "" => text(fallback, &[]).to_owned(),
         found => found.to_owned(),
     };
-    let component = or("component", &["reportingComponent"], &["reportingController"]);
-    let instance = or("host", &["reportingInstance"], &["reportingInstance"]);
+    let component = source_or("component", either(&["reportingComponent"], &["reportingController"]));
+    let instance = source_or("host", row.at(&["reportingInstance"]));
     let message = either(&["message"], &["note"]).as_str().unwrap_or_default().trim();
     vec![
         json!(last),

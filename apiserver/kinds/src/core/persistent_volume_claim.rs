@@ -76,7 +76,7 @@ impl Strategy for PersistentVolumeClaimStrategy {
             new.get("spec").forbidden(
                 errors,
                 "spec is immutable after creation except resources.requests and \
-             volumeAttributesClassName for bound claims",
+                 volumeAttributesClassName for bound claims",
             );
         }
         let size = |field: &FieldRef<'_>| Quantity::from_value(field.value).unwrap_or(Quantity::ZERO);

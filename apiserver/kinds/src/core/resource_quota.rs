@@ -139,8 +139,8 @@ fn validate_scope_requirement(expression: &FieldRef<'_>, errors: &mut FieldError
         ["PriorityClass", "VolumeAttributesClass"].contains(&expression.get("scopeName").text());
     if !takes_values && operator.text() != "Exists" {
         let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
-                      ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, \
-                      ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
+            ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, \
+            ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
         operator.invalid(errors, detail);
     }
     match operator.text() {

@@ -34,7 +34,7 @@ impl Strategy for PriorityClassStrategy {
                     errors,
                     &format!(
                         "priority class names with 'system-' prefix are reserved for system use \
-                     only. error: {} is not a known system priority class",
+                         only. error: {} is not a known system priority class",
                         name.text()
                     ),
                 );

@@ -12,8 +12,8 @@ use crate::json::semantic_eq;
 
 const UPDATABLE_FIELDS: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,\
     `spec.activeDeadlineSeconds`,`spec.tolerations` \
-     (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it \
-     to be set to 1 if it was previously negative)";
+    (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it \
+    to be set to 1 if it was previously negative)";
 
 /// The annotation that marks the mirror pod of a static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
