@@ -1,218 +1,74 @@
-//! The binary: parses the command line, and wires the crates to one another.
+//! The `xebec` binary: parses the command line and wires the other crates together.
+//!
+//! # Layout
+//! - [`commands`]: flags and output, one module per subcommand. [`flags`] and [`output`] hold what several
+//!   commands share.
+//! - [`bootstrap`]: cluster configuration on disk, and how masters and workers join, rejoin or are restored.
+//! - [`networking`]: the ports, CIDRs and DNS domain of a cluster.
+//! - [`pki`]: CAs, certificates, kubeconfigs and join tokens.
+//! - [`master`]: the components of a master process.
+//! - [`worker`]: node IP detection and master discovery for a worker process.
+//! - [`supervisor`]: the processes and host network of `xebec up`.
+//! - [`clients`]: HTTP clients for the API server and the store.
 //!
 //! # Invariants
-//! - Configuration is read and checked here, once; below it there are plain values.
-//! - `xebec up` starts masters and workers as processes of this very binary: what it does, an
-//!   operator can do by hand with `xebec master` and `xebec worker`.
-//!
-//! # Deliberately absent
-//! No behaviour of the store, the API server or an agent: only their wiring.
-//!
-//! Reading order: [`up`] (a cluster on one machine) with [`plan`], [`pki`], [`machine`] and
-//! [`supervise`]; [`master`] and [`worker`] (the roles) with [`separate`], [`part`], [`member`] and [`join`];
-//! [`store`] (the store alone) and [`replica`]; [`down`], [`status`].
+//! - Configuration is read and validated once, here. The other crates receive plain values.
+//! - `xebec up` runs masters and workers as child processes of this binary, so an operator can do the same by
+//!   hand with `xebec master` and `xebec worker`.
+//! - The store is used only through the `store` crate.
+//! - This crate contains no store, API server or agent logic.
 
-mod api;
-mod api_client;
-mod audit_log;
-mod authorities;
-mod backups;
-mod check;
-mod dns_probe;
-mod down;
-mod drill;
-mod etcd_facade;
-mod etcd_flags;
+mod bootstrap;
+mod clients;
+mod commands;
 mod files;
-mod join;
-mod kubeconfig;
-mod machine;
+mod flags;
 mod master;
-mod member;
-mod moment;
-mod node_certificates;
-mod node_dialer;
-mod objects;
-mod part;
+mod networking;
+mod output;
 mod pki;
-mod plan;
-mod recover;
-mod replica;
-mod separate;
-mod signer;
-mod simulate;
-mod snapshot;
-mod status;
-mod store;
-mod store_client;
-mod supervise;
-mod table;
-mod token;
-mod up;
+mod process;
+mod supervisor;
 mod worker;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-use anyhow::Result;
-use clap::{Parser, Subcommand};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use clap::Parser;
 use tracing_subscriber::EnvFilter;
 
-// The store's maps and the watch buffers are many small allocations: mimalloc returns their pages
-// sooner than glibc's allocator.
+use crate::commands::{Cli, Command};
+use crate::process::raise_open_file_limit;
+
+// The store's maps and the watch buffers make many small allocations, and mimalloc returns freed pages to the
+// OS sooner than glibc does.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Files and connections that may be open at once: more than all servers of a process together take.
-const FILES_MAX: u64 = 65_536;
-
-/// A Kubernetes control plane in one binary, with its own replicated store.
-#[derive(Parser, Debug)]
-#[command(
-    name = "xebec",
-    version,
-    after_help = "XEBEC_LOG says how much a command tells of what it does: error, warn, info or debug."
-)]
-struct Cli {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand, Debug)]
-enum Command {
-    Up(up::Up),
-    Down(down::Down),
-    Status(status::Status),
-    Master(master::MasterArgs),
-    #[command(subcommand)]
-    Member(member::MemberCommand),
-    Worker(Box<worker::WorkerArgs>),
-    #[command(subcommand)]
-    Token(token::TokenCommand),
-    Store(Box<store_client::StoreEntry>),
-    #[command(subcommand)]
-    Snapshot(snapshot::SnapshotCommand),
-    Get(objects::Get),
-    History(objects::History),
-    Diff(objects::Diff),
-    Recover(recover::Recover),
-    Sim(simulate::Sim),
-    #[command(subcommand)]
-    Drill(drill::DrillCommand),
-    #[command(subcommand)]
-    Check(check::CheckCommand),
-    /// Measures the product.
-    #[command(subcommand)]
-    Bench(Bench),
-}
-
-#[derive(Subcommand, Debug)]
-enum Bench {
-    Footprint(bench::footprint::Footprint),
-    Pods(bench::pods::Pods),
-    Store(Box<bench::store::Store>),
-}
-
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    if let Some(more) = more_files(getrlimit(Resource::Nofile)) {
-        // Refused, it is as it was: enough for a small cluster.
-        let _ = setrlimit(Resource::Nofile, more);
-    }
-    // Without a quorum openraft says so a hundred times a second, which would fill the disk; the store's
-    // own words, once a change, are enough.
-    let filter =
-        EnvFilter::try_from_env("XEBEC_LOG").unwrap_or_else(|_| EnvFilter::new("info,openraft=error"));
+    raise_open_file_limit();
+    let default_filter = match cli.command {
+        // Simulated faults make the replicas log errors even when the run passes.
+        Command::Sim(_) => "off",
+        // Without a quorum, openraft logs about a hundred warnings per second, which would fill the disk. The
+        // store logs each state change once.
+        _ => "info,openraft=error",
+    };
+    let filter = EnvFilter::try_from_env("XEBEC_LOG").unwrap_or_else(|_| EnvFilter::new(default_filter));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
-        // A line that cannot be written, as on a full disk, is lost. Saying so in the same place would panic.
+        // Drop log lines that cannot be written (full disk). Reporting the failure on stderr would panic.
         .log_internal_errors(false)
         .init();
-    match run(cli.command) {
+    match commands::run(cli.command) {
         Ok(code) => code,
         Err(error) => {
-            // What, where and how to mend, in one line per cause.
+            // `{:#}` prints the whole chain of causes on one line.
             let _ = writeln!(std::io::stderr(), "xebec: {error:#}");
             ExitCode::FAILURE
-        }
-    }
-}
-
-/// The limit of open files to ask for; `None`: there is no more to be had, or no need. The usual one, 1024, is there
-/// for programs that cannot count further, and is less than the connections that a master takes.
-fn more_files(now: Rlimit) -> Option<Rlimit> {
-    let wanted = now.maximum.map_or(FILES_MAX, |maximum| maximum.min(FILES_MAX));
-    (now.current? < wanted).then_some(Rlimit { current: Some(wanted), ..now })
-}
-
-/// What runs a command that asks a server something.
-fn asking() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
-}
-
-fn run(command: Command) -> Result<ExitCode> {
-    match command {
-        Command::Up(up) => up::run(&up)?,
-        Command::Down(down) => down::run(&down)?,
-        Command::Status(status) => status::run(&status)?,
-        Command::Master(master) => master::run(&master)?,
-        Command::Member(command) => member::run(&command)?,
-        Command::Worker(worker) => worker::run(&worker)?,
-        Command::Token(command) => token::run(&command)?,
-        Command::Snapshot(command) => snapshot::run(&command)?,
-        Command::Store(entry) => store_client::run(&entry)?,
-        Command::Recover(recover) => recover::run(&recover)?,
-        Command::Bench(Bench::Footprint(options)) => {
-            let within = bench::footprint::run(&options, &mut std::io::stdout())?;
-            return Ok(if within { ExitCode::SUCCESS } else { ExitCode::FAILURE });
-        }
-        Command::Bench(Bench::Pods(options)) => {
-            let within = bench::pods::run(&options, &mut std::io::stdout())?;
-            return Ok(if within { ExitCode::SUCCESS } else { ExitCode::FAILURE });
-        }
-        Command::Bench(Bench::Store(options)) => {
-            let within = bench::store::run(&options, replica::start_measured, &mut std::io::stdout())?;
-            return Ok(if within { ExitCode::SUCCESS } else { ExitCode::FAILURE });
-        }
-        Command::Get(options) => asking()?.block_on(objects::get(&options))?,
-        Command::History(options) => asking()?.block_on(objects::history(&options))?,
-        Command::Diff(options) => return Ok(asking()?.block_on(objects::diff(&options))),
-        Command::Sim(options) => return Ok(simulate::run(&options)),
-        Command::Drill(command) => return Ok(drill::run(&command)),
-        Command::Check(command) => return Ok(check::run(&command)),
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-    use rustix::process::Rlimit;
-
-    use super::{Cli, FILES_MAX, more_files};
-
-    #[test]
-    fn as_many_files_may_be_open_as_the_system_allows_and_servers_need() {
-        let check = |current, maximum, expected: Option<u64>| {
-            let more = more_files(Rlimit { current, maximum });
-            assert_eq!(more, expected.map(|current| Rlimit { current: Some(current), maximum }));
-        };
-        check(Some(1024), Some(524_288), Some(FILES_MAX));
-        check(Some(1024), None, Some(FILES_MAX));
-        check(Some(1024), Some(4096), Some(4096));
-        check(Some(4096), Some(4096), None);
-        check(Some(1_000_000), Some(1_000_000), None);
-        check(None, None, None);
-    }
-
-    #[test]
-    fn the_list_of_commands_has_a_line_for_each() {
-        for command in Cli::command().get_subcommands() {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            assert!((1..=100).contains(&about.chars().count()), "{}: {about:?}", command.get_name());
         }
     }
 }

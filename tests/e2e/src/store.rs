@@ -94,7 +94,7 @@ impl Release {
         command.args(["--listen-client-urls", &client, "--listen-peer-urls", &peer]);
         let output = command.args(["--initial-advertise-peer-urls", &peer]).output()?;
         let output = String::from_utf8_lossy(&output.stderr);
-        let levels = output.split_once("this release has the levels 1 to ").map(|(_, newest)| newest);
+        let levels = output.split_once("levels 1 to ").map(|(_, newest)| newest);
         let level =
             levels.and_then(|newest| newest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok());
         let level = level

@@ -204,7 +204,7 @@ fn point_in_time_restore() -> Result<()> {
     let nowhere = format!("{data}-not");
     let rejected =
         xebec(&["snapshot", "restore", &file, "--at", "999999", "--data-dir", &nowhere])?.rejected()?;
-    ensure!(rejected.contains("has nothing of revision 999999"), "{rejected}");
+    ensure!(rejected.contains("does not contain revision 999999"), "{rejected}");
     ensure!(!Path::new(&nowhere).exists(), "{nowhere} was created");
     Ok(())
 }

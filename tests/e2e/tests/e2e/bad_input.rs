@@ -65,10 +65,10 @@ fn second_cluster_in_same_directory() -> Result<()> {
     let cluster = shared()?;
     let dir = cluster.dir().display().to_string();
     let rejected = xebec(&["up", "--dir", &dir, "--workers", "0"])?.rejected()?;
-    ensure!(rejected.contains("runs in") && rejected.contains("xebec down"), "{rejected}");
+    ensure!(rejected.contains("is already running in") && rejected.contains("xebec down"), "{rejected}");
     // A user in the wrong directory must not be led to believe that the cluster was stopped.
     let output = xebec(&["down", "--dir", &format!("{dir}/nowhere")])?.ok()?;
-    ensure!(output.contains("nowhere is not there: nothing to stop"), "{output}");
+    ensure!(output.contains("nowhere does not exist: nothing to stop"), "{output}");
     Ok(())
 }
 
@@ -99,7 +99,7 @@ fn invalid_join_token() -> Result<()> {
     let secret = "a".repeat(16);
     parts[3] = &secret;
     let wrong = join(&parts.join("."))?.rejected()?;
-    ensure!(wrong.contains("refuses the join token") && wrong.contains("copy the whole token"), "{wrong}");
+    ensure!(wrong.contains("rejected the join token") && wrong.contains("copy the whole token"), "{wrong}");
     let zeros = "0".repeat(64);
     parts[1] = &zeros;
     let elsewhere = join(&parts.join("."))?.rejected()?;

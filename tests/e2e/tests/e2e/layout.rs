@@ -21,6 +21,10 @@ const MAY_NAME: &[(&str, &[&str])] = &[
     ("store-backup", &["store-api", "store-mvcc"]),
     ("store-etcd", &["store-api"]),
     ("store-raft", &["store-api", "store-env", "store-log", "store-mvcc"]),
+    (
+        "store",
+        &["store-api", "store-env", "store-mvcc", "store-sled", "store-backup", "store-etcd", "store-raft"],
+    ),
     ("resources", &[]),
     ("apimachinery", &["resources"]),
     ("cron", &[]),

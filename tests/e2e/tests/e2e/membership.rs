@@ -70,7 +70,7 @@ fn changes_preserve_quorum() -> Result<()> {
     );
     stores.join("m3")?;
     let again = stores.ended("m3")?;
-    ensure!(again.matches("has been a member already").count() == 2, "{again}");
+    ensure!(again.matches("has already been bootstrapped").count() == 2, "{again}");
     stores.remove(&through, &third)?;
     stores.grow("m3")?;
     stores.wait_ready()?;
@@ -158,7 +158,7 @@ fn wiped_master_rejoins_under_new_id() -> Result<()> {
     })?;
     eventually("the master is a voter", TIMEOUT, || {
         let log = fs::read_to_string(cluster.dir().join("logs/master-2.log"))?;
-        ensure!(log.contains("it comes back as another member"), "{log}");
+        ensure!(log.contains("rejoining under a new ID"), "{log}");
         let status = cluster.status()?;
         let roles: Vec<&str> = status["members"]
             .as_array()

@@ -226,7 +226,7 @@ fn recover_from_two_lost_hosts(dir: &Path, hosts: &[Host], kubectl: &Kubectl) ->
     let wait_for_voters = |count: usize| {
         eventually(&format!("{count} masters are voters"), READY, || {
             let members = xebec(&["member", "list", "--dir", &first])?.ok()?;
-            ensure!(members.matches("takes part").count() == count, "{members}");
+            ensure!(members.matches("started").count() == count, "{members}");
             Ok(())
         })
     };
@@ -251,7 +251,7 @@ fn restore_backup(
     drop(first_runs);
     xebec(&["snapshot", "save", &file, "--data-dir", &data])?.ok()?;
     let rejected = xebec(&["snapshot", "restore", &file, "--dir", &first])?.rejected()?;
-    ensure!(rejected.contains("master-2 answers"), "{rejected}");
+    ensure!(rejected.contains("master-2 is still running"), "{rejected}");
     drop(other_runs);
     let output = xebec(&["snapshot", "restore", &file, "--dir", &first])?.ok()?;
     let next = format!("xebec master --name master-2 --address {}", hosts[1].address());

@@ -50,7 +50,7 @@ fn missing_fsync_is_detected() -> Result<()> {
         bail!("no data was lost although fdatasync was disabled: the power loss simulation is ineffective");
     };
     let text = format!("{caught:#}");
-    let loss = text.contains("was acknowledged as") || text.contains("cannot start on the data folder");
+    let loss = text.contains("was acknowledged as") || text.contains("cannot start on the data directory");
     ensure!(loss, "expected data loss, got: {text}");
     Ok(())
 }

@@ -34,7 +34,7 @@ fn lost_quorum() -> Result<()> {
     let [one, two] = [dir(&stores, "m1"), dir(&stores, "m2")];
 
     // Recovery is rejected while a member is running.
-    rejected(&["--plan", "--data-dir", &one], "a member runs on it: stop the survivors first")?;
+    rejected(&["--plan", "--data-dir", &one], "in use by another process; stop the survivors first")?;
     stores.kill("m1")?;
     rejected(&["--plan", "--data-dir", &one], "is still running at")?;
     stores.kill("m2")?;
@@ -44,7 +44,7 @@ fn lost_quorum() -> Result<()> {
     // The same holds when the survivors are on different hosts.
     let file = stores.dir().join("host-2.json").to_string_lossy().into_owned();
     let (_, output) = recover(&["--plan", "--data-dir", &two, "--output", &file])?;
-    ensure!(output.contains("1 survivors of this host") && output.contains("best: m2"), "{output}");
+    ensure!(output.contains("1 survivors on this host") && output.contains("best: m2"), "{output}");
     rejected(&["--plan", "--data-dir", &one, "--from", &file], "2 of 3 voters survive")?;
 
     for name in ["m2", "m3"] {
@@ -60,7 +60,7 @@ fn lost_quorum() -> Result<()> {
         "--lost m9: there is no such voter",
     )?;
     let executed = recover(&["--execute", "--data-dir", &one, "--lost", "m2", "--lost", "m3"])?;
-    ensure!(executed.0 && executed.1.contains("begins cluster"), "{}", executed.1);
+    ensure!(executed.0 && executed.1.contains("is the only member of new cluster"), "{}", executed.1);
 
     // The survivor continues alone, and replacements join as new members.
     stores.forget("m2")?;

@@ -119,7 +119,7 @@ fn peer_certificate_from_another_ca() -> Result<()> {
         // The killed master may hold its port briefly.
         expect_output(
             &xebec(&run)?.rejected()?,
-            &["peer.crt", "is no valid certificate of the authority", "peer-ca.crt", "copy both"],
+            &["peer.crt", "is not a valid certificate for the CA", "peer-ca.crt", "copy both"],
         )
     })?;
 

@@ -130,7 +130,10 @@ fn snapshot_catch_up() -> Result<()> {
     let counts = seconds.counts;
     drop(load);
     let log = fs::read_to_string(log_path)?;
-    ensure!(log.contains("installed snapshot from the leader"), "{leaves} caught up without a snapshot:\n{log}");
+    ensure!(
+        log.contains("installed snapshot from the leader"),
+        "{leaves} caught up without a snapshot:\n{log}"
+    );
     eventually("all members agree", WAIT, || {
         let revision = revision(&stores, stays)?.to_string();
         let mut hashes = Vec::new();

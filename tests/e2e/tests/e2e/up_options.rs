@@ -82,16 +82,16 @@ fn without_root() -> Result<()> {
     chown(dir.path(), Some(NOBODY), Some(NOBODY))?;
     let as_nobody = |args: &[&str]| run_as_nobody(&program, dir.path(), args);
     let drill = as_nobody(&["drill", "run", "failover"])?;
-    ensure!(drill.code == 3 && drill.err.contains("a drill needs root"), "{drill:?}");
+    ensure!(drill.code == 3 && drill.err.contains("drills require root"), "{drill:?}");
     let worker = as_nobody(&["worker", "--server", "https://127.0.0.1:6443", "--token", "t"])?.rejected()?;
-    ensure!(worker.contains("a worker needs root"), "{worker}");
+    ensure!(worker.contains("a worker requires root"), "{worker}");
     let more = as_nobody(&["up", "--workers", "1", "--dir", "more"])?.rejected()?;
-    ensure!(more.contains("a worker needs root"), "{more}");
+    ensure!(more.contains("workers require root"), "{more}");
 
     // Tears the cluster down on every exit path.
     let cluster = Cluster::found_in(&dir.path().join("cluster"));
     let output = as_nobody(&["up", "--detach", "--dir", "cluster"])?.ok()?;
-    ensure!(output.contains("masters only, since a worker needs root"), "{output}");
+    ensure!(output.contains("masters only, because workers require root"), "{output}");
     let owner = fs::read_to_string(format!("/proc/{}/status", cluster.pid("master-1")?))?;
     ensure!(owner.contains(&format!("Uid:\t{NOBODY}")), "{owner}");
     let kubectl = cluster.kubectl()?;

@@ -1,0 +1,49 @@
+//! Generates the certificates, kubeconfig, join token and master configurations of an `xebec up` cluster.
+
+use anyhow::Result;
+use store::MemberId;
+use time::OffsetDateTime;
+
+use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
+use crate::bootstrap::master_config::MasterConfig;
+use crate::files;
+use crate::pki::cluster_cas::{ClusterCas, MasterNames};
+use crate::pki::join_token;
+
+/// Returns the name and API server URL of each master.
+pub(crate) fn urls(cluster: &Cluster) -> Vec<(String, String)> {
+    cluster.masters.iter().map(|master| (master.name.clone(), master.url())).collect()
+}
+
+/// Writes the certificates, the admin kubeconfig, the join token and each master's configuration.
+pub(crate) fn prepare(cluster_dir: &ClusterDir, cluster: &Cluster, now: OffsetDateTime) -> Result<()> {
+    let cas = ClusterCas::load_or_create(&cluster_dir.pki(), now)?;
+    cas.issue_admin_credentials(&cluster_dir.pki(), &cluster_dir.admin_kubeconfig(), &urls(cluster), now)?;
+    for master in &cluster.masters {
+        let dir = cluster_dir.master(&master.name);
+        let names = MasterNames {
+            member: MemberId(master.id),
+            name: &master.name,
+            addresses: master.api_addresses().iter().map(std::net::SocketAddr::ip).collect(),
+            peer_address: master.peer_ip().into(),
+        };
+        cas.issue_master_certificates(&dir, &names, &cluster.networking, now)?;
+        files::write_json(&dir.join("config.json"), &master_config(cluster_dir, cluster, master))?;
+    }
+    if !cluster_dir.join_token().exists() {
+        files::write_secret(&cluster_dir.join_token(), join_token::generate(&cas.ca.cert)?.as_bytes())?;
+    }
+    Ok(())
+}
+
+fn master_config(cluster_dir: &ClusterDir, cluster: &Cluster, master: &Master) -> MasterConfig {
+    MasterConfig {
+        cluster_id: cluster.id.clone(),
+        member: master.member(),
+        members: cluster.members(),
+        api_addresses: master.api_addresses(),
+        dir: cluster_dir.master(&master.name),
+        pki: cluster_dir.pki(),
+        networking: cluster.networking.clone(),
+    }
+}

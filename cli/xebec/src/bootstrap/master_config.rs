@@ -1,0 +1,63 @@
+//! The resolved configuration of one master. `xebec up` writes it to `config.json`; a standalone master
+//! computes it at startup.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use store::{Member, ProvisionedCluster, Store};
+
+use crate::networking::Networking;
+
+/// A master's configuration, as stored in `config.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MasterConfig {
+    /// The cluster ID. A data directory that belongs to another cluster is rejected.
+    pub(crate) cluster_id: String,
+    /// This master's store member record.
+    pub(crate) member: Member,
+    /// The initial members of the cluster, including this master.
+    pub(crate) members: Vec<Member>,
+    /// The API server's listen addresses.
+    pub(crate) api_addresses: Vec<SocketAddr>,
+    /// The directory for this master's certificates and data.
+    pub(crate) dir: PathBuf,
+    /// The directory with the CAs and the ServiceAccount signing key, shared by all masters.
+    pub(crate) pki: PathBuf,
+    /// The cluster's CIDRs and DNS domain.
+    #[serde(rename = "ranges")]
+    pub(crate) networking: Networking,
+}
+
+/// Returns the error context for a listener that failed to start.
+pub(crate) fn listen_error_context(config: &MasterConfig) -> String {
+    format!(
+        "{} failed to start serving; if the address is in use, find the process with `ss -ltnp` and stop it",
+        config.member.name
+    )
+}
+
+impl MasterConfig {
+    /// Returns the store's data directory.
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    /// Returns the address at which the other masters reach this one.
+    pub(crate) fn peer_address(&self) -> Result<SocketAddr> {
+        let address = &self.member.peer_address;
+        address.parse().with_context(|| format!("invalid peer address {address:?}: expected HOST:PORT"))
+    }
+
+    /// Returns a builder for this master's store member, with its data in `data_dir`.
+    pub(crate) fn store_builder(&self, data_dir: &Path) -> store::Builder {
+        Store::builder(data_dir).provisioned_cluster(ProvisionedCluster {
+            cluster_id: self.cluster_id.clone(),
+            member: self.member.clone(),
+            members: self.members.clone(),
+            marker_dir: self.dir.clone(),
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! Worker join: a worker sends a join token and a CSR to any master, and receives a node certificate and the
+//! cluster's settings. The upstream counterparts are `kubeadm join` and kubelet TLS bootstrapping.
+//!
+//! The request is `POST /xebec/v1/join` with the join token as bearer token. The master signs for
+//! `system:node:NAME` and ignores the subject of the CSR. It also signs for an existing Node name, because a
+//! worker that lost its disk rejoins under the same name. The worker itself checks that no other host is
+//! using the name.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use auth::JoinToken;
+use bytes::Bytes;
+use client::tls::{ClientTls, Trust};
+use client::transport::{get, request_once};
+use http::{Request, StatusCode, Uri};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use time::OffsetDateTime;
+
+use crate::files;
+use crate::pki::node_cert_rotation::NodeCertificates;
+use crate::pki::x509::{self, CertKeyPair, Subject};
+
+/// The URL path of the join endpoint.
+pub(crate) const JOIN_PATH: &str = "/xebec/v1/join";
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The body of a join request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct JoinRequest {
+    pub(crate) node_name: String,
+    /// The CSR, PEM-encoded.
+    pub(crate) certificate_request: String,
+}
+
+/// The body of a join response.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct JoinResponse {
+    /// The node's client and serving certificate, PEM-encoded.
+    pub(crate) certificate: String,
+    /// The cluster CA certificate, PEM-encoded.
+    pub(crate) ca: String,
+    /// The URLs of all masters.
+    pub(crate) servers: Vec<String>,
+    pub(crate) cluster_dns: IpAddr,
+    pub(crate) cluster_domain: String,
+    pub(crate) service_cidr: String,
+    pub(crate) pod_cidr: String,
+}
+
+/// Joins the cluster through the first of `servers` that responds.
+pub(crate) async fn join(
+    servers: &[Uri],
+    token: &JoinToken,
+    node_name: &str,
+) -> Result<(JoinResponse, CertKeyPair)> {
+    let subject = Subject { common_name: node_name.to_owned(), ..Subject::default() };
+    let (key, certificate_request) = x509::certificate_request(&subject)?;
+    let request = JoinRequest { node_name: node_name.to_owned(), certificate_request };
+    let body = Bytes::from(serde_json::to_vec(&request)?);
+    let tls = ClientTls { trust: Trust::PinnedCa(token.ca_sha256), identity: None };
+    let mut last_error = anyhow!("no server specified; use --server https://MASTER:6443");
+    for server in servers {
+        let uri = format!("{}{JOIN_PATH}", server.to_string().trim_end_matches('/'));
+        let request = Request::post(uri).header("content-type", "application/json").body(body.clone())?;
+        let bearer = token.token.to_string();
+        let pending = request_once(&tls, Some(&bearer), request, RESPONSE_BYTES_MAX);
+        match tokio::time::timeout(REQUEST_TIMEOUT, pending).await {
+            Ok(Ok((StatusCode::OK | StatusCode::CREATED, response))) => {
+                let response: JoinResponse = serde_json::from_slice(&response)
+                    .with_context(|| format!("invalid join response from {server}"))?;
+                let pair = CertKeyPair { cert: response.certificate.clone(), key };
+                return Ok((response, pair));
+            }
+            // The other masters would reject the token too.
+            Ok(Ok((status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), response))) => {
+                bail!(
+                    "{server} rejected the join token ({status}): {}. For an `xebec up` cluster, the token is in \
+                     the file join-token in the cluster directory",
+                    error_message(&response)
+                );
+            }
+            Ok(Ok((status, response))) => {
+                last_error = anyhow!("{server} returned {status}: {}", error_message(&response))
+            }
+            Ok(Err(error)) => last_error = anyhow!("{server}: {error}"),
+            Err(_) => last_error = anyhow!("{server} did not respond within {} s", REQUEST_TIMEOUT.as_secs()),
+        }
+    }
+    Err(last_error.context("failed to join the cluster"))
+}
+
+/// Fails if another live host is using the node name, since both would run that node's pods.
+pub(crate) async fn ensure_name_available(
+    servers: &[Uri],
+    (response, pair): &(JoinResponse, CertKeyPair),
+    name: &str,
+    ip: Ipv4Addr,
+) -> Result<()> {
+    let identity = Some((pair.cert.clone(), pair.key.clone()));
+    let tls = ClientTls { trust: Trust::Ca(response.ca.clone()), identity };
+    for server in servers {
+        let request = get(server, &format!("/api/v1/nodes/{name}"))?;
+        let pending = request_once(&tls, None, request, RESPONSE_BYTES_MAX);
+        let Ok(Ok((_, node))) = tokio::time::timeout(REQUEST_TIMEOUT, pending).await else { continue };
+        // The usual response is NotFound.
+        let node: Value = serde_json::from_slice(&node).unwrap_or_default();
+        if let Some(address) = conflicting_address(&node, ip) {
+            bail!(
+                "node {name} already exists at {address} and is Ready; choose another name with --name NAME, or \
+                 delete the old node if its host is gone (kubectl delete node {name})"
+            );
+        }
+        return Ok(());
+    }
+    Ok(())
+}
+
+/// Returns the node's address if it is Ready and the address differs from `ip`.
+fn conflicting_address(node: &Value, ip: Ipv4Addr) -> Option<&str> {
+    let mut addresses = node["status"]["addresses"].as_array()?.iter();
+    let address = addresses.find(|address| address["type"] == "InternalIP")?["address"].as_str()?;
+    (is_ready(node) && address != ip.to_string()).then_some(address)
+}
+
+/// Returns true if the Node's Ready condition is `True`.
+pub(crate) fn is_ready(node: &Value) -> bool {
+    let conditions = node["status"]["conditions"].as_array();
+    conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"))
+}
+
+/// Extracts the message from a `Status` body, or returns the whole body.
+fn error_message(response: &[u8]) -> String {
+    let status: serde_json::Value = serde_json::from_slice(response).unwrap_or_default();
+    status["message"].as_str().map_or_else(|| String::from_utf8_lossy(response).into_owned(), str::to_owned)
+}
+
+/// Returns the join response and node certificates saved by an earlier run, or joins the cluster if they are
+/// missing or expired.
+pub(crate) async fn load_or_join(
+    dir: &Path,
+    servers: &[Uri],
+    token: impl FnOnce() -> Result<JoinToken>,
+    name: &str,
+    ip: Ipv4Addr,
+) -> Result<(JoinResponse, NodeCertificates)> {
+    if let Ok((response, certificates)) = load_saved(dir)
+        && certificates.are_valid(OffsetDateTime::now_utc())
+    {
+        return Ok((response, certificates));
+    }
+    let joined = join(servers, &token()?, name).await?;
+    // Check before saving anything, because the next start would skip this check.
+    ensure_name_available(servers, &joined, name, ip).await?;
+    let (response, pair) = joined;
+    let certificates = NodeCertificates::joined(dir, &pair)?;
+    files::write_json(&dir.join("cluster.json"), &response)?;
+    Ok((response, certificates))
+}
+
+/// Reads the join response and node certificates saved by an earlier run.
+pub(crate) fn load_saved(dir: &Path) -> Result<(JoinResponse, NodeCertificates)> {
+    Ok((files::read_json(&dir.join("cluster.json"))?, NodeCertificates::read(dir)?))
+}
+
+/// Returns the directory for a cluster's sockets on this host. It is under /run because socket paths must be
+/// short.
+pub(crate) fn run_dir(cluster_id: &str) -> PathBuf {
+    Path::new("/run/xebec").join(cluster_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_name_conflicts_while_another_host_is_ready() {
+        let node = |ready: &str| {
+            serde_json::json!({"status": {
+                "conditions": [{"type": "Ready", "status": ready}],
+                "addresses": [
+                    {"type": "Hostname", "address": "debian"},
+                    {"type": "InternalIP", "address": "10.0.0.5"},
+                ],
+            }})
+        };
+        let (local, other) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
+        assert_eq!(conflicting_address(&node("True"), other), Some("10.0.0.5"));
+        // The worker lost its disk, or another host replaces it.
+        assert_eq!(conflicting_address(&node("True"), local), None);
+        assert_eq!(conflicting_address(&node("Unknown"), other), None);
+        let missing = serde_json::json!({"kind": "Status", "status": "Failure", "code": 404});
+        assert_eq!(conflicting_address(&missing, other), None);
+    }
+}

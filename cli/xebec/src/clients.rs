@@ -1,0 +1,5 @@
+//! HTTP clients for the API server and the store.
+
+pub(crate) mod admin;
+pub(crate) mod api_server;
+pub(crate) mod store_gateway;

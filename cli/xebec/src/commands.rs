@@ -1,0 +1,101 @@
+//! The command line: one module per subcommand, named after it, with its flags and its output.
+
+mod bench;
+mod check;
+mod diff;
+mod down;
+mod drill;
+mod get;
+mod history;
+mod master;
+mod member;
+mod recover;
+mod sim;
+mod snapshot;
+mod status;
+mod store;
+mod token;
+mod up;
+mod worker;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+
+use crate::process::current_thread_runtime;
+
+/// A Kubernetes control plane in one binary, with its own replicated store.
+#[derive(Parser, Debug)]
+#[command(name = "xebec", version, after_help = "XEBEC_LOG sets the log level: error, warn, info or debug.")]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+/// The top-level subcommands. Each variant takes its help text from the type that it wraps.
+#[derive(Subcommand, Debug)]
+pub(crate) enum Command {
+    Up(up::Up),
+    Down(down::Down),
+    Status(status::Status),
+    Master(master::MasterArgs),
+    #[command(subcommand)]
+    Member(member::MemberCommand),
+    Worker(Box<worker::WorkerArgs>),
+    #[command(subcommand)]
+    Token(token::TokenCommand),
+    Store(Box<store::StoreCommandArgs>),
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    Get(get::Get),
+    History(history::History),
+    Diff(diff::Diff),
+    Recover(recover::Recover),
+    Sim(sim::Sim),
+    #[command(subcommand)]
+    Drill(drill::DrillCommand),
+    #[command(subcommand)]
+    Check(check::CheckCommand),
+    #[command(subcommand)]
+    Bench(bench::BenchCommand),
+}
+
+/// Runs a subcommand and returns its exit code.
+pub(crate) fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Up(up) => up::run(&up)?,
+        Command::Down(down) => down::run(&down)?,
+        Command::Status(status) => status::run(&status)?,
+        Command::Master(master) => master::run(&master)?,
+        Command::Member(command) => member::run(&command)?,
+        Command::Worker(worker) => worker::run(&worker)?,
+        Command::Token(command) => token::run(&command)?,
+        Command::Snapshot(command) => snapshot::run(&command)?,
+        Command::Store(entry) => store::run(&entry)?,
+        Command::Recover(recover) => recover::run(&recover)?,
+        Command::Bench(command) => return bench::run(&command),
+        Command::Get(options) => current_thread_runtime()?.block_on(get::run(&options))?,
+        Command::History(options) => current_thread_runtime()?.block_on(history::run(&options))?,
+        Command::Diff(options) => return Ok(current_thread_runtime()?.block_on(diff::run(&options))),
+        Command::Sim(options) => return Ok(sim::run(&options)),
+        Command::Drill(command) => return Ok(drill::run(&command)),
+        Command::Check(command) => return Ok(check::run(&command)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn every_subcommand_has_a_one_line_summary() {
+        for command in Cli::command().get_subcommands() {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            assert!((1..=100).contains(&about.chars().count()), "{}: {about:?}", command.get_name());
+        }
+    }
+}

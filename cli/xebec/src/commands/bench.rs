@@ -1,0 +1,38 @@
+//! `xebec bench`: runs the footprint, pod startup and store benchmarks.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Subcommand;
+
+/// Run benchmarks.
+#[derive(Subcommand, Debug)]
+pub(crate) enum BenchCommand {
+    Footprint(bench::footprint::Footprint),
+    Pods(bench::pods::Pods),
+    Store(Box<bench::store::Store>),
+}
+
+/// Runs `xebec bench`. The exit code is 1 if a result is outside its budget.
+pub(crate) fn run(command: &BenchCommand) -> Result<ExitCode> {
+    let out = &mut std::io::stdout();
+    let passed = match command {
+        BenchCommand::Footprint(options) => bench::footprint::run(options, out)?,
+        BenchCommand::Pods(options) => bench::pods::run(options, out)?,
+        BenchCommand::Store(options) => {
+            // Measure the same compiled replica that `xebec store` runs.
+            let start: bench::store::Start = |disk, net, config| {
+                Box::pin(async {
+                    let replica = store::start_bare_replica(disk, net, config).await?;
+                    let store = replica.handle();
+                    Ok(bench::store::Started {
+                        store,
+                        stop: Box::pin(async move { replica.shutdown().await }),
+                    })
+                })
+            };
+            bench::store::run(options, start, out)?
+        }
+    };
+    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,46 @@
+//! `xebec down`: stops a local cluster and optionally deletes its directory.
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+
+use crate::bootstrap::local_cluster::{self, ClusterDir};
+use crate::process::current_thread_runtime;
+use crate::supervisor::cleanup::{self, stop_supervisor};
+
+/// Stop a local cluster. Its data is kept, and `xebec up` resumes it.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Down {
+    /// Cluster directory.
+    #[arg(long, default_value = local_cluster::DEFAULT_DIR)]
+    dir: PathBuf,
+    /// Also delete the cluster directory and all data in it.
+    #[arg(long)]
+    purge: bool,
+}
+
+/// Runs `xebec down`.
+pub(crate) fn run(down: &Down) -> Result<()> {
+    let cluster_dir = ClusterDir::new(&down.dir)?;
+    if !cluster_dir.path().exists() {
+        let message = format!("{} does not exist: nothing to stop", cluster_dir.path().display());
+        return Ok(writeln!(io::stdout(), "{message}")?);
+    }
+    ensure!(
+        cluster_dir.cluster().exists() || cluster_dir.supervisor().exists(),
+        "{} is not a cluster directory: cluster.json not found",
+        cluster_dir.path().display()
+    );
+    stop_supervisor(&cluster_dir)?;
+    // Clean up in case the supervisor was killed before it could.
+    let runtime = current_thread_runtime()?;
+    runtime.block_on(cleanup::clean(&cluster_dir))?;
+    if down.purge {
+        fs::remove_dir_all(cluster_dir.path())
+            .with_context(|| format!("failed to remove {}", cluster_dir.path().display()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! `xebec member`: lists and removes standalone masters.
+//!
+//! There is no `add` subcommand, because a master joins when it starts; see
+//! [`crate::bootstrap::wiped_master_rejoin`]. These commands use the peer protocol and authenticate with the peer
+//! CA key from the shared directory.
+
+use std::io::Write;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+use store::remote::RemoteCluster;
+use store::{ANONYMOUS, Member};
+
+use crate::bootstrap::multi_host::{SharedConfig, shared_dir};
+use crate::output::table;
+use crate::pki::peer_tls;
+use crate::process::current_thread_runtime;
+
+/// List and remove standalone masters.
+///
+/// To add a master, copy the `cluster` directory of an existing master to the new host and run `xebec master
+/// --name NAME --address ADDRESS` there.
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum MemberCommand {
+    List(List),
+    Remove(Remove),
+}
+
+/// List the masters.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct List {
+    /// Directory of a master on this host.
+    #[arg(long, default_value = "/var/lib/xebec")]
+    dir: PathBuf,
+}
+
+/// Permanently remove a master, whether or not it is running.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Remove {
+    /// Name of the master.
+    name: String,
+    /// Directory of a master on this host.
+    #[arg(long, default_value = "/var/lib/xebec")]
+    dir: PathBuf,
+}
+
+/// Runs `xebec member`.
+pub(crate) fn run(command: &MemberCommand) -> Result<()> {
+    let output = match command {
+        MemberCommand::List(List { dir }) => {
+            let cluster = current_thread_runtime()?.block_on(connect(dir))?;
+            table::lines(&rows(cluster.members())).join("\n")
+        }
+        MemberCommand::Remove(Remove { name, dir }) => {
+            current_thread_runtime()?.block_on(remove(name, dir))?;
+            format!(
+                "{name} removed; stop its process. To let it join again, first delete the `master` directory in \
+                 its --dir"
+            )
+        }
+    };
+    Ok(writeln!(std::io::stdout(), "{output}")?)
+}
+
+/// Fetches the membership from the first master that responds.
+async fn connect(dir: &Path) -> Result<RemoteCluster> {
+    let shared = shared_dir(dir);
+    let shared_config = SharedConfig::read(&shared)
+        .with_context(|| format!("{} is not a master directory", dir.display()))?;
+    let tls = peer_tls::peer_tls(&shared, ANONYMOUS, Ipv4Addr::LOCALHOST.into())?;
+    Ok(RemoteCluster::connect(tls, &shared_config.peer_addresses()).await?)
+}
+
+fn rows(members: &[Member]) -> Vec<Vec<String>> {
+    let header = ["NAME", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
+    let members = members.iter().map(|member| {
+        let state = if member.client_url.is_empty() { "joining" } else { "started" };
+        vec![member.name.clone(), member.peer_address.clone(), state.to_owned()]
+    });
+    std::iter::once(header).chain(members).collect()
+}
+
+async fn remove(name: &str, dir: &Path) -> Result<()> {
+    let cluster = connect(dir).await?;
+    let found = cluster.members().iter().find(|member| member.name == name);
+    let member = found.with_context(|| format!("master {name} not found"))?;
+    ensure!(cluster.members().len() > 1, "cannot remove {name}: it is the only master");
+    cluster.remove_member(member.id).await.with_context(|| format!("failed to remove {name}"))
+}

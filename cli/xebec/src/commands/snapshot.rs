@@ -1,0 +1,37 @@
+//! `xebec snapshot`: backup and restore. The etcd counterparts are `etcdctl snapshot` and `etcdutl snapshot`.
+
+mod backup_file;
+mod ls;
+mod restore;
+mod save;
+mod status;
+
+use anyhow::Result;
+use clap::Subcommand;
+
+use self::ls::Ls;
+use self::restore::Restore;
+use self::save::Save;
+use self::status::Status;
+
+/// Save, inspect and restore backups of the store.
+#[derive(Subcommand, Debug)]
+pub(crate) enum SnapshotCommand {
+    Save(Box<Save>),
+    Restore(Box<Restore>),
+    Status(Status),
+    Ls(Ls),
+}
+
+/// Runs `xebec snapshot`.
+pub(crate) fn run(command: &SnapshotCommand) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    runtime.block_on(async {
+        match command {
+            SnapshotCommand::Save(save) => save.run().await,
+            SnapshotCommand::Restore(restore) => restore.run().await,
+            SnapshotCommand::Status(status) => status.run(),
+            SnapshotCommand::Ls(ls) => ls.run(),
+        }
+    })
+}

@@ -1,0 +1,253 @@
+//! `xebec status`: reports the state of the masters, the leader lease and the nodes.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+use futures::future::join_all;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::bootstrap::local_cluster::{self, Cluster, ClusterDir};
+use crate::bootstrap::worker_join::is_ready;
+use crate::clients::admin::{Admin, Masters};
+use crate::files;
+use crate::output::table;
+use crate::process::current_thread_runtime;
+use crate::supervisor::host_network;
+
+/// The fields of a master's status that are copied into the report.
+const FIELDS: [&str; 14] = [
+    "role",
+    "term",
+    "revision",
+    "stateHash",
+    "compactedRevision",
+    "lastLogIndex",
+    "appliedIndex",
+    "keys",
+    "storedBytes",
+    "leaderChanges",
+    "electionMilliseconds",
+    "recommendedElectionMilliseconds",
+    "fsyncs",
+    "fsyncMicroseconds",
+];
+
+/// Show the status of a cluster's masters, leader lease and nodes.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Status {
+    /// Directory of an `xebec up` cluster or of a master on this host.
+    #[arg(long, default_value = local_cluster::DEFAULT_DIR)]
+    dir: PathBuf,
+    /// Output format.
+    #[arg(short, long)]
+    output: Option<Output>,
+    /// Print only the address at which workers reach the local image registry.
+    #[arg(long, hide = true)]
+    registry_address: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Output {
+    Json,
+    Wide,
+}
+
+/// Runs `xebec status`.
+pub(crate) fn run(status: &Status) -> Result<()> {
+    let cluster_dir = ClusterDir::new(&status.dir)?;
+    let mut out = std::io::stdout();
+    if status.registry_address {
+        writeln!(out, "{}", host_network::registry_address(&Cluster::read(&cluster_dir)?))?;
+        return Ok(());
+    }
+    let masters = Masters::load(&status.dir)?;
+    let runtime = current_thread_runtime()?;
+    let report = runtime.block_on(report(&cluster_dir, &masters))?;
+    match status.output {
+        Some(Output::Json) => writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?,
+        output => out.write_all(render(&report, output == Some(Output::Wide)).as_bytes())?,
+    }
+    Ok(())
+}
+
+async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
+    let admin = masters.admin()?;
+    let queried_at = Timestamp::now();
+    let queries = masters.urls.iter().map(|(name, url)| query_master(cluster_dir, &admin, name, url));
+    let responses: Vec<(Value, Value)> = join_all(queries).await;
+    let newest = responses.iter().filter_map(|(member, _)| member["revision"].as_u64()).max().unwrap_or(0);
+    let members: Vec<Value> = responses
+        .iter()
+        .map(|(member, _)| {
+            let mut member = member.clone();
+            if let Some(revision) = member["revision"].as_u64() {
+                member["lag"] = json!(newest - revision);
+            }
+            member
+        })
+        .collect();
+    // Prefer the highest term, and within it the holder's own report.
+    let lease = responses
+        .into_iter()
+        .map(|(_, lease)| lease)
+        .filter(|lease| !lease.is_null())
+        .max_by_key(|lease| (lease["term"].as_u64(), lease["self"].as_bool()));
+    let nodes: Vec<Value> = admin
+        .nodes()
+        .await
+        .unwrap_or_default()
+        .iter()
+        .map(|node| json!({"name": node["metadata"]["name"], "ready": is_ready(node)}))
+        .collect();
+    Ok(json!({
+        "cluster": masters.cluster,
+        "members": members,
+        "leaderLease": lease.map(|lease| json!({
+            "holder": lease["holder"],
+            "term": lease["term"],
+            "expiry": expiry(&lease, queried_at),
+            "expiresInMilliseconds": lease["expiresInMilliseconds"],
+        })),
+        "nodes": nodes,
+    }))
+}
+
+/// Returns a lower bound on the leader lease's expiry time, by the local clock.
+fn expiry(lease: &Value, queried_at: Timestamp) -> Option<Timestamp> {
+    let remaining = Duration::from_millis(lease["expiresInMilliseconds"].as_u64()?);
+    queried_at.checked_add(remaining).ok()
+}
+
+async fn query_master(cluster_dir: &ClusterDir, admin: &Admin, name: &str, url: &str) -> (Value, Value) {
+    // `xebec up` writes a PID file; standalone masters report their PID in the status.
+    let pid = files::read_to_string(&cluster_dir.master(name).join("pid")).ok();
+    let pid = pid.and_then(|pid| pid.trim().parse::<u32>().ok());
+    let mut member = json!({"name": name, "address": url, "pid": pid});
+    match admin.status(url).await {
+        Ok(status) => {
+            if pid.is_none() {
+                member["pid"] = status["pid"].clone();
+            }
+            for field in FIELDS {
+                member[field] = status[field].clone();
+            }
+            member["disk"] = status["diskBytes"].clone();
+        }
+        Err(error) => {
+            member["role"] = json!("Unreachable");
+            member["error"] = json!(format!("{error:#}"));
+        }
+    }
+    let lease = admin.leader(url).await.ok().and_then(|leader| serde_json::to_value(leader).ok());
+    (member, lease.unwrap_or_default())
+}
+
+/// Renders the report as text. `wide` adds diagnostic columns.
+fn render(report: &Value, wide: bool) -> String {
+    let text = |value: &Value| match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    let mut lines = vec![format!("cluster {}", text(&report["cluster"])), String::new()];
+    let mut head = vec!["MEMBER", "ADDRESS", "PID", "ROLE", "TERM", "REVISION", "LAG", "DISK"];
+    if wide {
+        head.extend([
+            "KEYS",
+            "STORED",
+            "COMPACTED",
+            "LOG",
+            "APPLIED",
+            "LEADER CHANGES",
+            "FSYNC",
+            "ELECTION",
+            "RECOMMENDED",
+            "STATE HASH",
+        ]);
+    }
+    let mut rows = vec![head.into_iter().map(str::to_owned).collect::<Vec<String>>()];
+    for member in report["members"].as_array().into_iter().flatten() {
+        let mut row: Vec<String> = ["name", "address", "pid", "role", "term", "revision", "lag"]
+            .map(|field| text(&member[field]))
+            .into();
+        row.push(mebibytes(&member["disk"]));
+        if wide {
+            row.extend([
+                text(&member["keys"]),
+                mebibytes(&member["storedBytes"]),
+                text(&member["compactedRevision"]),
+                text(&member["lastLogIndex"]),
+                text(&member["appliedIndex"]),
+                text(&member["leaderChanges"]),
+                mean_sync(member),
+                milliseconds(&member["electionMilliseconds"]),
+                milliseconds(&member["recommendedElectionMilliseconds"]),
+                text(&member["stateHash"]),
+            ]);
+        }
+        rows.push(row);
+    }
+    lines.extend(table::lines(&rows));
+    lines.push(String::new());
+    let lease = &report["leaderLease"];
+    lines.push(if lease.is_null() {
+        "leader lease: no known holder".to_owned()
+    } else {
+        format!("leader lease: {} in term {}", text(&lease["holder"]), text(&lease["term"]))
+    });
+    for node in report["nodes"].as_array().into_iter().flatten() {
+        let state = if node["ready"] == true { "Ready" } else { "NotReady" };
+        lines.push(format!("node {}: {state}", text(&node["name"])));
+    }
+    let mut members = report["members"].as_array().into_iter().flatten();
+    if members.all(|member| member["role"] == "Unreachable") {
+        lines.push(
+            "no master is reachable; restart the masters to resume with their existing data".to_owned(),
+        );
+    }
+    lines.join("\n") + "\n"
+}
+
+fn mebibytes(bytes: &Value) -> String {
+    bytes.as_u64().map_or_else(|| "-".to_owned(), |bytes| format!("{:.1} MiB", bytes as f64 / 1_048_576.0))
+}
+
+fn milliseconds(time: &Value) -> String {
+    time.as_u64().map_or_else(|| "-".to_owned(), |time| format!("{time} ms"))
+}
+
+/// Formats the mean WAL fsync latency since the member started.
+fn mean_sync(member: &Value) -> String {
+    match (member["fsyncMicroseconds"].as_u64(), member["fsyncs"].as_u64()) {
+        (Some(total), Some(count)) if count > 0 => format!("{:.1} ms", total as f64 / count as f64 / 1000.0),
+        _ => "-".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wide_output_adds_columns_that_are_blank_for_unreachable_masters() {
+        let report = json!({"cluster": "c", "members": [
+            {"name": "master-1", "role": "Leader", "revision": 7, "lag": 0, "disk": 1_048_576, "keys": 3,
+             "electionMilliseconds": 330, "fsyncs": 2, "fsyncMicroseconds": 3000, "storedBytes": 524_288,
+             "stateHash": "ab"},
+            {"name": "master-2", "role": "Unreachable"},
+        ]});
+        let narrow = render(&report, false);
+        assert!(narrow.contains("1.0 MiB") && !narrow.contains("FSYNC"), "{narrow}");
+        let wide = render(&report, true);
+        assert!(wide.contains("1.5 ms") && wide.contains("330 ms") && wide.contains("0.5 MiB"), "{wide}");
+        let second = wide.lines().find(|line| line.starts_with("master-2")).unwrap_or_default();
+        assert_eq!(second.split_whitespace().filter(|cell| *cell == "-").count(), 16, "{wide}");
+        assert!(!narrow.contains("no master is reachable"), "{narrow}");
+        let stopped = json!({"cluster": "c", "members": [{"name": "master-1", "role": "Unreachable"}]});
+        assert!(render(&stopped, false).contains("no master is reachable"));
+    }
+}

@@ -1,0 +1,217 @@
+//! `xebec up`: starts a complete cluster on this host under one supervisor process.
+
+use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use nix::unistd::Uid;
+
+use crate::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
+use crate::files;
+use crate::flags::networking::NetworkingArgs;
+use crate::flags::node_monitor::NodeMonitorArgs;
+use crate::output::progress::Progress;
+use crate::process::current_thread_runtime;
+use crate::supervisor::child_process::Process;
+use crate::supervisor::cleanup;
+use crate::supervisor::host_network::free_number;
+use crate::supervisor::lifecycle::{lock, run_cluster};
+
+/// The smallest number of masters that tolerates one failure.
+const DEFAULT_MASTERS: u8 = 3;
+const MASTER_GRACE: Duration = Duration::from_secs(10);
+
+/// Start a local cluster and wait until it is ready.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Up {
+    /// Number of masters; cannot be changed once the cluster exists [default: 3].
+    #[arg(long)]
+    masters: Option<u8>,
+    /// Number of workers; workers require root [default: 1 as root, otherwise 0].
+    #[arg(long)]
+    workers: Option<u8>,
+    /// Cluster directory. An existing cluster in it is resumed; otherwise a new one is created.
+    #[arg(long, default_value = DEFAULT_DIR)]
+    dir: PathBuf,
+    /// Run in the background and return once the cluster is ready.
+    #[arg(long)]
+    detach: bool,
+    /// Write an audit log for each master to logs/audit-NAME.log.
+    #[arg(long)]
+    audit_log: bool,
+    /// Also serve the etcd API on port 2379 of every master, to clients with a certificate signed by the
+    /// cluster's etcd-ca (such as pki/etcd-client.crt in the cluster directory).
+    #[arg(long)]
+    etcd: bool,
+    /// Run each master of a new cluster in its own network namespace, for drills.
+    #[arg(long, hide = true)]
+    isolate_masters: bool,
+    /// The kubectl command to show in the next steps.
+    #[arg(long, hide = true, default_value = "kubectl")]
+    kubectl: PathBuf,
+    #[command(flatten)]
+    nodes: NodeMonitorArgs,
+    #[command(flatten)]
+    networking: NetworkingArgs,
+}
+
+/// Runs `xebec up`.
+pub(crate) fn run(up: &Up) -> Result<()> {
+    if up.detach {
+        return detach(up);
+    }
+    let runtime = current_thread_runtime()?;
+    runtime.block_on(supervise(up))
+}
+
+/// Reruns this command in a new process group and relays its output until the cluster is ready.
+fn detach(up: &Up) -> Result<()> {
+    let cluster_dir = ClusterDir::new(&up.dir)?;
+    fs::create_dir_all(cluster_dir.logs())
+        .with_context(|| format!("failed to create {}", cluster_dir.logs().display()))?;
+    let log_path = cluster_dir.logs().join("supervisor.log");
+    let log = File::options().create(true).append(true).open(&log_path)?;
+    let mut log_reader = File::open(&log_path)?;
+    log_reader.seek(SeekFrom::End(0))?;
+    let arguments = std::env::args_os().skip(1).filter(|argument| argument != "--detach");
+    let mut child = std::process::Command::new(std::env::current_exe()?)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .process_group(0)
+        .spawn()?;
+    let mut out = std::io::stdout();
+    loop {
+        let exited = child.try_wait()?;
+        let mut text = String::new();
+        log_reader.read_to_string(&mut text)?;
+        out.write_all(text.as_bytes())?;
+        out.flush()?;
+        if let Some(status) = exited {
+            bail!("the cluster failed to start ({status}); see {}", log_path.display());
+        }
+        // Compare the PID, since a killed supervisor may have left a stale marker.
+        if fs::read_to_string(cluster_dir.ready()).is_ok_and(|pid| pid.trim() == child.id().to_string()) {
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+async fn supervise(up: &Up) -> Result<()> {
+    let progress = Progress::start();
+    let cluster_dir = ClusterDir::new(&up.dir)?;
+    let _lock = lock(&cluster_dir)?;
+    let _ = fs::remove_file(cluster_dir.ready());
+    cleanup::clean(&cluster_dir).await.context("failed to clean up after a previous run")?;
+    let cluster = load_or_create_cluster(up, &cluster_dir, &progress)?;
+    let masters = cluster.masters.iter().map(|master| master_process(up, &cluster_dir, master)).collect();
+    let on_ready = || print_next_steps(&cluster_dir, &up.kubectl, &progress);
+    run_cluster(&cluster_dir, &cluster, masters, &progress, on_ready).await
+}
+
+/// Loads the cluster configuration and checks it against the flags, or creates it for a new cluster.
+fn load_or_create_cluster(up: &Up, cluster_dir: &ClusterDir, progress: &Progress) -> Result<Cluster> {
+    let root = Uid::effective().is_root();
+    if !root && up.workers.is_none() {
+        progress.report("not running as root: starting masters only, because workers require root");
+    }
+    if !cluster_dir.cluster().exists() {
+        let workers = up.workers.unwrap_or(u8::from(root));
+        let number = free_number(cluster_dir)?;
+        let id = hex::encode(rand::random::<[u8; 8]>());
+        let networking = up.networking.for_cluster(number)?;
+        let masters = up.masters.unwrap_or(DEFAULT_MASTERS);
+        let mut cluster = Cluster::new(id, number, masters, workers, networking, root)?;
+        if up.isolate_masters {
+            cluster.isolate_masters()?;
+        }
+        cluster
+            .masters
+            .iter()
+            .try_for_each(|master| store::allow_bootstrap(&cluster_dir.master(&master.name)))?;
+        files::write_json(&cluster_dir.cluster(), &cluster)?;
+        progress.report(format!("new cluster {} in {}", cluster.id, cluster_dir.path().display()));
+        return Ok(cluster);
+    }
+    let mut cluster: Cluster = files::read_json(&cluster_dir.cluster())?;
+    ensure!(
+        up.masters.is_none_or(|masters| usize::from(masters) == cluster.masters.len()),
+        "{} contains a cluster with {} masters, and that number cannot be changed; omit --masters or choose \
+         another --dir",
+        cluster_dir.path().display(),
+        cluster.masters.len()
+    );
+    ensure!(
+        up.networking.matches(&cluster.networking),
+        "{} contains a cluster with different network settings ({}, {}, {}); pass the same flags or choose \
+         another --dir",
+        cluster_dir.path().display(),
+        cluster.networking.service_cidr,
+        cluster.networking.pod_cidr,
+        cluster.networking.cluster_domain
+    );
+    ensure!(
+        root || !cluster.bridged,
+        "the cluster in {} was created by root and must be started as root",
+        cluster_dir.path().display()
+    );
+    if let Some(workers) = up.workers {
+        cluster.set_workers(workers)?;
+        files::write_json(&cluster_dir.cluster(), &cluster)?;
+    }
+    progress.report(format!("resuming cluster {} in {}", cluster.id, cluster_dir.path().display()));
+    Ok(cluster)
+}
+
+/// Returns the process of one master, forwarding the flags of `xebec up` that apply to it.
+fn master_process(up: &Up, cluster_dir: &ClusterDir, master: &Master) -> Process {
+    let dir = cluster_dir.master(&master.name);
+    let config = dir.join("config.json").display().to_string();
+    let mut args = vec!["master".to_owned(), "--config".to_owned(), config];
+    if let Some(netns) = &master.netns {
+        args.extend(["--netns".to_owned(), netns.clone()]);
+    }
+    if up.etcd {
+        args.push("--etcd".to_owned());
+    }
+    let grace = format!("{}ms", up.nodes.node_monitor_grace_period.as_millis());
+    args.extend(["--node-monitor-grace-period".to_owned(), grace]);
+    if up.audit_log {
+        let path = cluster_dir.logs().join(format!("audit-{}.log", master.name));
+        args.extend(["--audit-log-path".to_owned(), path.display().to_string()]);
+    }
+    Process {
+        name: master.name.clone(),
+        args,
+        log: cluster_dir.logs().join(format!("{}.log", master.name)),
+        pid_file: dir.join("pid"),
+        grace: MASTER_GRACE,
+    }
+}
+
+fn print_next_steps(cluster_dir: &ClusterDir, kubectl: &Path, progress: &Progress) {
+    let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("xebec"));
+    let (kubectl, xebec) = (relative_to_cwd(kubectl), relative_to_cwd(&program));
+    let (dir, kubeconfig) =
+        (relative_to_cwd(cluster_dir.path()), relative_to_cwd(&cluster_dir.admin_kubeconfig()));
+    progress.report(format!(
+        "ready. Next:\n  {kubectl} --kubeconfig {kubeconfig} get nodes\n  {xebec} status --dir {dir}\n  \
+         {xebec} down --dir {dir}"
+    ));
+}
+
+/// Formats a path relative to the working directory if it is inside it. The `./` prefix keeps a program path
+/// runnable.
+fn relative_to_cwd(path: &Path) -> String {
+    let cwd = std::env::current_dir().ok();
+    let relative =
+        cwd.and_then(|cwd| path.strip_prefix(cwd).ok().map(|relative| Path::new(".").join(relative)));
+    relative.as_deref().unwrap_or(path).display().to_string()
+}

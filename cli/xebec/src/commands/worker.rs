@@ -1,0 +1,293 @@
+//! `xebec worker`: runs the kubelet and the Service proxy of one node.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use auth::JoinToken;
+use clap::Args;
+use client::Informers;
+use client::tls::{ClientTls, Trust};
+use client::transport::{ConnectConfig, ConnectError, connect, connect_lazy};
+use http::Uri;
+use kubelet::{Containerd, KubeletConfig, ManagedContainerd, ServerConfig};
+use network::Namespace;
+use network::namespace::DEFAULT_DIR as NETNS_DIR;
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::Uid;
+use proxy::ProxyConfig;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::bootstrap::worker_join::{JoinResponse, load_or_join, load_saved, run_dir};
+use crate::files;
+use crate::flags::duration::duration;
+use crate::pki::node_cert_rotation::{CertificateRotator, Purpose};
+use crate::worker::master_discovery::{discover_masters, servers};
+use crate::worker::node_ip::detect_node_ip;
+
+/// The time to wait for a master at startup before running static pods without one.
+const CONNECT_WAIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The listen address of the node's DNS server, on the loopback interface. NodeLocal DNSCache uses the same
+/// address.
+const DNS_LISTEN: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
+
+/// Run a worker: the kubelet and Service proxy of one node (requires root).
+#[derive(Args, Clone, Debug)]
+pub(crate) struct WorkerArgs {
+    /// Comma-separated URLs of the masters.
+    #[arg(long, value_delimiter = ',', required = true)]
+    server: Vec<Uri>,
+    /// Join token. Only needed for the first start; the node certificate is saved.
+    #[arg(long)]
+    token: Option<String>,
+    /// File that contains the join token.
+    #[arg(long, conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    /// Node name [default: the hostname].
+    #[arg(long)]
+    name: Option<String>,
+    /// Directory for the worker's data.
+    #[arg(long, default_value = "/var/lib/xebec/worker")]
+    dir: PathBuf,
+    /// Directory for pod logs.
+    #[arg(long, default_value = "/var/log/pods")]
+    pod_logs_dir: PathBuf,
+    /// IP address at which masters and other workers reach this node [default: the source address of the
+    /// route to the first server].
+    #[arg(long)]
+    node_ip: Option<Ipv4Addr>,
+    /// Network namespace to run in.
+    #[arg(long)]
+    netns: Option<String>,
+    /// Socket of an existing containerd [default: start a private containerd].
+    #[arg(long)]
+    containerd: Option<PathBuf>,
+    /// Image registry to access over plain HTTP (e.g. 10.0.0.1:5000). Can be repeated.
+    #[arg(long)]
+    plain_http_registry: Vec<String>,
+    /// Directory of static pod manifests in JSON or YAML.
+    #[arg(long)]
+    static_pods: Option<PathBuf>,
+    /// Hard eviction thresholds (e.g. memory.available<100Mi,nodefs.available<10%) [default: same as the
+    /// upstream kubelet].
+    #[arg(long)]
+    eviction_hard: Option<String>,
+    /// Soft eviction thresholds, in the same format as --eviction-hard.
+    #[arg(long, default_value = "")]
+    eviction_soft: String,
+    /// Time for which each soft threshold must be met before pods are evicted (e.g. memory.available=1m30s).
+    #[arg(long, default_value = "")]
+    eviction_soft_grace_period: String,
+    /// Maximum termination grace period in seconds for pods evicted by a soft threshold.
+    #[arg(long, default_value_t = 0)]
+    eviction_max_pod_grace_period: u64,
+    /// Resources reserved for the worker process (e.g. cpu=100m,memory=200Mi,ephemeral-storage=1Gi).
+    #[arg(long, default_value = "")]
+    kube_reserved: String,
+    /// Resources reserved for the operating system and other daemons.
+    #[arg(long, default_value = "")]
+    system_reserved: String,
+    /// Disk usage percentage above which unused images are garbage collected; 100 disables image garbage
+    /// collection.
+    #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u8).range(0..=100))]
+    image_gc_high_threshold: u8,
+    /// Disk usage percentage that image garbage collection tries to reach.
+    #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u8).range(0..=100))]
+    image_gc_low_threshold: u8,
+    /// Minimum age of an unused image before it is garbage collected.
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration)]
+    minimum_image_ttl_duration: Duration,
+    /// Stop and remove this worker's containers and network configuration, then exit.
+    #[arg(long)]
+    teardown: bool,
+    /// Cluster ID, used in paths outside the worker's directory.
+    #[arg(long, hide = true, default_value = "default")]
+    cluster_id: String,
+}
+
+impl WorkerArgs {
+    fn join_token(&self) -> Result<JoinToken> {
+        let token = match (&self.token, &self.token_file) {
+            (Some(token), _) => token.clone(),
+            (None, Some(file)) => files::read_to_string(file)?,
+            (None, None) => {
+                bail!(
+                    "--token is required: this worker has not joined a cluster yet, or its certificate has expired"
+                )
+            }
+        };
+        Ok(token.trim().parse()?)
+    }
+}
+
+/// Runs `xebec worker`.
+pub(crate) fn run(args: &WorkerArgs) -> Result<()> {
+    ensure!(
+        Uid::effective().is_root(),
+        "a worker requires root to run containers and configure networking; run with sudo"
+    );
+    // With a restrictive inherited umask, non-root containers could not read files that this process and
+    // containerd create for them, such as /etc/hosts and ConfigMap volumes.
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
+    if let Some(name) = &args.netns {
+        // Enter the namespace before the runtime starts, so that all threads inherit it.
+        Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    runtime.block_on(if args.teardown {
+        futures::future::Either::Left(tear_down(args))
+    } else {
+        futures::future::Either::Right(serve(args))
+    })
+}
+
+async fn serve(args: &WorkerArgs) -> Result<()> {
+    let name = node_name(args)?;
+    let ip = args.node_ip.map_or_else(|| detect_node_ip(&args.server), Ok)?;
+    let (response, certificates) =
+        load_or_join(&args.dir, &args.server, || args.join_token(), &name, ip).await?;
+    let tls = |pem: &str| ClientTls {
+        trust: Trust::Ca(response.ca.clone()),
+        identity: Some((pem.to_owned(), pem.to_owned())),
+    };
+    let config = ConnectConfig {
+        servers: servers(&args.server, &response)?,
+        tls: tls(&certificates.client),
+        bearer_token: None,
+        follow_leader: true,
+        user_agent: format!("xebec-worker/{}", env!("CARGO_PKG_VERSION")),
+        request_timeout: REQUEST_TIMEOUT,
+    };
+    let connection = match connect(config.clone(), CONNECT_WAIT).await {
+        Err(error @ ConnectError::Unreachable { .. }) => {
+            tracing::warn!(%error, "no master is reachable; running static pods only until one is");
+            connect_lazy(config)?
+        }
+        connected => connected?,
+    };
+
+    let stop = CancellationToken::new();
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (serving, serving_cert) = watch::channel(certificates.serving.clone());
+    // The kubelet and the proxy share informers, so the node receives each pod event once.
+    let informers = Arc::new(Informers::new(connection.client()));
+    let kubelet = kubelet::run(
+        kubelet_config(args, &name, ip, &response, serving_cert)?,
+        informers.clone(),
+        stop.clone(),
+    );
+    let proxy = proxy::run(proxy_config(&name, ip, &response)?, informers.clone(), stop.clone());
+    let mut components: JoinSet<Result<()>> = JoinSet::new();
+    components.spawn(async move { kubelet.await.context("kubelet failed") });
+    components.spawn(async move { proxy.await.context("proxy failed") });
+    let rotator = CertificateRotator { dir: &args.dir, name: &name, client: connection.client() };
+    let client_rotation =
+        rotator.rotate(Purpose::Client, certificates.client, |pem| Ok(connection.set_tls(&tls(pem))?));
+    let serving_rotation = rotator.rotate(Purpose::Serving, certificates.serving, |pem| {
+        serving.send_replace(pem.to_owned());
+        Ok(())
+    });
+    // If any component exits, the whole worker exits: a restart is better than a partly working node.
+    let first = tokio::select! {
+        _ = terminate.recv() => None,
+        _ = interrupt.recv() => None,
+        exited = components.join_next() => exited,
+        error = client_rotation => Some(Ok(Err(error))),
+        error = serving_rotation => Some(Ok(Err(error))),
+        () = discover_masters(&args.dir, &args.server, response.clone(), &connection) => None,
+    };
+    stop.cancel();
+    let mut outcome = first.transpose()?.unwrap_or(Ok(()));
+    while let Some(exited) = components.join_next().await {
+        outcome = outcome.and(exited?);
+    }
+    informers.stop().await;
+    outcome
+}
+
+async fn tear_down(args: &WorkerArgs) -> Result<()> {
+    let name = node_name(args)?;
+    let Ok((response, certificates)) = load_saved(&args.dir) else {
+        // The worker never joined, so there is nothing to remove.
+        return Ok(());
+    };
+    // Teardown does not depend on the node IP.
+    let ip = args.node_ip.unwrap_or(Ipv4Addr::UNSPECIFIED);
+    let serving_cert = watch::channel(certificates.serving).1;
+    kubelet::teardown(&kubelet_config(args, &name, ip, &response, serving_cert)?).await?;
+    proxy::teardown(DNS_LISTEN).await?;
+    Ok(())
+}
+
+fn node_name(args: &WorkerArgs) -> Result<String> {
+    if let Some(name) = &args.name {
+        return Ok(name.clone());
+    }
+    let host = files::read_to_string(Path::new("/proc/sys/kernel/hostname"))?;
+    Ok(host.trim().to_lowercase())
+}
+
+fn kubelet_config(
+    args: &WorkerArgs,
+    name: &str,
+    ip: Ipv4Addr,
+    response: &JoinResponse,
+    certificate_pem: watch::Receiver<String>,
+) -> Result<KubeletConfig> {
+    let containerd = match &args.containerd {
+        Some(socket) => Containerd::Endpoint(socket.clone()),
+        None => {
+            let mut managed = ManagedContainerd::debian(run_dir(&args.cluster_id).join(name));
+            managed.plain_http_registries.clone_from(&args.plain_http_registry);
+            Containerd::Managed(managed)
+        }
+    };
+    let server = ServerConfig { port: 10250, certificate_pem, client_ca_pem: response.ca.clone() };
+    // containerd receives these paths and would resolve relative ones against its own working directory.
+    let (root_dir, logs) = (std::path::absolute(&args.dir)?, std::path::absolute(&args.pod_logs_dir)?);
+    let mut config = KubeletConfig::new(name, ip, root_dir, containerd, server);
+    config.cluster_dns = cluster_dns(response)?;
+    config.cluster_domain.clone_from(&response.cluster_domain);
+    config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
+    config.pod_logs_dir = logs;
+    config.static_pods_dir.clone_from(&args.static_pods);
+    if let Some(thresholds) = &args.eviction_hard {
+        config.eviction_hard.clone_from(thresholds);
+    }
+    config.eviction_soft.clone_from(&args.eviction_soft);
+    config.eviction_soft_grace_period.clone_from(&args.eviction_soft_grace_period);
+    config.eviction_pod_grace_max = Duration::from_secs(args.eviction_max_pod_grace_period);
+    config.kube_reserved.clone_from(&args.kube_reserved);
+    config.system_reserved.clone_from(&args.system_reserved);
+    config.image_gc_high_percent = args.image_gc_high_threshold;
+    config.image_gc_low_percent = args.image_gc_low_threshold;
+    config.image_gc_age_min = args.minimum_image_ttl_duration;
+    Ok(config)
+}
+
+fn proxy_config(name: &str, ip: Ipv4Addr, response: &JoinResponse) -> Result<ProxyConfig> {
+    Ok(ProxyConfig {
+        node_name: name.to_owned(),
+        node_ip: ip,
+        pod_cidr: response.pod_cidr.parse()?,
+        service_cidr: response.service_cidr.parse()?,
+        cluster_domain: response.cluster_domain.clone(),
+        cluster_dns: cluster_dns(response)?,
+        dns_listen: DNS_LISTEN,
+        upstream_dns: Vec::new(),
+    })
+}
+
+fn cluster_dns(response: &JoinResponse) -> Result<Ipv4Addr> {
+    match response.cluster_dns {
+        IpAddr::V4(address) => Ok(address),
+        IpAddr::V6(address) => bail!("the cluster DNS address {address} is not IPv4"),
+    }
+}

@@ -1,0 +1,9 @@
+//! Flag groups and value parsers that several subcommands share.
+
+pub(crate) mod duration;
+pub(crate) mod kubeconfig;
+pub(crate) mod networking;
+pub(crate) mod node_monitor;
+pub(crate) mod object;
+pub(crate) mod point_in_time;
+pub(crate) mod store_endpoint;

@@ -1,0 +1,74 @@
+//! Configures a master's API server. The upstream counterpart is `cmd/kube-apiserver/app`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use apiserver::{ApiServer, ApiServerConfig, AuditSink, Extension, TlsConfig};
+use auth::TokenSigner;
+use network::Subnet;
+use registry::{ServiceRanges, SystemEnvironment};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use store::Store;
+
+use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
+use crate::bootstrap::worker_join::JOIN_PATH;
+use crate::files;
+use crate::master::join_endpoint::JoinHandler;
+use crate::master::kubelet_dialer::KubeletDialer;
+use crate::master::snapshot_endpoint::{SNAPSHOT_PATH, SnapshotHandler};
+use crate::pki::x509;
+
+/// The time that in-flight requests are given to finish after SIGTERM.
+const DRAIN: Duration = Duration::from_secs(2);
+
+/// Starts the API server on top of the local store member.
+pub(crate) async fn start_api_server(
+    config: &MasterConfig,
+    store: &Store,
+    audit: Option<Arc<dyn AuditSink>>,
+) -> Result<ApiServer> {
+    let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
+    let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
+    let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
+    let kubelet_client =
+        x509::read_pair(&config.dir.join("kubelet-client.crt"), &config.dir.join("kubelet-client.key"))?;
+    let audiences = vec![auth::ISSUER.to_owned()];
+    let services: Subnet = config.networking.service_cidr.parse()?;
+    let started = ApiServer::start(ApiServerConfig {
+        listeners: config.api_addresses.clone(),
+        tls: TlsConfig {
+            certificates: certificates(&serving.cert)?,
+            key: PrivateKeyDer::from_pem_slice(serving.key.as_bytes())
+                .context("apiserver.key is not a PEM private key")?,
+            client_authorities: certificates(&ca)?,
+        },
+        store: store.handle(),
+        kinds: kinds::SharedCatalog::default(),
+        environment: Arc::new(SystemEnvironment),
+        tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
+        admission: admission::Admission::new(),
+        service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
+        extensions: vec![
+            Extension { path: JOIN_PATH, handler: Arc::new(JoinHandler::new(config, store.handle())?) },
+            Extension {
+                path: SNAPSHOT_PATH,
+                handler: Arc::new(SnapshotHandler(Box::new(store.snapshot_trigger()))),
+            },
+        ],
+        nodes: Some(Arc::new(KubeletDialer::new(&kubelet_client, &ca)?)),
+        audit,
+        drain: DRAIN,
+    })
+    .await
+    .with_context(|| listen_error_context(config))?;
+    Ok(started)
+}
+
+/// Parses a PEM certificate bundle.
+pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_slice_iter(pem.as_bytes())
+        .collect::<Result<_, _>>()
+        .context("invalid PEM certificate")
+}

@@ -1,0 +1,247 @@
+//! The audit log backend: one JSON line per event, with size-based rotation and retention by count and age.
+//! The upstream counterpart is `k8s.io/apiserver/plugin/pkg/audit/log`.
+//!
+//! A dedicated thread does the blocking writes. Events reach it through a bounded queue; when the queue is
+//! full, requests block rather than go unaudited. Events that fail to be written are dropped, and the failure
+//! is logged at most once a minute.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, Result};
+use apiserver::AuditSink;
+use async_trait::async_trait;
+use jiff::Timestamp;
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+/// The capacity of the event queue.
+const QUEUE_CAPACITY: usize = 4096;
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+enum Message {
+    Event(Vec<u8>),
+    Stop,
+}
+
+/// An open audit log and its writer thread.
+pub(crate) struct AuditLog {
+    sender: mpsc::Sender<Message>,
+    writer: JoinHandle<()>,
+}
+
+struct Sink(mpsc::Sender<Message>);
+
+#[async_trait]
+impl AuditSink for Sink {
+    async fn record(&self, event: Value) {
+        let mut line = event.to_string().into_bytes();
+        line.push(b'\n');
+        // The receiver is only dropped during shutdown.
+        let _ = self.0.send(Message::Event(line)).await;
+    }
+}
+
+impl AuditLog {
+    /// Opens the log file and starts the writer thread.
+    pub(crate) fn open(path: &Path, limits: Limits) -> Result<AuditLog> {
+        let mut log = LogFile::open(path.to_owned(), limits)
+            .with_context(|| format!("failed to open audit log {}", path.display()))?;
+        let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let writer = std::thread::Builder::new().name("audit-log".to_owned()).spawn(move || {
+            let mut last_error_log: Option<Instant> = None;
+            while let Some(Message::Event(line)) = receiver.blocking_recv() {
+                if let Err(error) = log.write(&line)
+                    && last_error_log.is_none_or(|at| at.elapsed() > ERROR_LOG_INTERVAL)
+                {
+                    last_error_log = Some(Instant::now());
+                    tracing::error!(path = %log.path.display(), %error, "failed to write audit log");
+                }
+            }
+        })?;
+        Ok(AuditLog { sender, writer })
+    }
+
+    /// Returns the sink that the API server sends events to.
+    pub(crate) fn sink(&self) -> Arc<dyn AuditSink> {
+        Arc::new(Sink(self.sender.clone()))
+    }
+
+    /// Flushes the queued events and stops the writer thread.
+    pub(crate) async fn stop(self) {
+        let _ = self.sender.send(Message::Stop).await;
+        let _ = tokio::task::spawn_blocking(move || self.writer.join()).await;
+    }
+}
+
+/// Rotation and retention limits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The file size at which the log is rotated.
+    pub(crate) bytes: u64,
+    /// The number of rotated files to keep; 0 means no limit.
+    pub(crate) backups: usize,
+    /// The maximum age of a rotated file; zero means no limit.
+    pub(crate) age: Duration,
+}
+
+struct LogFile {
+    path: PathBuf,
+    limits: Limits,
+    file: File,
+    bytes: u64,
+}
+
+impl LogFile {
+    fn open(path: PathBuf, limits: Limits) -> io::Result<LogFile> {
+        if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+            fs::create_dir_all(dir)?;
+        }
+        let file = append_to(&path)?;
+        let bytes = file.metadata()?.len();
+        Ok(LogFile { path, limits, file, bytes })
+    }
+
+    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        let len = u64::try_from(line.len()).unwrap_or(u64::MAX);
+        if self.bytes > 0 && self.bytes.saturating_add(len) > self.limits.bytes {
+            self.rotate()?;
+        }
+        self.file.write_all(line)?;
+        self.bytes += len;
+        Ok(())
+    }
+
+    /// Renames the current file to include a timestamp and opens a new one.
+    fn rotate(&mut self) -> io::Result<()> {
+        let stamp = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3f").to_string();
+        let (stem, extension) = self.name_parts();
+        let mut rotated = self.path.with_file_name(format!("{stem}-{stamp}{extension}"));
+        let mut count = 1;
+        while rotated.exists() {
+            rotated = self.path.with_file_name(format!("{stem}-{stamp}-{count}{extension}"));
+            count += 1;
+        }
+        fs::rename(&self.path, rotated)?;
+        self.file = append_to(&self.path)?;
+        self.bytes = 0;
+        self.remove_old()
+    }
+
+    /// Splits the file name into stem and extension: `audit.log` gives `audit` and `.log`.
+    fn name_parts(&self) -> (String, String) {
+        let text = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
+        let extension = match self.path.extension() {
+            Some(extension) => format!(".{}", text(Some(extension))),
+            None => String::new(),
+        };
+        (text(self.path.file_stem()), extension)
+    }
+
+    fn remove_old(&self) -> io::Result<()> {
+        let (stem, extension) = self.name_parts();
+        let dir = match self.path.parent() {
+            Some(dir) if !dir.as_os_str().is_empty() => dir,
+            _ => Path::new("."),
+        };
+        let mut rotated = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_rotated = name.strip_prefix(&format!("{stem}-")).is_some_and(|rest| {
+                rest.strip_suffix(extension.as_str())
+                    .is_some_and(|stamp| stamp.starts_with(|c: char| c.is_ascii_digit()))
+            });
+            if is_rotated {
+                rotated.push((name, entry.path(), entry.metadata()?.modified()?));
+            }
+        }
+        // The timestamp in the name makes the sort chronological.
+        rotated.sort();
+        rotated.reverse();
+        let now = SystemTime::now();
+        for (index, (_, path, modified)) in rotated.iter().enumerate() {
+            let too_many = self.limits.backups > 0 && index >= self.limits.backups;
+            let age = now.duration_since(*modified).unwrap_or_default();
+            if too_many || (!self.limits.age.is_zero() && age > self.limits.age) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Opens the file for appending with mode 0600, because audit events are sensitive.
+fn append_to(path: &Path) -> io::Result<File> {
+    use std::os::unix::fs::OpenOptionsExt;
+    File::options().create(true).append(true).mode(0o600).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn temp_dir(name: &str) -> PathBuf {
+        let dir = std::env::temp_dir().join(format!("xebec-audit-{name}-{}", std::process::id()));
+        let _ = fs::remove_dir_all(&dir);
+        dir
+    }
+
+    fn files(dir: &Path) -> Vec<String> {
+        let mut names: Vec<String> = fs::read_dir(dir)
+            .expect("read directory")
+            .map(|entry| entry.expect("read directory entry").file_name().to_string_lossy().into_owned())
+            .collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn log_is_rotated_and_old_files_are_pruned() {
+        let dir = temp_dir("rotate");
+        let limits = Limits { bytes: 20, backups: 2, age: Duration::from_secs(3600) };
+        let mut log = LogFile::open(dir.join("audit.log"), limits).expect("open log");
+        fs::write(dir.join("audit-notes.log"), "unrelated").expect("write file");
+        for number in 0..10 {
+            log.write(format!("line {number:04}\n").as_bytes()).expect("write line");
+        }
+        let names = files(&dir);
+        assert_eq!(names.len(), 4, "{names:?}");
+        assert!(
+            names.contains(&"audit-notes.log".to_owned()) && names.contains(&"audit.log".to_owned()),
+            "{names:?}"
+        );
+        let newest = fs::read_to_string(dir.join("audit.log")).expect("read log");
+        assert_eq!(newest, "line 0008\nline 0009\n");
+        // Reopening appends to the existing file.
+        let mut log = LogFile::open(dir.join("audit.log"), limits).expect("open log");
+        log.write(b"x\n").expect("write line");
+        assert_eq!(fs::read_to_string(dir.join("audit.log")).expect("read log"), "x\n");
+        assert_eq!(files(&dir).len(), 4);
+        fs::remove_dir_all(&dir).expect("remove directory");
+    }
+
+    #[tokio::test]
+    async fn queued_events_are_flushed_on_stop() {
+        let dir = temp_dir("flush");
+        let path = dir.join("logs").join("audit.log");
+        let limits = Limits { bytes: 100 << 20, backups: 10, age: Duration::from_secs(30 * 24 * 3600) };
+        let log = AuditLog::open(&path, limits).expect("open log");
+        let sink = log.sink();
+        for number in 0..100 {
+            sink.record(json!({ "number": number })).await;
+        }
+        log.stop().await;
+        let text = fs::read_to_string(&path).expect("read log");
+        let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        assert_eq!(lines.len(), 100);
+        assert_eq!(lines[99], json!({"number": 99}));
+        fs::remove_dir_all(&dir).expect("remove directory");
+    }
+}

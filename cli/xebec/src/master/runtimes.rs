@@ -1,0 +1,53 @@
+//! The tokio runtimes and scheduling priorities of a master process.
+
+use anyhow::Result;
+use nix::sys::prctl::set_thp_disable;
+use rustix::process::setpriority_process;
+use tokio::runtime::{Builder, Runtime};
+
+/// The nice value of a master. It keeps API requests and Raft heartbeats responsive when workers and their
+/// containers share the host.
+const PRIORITY: i32 = -10;
+/// The nice value of the scheduler and controller thread.
+const AGENTS_PRIORITY: i32 = 0;
+
+/// Runtimes that are kept separate from the API server's.
+pub(crate) struct Runtimes {
+    /// The store's thread. A write passes through a dozen small tasks, which work stealing would move between
+    /// cores. A separate thread also keeps heartbeats from waiting behind the encoding of a large list.
+    pub(crate) store: Runtime,
+    /// The scheduler and controller thread, which has a lower priority so that it does not delay API
+    /// requests.
+    pub(crate) agents: Runtime,
+}
+
+impl Runtimes {
+    pub(crate) fn start() -> Result<Runtimes> {
+        let single_thread = |name: &str, priority: i32| {
+            let set_priority = move || {
+                if let Err(error) = setpriority_process(None, priority) {
+                    tracing::debug!(%error, "failed to set thread priority");
+                }
+            };
+            let mut thread = Builder::new_multi_thread();
+            thread.worker_threads(1).thread_name(name).on_thread_start(set_priority).enable_all().build()
+        };
+        Ok(Runtimes {
+            store: single_thread("store", PRIORITY)?,
+            agents: single_thread("agents", AGENTS_PRIORITY)?,
+        })
+    }
+}
+
+/// Disables transparent huge pages and raises the priority of this process. Call it before starting any thread.
+pub(crate) fn tune_process() {
+    // With transparent huge pages, RSS would grow in 2 MiB steps. Child processes would inherit this setting,
+    // but a master starts none.
+    if let Err(error) = set_thp_disable(true) {
+        tracing::debug!(%error, "failed to disable transparent huge pages");
+    }
+    // Threads inherit the priority too. Raising it requires root.
+    if let Err(error) = setpriority_process(None, PRIORITY) {
+        tracing::debug!(%error, "failed to raise process priority");
+    }
+}

@@ -1,0 +1,59 @@
+//! A cluster's ports, CIDRs and DNS domain.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, Result};
+use network::Subnet;
+use serde::{Deserialize, Serialize};
+
+/// The API server port, the same as kube-apiserver's default.
+pub(crate) const API_PORT: u16 = 6443;
+/// The Raft peer port, the same as etcd's default.
+pub(crate) const PEER_PORT: u16 = 2380;
+/// The prefix length of each node's pod CIDR.
+pub(crate) const NODE_CIDR_PREFIX: u8 = 24;
+
+/// A cluster's Service CIDR, pod CIDR and DNS domain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Networking {
+    pub(crate) service_cidr: String,
+    pub(crate) pod_cidr: String,
+    pub(crate) cluster_domain: String,
+}
+
+impl Networking {
+    #[cfg(test)]
+    pub(crate) fn for_tests() -> Networking {
+        Networking {
+            service_cidr: "10.96.0.0/16".to_owned(),
+            pod_cidr: "10.244.0.0/16".to_owned(),
+            cluster_domain: "cluster.local".to_owned(),
+        }
+    }
+
+    /// Returns the address at offset `number` in the Service CIDR.
+    ///
+    /// For example, offset 10 in 10.96.0.0/16 is 10.96.0.10.
+    pub(crate) fn service_address(&self, number: u32) -> Result<Ipv4Addr> {
+        let range: Subnet = self.service_cidr.parse()?;
+        range
+            .nth(number)
+            .with_context(|| format!("the Service CIDR {range} has no address at offset {number}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_address_is_an_offset_in_the_service_cidr() {
+        let mut networking = Networking::for_tests();
+        assert_eq!(networking.service_address(10).ok(), Some(Ipv4Addr::new(10, 96, 0, 10)));
+        networking.service_cidr = "10.96.0.0/30".to_owned();
+        assert!(networking.service_address(10).is_err());
+        networking.service_cidr = "10.96.0.0".to_owned();
+        assert!(networking.service_address(10).is_err());
+    }
+}

@@ -1,0 +1,194 @@
+//! The cluster's three CAs (API, peer and etcd) and the admin and master certificates that they issue. The
+//! upstream counterpart is kubeadm's `certs` phase.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use store::{MemberId, peer_name};
+use time::OffsetDateTime;
+
+use crate::files;
+use crate::networking::Networking;
+use crate::pki::kubeconfig;
+use crate::pki::x509::{
+    self, CA_LIFETIME, CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject, is_due,
+};
+
+/// The interval at which callers should run [`renew_admin`].
+pub(crate) const ADMIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
+/// The percentage of its lifetime after which the admin certificate is renewed.
+const ADMIN_RENEWAL_PERCENT: i64 = 70;
+/// The base name of the etcd CA's files, in the shared PKI directory.
+pub(crate) const ETCD_CA: &str = "etcd-ca";
+/// The base name of the operator's etcd client certificate, in the shared PKI directory.
+pub(crate) const ETCD_CLIENT: &str = "etcd-client";
+/// The base name of a master's etcd server certificate, in the master's own directory.
+pub(crate) const ETCD_SERVER: &str = "etcd";
+
+/// The cluster's CAs. Every master holds their keys, so any master can admit workers.
+pub(crate) struct ClusterCas {
+    /// Signs the certificates of API servers, users and nodes.
+    pub(crate) ca: CertificateAuthority,
+    /// Signs the peer certificates of store members.
+    peer_ca: CertificateAuthority,
+    /// Signs the server and client certificates of the etcd API.
+    etcd_ca: CertificateAuthority,
+}
+
+/// The identity and subject alternative names of a master's certificates.
+pub(crate) struct MasterNames<'a> {
+    pub(crate) member: MemberId,
+    pub(crate) name: &'a str,
+    /// The API server's listen addresses.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The address at which the other masters reach this one.
+    pub(crate) peer_address: IpAddr,
+}
+
+impl ClusterCas {
+    /// Loads the CAs and the ServiceAccount signing key from `pki`, generating any that are missing.
+    pub(crate) fn load_or_create(pki: &Path, now: OffsetDateTime) -> Result<ClusterCas> {
+        let ca = CertificateAuthority::load_or_create(pki, "ca", "xebec-ca", now)?;
+        let peer_ca = CertificateAuthority::load_or_create(pki, "peer-ca", "xebec-peer-ca", now)?;
+        let etcd_ca = CertificateAuthority::load_or_create(pki, ETCD_CA, "xebec-etcd-ca", now)?;
+        x509::load_or_create_token_key(&pki.join("service-account.key"))?;
+        Ok(ClusterCas { ca, peer_ca, etcd_ca })
+    }
+
+    /// Issues new admin certificates and writes the admin kubeconfig. `masters` holds (name, URL) pairs.
+    pub(crate) fn issue_admin_credentials(
+        &self,
+        pki: &Path,
+        kubeconfig: &Path,
+        masters: &[(String, String)],
+        now: OffsetDateTime,
+    ) -> Result<()> {
+        let admin = Subject {
+            common_name: "kubernetes-admin".to_owned(),
+            organization: Some("system:masters".to_owned()),
+            ..Subject::default()
+        };
+        let admin = self.ca.issue(&admin, LEAF_LIFETIME, now)?;
+        x509::write_pair(pki, "admin", &admin)?;
+        // `root` keeps full access if etcd authentication is enabled later.
+        let operator = Subject { common_name: "root".to_owned(), ..Subject::default() };
+        x509::write_pair(pki, ETCD_CLIENT, &self.etcd_ca.issue(&operator, LEAF_LIFETIME, now)?)?;
+        let text = kubeconfig::render(&self.ca.cert, "kubernetes-admin", &admin, masters)?;
+        files::write_secret(kubeconfig, text.as_bytes())
+    }
+
+    /// Issues a master's certificates and writes them to `dir`.
+    ///
+    /// They have the same lifetime as the CAs. Every master holds the CA keys, so a shorter lifetime would
+    /// add no security and would only break long-running masters.
+    pub(crate) fn issue_master_certificates(
+        &self,
+        dir: &Path,
+        master: &MasterNames<'_>,
+        networking: &Networking,
+        now: OffsetDateTime,
+    ) -> Result<()> {
+        let mut serving = self.ca.issue(&serving(master, networking)?, CA_LIFETIME, now)?;
+        // Append the CA to the chain, because a joining worker only knows its hash.
+        serving.cert += &self.ca.cert;
+        x509::write_pair(dir, "apiserver", &serving)?;
+        // This identity is in no group: a Node controls the address that is dialed and could point it at the
+        // API server itself.
+        let kubelet_client =
+            Subject { common_name: "system:kube-apiserver".to_owned(), ..Subject::default() };
+        x509::write_pair(dir, "kubelet-client", &self.ca.issue(&kubelet_client, CA_LIFETIME, now)?)?;
+        let etcd = Subject {
+            common_name: master.name.to_owned(),
+            dns_names: vec!["localhost".to_owned(), master.name.to_owned()],
+            addresses: master.addresses.clone(),
+            ..Subject::default()
+        };
+        x509::write_pair(dir, ETCD_SERVER, &self.etcd_ca.issue(&etcd, CA_LIFETIME, now)?)?;
+        let peer = peer(master.member, master.peer_address);
+        x509::write_pair(dir, "peer", &self.peer_ca.issue(&peer, CA_LIFETIME, now)?)
+    }
+}
+
+/// Reissues the admin certificate and kubeconfig when the certificate is close to expiry. Masters can run for
+/// longer than its lifetime, and backups depend on it.
+pub(crate) fn renew_admin(
+    pki: &Path,
+    kubeconfig: &Path,
+    masters: &[(String, String)],
+    now: OffsetDateTime,
+) -> Result<()> {
+    let validity = x509::validity(&files::read_to_string(&pki.join("admin.crt"))?)?;
+    if !is_due(&validity, ADMIN_RENEWAL_PERCENT, now.unix_timestamp()) {
+        return Ok(());
+    }
+    ClusterCas::load_or_create(pki, now)?.issue_admin_credentials(pki, kubeconfig, masters, now)
+}
+
+/// Issues a peer certificate for a store member from the peer CA in `pki`.
+pub(crate) fn issue_peer_certificate(
+    pki: &Path,
+    member: MemberId,
+    address: IpAddr,
+    now: OffsetDateTime,
+) -> Result<CertKeyPair> {
+    let authority = x509::read_pair(&pki.join("peer-ca.crt"), &pki.join("peer-ca.key"))?;
+    CertificateAuthority::from_pair(&authority)?.issue(&peer(member, address), CA_LIFETIME, now)
+}
+
+fn peer(member: MemberId, address: IpAddr) -> Subject {
+    Subject {
+        common_name: format!("member-{member}"),
+        dns_names: vec![peer_name(member)],
+        addresses: vec![address],
+        ..Subject::default()
+    }
+}
+
+fn serving(master: &MasterNames<'_>, networking: &Networking) -> Result<Subject> {
+    let domain = &networking.cluster_domain;
+    let mut addresses = master.addresses.clone();
+    addresses.push(networking.service_address(1)?.into());
+    Ok(Subject {
+        common_name: "kube-apiserver".to_owned(),
+        dns_names: vec![
+            "kubernetes".to_owned(),
+            "kubernetes.default".to_owned(),
+            "kubernetes.default.svc".to_owned(),
+            format!("kubernetes.default.svc.{domain}"),
+            "localhost".to_owned(),
+            master.name.to_owned(),
+        ],
+        addresses,
+        ..Subject::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn admin_certificate_is_renewed_close_to_expiry() -> Result<()> {
+        let tmp = tempfile::tempdir()?;
+        let (pki, kubeconfig) = (tmp.path().join("pki"), tmp.path().join("admin.kubeconfig"));
+        let masters = [("a".to_owned(), "https://10.0.0.1:6443".to_owned())];
+        let created = OffsetDateTime::now_utc();
+        ClusterCas::load_or_create(&pki, created)?.issue_admin_credentials(
+            &pki,
+            &kubeconfig,
+            &masters,
+            created,
+        )?;
+        let first = files::read_to_string(&kubeconfig)?;
+        renew_admin(&pki, &kubeconfig, &masters, created + time::Duration::days(200))?;
+        assert_eq!(files::read_to_string(&kubeconfig)?, first);
+        let later = created + time::Duration::days(300);
+        renew_admin(&pki, &kubeconfig, &masters, later)?;
+        assert_ne!(files::read_to_string(&kubeconfig)?, first);
+        let validity = x509::validity(&files::read_to_string(&pki.join("admin.crt"))?)?;
+        assert_eq!(validity.end, (later + LEAF_LIFETIME).unix_timestamp());
+        Ok(())
+    }
+}

@@ -1,0 +1,205 @@
+//! Rotation of a worker's client and serving certificates. The upstream counterpart is
+//! `pkg/kubelet/certificate`.
+//!
+//! Joining issues one certificate for both purposes. Each is then renewed near the end of its lifetime
+//! through a CertificateSigningRequest (CSR) made with the node's own credentials.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use client::k8s_openapi::ByteString;
+use client::k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use client::kube::api::PostParams;
+use client::kube::{Api, Client};
+use time::OffsetDateTime;
+
+use crate::files;
+use crate::pki::x509::{self, CertKeyPair, Subject, is_due};
+
+/// The interval between expiry checks. Polling is more robust against clock changes and suspend than one long
+/// timer.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// The time to wait for a CSR to be signed, as in the upstream kubelet.
+const SIGNING_WAIT: Duration = Duration::from_secs(900);
+const SIGNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The purpose of a node certificate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    Client,
+    Serving,
+}
+
+impl Purpose {
+    /// Returns the file name. The certificate and key share one file so that they are replaced atomically.
+    fn file(self) -> &'static str {
+        match self {
+            Purpose::Client => "client.pem",
+            Purpose::Serving => "serving.pem",
+        }
+    }
+}
+
+/// A node's certificates, each bundled with its private key, PEM-encoded.
+pub(crate) struct NodeCertificates {
+    pub(crate) client: String,
+    pub(crate) serving: String,
+}
+
+impl NodeCertificates {
+    /// Reads the certificates from a worker's directory.
+    pub(crate) fn read(dir: &Path) -> Result<NodeCertificates> {
+        let read = |purpose: Purpose| {
+            let saved = files::read_to_string(&dir.join(purpose.file()));
+            // Earlier releases stored a single certificate for both purposes.
+            saved.or_else(|_| {
+                x509::read_pair(&dir.join("node.crt"), &dir.join("node.key")).map(|pair| pair.pem())
+            })
+        };
+        Ok(NodeCertificates { client: read(Purpose::Client)?, serving: read(Purpose::Serving)? })
+    }
+
+    /// Saves the certificate issued on joining as both the client and the serving certificate.
+    pub(crate) fn joined(dir: &Path, pair: &CertKeyPair) -> Result<NodeCertificates> {
+        let pem = pair.pem();
+        for purpose in [Purpose::Client, Purpose::Serving] {
+            files::write_secret(&dir.join(purpose.file()), pem.as_bytes())?;
+        }
+        Ok(NodeCertificates { client: pem.clone(), serving: pem })
+    }
+
+    /// Returns true if neither certificate has expired.
+    pub(crate) fn are_valid(&self, now: OffsetDateTime) -> bool {
+        let is_valid =
+            |pem: &String| x509::validity(pem).is_ok_and(|validity| now.unix_timestamp() < validity.end);
+        is_valid(&self.client) && is_valid(&self.serving)
+    }
+}
+
+/// Renews the certificates of one node.
+pub(crate) struct CertificateRotator<'a> {
+    /// The directory in which the certificates are stored.
+    pub(crate) dir: &'a Path,
+    pub(crate) name: &'a str,
+    pub(crate) client: Client,
+}
+
+impl CertificateRotator<'_> {
+    /// Renews a certificate before each expiry and passes the new one to `install`. Returns only on a fatal
+    /// error.
+    pub(crate) async fn rotate(
+        &self,
+        purpose: Purpose,
+        mut pem: String,
+        install: impl Fn(&str) -> Result<()>,
+    ) -> anyhow::Error {
+        // Renew at 70–90% of the lifetime, as upstream does, so that nodes that joined together spread their
+        // requests.
+        let percent = rand::random_range(70..=90);
+        loop {
+            let now = OffsetDateTime::now_utc().unix_timestamp();
+            match x509::validity(&pem) {
+                Err(error) => return error,
+                Ok(validity) if validity.end <= now => {
+                    return anyhow!(
+                        "the node certificate has expired; restart the worker with a join token to rejoin"
+                    );
+                }
+                Ok(validity) if is_due(&validity, percent, now) => {
+                    match self.renew(purpose, &install).await {
+                        Ok(renewed) => pem = renewed,
+                        Err(error) => {
+                            let error = format!("{error:#}");
+                            tracing::warn!(error, ?purpose, "failed to renew node certificate; will retry");
+                        }
+                    }
+                }
+                Ok(_) => {}
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn renew(&self, purpose: Purpose, install: impl Fn(&str) -> Result<()>) -> Result<String> {
+        let pem = self.request(purpose).await?.pem();
+        install(&pem)?;
+        files::write_secret(&self.dir.join(purpose.file()), pem.as_bytes())?;
+        tracing::info!(?purpose, "renewed node certificate");
+        Ok(pem)
+    }
+
+    /// Generates a key and obtains a certificate for it through a CSR.
+    async fn request(&self, purpose: Purpose) -> Result<CertKeyPair> {
+        let (signer, usage, dns_names) = match purpose {
+            Purpose::Client => ("kubernetes.io/kube-apiserver-client-kubelet", "client auth", Vec::new()),
+            Purpose::Serving => ("kubernetes.io/kubelet-serving", "server auth", vec![self.name.to_owned()]),
+        };
+        let subject = Subject {
+            common_name: format!("{}{}", auth::NODE_USER_PREFIX, self.name),
+            organization: Some(auth::NODES.to_owned()),
+            dns_names,
+            ..Subject::default()
+        };
+        let (key, request) = x509::certificate_request(&subject)?;
+        let request = CertificateSigningRequest {
+            metadata: ObjectMeta { generate_name: Some("csr-".to_owned()), ..ObjectMeta::default() },
+            spec: CertificateSigningRequestSpec {
+                request: ByteString(request.into_bytes()),
+                signer_name: signer.to_owned(),
+                usages: Some(vec!["digital signature".to_owned(), usage.to_owned()]),
+                ..CertificateSigningRequestSpec::default()
+            },
+            status: None,
+        };
+        let requests: Api<CertificateSigningRequest> = Api::all(self.client.clone());
+        let created = requests.create(&PostParams::default(), &request).await?;
+        let name = created.metadata.name.unwrap_or_default();
+        let signed = tokio::time::timeout(SIGNING_WAIT, signed(&requests, &name)).await;
+        let cert = signed.with_context(|| {
+            format!("timed out waiting for CertificateSigningRequest {name} to be approved")
+        })??;
+        Ok(CertKeyPair { cert, key })
+    }
+}
+
+/// Polls a CSR until it is signed, denied or failed.
+async fn signed(requests: &Api<CertificateSigningRequest>, name: &str) -> Result<String> {
+    loop {
+        let status = requests.get(name).await?.status.unwrap_or_default();
+        if let Some(ByteString(pem)) = status.certificate {
+            return Ok(String::from_utf8(pem)?);
+        }
+        let mut conditions = status.conditions.into_iter().flatten();
+        if let Some(failure) = conditions.find(|it| matches!(it.type_.as_str(), "Denied" | "Failed")) {
+            let message = failure.message.unwrap_or_default();
+            bail!("the CertificateSigningRequest {name} is {}: {message}", failure.type_);
+        }
+        tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::x509::{CertificateAuthority, LEAF_LIFETIME};
+
+    #[test]
+    fn join_certificate_is_saved_for_client_and_serving_use() -> Result<()> {
+        let tmp = tempfile::tempdir()?;
+        let (dir, now) = (tmp.path(), OffsetDateTime::UNIX_EPOCH);
+        assert!(NodeCertificates::read(dir).is_err());
+        let authority = CertificateAuthority::load_or_create(dir, "ca", "test", now)?;
+        let pair = authority.issue(&Subject::default(), LEAF_LIFETIME, now)?;
+        // The file layout of earlier releases.
+        x509::write_pair(dir, "node", &pair)?;
+        let old = NodeCertificates::read(dir)?;
+        let saved = NodeCertificates::joined(dir, &pair)?;
+        let read = NodeCertificates::read(dir)?;
+        assert_eq!([&old.client, &old.serving, &read.client, &read.serving], [&saved.client; 4]);
+        assert!(read.are_valid(now) && read.are_valid(now + LEAF_LIFETIME - time::Duration::SECOND));
+        assert!(!read.are_valid(now + LEAF_LIFETIME));
+        Ok(())
+    }
+}

@@ -1,0 +1,273 @@
+//! X.509 primitives: key generation, CAs, certificate signing and verification. The upstream counterpart is
+//! kubeadm's `util/pkiutil`.
+
+use std::net::IpAddr;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
+};
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use time::{Duration, OffsetDateTime};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+
+use crate::files;
+
+/// The lifetime of a CA certificate.
+pub(crate) const CA_LIFETIME: Duration = Duration::days(3650);
+/// The lifetime of certificates issued to users and nodes.
+pub(crate) const LEAF_LIFETIME: Duration = Duration::days(365);
+/// The amount by which `notBefore` is backdated to tolerate clock skew.
+const BACKDATE: Duration = Duration::minutes(5);
+
+/// A certificate chain and its private key, PEM-encoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CertKeyPair {
+    pub(crate) cert: String,
+    pub(crate) key: String,
+}
+
+impl CertKeyPair {
+    /// Returns the chain and the key as one PEM bundle, which can be replaced atomically on disk.
+    pub(crate) fn pem(&self) -> String {
+        format!("{}\n{}", self.cert.trim_end(), self.key)
+    }
+}
+
+/// The subject and subject alternative names of a certificate.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Subject {
+    pub(crate) common_name: String,
+    pub(crate) organization: Option<String>,
+    pub(crate) dns_names: Vec<String>,
+    pub(crate) addresses: Vec<IpAddr>,
+}
+
+/// A certificate authority and its signing key.
+pub(crate) struct CertificateAuthority {
+    pub(crate) cert: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl CertificateAuthority {
+    /// Loads `NAME.crt` and `NAME.key` from `dir`, or generates a new self-signed CA.
+    pub(crate) fn load_or_create(
+        dir: &Path,
+        name: &str,
+        common_name: &str,
+        now: OffsetDateTime,
+    ) -> Result<CertificateAuthority> {
+        let (cert_path, key_path) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
+        // A key without a certificate is left over from an interrupted start and can be replaced. A
+        // certificate without a key has been in use, and replacing it would lock out every client.
+        ensure!(
+            key_path.exists() || !cert_path.exists(),
+            "{} is missing but {} exists; copy the key from another master or from a backup",
+            key_path.display(),
+            cert_path.display()
+        );
+        if !cert_path.exists() {
+            let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+            let mut params = CertificateParams::default();
+            params.distinguished_name = distinguished_name(common_name, None);
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.key_usages = vec![
+                KeyUsagePurpose::KeyCertSign,
+                KeyUsagePurpose::CrlSign,
+                KeyUsagePurpose::DigitalSignature,
+            ];
+            params.not_before = now - BACKDATE;
+            params.not_after = now + CA_LIFETIME;
+            let cert = params.self_signed(&key)?;
+            files::write_secret(&key_path, key.serialize_pem().as_bytes())?;
+            files::write(&cert_path, cert.pem().as_bytes())?;
+        }
+        let pair = read_pair(&cert_path, &key_path)?;
+        CertificateAuthority::from_pair(&pair).with_context(|| format!("invalid CA {}", cert_path.display()))
+    }
+
+    /// Creates a CA from an existing certificate and key.
+    pub(crate) fn from_pair(pair: &CertKeyPair) -> Result<CertificateAuthority> {
+        let issuer = Issuer::from_ca_cert_pem(&pair.cert, KeyPair::from_pem(&pair.key)?)?;
+        Ok(CertificateAuthority { cert: pair.cert.clone(), issuer })
+    }
+
+    /// Generates a key and issues a certificate for both server and client authentication.
+    pub(crate) fn issue(
+        &self,
+        subject: &Subject,
+        validity: Duration,
+        now: OffsetDateTime,
+    ) -> Result<CertKeyPair> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let cert = leaf(subject, validity, now)?.signed_by(&key, &self.issuer)?;
+        Ok(CertKeyPair { cert: cert.pem(), key: key.serialize_pem() })
+    }
+
+    /// Issues a certificate for the public key of a CSR. The CSR's own subject is ignored in favor of
+    /// `subject`.
+    pub(crate) fn sign_request(
+        &self,
+        request_pem: &str,
+        subject: &Subject,
+        now: OffsetDateTime,
+    ) -> Result<String> {
+        let mut request = CertificateSigningRequestParams::from_pem(request_pem)
+            .context("failed to parse the certificate request")?;
+        request.params = leaf(subject, LEAF_LIFETIME, now)?;
+        Ok(request.signed_by(&self.issuer)?.pem())
+    }
+
+    /// Signs a CSR with its requested names. `usages` are key usage names from the certificates API.
+    pub(crate) fn sign_as_requested(
+        &self,
+        request: &CertificateSigningRequestDer<'_>,
+        usages: &[String],
+        now: OffsetDateTime,
+        not_after: OffsetDateTime,
+    ) -> Result<String> {
+        let mut request = CertificateSigningRequestParams::from_der(request)
+            .context("failed to parse the certificate request")?;
+        let params = &mut request.params;
+        // Usages come from the approved API object, never from the CSR's extensions.
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages.clear();
+        params.extended_key_usages.clear();
+        usages.iter().try_for_each(|usage| allow(params, usage))?;
+        params.not_before = now - BACKDATE;
+        params.not_after = not_after;
+        params.use_authority_key_identifier_extension = true;
+        Ok(request.signed_by(&self.issuer)?.pem())
+    }
+}
+
+fn allow(params: &mut CertificateParams, usage: &str) -> Result<()> {
+    match usage {
+        "digital signature" => params.key_usages.push(KeyUsagePurpose::DigitalSignature),
+        "key encipherment" => params.key_usages.push(KeyUsagePurpose::KeyEncipherment),
+        "client auth" => params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth),
+        "server auth" => params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth),
+        other => bail!("unsupported key usage {other:?}"),
+    }
+    Ok(())
+}
+
+/// Generates a key and a CSR for it, and returns both PEM-encoded in that order.
+pub(crate) fn certificate_request(subject: &Subject) -> Result<(String, String)> {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+    Ok((key.serialize_pem(), named(subject)?.serialize_request(&key)?.pem()?))
+}
+
+/// Returns a certificate's validity period in Unix seconds.
+pub(crate) fn validity(pem: &str) -> Result<Range<i64>> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).context("invalid PEM certificate")?;
+    let (_, certificate) = X509Certificate::from_der(&der).context("failed to parse the certificate")?;
+    let validity = certificate.validity();
+    Ok(validity.not_before.timestamp()..validity.not_after.timestamp())
+}
+
+/// Loads the PEM-encoded ServiceAccount token signing key, generating it on first use.
+pub(crate) fn load_or_create_token_key(path: &Path) -> Result<String> {
+    if !path.exists() {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        files::write_secret(path, key.serialize_pem().as_bytes())?;
+    }
+    files::read_to_string(path)
+}
+
+/// Reads a certificate and its key.
+pub(crate) fn read_pair(cert: &Path, key: &Path) -> Result<CertKeyPair> {
+    Ok(CertKeyPair { cert: files::read_to_string(cert)?, key: files::read_to_string(key)? })
+}
+
+/// Verifies that a certificate is signed by the CA and has not expired. Checking at startup gives a clear
+/// error instead of failed handshakes later.
+pub(crate) fn ensure_signed(cert: &Path, authority: &Path) -> Result<()> {
+    let read = |path: &Path| -> Result<Vec<CertificateDer<'static>>> {
+        let pem = files::read_to_string(path)?;
+        CertificateDer::pem_slice_iter(pem.as_bytes())
+            .collect::<Result<_, _>>()
+            .with_context(|| format!("invalid PEM certificate in {}", path.display()))
+    };
+    let mut roots = RootCertStore::empty();
+    for root in read(authority)? {
+        roots.add(root).with_context(|| format!("invalid CA certificate in {}", authority.display()))?;
+    }
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
+    let chain = read(cert)?;
+    let (own, others) = chain.split_first().with_context(|| format!("{} is empty", cert.display()))?;
+    verifier.verify_client_cert(own, others, UnixTime::now()).map(|_| ()).with_context(|| {
+        format!(
+            "{} is not a valid certificate for the CA {}; copy both files again from the same cluster \
+             (`xebec up` reissues certificates on every start)",
+            cert.display(),
+            authority.display()
+        )
+    })
+}
+
+/// Writes `NAME.crt` and `NAME.key` into `dir`.
+pub(crate) fn write_pair(dir: &Path, name: &str, pair: &CertKeyPair) -> Result<()> {
+    files::write_secret(&dir.join(format!("{name}.key")), pair.key.as_bytes())?;
+    files::write(&dir.join(format!("{name}.crt")), pair.cert.as_bytes())
+}
+
+fn distinguished_name(common_name: &str, organization: Option<&str>) -> DistinguishedName {
+    let mut name = DistinguishedName::new();
+    if let Some(organization) = organization {
+        name.push(DnType::OrganizationName, organization);
+    }
+    name.push(DnType::CommonName, common_name);
+    name
+}
+
+/// Returns certificate parameters with the subject and subject alternative names set.
+fn named(subject: &Subject) -> Result<CertificateParams> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = distinguished_name(&subject.common_name, subject.organization.as_deref());
+    for name in &subject.dns_names {
+        params.subject_alt_names.push(SanType::DnsName(name.as_str().try_into()?));
+    }
+    params.subject_alt_names.extend(subject.addresses.iter().copied().map(SanType::IpAddress));
+    Ok(params)
+}
+
+fn leaf(subject: &Subject, validity: Duration, now: OffsetDateTime) -> Result<CertificateParams> {
+    let mut params = named(subject)?;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.not_before = now - BACKDATE;
+    params.not_after = now + validity;
+    params.use_authority_key_identifier_extension = true;
+    Ok(params)
+}
+
+/// Returns true if `percent` percent of a certificate's lifetime has elapsed at `now`.
+pub(crate) fn is_due(validity: &Range<i64>, percent: i64, now: i64) -> bool {
+    (now - validity.start) * 100 >= (validity.end - validity.start) * percent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewal_is_due_after_the_given_share_of_the_lifetime() {
+        let validity = 1000..2000;
+        assert!(!is_due(&validity, 70, 0), "a clock that is behind must not trigger renewal");
+        assert!(!is_due(&validity, 70, 1699));
+        assert!(is_due(&validity, 70, 1700));
+        assert!(!is_due(&validity, 90, 1899));
+        assert!(is_due(&validity, 90, 3000));
+    }
+}

@@ -1,0 +1,49 @@
+//! Membership operations from outside the cluster, over the peer protocol.
+
+use store_api::{Member, MemberId};
+use store_raft::ClusterInfo;
+use store_raft::transport::grpc::{self, PeerAuth, PeerTls};
+
+use crate::error::Error;
+
+/// A running cluster, accessed by a process that is not a member but holds a certificate of the peer CA.
+pub struct RemoteCluster {
+    auth: PeerAuth,
+    info: ClusterInfo,
+}
+
+impl RemoteCluster {
+    /// Fetches the membership from the first of `peer_addresses` that returns it.
+    ///
+    /// If the cluster uses [`Builder::per_member_tls`](crate::Builder::per_member_tls), the certificate must be
+    /// issued for [`ANONYMOUS`](crate::ANONYMOUS).
+    pub async fn connect(tls: PeerTls, peer_addresses: &[String]) -> Result<RemoteCluster, Error> {
+        let auth = PeerAuth::Ca(tls);
+        let info = first_cluster_info(&auth, peer_addresses).await?;
+        Ok(RemoteCluster { auth, info })
+    }
+
+    /// Returns the members as of [`RemoteCluster::connect`]. A member that has never started has an empty client
+    /// URL.
+    pub fn members(&self) -> &[Member] {
+        &self.info.members
+    }
+
+    /// Removes a member, which may be the leader.
+    pub async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
+        grpc::remove_member(self.auth.clone(), &self.info, id).await.map_err(Error::MembershipChange)
+    }
+}
+
+/// Queries `addresses` in order and returns the first non-empty membership.
+pub(crate) async fn first_cluster_info(auth: &PeerAuth, addresses: &[String]) -> Result<ClusterInfo, Error> {
+    let mut failures = Vec::new();
+    for address in addresses {
+        match grpc::fetch_cluster_info(auth.clone(), address).await {
+            Ok(info) if info.members.is_empty() => failures.push(format!("{address} has no members yet")),
+            Ok(info) => return Ok(info),
+            Err(error) => failures.push(error),
+        }
+    }
+    Err(Error::PeersUnreachable(failures))
+}
