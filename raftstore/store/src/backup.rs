@@ -76,7 +76,8 @@ impl State {
     /// Loads the state of a stopped member by replaying its WAL on top of its latest snapshot. The result can
     /// include writes that were never acknowledged. Fails with [`Error::DataDirInUse`] if the member is running.
     pub async fn from_data_dir(data_dir: &Path) -> Result<State, Error> {
-        let env = replica::existing_offline_env(data_dir)?;
+        replica::ensure_exists(data_dir)?;
+        let env = replica::offline_env(replica::open_data_dir(data_dir)?);
         raft::read_data_dir(&env).await.map(State).map_err(Error::io(data_dir))
     }
 
@@ -201,7 +202,7 @@ impl RestoredState {
     pub async fn force_new_cluster(&self, data_dir: &Path, member: &Member) -> Result<String, Error> {
         let member = Member { id: MemberId(random_id()), ..member.clone() };
         let cluster_id = format_cluster_id(random_id());
-        let env = replica::offline_env(data_dir)?;
+        let env = replica::offline_env(replica::wait_for_data_dir(data_dir).await?);
         let written = store_raft::recovery::force_new_cluster(&env, &self.0, &cluster_id, &member).await;
         written.map_err(Error::io(data_dir))?;
         Ok(cluster_id)
@@ -212,7 +213,7 @@ impl RestoredState {
     }
 
     pub(crate) async fn write(&self, data_dir: &Path, identity: &Identity) -> Result<(), Error> {
-        let env = replica::offline_env(data_dir)?;
+        let env = replica::offline_env(replica::wait_for_data_dir(data_dir).await?);
         raft::restore(&env, &self.0, &identity.members).await.map_err(Error::io(data_dir))?;
         store_raft::claim(&env, &identity.cluster_id, identity.member.id).await.map_err(Error::io(data_dir))
     }

@@ -172,7 +172,7 @@ impl Builder {
         if !self.data_dir.exists() {
             return Ok(false);
         }
-        Ok(store_raft::owner(&replica::open_data_dir(&self.data_dir)?).await?.is_some())
+        Ok(store_raft::owner(&replica::wait_for_data_dir(&self.data_dir).await?).await?.is_some())
     }
 
     /// Writes a restored state to this member's data directory, which must be empty. Restore every initial member
@@ -212,7 +212,7 @@ impl Builder {
         }
         self.check_not_running(&addresses)?;
 
-        let disk = replica::open_data_dir(&self.data_dir)?;
+        let disk = replica::wait_for_data_dir(&self.data_dir).await?;
         let stored = store_raft::owner(&disk).await?;
         let plan = match &self.topology {
             Topology::Standalone => standalone_plan(),

@@ -33,7 +33,8 @@ pub struct Inspection {
 
 /// Locks and reads the data directory of a stopped member. As on startup, a torn WAL tail is truncated.
 pub async fn inspect(data_dir: &Path) -> Result<Inspection, Error> {
-    let env = replica::existing_offline_env(data_dir)?;
+    replica::ensure_exists(data_dir)?;
+    let env = replica::offline_env(replica::wait_for_data_dir(data_dir).await?);
     let (survivor, state) = store_raft::recovery::inspect(&env).await?;
     Ok(Inspection { survivor, state: State(state), _lock: env })
 }

@@ -3,17 +3,23 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use store_env::real::{RealDisk, RealEnv};
 use store_raft::transport::grpc::{ANONYMOUS, PeerAuth, TonicNet};
 use store_raft::{Replica, ReplicaConfig};
 use store_sled::{SledConfig, SledHistory};
+use tokio::time::Instant;
 
 use crate::error::Error;
 
 /// The subdirectory of the data directory that holds old revisions.
 const HISTORY_DIR: &str = "history";
+/// The time to wait for a locked data directory. Raft's background tasks hold the lock for a moment after a member
+/// has shut down, and an immediate restart in the same process must not fail.
+const LOCK_WAIT: Duration = Duration::from_secs(2);
+const LOCK_POLL: Duration = Duration::from_millis(10);
 
 pub(crate) type Env = RealEnv<TonicNet>;
 
@@ -25,15 +31,25 @@ pub(crate) fn open_data_dir(path: &Path) -> Result<RealDisk, Error> {
     })
 }
 
-/// Returns an environment for offline work on a data directory. Its network is never used.
-pub(crate) fn offline_env(path: &Path) -> Result<Env, Error> {
-    Ok(RealEnv::new(open_data_dir(path)?, TonicNet::new(ANONYMOUS, PeerAuth::Plain)))
+/// Like [`open_data_dir`], but waits up to [`LOCK_WAIT`] for the lock.
+pub(crate) async fn wait_for_data_dir(path: &Path) -> Result<RealDisk, Error> {
+    let deadline = Instant::now() + LOCK_WAIT;
+    loop {
+        match open_data_dir(path) {
+            Err(Error::DataDirInUse(_)) if Instant::now() < deadline => tokio::time::sleep(LOCK_POLL).await,
+            opened => return opened,
+        }
+    }
 }
 
-/// Like [`offline_env`], but fails instead of creating a missing directory.
-pub(crate) fn existing_offline_env(path: &Path) -> Result<Env, Error> {
-    std::fs::metadata(path).map_err(Error::io(path))?;
-    offline_env(path)
+/// Returns an environment for offline work on a data directory. Its network is never used.
+pub(crate) fn offline_env(disk: RealDisk) -> Env {
+    RealEnv::new(disk, TonicNet::new(ANONYMOUS, PeerAuth::Plain))
+}
+
+/// Fails if `path` does not exist. Read-only operations call it first, because opening creates the directory.
+pub(crate) fn ensure_exists(path: &Path) -> Result<(), Error> {
+    std::fs::metadata(path).map(drop).map_err(Error::io(path))
 }
 
 /// Starts a replica without any bootstrap checks. Exported only for the in-process benchmark.

@@ -14,8 +14,11 @@ use store::{
     WatchError, WatchItem, WriteError, allow_bootstrap, peer_name, recovery,
 };
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 type Result<T = (), E = BoxError> = std::result::Result<T, E>;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The addresses and directories of a cluster on the loopback interface.
 struct Fixture {
@@ -48,21 +51,31 @@ impl Fixture {
 async fn start_all(builders: impl IntoIterator<Item = Builder>) -> Result<Vec<Store>> {
     let mut stores = Vec::new();
     for builder in builders {
-        stores.push(builder.start().await?);
+        stores.push(timeout(TIMEOUT, builder.start()).await??);
     }
     for store in &stores {
-        store.ready().await?;
+        timeout(TIMEOUT, store.ready()).await??;
     }
     for store in &stores {
-        store.get("barrier").await?;
+        catch_up(store).await?;
     }
     Ok(stores)
 }
 
 async fn start(builder: Builder) -> Result<Store> {
-    let store = builder.start().await?;
-    store.ready().await?;
+    let store = timeout(TIMEOUT, builder.start()).await??;
+    timeout(TIMEOUT, store.ready()).await??;
     Ok(store)
+}
+
+/// Waits until there is a leader and the member has applied everything that is committed.
+async fn catch_up(store: &Store) -> Result {
+    let read = async {
+        while store.get("any").await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    Ok(timeout(TIMEOUT, read).await?)
 }
 
 async fn shutdown_all(stores: Vec<Store>) {
@@ -77,7 +90,7 @@ async fn value(store: &Store, key: &'static str) -> Result<Option<String>> {
 
 async fn next_event(watch: &mut Watch) -> Result<Event> {
     loop {
-        if let WatchItem::Events { events, .. } = watch.next().await? {
+        if let WatchItem::Events { events, .. } = timeout(TIMEOUT, watch.next()).await?? {
             return Ok(events[0].clone());
         }
     }
@@ -200,10 +213,10 @@ async fn wiped_member_is_rejected_until_it_is_added_under_a_new_id() -> Result {
     }
 
     // If c was the leader, this waits for its successor.
-    stores[0].get("barrier").await?;
+    catch_up(&stores[0]).await?;
     stores[0].remove_member(old.id).await?;
     let id = stores[0].add_learner("c", &old.peer_address).await?;
-    stores[0].get("barrier").await?;
+    catch_up(&stores[0]).await?;
     let joined = start(fixture.builder("c", Bootstrap::Join)).await?;
     assert_eq!(joined.member().id, id);
     assert_eq!(value(&joined, "k").await?.as_deref(), Some("v"));
