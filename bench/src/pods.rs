@@ -124,10 +124,10 @@ async fn sequential(options: &Pods, observer: &Observer) -> Result<Vec<Figure>> 
         Figure::plain("create to Running, p90", percentile(&totals, 0.9), "s"),
     ];
     let names = [
-        " create to scheduled",
-        " scheduled to sandbox started",
-        " sandbox to container started",
-        " container started to Running",
+        "  create to scheduled",
+        "  scheduled to sandbox started",
+        "  sandbox to container started",
+        "  container started to Running",
     ];
     for (name, values) in names.iter().zip(steps.values()) {
         figures.push(Figure::plain(format!("{name}, p50"), percentile(values, 0.5), "s"));
@@ -161,7 +161,7 @@ async fn burst(options: &Pods, observer: &Observer, cluster: &Cluster<'_>) -> Re
         Figure::plain(format!("{count} pods, time until all are Running"), all, "s"),
         Figure::plain("worker RSS without pods", before, "MiB"),
         Figure::plain(format!("worker RSS with {count} pods"), after, "MiB"),
-        Figure::within(" per pod", (after - before) / pods, "MiB", 0.5),
+        Figure::within("  per pod", (after - before) / pods, "MiB", 0.5),
     ])
 }
 

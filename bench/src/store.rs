@@ -178,7 +178,7 @@ fn print(figures: &[Figures], out: &mut dyn Write) -> Result<()> {
             one.syncs.unwrap_or(f64::NAN)
         )?;
         if let Some(error) = &one.first_error {
-            writeln!(out, "   {} operations failed; first error: {error}", one.errors)?;
+            writeln!(out, "    {} operations failed; first error: {error}", one.errors)?;
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! What the store does without its gRPC door: three members in one process, each with its own folder and
-//! its own connections to the others over TLS, and writers that hold a `StoreHandle`.
+//! Measures the embedded store without the gRPC layer: three members in one process, each with its own data
+//! directory and TLS peer connections, and writers that call a `StoreHandle` directly.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -29,19 +29,19 @@ const WRITERS: usize = 1_000;
 const LEADER_WAIT: Duration = Duration::from_secs(30);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a member. The binary knows how: what is measured is then the store as it serves, history included, and
-/// not a second copy of its generic code.
+/// Starts a member. The binary supplies this function, so that the benchmark measures the same compiled
+/// replica that `xebec store` runs.
 pub type Start = fn(RealDisk, TonicNet, ReplicaConfig) -> LocalBoxFuture<'static, Result<Started>>;
 
-/// A member that runs.
+/// A running member.
 pub struct Started {
-    /// The door to it.
+    /// The member's handle.
     pub store: StoreHandle,
-    /// Shuts it down when it is awaited.
+    /// Shuts the member down when awaited.
     pub stop: LocalBoxFuture<'static, ()>,
 }
 
-/// Measures in a process of its own, so that its CPU is that of the store and the writers only.
+/// Runs the benchmark in a child process, so that its CPU time covers only the store and the writers.
 pub(crate) fn measure(binary: &Path, scale: &Scale, dir: &Path) -> Result<Figures> {
     if dir.exists() {
         std::fs::remove_dir_all(dir)?;
@@ -55,12 +55,12 @@ pub(crate) fn measure(binary: &Path, scale: &Scale, dir: &Path) -> Result<Figure
         .stderr(Stdio::inherit())
         .output()
         .with_context(|| format!("{}", binary.display()))?;
-    ensure!(output.status.success(), "the members in one process ended with {}", output.status);
+    ensure!(output.status.success(), "the in-process benchmark exited with {}", output.status);
     std::fs::remove_dir_all(dir)?;
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-/// Runs three members in folders of `dir` and writes through the leader's handle.
+/// Runs three members under `dir` and writes through the leader's handle.
 pub(crate) fn run(start: Start, dir: &Path, scale: &Scale) -> Result<Figures> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
@@ -82,7 +82,7 @@ impl Members {
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
-        let mut doors = Vec::new();
+        let mut listeners = Vec::new();
         for id in (1..=MEMBERS).map(MemberId) {
             let key = KeyPair::generate()?;
             let mut params = CertificateParams::new(vec![peer_name(id)])?;
@@ -92,23 +92,23 @@ impl Members {
             let key = key.serialize_pem();
             let tls = PeerTls::from_pem(ca.pem().as_bytes(), certificate.as_bytes(), key.as_bytes())?;
             let net = TonicNet::new(id, tls);
-            let door = net.listen(std::net::SocketAddr::from(([127, 0, 0, 1], 0))).await?;
-            doors.push((id, net, door));
+            let listener = net.listen(std::net::SocketAddr::from(([127, 0, 0, 1], 0))).await?;
+            listeners.push((id, net, listener));
         }
-        let all: Vec<Member> = doors
+        let all: Vec<Member> = listeners
             .iter()
-            .map(|(id, _, door)| Member {
+            .map(|(id, _, listener)| Member {
                 id: *id,
                 name: format!("member-{id}"),
-                peer_address: door.address().to_string(),
+                peer_address: listener.address().to_string(),
                 client_url: String::new(),
             })
             .collect();
         let mut running = Vec::new();
-        for ((id, net, door), member) in doors.into_iter().zip(&all) {
+        for ((id, net, listener), member) in listeners.into_iter().zip(&all) {
             let disk = RealDisk::open(&dir.join(id.to_string()))?;
             let config = ReplicaConfig::new("bench", member.clone(), all.clone());
-            running.push((start(disk, net, config).await?, door));
+            running.push((start(disk, net, config).await?, listener));
         }
         Ok(Members { running })
     }
@@ -123,46 +123,46 @@ impl Members {
                 return Ok(leader);
             }
             if Instant::now() > until {
-                bail!("no member leads within {LEADER_WAIT:?}");
+                bail!("no leader was elected within {LEADER_WAIT:?}");
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     async fn stop(self) {
-        for (member, door) in self.running {
+        for (member, listener) in self.running {
             member.stop.await;
-            door.shutdown().await;
+            listener.shutdown().await;
         }
     }
 }
 
-/// What the writers do with what they measure.
-struct Stage {
+/// The phase flags that the writers poll.
+struct Phase {
     measuring: AtomicBool,
     ended: AtomicBool,
 }
 
 async fn write(leader: &StoreHandle, scale: &Scale) -> Result<Figures> {
     let keys = Arc::new(Keyspace::new("in-process", 10_000, 256));
-    let stage = Arc::new(Stage { measuring: AtomicBool::new(false), ended: AtomicBool::new(false) });
+    let phase = Arc::new(Phase { measuring: AtomicBool::new(false), ended: AtomicBool::new(false) });
     let target = Target { endpoints: Vec::new(), pids: vec![std::process::id()] };
     let mut writers = JoinSet::new();
     for number in 0..WRITERS {
-        writers.spawn(run_writer(number, leader.clone(), keys.clone(), stage.clone()));
+        writers.spawn(run_writer(number, leader.clone(), keys.clone(), phase.clone()));
     }
     tokio::time::sleep(Duration::from_secs_f64(scale.warm_up_seconds)).await;
     let before = target.used(false)?;
     let begun = Instant::now();
-    stage.measuring.store(true, Ordering::Relaxed);
+    phase.measuring.store(true, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs_f64(scale.seconds)).await;
-    stage.measuring.store(false, Ordering::Relaxed);
+    phase.measuring.store(false, Ordering::Relaxed);
     let span = begun.elapsed();
     let after = target.used(true)?;
-    stage.ended.store(true, Ordering::Relaxed);
+    phase.ended.store(true, Ordering::Relaxed);
     let mut recorder = Recorder::new()?;
     while let Some(ended) = writers.join_next().await {
-        let written = ended.map_err(|error| anyhow!("a writer: {error}"))?;
+        let written = ended.map_err(|error| anyhow!("writer task failed: {error}"))?;
         written.latencies.into_iter().for_each(|latency| recorder.record(latency));
         written.errors.iter().for_each(|error| recorder.fail(error));
     }
@@ -175,28 +175,27 @@ async fn write(leader: &StoreHandle, scale: &Scale) -> Result<Figures> {
     Figures::of(&counted, &recorder, span, (&before, &after), &target)
 }
 
-/// What came of one writer. Kept as a list: a histogram for each of them would take more memory than the
-/// store.
+/// The results of one writer. A list, because a histogram per writer would use more memory than the store.
 #[derive(Default)]
 struct Written {
     latencies: Vec<Duration>,
     errors: Vec<anyhow::Error>,
 }
 
-async fn run_writer(number: usize, store: StoreHandle, keys: Arc<Keyspace>, stage: Arc<Stage>) -> Written {
+async fn run_writer(number: usize, store: StoreHandle, keys: Arc<Keyspace>, phase: Arc<Phase>) -> Written {
     let mut written = Written::default();
     let mut random = number as u64 + 1;
     let mut count = 0;
-    while !stage.ended.load(Ordering::Relaxed) {
+    while !phase.ended.load(Ordering::Relaxed) {
         let key = (next_random(&mut random) % keys.len() as u64) as usize;
         let put = Op::Put { key: keys.key(key), value: keys.value(key, count), lease: StoreLeaseId(0) };
         let txn = Txn { success: vec![put], ..Txn::default() };
-        let measured = stage.measuring.load(Ordering::Relaxed);
+        let measured = phase.measuring.load(Ordering::Relaxed);
         let begun = Instant::now();
         let outcome = store.txn(txn, WriteContext::default(), WRITE_TIMEOUT).await;
         let latency = begun.elapsed();
         match outcome {
-            Ok(_) if measured && stage.measuring.load(Ordering::Relaxed) => written.latencies.push(latency),
+            Ok(_) if measured && phase.measuring.load(Ordering::Relaxed) => written.latencies.push(latency),
             Ok(_) => {}
             Err(error) => written.errors.push(error.into()),
         }

@@ -172,8 +172,8 @@ type Pages = fn(&Resident) -> u64;
 fn memory(measured: &Measured) -> Vec<Ratio> {
     let kinds: [(&str, Pages); 3] = [
         ("RSS of the filled store", |resident| resident.total()),
-        (" anonymous", |resident| resident.anonymous),
-        (" file-backed", |resident| resident.file),
+        ("  anonymous", |resident| resident.anonymous),
+        ("  file-backed", |resident| resident.file),
     ];
     let largest = |system: System, kind: Pages| {
         let parts = measured.parts.iter().filter(|part| part.system == system && !part.filled.is_empty());

@@ -106,8 +106,8 @@ pub fn parse_watch(lines: &str, prefix: &str) -> Result<Vec<Change>> {
         }
         let added = event["type"] == "ADDED";
         ensure!(
-            added || event["type"] == "unexpected watch event, since no client deletes: {event}",
-            "nobody deletes, but a watch says {event}"
+            added || event["type"] == "MODIFIED",
+            "unexpected watch event, since no client deletes: {event}"
         );
         changes.push(Change {
             key: key.to_owned(),

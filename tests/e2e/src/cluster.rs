@@ -187,12 +187,12 @@ impl Cluster {
 
     /// Returns the cluster ID, which appears in paths outside the cluster directory.
     pub fn id(&self) -> Result<String> {
-        self.plan()?["cluster.json has no id"].as_str().map(str::to_owned).context("a cluster has an id")
+        self.plan()?["id"].as_str().map(str::to_owned).context("cluster.json has no id")
     }
 
     /// Returns the cluster's index on this host, which prefixes its network interface names.
     pub fn number(&self) -> Result<u64> {
-        self.plan()?["cluster.json has no number"].as_u64().context("a cluster has a number")
+        self.plan()?["number"].as_u64().context("cluster.json has no number")
     }
 
     /// Returns a worker's data directory.

@@ -132,7 +132,7 @@ async fn upstream() -> SocketAddr {
             let mut response = question.into_response();
             let name = response.queries[0].name().clone();
             response.add_answer(Record::from_rdata(name, 60, RData::A(A::new(192, 0, 2, 1))));
-            let _ = socket.send_to(&response.to_vec().expect("an answer"), from).await;
+            let _ = socket.send_to(&response.to_vec().expect("a response"), from).await;
         }
     });
     address
@@ -141,7 +141,7 @@ async fn upstream() -> SocketAddr {
 async fn resolve(dns: &Dns, name: &Name, kind: RecordType) -> (ResponseCode, Vec<String>) {
     let mut question = Message::new(7, MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name.clone(), kind));
-    let raw = dns.respond(&question.to_vec().expect("a question"), Transport::Udp).await.expect("an answer");
+    let raw = dns.respond(&question.to_vec().expect("a question"), Transport::Udp).await.expect("a response");
     let response = Message::from_vec(&raw).expect("a message");
     assert_eq!(response.metadata.id, 7);
     let data = response.answers.iter().map(|record| record.data.to_string()).collect();
@@ -189,7 +189,7 @@ async fn oversized_udp_response_is_truncated() {
     ] {
         let mut question = Message::new(7, MessageType::Query, OpCode::Query);
         question.add_query(Query::query(name.clone(), kind));
-        let raw = dns.respond(&question.to_vec().expect("a question"), over).await.expect("an answer");
+        let raw = dns.respond(&question.to_vec().expect("a question"), over).await.expect("a response");
         let response = Message::from_vec(&raw).expect("a message");
         assert!(over == Transport::Tcp || raw.len() <= 512, "{} bytes", raw.len());
         assert!(response.answers.len() >= least, "{kind}: {} records", response.answers.len());

@@ -53,7 +53,7 @@ pub(crate) struct ProfileReply {
 /// The leader's next action in a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
-    /// Tell this follower to adopt the current profile.
+    /// Instruct this follower to adopt the current profile.
     Adopt(MemberId),
     /// Adopt the current profile on the leader.
     AdoptLocally,
@@ -245,7 +245,7 @@ impl<E: Env> ElectionTimeouts<E> {
     }
 
     /// Returns whether a learner runs the current profile, which is always true before the first change. If
-    /// it does not, it is told to adopt the profile immediately, even if other members are down. Returns
+    /// it does not, it is instructed to adopt the profile immediately, even if other members are down. Returns
     /// `None` if this member is not the leader.
     pub(crate) async fn runs_current_profile(&self, id: MemberId) -> Option<bool> {
         let (_, current) = self.current_profile_as_leader()?;

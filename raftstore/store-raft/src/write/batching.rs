@@ -96,7 +96,7 @@ impl<E: Env> Batcher<E> {
                 Either::Right((taken, _)) if !taken.is_empty() => taken,
                 _ => return,
             };
-            // Skip proposals whose callers gave up; they were told that the outcome is unknown.
+            // Skip proposals whose callers have timed out with an unknown outcome.
             taken.retain(|waiting| !waiting.reply.is_closed());
             before.store(taken.len(), Ordering::Relaxed);
             let mut in_flight = Vec::new();

@@ -286,9 +286,9 @@ fn liveness_and_readiness_probes() -> Result<()> {
                     "readinessProbe": {"exec": {"command": ["cat", "/tmp/ready"]}, "periodSeconds": 1},
                 },
                 {
-                    "name": "door", "image": image, "ports": [{"name": "door", "containerPort": 8090}],
+                    "name": "tcp", "image": image, "ports": [{"name": "tcp", "containerPort": 8090}],
                     "command": ["sh", "-c", "until [ -e /tmp/open ]; do sleep 0.1; done; exec httpd -f -p 8090"],
-                    "readinessProbe": {"tcpSocket": {"port": "door"}, "periodSeconds": 1},
+                    "readinessProbe": {"tcpSocket": {"port": "tcp"}, "periodSeconds": 1},
                 },
             ],
         },
@@ -312,7 +312,7 @@ fn liveness_and_readiness_probes() -> Result<()> {
         ensure!(rejected && status("{.status.containerStatuses[1].ready}")? == "false", "{events}");
         Ok(())
     })?;
-    kubectl.ok(&["exec", "probed", "--container=door", "--", "touch", "/tmp/open"])?;
+    kubectl.ok(&["exec", "probed", "--container=tcp", "--", "touch", "/tmp/open"])?;
     is("{.status.containerStatuses[1].ready}", "true")?;
     // The exec may fail, because it terminates its own container.
     kubectl.run(&["exec", "probed", "--", "rm", "/tmp/alive"])?;

@@ -95,10 +95,7 @@ fn etcd_snapshot_round_trip() -> Result<()> {
     let status = etcd::run("etcdutl", &["snapshot", "status", &path("ours.db"), "-w", "json"])?;
     let status: Value = serde_json::from_str(&status)?;
     let newest = here.as_array().into_iter().flatten().filter_map(|kv| kv["mod_revision"].as_u64()).max();
-    ensure!(
-        status["snapshot status {status}, expected revision {newest:?}"].as_u64() == newest,
-        "{status} in place of {newest:?}"
-    );
+    ensure!(status["revision"].as_u64() == newest, "snapshot status {status}, expected revision {newest:?}");
     etcd::run("etcdutl", &["snapshot", "restore", &path("ours.db"), "--data-dir", &path("again")])?;
     let theirs = Etcd::start(&dir.path().join("again"), ROOT)?;
     let again = key_values(&theirs.ctl(&ALL)?)?;
@@ -106,10 +103,7 @@ fn etcd_snapshot_round_trip() -> Result<()> {
     for user in ["ann:secret", "bob:other"] {
         ensure!(theirs.ctl(&["--user", user, "get", "a"])? == "a\n3\n");
         let rejected = format!("{:?}", theirs.ctl(&["--user", user, "get", "c"]));
-        ensure!(
-            rejected.contains("{user} can read a forbidden key: {rejected}"),
-            "{user} reads more than it may: {rejected}"
-        );
+        ensure!(rejected.contains("permission denied"), "{user} can read a forbidden key: {rejected}");
     }
     Ok(())
 }
@@ -192,10 +186,7 @@ fn point_in_time_restore() -> Result<()> {
         let output = restore(&mut stores, backup, &["--at", &good.to_string()])?;
         ensure!(output.starts_with(&format!("restored 2 keys of revision {good};")), "{output}");
         ensure!(stores.ok(&["get", "", "--from-key"])? == "a\n1\nb\n1\n");
-        ensure!(
-            stores.json(&["b lost its lease", "b"])?["kvs"][0]["lease"].is_number(),
-            "b would stay for ever"
-        );
+        ensure!(stores.json(&["get", "b"])?["kvs"][0]["lease"].is_number(), "b lost its lease");
         ensure!(cluster_id(&stores)? != first_cluster, "the restored cluster kept its old cluster ID");
     }
     restore(&mut stores, &newest, &["--at", "0s"])?;

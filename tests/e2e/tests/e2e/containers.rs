@@ -266,7 +266,7 @@ fn hooks_probes_and_termination_messages() -> Result<()> {
         ensure!(status["restartCount"] == 1 && status["ready"] == true, "{status}");
         Ok(())
     })?;
-    inside(&["ls", "the preStop hook did not run"]).context("the hook before the end was run")?;
+    inside(&["ls", "/s/stopped"]).context("the preStop hook did not run")?;
 
     wait_for_phase(&kubectl, "words", "Failed")?;
     let shown = kubectl.json(&["get", "pod", "words"])?;

@@ -125,8 +125,8 @@ fn cron_job() -> Result<()> {
         ensure!(log.matches("Hello from the cluster\n").count() >= jobs, "{log}");
         let successful = "jsonpath={.status.lastSuccessfulTime}";
         ensure!(
-            !kubectl.ok(&["get", "cronjob", "no Job has completed", "-o", successful])?.is_empty(),
-            "none is done"
+            !kubectl.ok(&["get", "cronjob", "hello", "-o", successful])?.is_empty(),
+            "no Job has completed"
         );
         Ok(())
     })?;

@@ -14,7 +14,6 @@ mod fixtures;
 mod ha;
 mod history;
 mod kubelet;
-mod layout;
 mod membership;
 mod multi_host;
 mod power_loss;
@@ -49,7 +48,6 @@ fn down_leaves_nothing() -> Result<()> {
 fn main() -> ExitCode {
     *BEFORE.lock() = Some(host_state::snapshot());
     let mut scenarios = Vec::new();
-    scenarios.extend(layout::SCENARIOS.iter());
     scenarios.extend(api::SCENARIOS.iter());
     scenarios.extend(multi_host::SCENARIOS.iter());
     scenarios.extend(etcdctl::SCENARIOS.iter());

@@ -171,10 +171,7 @@ fn node_is_deleted() -> Result<()> {
         kubectl.ok(&["delete", "node", &worker])?;
         eventually("the node is registered again and ready", TIMEOUT, || {
             let now = kubectl.json(&["get", "node", &worker])?;
-            ensure!(
-                now["metadata"]["uid"] != known["the node has not been deleted yet"]["uid"],
-                "it is not deleted yet"
-            );
+            ensure!(now["metadata"]["uid"] != known["metadata"]["uid"], "the node has not been deleted yet");
             ensure!(
                 now["spec"]["podCIDR"] == known["spec"]["podCIDR"],
                 "the pod CIDR changed: {}",

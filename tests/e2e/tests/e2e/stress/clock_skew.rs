@@ -30,7 +30,7 @@ const SOURCE: &str = r#"
 #include <time.h>
 #include <unistd.h>
 
-static const char *const ahead[] = {FOLDERS};
+static const char *const ahead[] = {DIRS};
 static long seconds;
 
 __attribute__((constructor)) static void look(void) {
@@ -67,7 +67,7 @@ fn library(dir: &Path) -> Result<PathBuf> {
         format!("\"/{kind}/{name}\"")
     });
     let compiled = Command::new("cc")
-        .args(["-shared", "-fPIC", &format!("-DFOLDERS={}", dirs.join(","))])
+        .args(["-shared", "-fPIC", &format!("-DDIRS={}", dirs.join(","))])
         .arg(format!("-DSECONDS={AHEAD_SECONDS}"))
         .arg("-o")
         .arg(&library)

@@ -1,17 +1,14 @@
-//! The map in `docs/ARCHITECTURE.md` holds: which crate may name which, and who alone names a heavy
-//! dependency.
+//! Enforces the crate dependency rules described in `docs/ARCHITECTURE.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use e2e::Scenario;
 use serde_json::Value;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "layout::edges", run: edges }];
-
-/// Which crates of ours a crate may name outside its tests. The binary may name all.
-const MAY_NAME: &[(&str, &[&str])] = &[
+/// The workspace crates that each crate may depend on, excluding dev-dependencies. The binary may depend on
+/// any crate except the store's internal ones.
+const ALLOWED: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
     ("store-api", &[]),
     ("store-env", &["store-api"]),
@@ -43,12 +40,12 @@ const MAY_NAME: &[(&str, &[&str])] = &[
     ("sim", &["store-api", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
     ("drill", &["client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
-    // Measures the store without its door, too: three members in one process.
+    // Also measures replicas directly, without the gRPC layer.
     ("bench", &["client", "store-api", "store-env", "store-raft"]),
 ];
 
-/// The one product crate that names a dependency.
-const ALONE: &[(&str, &str)] = &[
+/// Large external dependencies and the only crate that may use each.
+const EXCLUSIVE: &[(&str, &str)] = &[
     ("openraft", "store-raft"),
     ("sled", "store-sled"),
     ("axum", "apiserver"),
@@ -59,7 +56,8 @@ const ALONE: &[(&str, &str)] = &[
     ("rtnetlink", "network"),
 ];
 
-fn edges() -> Result<()> {
+#[test]
+fn crate_dependencies_follow_the_architecture() -> Result<()> {
     let output = Command::new(option_env!("CARGO").unwrap_or("cargo"))
         .args(["metadata", "--no-deps", "--offline", "--format-version", "1"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
@@ -77,19 +75,22 @@ fn edges() -> Result<()> {
     let ours: BTreeSet<&String> = names.keys().collect();
     let mut wrong = Vec::new();
     for (crate_name, named) in names.iter().filter(|(name, _)| *name != "xebec") {
-        let Some((_, allowed)) = MAY_NAME.iter().find(|(name, _)| name == crate_name) else {
-            wrong.push(format!("{crate_name} is not on the map"));
+        let Some((_, allowed)) = ALLOWED.iter().find(|(name, _)| name == crate_name) else {
+            wrong.push(format!("{crate_name} is missing from ALLOWED"));
             continue;
         };
         for other in named.iter().filter(|other| ours.contains(other) && !allowed.contains(&other.as_str())) {
-            wrong.push(format!("{crate_name} names {other}"));
+            wrong.push(format!("{crate_name} must not depend on {other}"));
         }
     }
-    for (dependency, owner) in ALONE {
+    for internal in names["xebec"].iter().filter(|name| name.starts_with("store-")) {
+        wrong.push(format!("xebec must use the store through the `store` crate, not {internal}"));
+    }
+    for (dependency, owner) in EXCLUSIVE {
         for (crate_name, _) in
             names.iter().filter(|(name, named)| *name != owner && named.contains(*dependency))
         {
-            wrong.push(format!("{crate_name} names {dependency}, which is {owner}'s alone"));
+            wrong.push(format!("{crate_name} depends on {dependency}, which only {owner} may use"));
         }
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
