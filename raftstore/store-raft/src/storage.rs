@@ -1,7 +1,7 @@
 //! A member's durable and applied state: the data directory, WAL, snapshots and the Raft state machine.
 //!
-//! [`Storage`] bundles the handles through which the rest of the crate reads that state. Only openraft writes
-//! to it, through [`log_store`] and [`state_machine`].
+//! [`Storage`] bundles the handles through which the rest of the crate reads that state. Log entries are
+//! written and applied only by openraft, through [`log_store`] and [`state_machine`].
 
 pub(crate) mod data_dir;
 pub(crate) mod feature_gate;

@@ -19,15 +19,17 @@ pub mod history;
 pub mod net;
 pub mod random;
 pub mod runtime;
+mod tag;
 mod trace;
 mod watch;
 pub mod world;
 
 pub use disk::{DiskConfig, Durability, SimDisk};
-pub use executor::{Stalled, Tag, record};
+pub use executor::{Stalled, record};
 pub use history::SimHistory;
 pub use net::{NetConfig, SimNet, SimPeers};
 pub use random::SimRng;
 pub use runtime::{JoinHandle, Killed, SimRuntime};
+pub use tag::Tag;
 pub(crate) use world::STACK_BYTES;
 pub use world::{Crash, Run, SimEnv, World, WorldConfig, passes, run};

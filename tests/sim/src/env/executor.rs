@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt::{self, Arguments, Display, Formatter};
+use std::fmt::Arguments;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -15,36 +15,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use store_api::MemberId;
 
 use super::random::SimRng;
+use super::tag::Tag;
 use super::trace::Trace;
-
-/// The owner of a task. Spawned tasks inherit the tag of their parent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Tag(pub u64);
-
-impl Tag {
-    /// Clients and fault injectors.
-    pub const OUTSIDE: Tag = Tag(0);
-    /// Messages in flight, which survive a crash of their sender.
-    pub const NETWORK: Tag = Tag(u64::MAX);
-
-    /// Returns the tag of a member's tasks.
-    pub fn member(id: MemberId) -> Tag {
-        Tag(id.0)
-    }
-}
-
-impl Display for Tag {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match *self {
-            Tag::OUTSIDE => f.write_str("outside"),
-            Tag::NETWORK => f.write_str("network"),
-            Tag(member) => write!(f, "member {member}"),
-        }
-    }
-}
 
 /// The reason why a run did not finish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -16,9 +16,10 @@ use store_api::{Member, MemberId};
 use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
 use tokio::sync::oneshot;
 
-use super::executor::{Executor, Tag, record};
+use super::executor::{Executor, record};
 use super::random::SimRng;
 use super::runtime::SimRuntime;
+use super::tag::Tag;
 
 /// The latency and loss rate of links that are not cut.
 #[derive(Clone, Debug)]

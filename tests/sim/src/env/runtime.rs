@@ -17,8 +17,9 @@ use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
 use parking_lot::{Mutex, MutexGuard};
 use store_env::Runtime;
 
-use super::executor::{Executor, Installed, Tag};
+use super::executor::{Executor, Installed};
 use super::random::SimRng;
+use super::tag::Tag;
 use super::watch::SimWatch;
 
 /// An async runtime whose tasks and timers belong to this thread's simulation.

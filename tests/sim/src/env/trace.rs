@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::{self, Arguments, Write};
 use std::time::Duration;
 
-use super::executor::Tag;
+use super::tag::Tag;
 
 /// Hashes all events and keeps the most recent ones as text.
 #[derive(Debug)]

@@ -12,11 +12,12 @@ use store_api::{Member, MemberId};
 use store_env::{BootInstant, Env};
 
 use super::disk::{DiskConfig, SimDisk};
-use super::executor::{Executor, Finished, Stalled, Tag, record};
+use super::executor::{Executor, Finished, Stalled, record};
 use super::history::SimHistory;
 use super::net::{NetConfig, SimNet, SimPeers};
 use super::random::SimRng;
 use super::runtime::{JoinHandle, SimRuntime};
+use super::tag::Tag;
 
 /// Stack size of a simulation thread, large enough for deeply nested futures in debug builds.
 pub(crate) const STACK_BYTES: usize = 32 << 20;
