@@ -266,8 +266,8 @@ impl Observer {
         let config: Value = serde_json::from_slice(&text)?;
         let sandbox = config["annotations"]["io.kubernetes.cri.sandbox-id"].as_str().unwrap_or_default();
         ensure!(!sandbox.is_empty(), "{container} has no sandbox");
-        let began = |id: &str| fs::metadata(self.tasks.join(id).join("init.pid"))?.modified();
-        Ok(Processes { sandbox: began(sandbox)?, container: began(container)? })
+        let task_started_at = |id: &str| fs::metadata(self.tasks.join(id).join("init.pid"))?.modified();
+        Ok(Processes { sandbox: task_started_at(sandbox)?, container: task_started_at(container)? })
     }
 }
 

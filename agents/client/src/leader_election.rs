@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_term_wins_and_never_a_lower_one() {
+    fn highest_term_wins_and_term_never_decreases() {
         check(None, &[(3, false, "a"), (4, true, "b")], Some("b"));
         check(Some(7), &[(6, true, "a"), (8, false, "b")], Some("b"));
         check(Some(7), &[(6, true, "a")], None);

@@ -374,7 +374,7 @@ mod tests {
         queue.close();
         queue.add("before");
         let open = queue.open();
-        for key in ["ready", "in work"] {
+        for key in ["ready", "processing"] {
             queue.add(key);
         }
         let work = queue.take().await;

@@ -403,7 +403,7 @@ impl Planner<'_> {
             }
             State::Running => self.check_running(spec, kind, container, plan),
             State::Unknown => {
-                let message = format!("Container {} is in an unknown state, and is stopped", spec.name);
+                let message = format!("Container {} is in an unknown state, will be stopped", spec.name);
                 plan.ops.push(self.stop(spec, container, message, None));
                 false
             }

@@ -13,10 +13,10 @@ use crate::ruleset::{Action, ChainName, Element, Frontend, MARK_CHAIN, Match, Pr
 pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
     let mut fragment = Fragment::default();
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return fragment };
-    let here = spec.node_name.as_deref() == Some(context.config.node_name.as_str());
+    let is_local = spec.node_name.as_deref() == Some(context.config.node_name.as_str());
     let ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
     let Some(address) = status.pod_ip.as_deref().and_then(|text| text.parse().ok()) else { return fragment };
-    if !here || ended || spec.host_network == Some(true) {
+    if !is_local || ended || spec.host_network == Some(true) {
         return fragment;
     }
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);

@@ -73,11 +73,11 @@ impl Table {
         let flags = libc::NLM_F_REQUEST | libc::NLM_F_DUMP;
         let mut found = false;
         let all = request(kind as u16, flags, [libc::NFPROTO_IPV4 as u8, 0, 0, 0], &[]);
-        let looked = self.socket.dump(&all, |body| {
+        let dump_result = self.socket.dump(&all, |body| {
             let name = body.get(4..).and_then(|attributes| attribute(attributes, NAME));
             found |= name.and_then(|name| name.strip_suffix(&[0])) == Some(self.name.as_bytes());
         });
-        looked.map_err(NftError::Socket)?;
+        dump_result.map_err(NftError::Socket)?;
         Ok(found)
     }
 

@@ -107,13 +107,13 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
     }
     fragment.hooked("nat-postrouting", Hook::NatPostrouting, leaving);
 
-    let refuse = Rule { matches: vec![Match::New], action: Action::Dispatch(Map::Refused) };
+    let reject_rule = Rule { matches: vec![Match::New], action: Action::Dispatch(Map::Refused) };
     let passing = vec![
-        refuse.clone(),
+        reject_rule.clone(),
         Rule { matches: vec![Match::New], action: Action::Dispatch(Map::ClusterIps) },
         Rule { matches: vec![Match::New, Match::Destination(config.service_cidr)], action: Action::Drop },
     ];
-    fragment.hooked("filter-input", Hook::FilterInput, vec![refuse]);
+    fragment.hooked("filter-input", Hook::FilterInput, vec![reject_rule]);
     fragment.hooked("filter-forward", Hook::FilterForward, passing.clone());
     fragment.hooked("filter-output", Hook::FilterOutput, passing);
 

@@ -204,9 +204,9 @@ impl Syncer {
         });
         let dirty = self.dirty.clone();
         self.slices.on_change(move |change| {
-            let concerned = [&change.old, &change.new].into_iter().flatten();
-            let concerned: Vec<ObjectKey> = concerned.filter_map(|slice| service_of(slice)).collect();
-            dirty.note(|keys| keys.services.extend(concerned));
+            let affected = [&change.old, &change.new].into_iter().flatten();
+            let affected: Vec<ObjectKey> = affected.filter_map(|slice| service_of(slice)).collect();
+            dirty.note(|keys| keys.services.extend(affected));
         });
         let dirty = self.dirty.clone();
         self.pods.on_change(move |change| {

@@ -101,7 +101,7 @@ fn check(rules: &Ruleset, frontend: Frontend, wanted: &[&str]) {
 }
 
 #[test]
-fn only_usable_endpoints_take_traffic() {
+fn only_usable_endpoints_receive_traffic() {
     let ready = json!({ "ready": true });
     let ending = json!({ "ready": false, "serving": true, "terminating": true });
     let failing = json!({ "ready": false, "serving": false, "terminating": false });

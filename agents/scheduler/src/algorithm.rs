@@ -90,10 +90,10 @@ impl<'a> Filters<'a> {
     }
 
     fn with_nominated(&self, node: &NodeView, is_changed: bool) -> Vec<FilterFailure> {
-        let goes_first = |other: &&Arc<Pod>| {
+        let takes_precedence = |other: &&Arc<Pod>| {
             priority(other) >= priority(self.pod) && other.metadata.uid != self.pod.metadata.uid
         };
-        let first: Vec<Arc<Pod>> = node.nominated.iter().filter(goes_first).cloned().collect();
+        let first: Vec<Arc<Pod>> = node.nominated.iter().filter(takes_precedence).cloned().collect();
         if !first.is_empty() {
             let failures = self.filter(&node.with(first), true);
             if !failures.is_empty() {
@@ -191,11 +191,16 @@ mod tests {
         }
     }
 
-    fn check(nodes: Vec<Arc<Node>>, there: Vec<Arc<Pod>>, spec: Value, expected: Result<&[&str], &str>) {
-        let view = ClusterView::of(nodes, there);
+    fn check(
+        nodes: Vec<Arc<Node>>,
+        existing_pods: Vec<Arc<Pod>>,
+        spec: Value,
+        expected: Result<&[&str], &str>,
+    ) {
+        let view = ClusterView::of(nodes, existing_pods);
         let pod = pod("incoming", "", spec);
         match (schedule(&pod, &view, 0), expected) {
-            (Ok(node), Ok(allowed)) => assert!(allowed.contains(&node.as_str()), "went to {node}"),
+            (Ok(node), Ok(allowed)) => assert!(allowed.contains(&node.as_str()), "scheduled to {node}"),
             (Err(why), Err(text)) => assert_eq!(why.to_string(), text),
             (outcome, _) => panic!("{outcome:?}"),
         }
@@ -235,16 +240,16 @@ mod tests {
     fn preferences_of_existing_pods_count() {
         let term = json!({"weight": 100, "podAffinityTerm": {"topologyKey": "zone", "labelSelector": {}}});
         let alone = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}});
-        let there = vec![
+        let existing_pods = vec![
             pod("p", "a", json!({"affinity": alone})),
             pod("q", "b", json!({})),
             pod("r", "b", json!({})),
         ];
-        check(vec![node("a", json!({})), node("b", json!({}))], there, json!({}), Ok(&["b"]));
+        check(vec![node("a", json!({})), node("b", json!({}))], existing_pods, json!({}), Ok(&["b"]));
     }
 
     #[test]
-    fn taints_and_cordons_are_named() {
+    fn failure_message_names_taints_and_cordons() {
         let tainted =
             node("a", json!({"spec": {"taints": [{"key": "k", "value": "v", "effect": "NoSchedule"}]}}));
         let cordoned = node("b", json!({"spec": {"unschedulable": true}}));
@@ -277,7 +282,7 @@ mod tests {
         let term = json!({"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "kubernetes.io/hostname"});
         let near =
             json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
-        let away = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
+        let anti_affinity_spec = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
         check(nodes(), vec![pod("p", "b", json!({}))], near.clone(), Ok(&["b"]));
         check(nodes(), vec![], near, Ok(&["a", "b"]));
         // One pod must match all terms; one pod per term is not enough.
@@ -288,25 +293,36 @@ mod tests {
         db.metadata.labels = Some(BTreeMap::from([("app".to_owned(), "db".to_owned())]));
         let rejected = "0/2 nodes are available: 2 node(s) didn't match pod affinity rules.";
         check(nodes(), vec![pod("p", "b", json!({})), Arc::new(db)], both, Err(rejected));
-        check(nodes(), vec![pod("p", "b", json!({}))], away.clone(), Ok(&["a"]));
+        check(nodes(), vec![pod("p", "b", json!({}))], anti_affinity_spec.clone(), Ok(&["a"]));
         // Test the incoming pod's anti-affinity and that of existing pods separately.
         let rejected = "0/2 nodes are available: 2 node(s) didn't match pod anti-affinity rules.";
-        check(nodes(), vec![pod("p", "a", json!({})), pod("q", "b", json!({}))], away.clone(), Err(rejected));
+        check(
+            nodes(),
+            vec![pod("p", "a", json!({})), pod("q", "b", json!({}))],
+            anti_affinity_spec.clone(),
+            Err(rejected),
+        );
         let rejected = "0/2 nodes are available: 2 node(s) didn't satisfy existing pods anti-affinity rules.";
-        check(nodes(), vec![pod("p", "a", away.clone()), pod("q", "b", away)], json!({}), Err(rejected));
+        check(
+            nodes(),
+            vec![pod("p", "a", anti_affinity_spec.clone()), pod("q", "b", anti_affinity_spec)],
+            json!({}),
+            Err(rejected),
+        );
     }
 
     #[test]
-    fn a_hard_spread_constraint_keeps_the_skew() {
+    fn hard_spread_constraint_respects_max_skew() {
         let nodes = vec![node("a", json!({})), node("b", json!({}))];
-        let there = vec![pod("p", "a", json!({})), pod("q", "b", json!({})), pod("r", "b", json!({}))];
+        let existing_pods =
+            vec![pod("p", "a", json!({})), pod("q", "b", json!({})), pod("r", "b", json!({}))];
         let spread = json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "zone",
             "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]});
-        check(nodes, there, spread, Ok(&["a"]));
+        check(nodes, existing_pods, spread, Ok(&["a"]));
     }
 
     #[test]
-    fn ports_clash_only_on_one_node() {
+    fn host_ports_conflict_only_on_the_same_node() {
         let port = json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
         let nodes = vec![node("a", json!({})), node("b", json!({}))];
         check(nodes, vec![pod("p", "a", port.clone())], port.clone(), Ok(&["b"]));
@@ -325,13 +341,13 @@ mod tests {
     #[test]
     fn nominated_pods_reserve_resources() {
         let nodes = || vec![node("a", json!({}))];
-        let there = || {
+        let existing_pods = || {
             let busy = (0..3).map(|i| pod(&format!("p{i}"), "a", json!({})));
             busy.chain([nominated(5)]).collect::<Vec<_>>()
         };
         let rejected = Err("0/1 nodes are available: 1 Insufficient cpu.");
-        check(nodes(), there(), json!({"priority": 5}), rejected);
-        check(nodes(), there(), json!({"priority": 6}), Ok(&["a"]));
+        check(nodes(), existing_pods(), json!({"priority": 5}), rejected);
+        check(nodes(), existing_pods(), json!({"priority": 6}), Ok(&["a"]));
         // A nominated pod does not satisfy affinity.
         let term = json!({"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": "zone"});
         let near =

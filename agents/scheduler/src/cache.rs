@@ -204,10 +204,11 @@ mod tests {
         });
         if cpu > 1 {
             let owner = json!({"apiVersion": "v1", "kind": "X", "name": "x", "uid": "x", "controller": true});
-            let away = json!([{"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "zone"}]);
+            let anti_affinity_terms =
+                json!([{"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "zone"}]);
             pod["metadata"]["ownerReferences"] = json!([owner]);
             pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
-                away;
+                anti_affinity_terms;
             pod["spec"]["containers"][0]["resources"]["requests"]["x.io/thing"] = json!("1");
         }
         pod
@@ -350,9 +351,9 @@ mod tests {
         let mut cluster = SchedulerCache::default();
         cluster.node_changed(&Change { old: None, new: Some(node("n", 1)) });
         let before = cluster.view();
-        let mut there = pod("p", "1", 1);
-        there["spec"]["nodeName"] = json!("n");
-        cluster.pod_changed(&Change { old: None, new: Some(read(there)) });
+        let mut bound_pod = pod("p", "1", 1);
+        bound_pod["spec"]["nodeName"] = json!("n");
+        cluster.pod_changed(&Change { old: None, new: Some(read(bound_pod)) });
         assert_eq!((before.nodes["n"].pods.len(), cluster.view().nodes["n"].pods.len()), (0, 1));
     }
 }

@@ -129,10 +129,10 @@ fn preemption_on(
         return Err(still);
     }
     let mut must_go = |other: &Arc<Pod>| {
-        let fuller = left.with([other.clone()]);
-        let fits = filters.failures_if(&fuller).is_empty();
+        let with_reprieved = left.with([other.clone()]);
+        let fits = filters.failures_if(&with_reprieved).is_empty();
         if fits {
-            left = fuller;
+            left = with_reprieved;
         }
         !fits
     };
@@ -148,8 +148,8 @@ fn preemption_on(
 
 /// Returns a sort key that orders by descending priority, then by start time.
 fn importance(pod: &Pod) -> (Reverse<i32>, Timestamp) {
-    let began = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-    (Reverse(priority(pod)), began.map_or(Timestamp::MAX, |time| time.0))
+    let start_timestamp = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
+    (Reverse(priority(pod)), start_timestamp.map_or(Timestamp::MAX, |time| time.0))
 }
 
 /// Splits `pods` into those whose eviction would violate a PDB and the rest. Pods consume the allowed
@@ -186,10 +186,10 @@ fn is_charged(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
 fn cost(preemption: &Preemption) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
     let victims = &preemption.victims;
     let first = victims.first().map(|first| importance(first));
-    let (Reverse(highest), began) = first.unwrap_or((Reverse(i32::MIN), Timestamp::MAX));
+    let (Reverse(highest), start_timestamp) = first.unwrap_or((Reverse(i32::MIN), Timestamp::MAX));
     // Offset by the minimum priority, so that an extra victim never lowers the sum.
     let sum: i64 = victims.iter().map(|victim| i64::from(priority(victim)) - i64::from(i32::MIN)).sum();
-    (preemption.violations, highest, sum, victims.len(), Reverse(began))
+    (preemption.violations, highest, sum, victims.len(), Reverse(start_timestamp))
 }
 
 #[cfg(test)]
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_whose_victims_cost_least_is_chosen() {
+    fn node_with_lowest_preemption_cost_is_chosen() {
         // The priority and start second of a node's two pods.
         type Two = [(i32, u32); 2];
         let check = |a: Two, b: Two, budgets: &[Arc<PodDisruptionBudget>], expected: &str| {

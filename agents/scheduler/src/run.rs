@@ -386,8 +386,9 @@ impl Scheduler {
 /// Returns whether the pod's `PodScheduled` condition already has this message.
 fn has_message(pod: &Pod, why: &str) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-    let there = conditions.into_iter().flatten().find(|condition| condition.type_ == "PodScheduled");
-    there.is_some_and(|there| there.message.as_deref() == Some(why))
+    let existing_condition =
+        conditions.into_iter().flatten().find(|condition| condition.type_ == "PodScheduled");
+    existing_condition.is_some_and(|condition| condition.message.as_deref() == Some(why))
 }
 
 /// Returns the object reference for events about `pod`.

@@ -251,9 +251,9 @@ mod tests {
         let node = json!({"metadata": {"name": "n"}, "status": {"allocatable": {"cpu": "4", "pods": "10"}}});
         let node: Node = serde_json::from_value(node).expect("a Node");
         let pod = |name: &str, cpu: &str| -> Arc<Pod> {
-            let away = json!([{"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "zone"}]);
-            let affinity =
-                json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": away}});
+            let anti_affinity_terms =
+                json!([{"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "zone"}]);
+            let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": anti_affinity_terms}});
             let owner =
                 json!({"apiVersion": "v1", "kind": "X", "name": "x", "uid": name, "controller": true});
             let container = json!({"name": "c", "resources": {"requests": {"cpu": cpu, "x.io/thing": "1"}}});
@@ -267,10 +267,10 @@ mod tests {
         assert_eq!((before.requested["cpu"], before.nonzero_requested.0), (1000, 1000));
         // The second value saturates the totals.
         for cpu in ["2", "9E"] {
-            let goes = pod("a", cpu);
-            let mut node = before.with([goes.clone()]);
+            let removed_pod = pod("a", cpu);
+            let mut node = before.with([removed_pod.clone()]);
             assert_ne!(node, before, "{cpu}");
-            node.remove(&goes);
+            node.remove(&removed_pod);
             assert_eq!(node, before, "{cpu}");
         }
     }

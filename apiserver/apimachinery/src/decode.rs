@@ -78,7 +78,7 @@ pub(crate) fn round_trip_problem(value: &Value, depth_max: usize) -> Option<&'st
         Value::Array(items) => items.iter().find_map(|item| round_trip_problem(item, depth_max - 1)),
         Value::Object(fields) => fields.iter().find_map(|(name, value)| {
             if name.starts_with(PRIVATE_NAMES) {
-                return Some("a field has a name that is not allowed");
+                return Some("field name is not allowed");
             }
             round_trip_problem(value, depth_max - 1)
         }),
@@ -280,7 +280,7 @@ mod tests {
         check(&lists(DEPTH_MAX - 1), Ok(()));
         check(&lists(DEPTH_MAX), Err("exceeded max depth"));
         let private = r#"{"$serde_json::private::RawValue":"no JSON"}"#;
-        check(private, Err("a field has a name that is not allowed"));
+        check(private, Err("field name is not allowed"));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::environment::Environment;
 use crate::options::parse_resource_version;
 use crate::{codec, keys, store_errors};
 
-/// A hook that takes part in every write of one resource.
+/// A hook that runs on every write of one resource.
 pub(crate) trait StorageHook: Send + Sync {
     /// Runs after validation, immediately before the transaction. It may modify `new`, and returns the
     /// operations to commit with the object. `old` is `None` for a create, and `new` is `None` for a delete.

@@ -39,6 +39,7 @@ pub(crate) struct Reference {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Measured {
     pub(crate) parts: Vec<PartOutcome>,
+    /// The reference measurements of each run.
     pub(crate) beside: Vec<Reference>,
     /// The number of parts not yet run.
     pub(crate) missing: usize,
@@ -66,8 +67,8 @@ impl Comparison<'_> {
                     None => measured.missing += 1,
                 }
             }
-            match self.beside(&runs.join(format!("{run:02}-beside.json")))? {
-                Some(beside) => measured.beside.push(beside),
+            match self.reference(&runs.join(format!("{run:02}-beside.json")))? {
+                Some(reference) => measured.beside.push(reference),
                 None => measured.missing += 1,
             }
         }
@@ -84,25 +85,25 @@ impl Comparison<'_> {
         })
     }
 
-    fn beside(&self, file: &Path) -> Result<Option<Reference>> {
+    fn reference(&self, file: &Path) -> Result<Option<Reference>> {
         let build = build(self.xebec)?;
         let fits = |kept: &Reference| kept.scale == *self.scale && kept.build == build;
         self.once(file, fits, || {
             tracing::info!(file = %file.display(), "measuring the no-op server and the embedded store");
-            let mut beside = Reference {
+            let mut reference = Reference {
                 build: build.clone(),
                 scale: self.scale.clone(),
                 limit: Vec::new(),
                 in_process: None,
             };
             if self.scale.wants("limit") {
-                beside.limit = noop_server::measure(self.xebec, self.scale)?;
+                reference.limit = noop_server::measure(self.xebec, self.scale)?;
             }
             if self.scale.wants("in-process") {
                 let dir = self.dir.join("in-process");
-                beside.in_process = Some(in_process::measure(self.xebec, self.scale, &dir)?);
+                reference.in_process = Some(in_process::measure(self.xebec, self.scale, &dir)?);
             }
-            Ok(beside)
+            Ok(reference)
         })
     }
 

@@ -141,7 +141,7 @@ pub(crate) fn ratios(measured: &Measured) -> Vec<Ratio> {
     }
     table.extend(memory(measured));
     table.extend(compaction(measured));
-    table.extend(beside(measured, &medians));
+    table.extend(reference_ratios(measured, &medians));
     for workload in &medians.workloads {
         for metric in SHOWN {
             let is_headline = HEADLINES.iter().any(|(name, what)| name == workload && *what == metric);
@@ -205,7 +205,7 @@ fn compaction(measured: &Measured) -> Vec<Ratio> {
     rows.collect()
 }
 
-fn beside(measured: &Measured, medians: &Medians<'_>) -> Vec<Ratio> {
+fn reference_ratios(measured: &Measured, medians: &Medians<'_>) -> Vec<Ratio> {
     let mut rows = Vec::new();
     let in_process: Vec<f64> =
         measured.beside.iter().filter_map(|one| one.in_process.as_ref()).map(|one| one.per_second).collect();

@@ -114,9 +114,13 @@ fn any_uncompacted_revision_can_be_restored() {
     mvcc.apply(LogIndex(61), Term(1), &compact, None).outcome.expect("applied");
     let view = native_round_trip(&mvcc).view();
     for (revision, kvs) in seen {
-        let past = block_on(Content::at_revision(&view, revision));
-        match past {
-            Ok(past) => assert_eq!((past.revision, past.kvs), (mvcc.revision(), kvs), "revision {revision}"),
+        let historical = block_on(Content::at_revision(&view, revision));
+        match historical {
+            Ok(historical) => assert_eq!(
+                (historical.revision, historical.kvs),
+                (mvcc.revision(), kvs),
+                "revision {revision}"
+            ),
             Err(error) => assert!(revision < Revision(20), "revision {revision}: {error}"),
         }
     }

@@ -232,10 +232,10 @@ impl<E: Env> Writer<E> {
             self.flush().await?;
             self.rotate_segment(needed).await?;
         }
-        Ok(self.put_here(body))
+        Ok(self.put_in_current_segment(body))
     }
 
-    fn put_here(&mut self, body: &Body<'_>) -> u32 {
+    fn put_in_current_segment(&mut self, body: &Body<'_>) -> u32 {
         let offset = self.at.position + self.batch.bytes.len() as u64;
         let head =
             FrameHead { sequence: self.at.next_sequence, watermark: self.durable, epoch: self.at.epoch };
@@ -256,7 +256,7 @@ impl<E: Env> Writer<E> {
             let body = Body::Committed(committed);
             let needed = (self.batch.bytes.len() + body.frame_bytes() + TERMINATOR_BYTES) as u64;
             if self.at.position + needed <= self.at.segment.length {
-                self.put_here(&body);
+                self.put_in_current_segment(&body);
                 self.committed_unwritten = false;
             }
         }
@@ -344,7 +344,7 @@ impl<E: Env> Writer<E> {
         self.at.segment = begin(&self.shared.env, &self.shared.dir, &spare.path, header).await?;
         self.at.position = HEADER_BYTES;
         self.shared.view().segments.insert(header.generation, self.at.segment.clone());
-        self.put_here(&Body::Meta(self.at.meta));
+        self.put_in_current_segment(&Body::Meta(self.at.meta));
         Ok(())
     }
 
@@ -386,8 +386,8 @@ impl<E: Env> Writer<E> {
     }
 
     fn wants_spare(&self) -> bool {
-        let coming = usize::from(self.preallocation.is_some());
-        self.at.spares.len() + coming < self.shared.config.spare_segments
+        let preallocating = usize::from(self.preallocation.is_some());
+        self.at.spares.len() + preallocating < self.shared.config.spare_segments
     }
 
     fn start_preallocation(&mut self) {

@@ -310,9 +310,12 @@ async fn scrub_finds_a_corrupt_sealed_segment_and_purge_removes_it() -> TestResu
     fs::write(&path, bytes)?;
 
     let damaged = log.scrub(Duration::ZERO).await.expect("the scrub finds the corruption");
-    let is_there = |file: &Path, offset| path.ends_with(file) && (4096..=5000).contains(&offset);
+    let is_expected_location = |file: &Path, offset| path.ends_with(file) && (4096..=5000).contains(&offset);
     let error = &damaged.error;
-    assert!(matches!(error, ReadError::Corrupt { file, offset } if is_there(file, *offset)), "{error}");
+    assert!(
+        matches!(error, ReadError::Corrupt { file, offset } if is_expected_location(file, *offset)),
+        "{error}"
+    );
     log.purge(position(damaged.last.0)).await?;
     // Segments are recycled after the purge has returned.
     while log.scrub(Duration::ZERO).await.is_some() {

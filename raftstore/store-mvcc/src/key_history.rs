@@ -72,15 +72,15 @@ impl View {
     ) -> Result<Search, TimeError> {
         let before = before.unwrap_or(self.revision().next());
         let mut last = before;
-        let mut looked = 0;
+        let mut scanned = 0;
         for (revision, record) in self.records_before(before).take(records_max) {
             if record.provenance.at != WrittenAt::UNKNOWN && record.provenance.at <= time {
                 return Ok(Search::Found(revision));
             }
             last = revision;
-            looked += 1;
+            scanned += 1;
         }
-        if looked == records_max {
+        if scanned == records_max {
             return Ok(Search::Before(last));
         }
         // A store that was never compacted was empty before its first revision.

@@ -269,15 +269,15 @@ impl State {
     /// Prefetches the memory that writes to `keys` will touch, one pointer level at a time.
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         let found: Vec<&Versions> = keys.filter_map(|key| self.keys.probable_item(key)).collect();
-        let lives = || found.iter().filter_map(|versions| versions.live.as_ref());
+        let live_versions = || found.iter().filter_map(|versions| versions.live.as_ref());
         let old_lists = || found.iter().filter_map(|versions| versions.old_values.as_ref());
-        prefetch(lives().map(Packed::hash));
+        prefetch(live_versions().map(Packed::hash));
         prefetch(old_lists().map(|old_values| {
             (Arc::strong_count(old_values), Arc::strong_count(&old_values.key), old_values.olds.len())
         }));
         prefetch(old_lists().map(|old_values| old_values.olds.back().map(Arc::as_ptr)));
         let records: Vec<_> =
-            lives().filter_map(|live| self.records.get(live.fields().mod_revision)).collect();
+            live_versions().filter_map(|live| self.records.get(live.fields().mod_revision)).collect();
         prefetch(records.iter().map(|record| record.changes.len()));
     }
 

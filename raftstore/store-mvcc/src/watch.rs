@@ -4,7 +4,7 @@
 //! Watches on the same range form a group, which keeps its latest revisions in a ring buffer. A watch is only
 //! a cursor. It reads from the ring, or, if it is slow or started at an old revision and the ring has moved
 //! past it, from the history that every [`View`] holds. A slow watcher therefore affects no other, and no
-//! queue grows for it.
+//! queue grows for it, so writers need no backpressure.
 //!
 //! Example: a group's ring holds revisions 7 and 9 and its floor is 5, meaning that it holds all of the
 //! range's events after revision 5. A watch whose cursor is at 6 takes 7 next. One whose cursor is at 3 first

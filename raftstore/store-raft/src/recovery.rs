@@ -213,8 +213,8 @@ pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan
             other_cluster: other.cluster_id.clone(),
         });
     }
-    let mut here = BTreeSet::new();
-    if let Some(twice) = survivors.iter().find(|one| !here.insert(one.member)) {
+    let mut survivor_ids = BTreeSet::new();
+    if let Some(twice) = survivors.iter().find(|one| !survivor_ids.insert(one.member)) {
         return Err(RecoveryError::Duplicate(twice.name()));
     }
     let known = survivors.iter().flat_map(|one| &one.members);
@@ -224,10 +224,10 @@ pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan
     }
     let all: BTreeSet<MemberId> = chosen.voters.iter().flatten().copied().collect();
     // A member that truncated its log votes only after all other voters have responded to it.
-    let votes = survivors.iter().filter(|one| !one.must_catch_up || all.is_subset(&here));
+    let votes = survivors.iter().filter(|one| !one.must_catch_up || all.is_subset(&survivor_ids));
     let votes: BTreeSet<MemberId> = votes.map(|one| one.member).collect();
     if chosen.voters.iter().all(|set| set.intersection(&votes).count() > set.len() / 2) {
-        let survivors = all.intersection(&here).count();
+        let survivors = all.intersection(&survivor_ids).count();
         return Err(RecoveryError::Majority { survivors, voters: all.len() });
     }
     for (n, one) in survivors.iter().enumerate() {
@@ -237,7 +237,7 @@ pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan
             }
         }
     }
-    let lost = all.difference(&here).map(|id| {
+    let lost = all.difference(&survivor_ids).map(|id| {
         let found = chosen.members.iter().find(|member| member.id == *id).cloned();
         found.unwrap_or_else(|| Member {
             id: *id,
@@ -373,8 +373,8 @@ mod tests {
         check_rejected(&[survivor(1, 3, 70, 2), survivor(2, 3, 70, 2)], "2 of 3 voters survive");
         check_rejected(&[survivor(1, 1, 70, 2)], "1 of 1 voters survive");
         check_rejected(&[survivor(1, 5, 70, 2), survivor(1, 5, 71, 2)], "two data directories of m1");
-        let stranger = Survivor { cluster_id: "d".into(), ..survivor(2, 5, 70, 2) };
-        check_rejected(&[survivor(1, 5, 71, 2), stranger], "m2 belongs to cluster d");
+        let foreign = Survivor { cluster_id: "d".into(), ..survivor(2, 5, 70, 2) };
+        check_rejected(&[survivor(1, 5, 71, 2), foreign], "m2 belongs to cluster d");
         let alive = plan(&[survivor(1, 3, 70, 2)], &[MemberId(3)].into());
         let message = alive.expect_err("recovery is rejected").to_string();
         assert!(message.contains("m3 is still running at host-3:2380"), "{message}");
@@ -402,8 +402,8 @@ mod tests {
     fn logs_may_differ_only_after_the_commit_index() {
         // Each has its own uncommitted tail.
         assert!(plan_for(&[survivor(1, 5, 100, 2), survivor(2, 5, 80, 3)]).is_ok());
-        let knows_more = Survivor { committed: LogIndex(65), ..survivor(2, 5, 80, 3) };
-        check_rejected(&[survivor(1, 5, 100, 2), knows_more], "differ at entry 60");
+        let higher_commit = Survivor { committed: LogIndex(65), ..survivor(2, 5, 80, 3) };
+        check_rejected(&[survivor(1, 5, 100, 2), higher_commit], "differ at entry 60");
         let rotten = Survivor { hashes: vec![(Revision(30), 99)], ..survivor(2, 5, 80, 2) };
         check_rejected(&[survivor(1, 5, 100, 2), rotten], "differ at revision 30");
     }

@@ -17,13 +17,13 @@ use crate::witness::show;
 /// indeterminate write can double the search space.
 pub fn check(operations: &[Operation], replay: Option<&Replay>, steps_max: u64) -> Verdict {
     let values: Option<BTreeSet<&str>> = replay.map(|replay| replay.values().collect());
-    let happened = |operation: &Operation| match (&operation.action, &operation.outcome, &values) {
+    let took_effect = |operation: &Operation| match (&operation.action, &operation.outcome, &values) {
         (Action::Txn { writes, .. }, Outcome::Open, Some(values)) => {
             writes.iter().all(|write| write.value.as_deref().is_none_or(|value| values.contains(value)))
         }
         _ => true,
     };
-    let operations: Vec<&Operation> = operations.iter().filter(|operation| happened(operation)).collect();
+    let operations: Vec<&Operation> = operations.iter().filter(|operation| took_effect(operation)).collect();
     let operations = operations.as_slice();
     let mut verdict = Verdict::Pass;
     for (key, parts) in by_key(operations) {

@@ -171,15 +171,15 @@ fn read(state: &State, operation: &Operation) -> Result<(), Verdict> {
     };
     let upper = span.end.as_deref().filter(|end| *end > span.start.as_str());
     let empty = span.end.is_some() && upper.is_none();
-    let there: Vec<_> = state
+    let present_keys: Vec<_> = state
         .range::<str, _>((Bound::Included(span.start.as_str()), Bound::Unbounded))
         .take_while(|(key, _)| !empty && upper.is_none_or(|end| key.as_str() < end))
         .map(|(_, kv)| kv)
         .collect();
-    if kvs.iter().ne(there.iter().copied()) {
+    if kvs.iter().ne(present_keys.iter().copied()) {
         return Err(Verdict::violation(
             format!("a read does not match the state at revision {revision}"),
-            format!("{}\nexpected {there:?}", show(operation)),
+            format!("{}\nexpected {present_keys:?}", show(operation)),
         ));
     }
     Ok(())

@@ -53,8 +53,8 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
         outages.push(outage);
         rejoins.push(back);
         let watches = record::changes(&harness.apis, since, &prefix).await?;
-        let judged = harness.judge(&watches, &requests, claims)?;
-        verdict = verdict.and(|| judged);
+        let check_result = harness.judge(&watches, &requests, claims)?;
+        verdict = verdict.and(|| check_result);
         if !verdict.is_pass() {
             break;
         }

@@ -72,8 +72,8 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
         if run >= runs && totals.fenced.judge().is_pass() {
             break;
         }
-        let judged = pause_and_resume(harness, run, &mut random, &controller, &mut totals).await?;
-        verdict = verdict.and(|| judged);
+        let check_result = pause_and_resume(harness, run, &mut random, &controller, &mut totals).await?;
+        verdict = verdict.and(|| check_result);
         if !verdict.is_pass() {
             break;
         }

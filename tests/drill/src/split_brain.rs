@@ -94,12 +94,12 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
         let (holder, _) = holder(&harness.apis, HOLDER_WAIT, None).await?;
         let partition = PARTITIONS.choose(&mut random).copied().unwrap_or(Partition::IsolateHolder);
         let links = partition.links(holder, &mut random);
-        let lasting = Duration::from_millis(random.random_range(1200..3000));
+        let partition_duration = Duration::from_millis(random.random_range(1200..3000));
         harness.cluster.partition(&links)?;
         // The interval starts immediately. Reads need a quorum too, so a partitioned holder must not serve
         // them even while its lease is still valid.
         let from = clock.now();
-        tokio::time::sleep(lasting).await;
+        tokio::time::sleep(partition_duration).await;
         let until = clock.now();
         harness.cluster.partition(&[])?;
         minority.extend(minorities(&links).into_iter().map(|master| Minority { master, from, until }));
@@ -110,7 +110,7 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
         writeln!(
             harness.out,
             "{partition:?} for {} ms ({name} held the lease), healed: {text}",
-            lasting.as_millis()
+            partition_duration.as_millis()
         )?;
         if healed.is_none() {
             let stale = format!("not converged {:?} after healing", harness.options.converge());
@@ -125,8 +125,8 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
         return Ok(verdict);
     }
     let watches = record::changes(&harness.apis, since, "split-").await?;
-    let judged = harness.judge(&watches, &requests, claims)?;
-    Ok(check_minority_is_silent(&minority, &requests).and(|| judged))
+    let check_result = harness.judge(&watches, &requests, claims)?;
+    Ok(check_minority_is_silent(&minority, &requests).and(|| check_result))
 }
 
 /// Checks that no master acknowledged a request made while it was in the minority.
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_of_the_minority_is_caught() {
+    fn write_acknowledged_by_minority_is_caught() {
         let minority = [Minority { master: 1, from: 100, until: 200 }];
         let check = |master, (called, returned), response, passes| {
             let op = Op::Get { key: "k".to_owned() };

@@ -181,12 +181,12 @@ async fn watch(endpoints: Vec<String>, received: Arc<Mutex<Vec<Change>>>) -> Res
 async fn check_keys(endpoint: &str, histories: &BTreeMap<usize, WriterHistory>) -> Result<()> {
     let mut client = connect(&[endpoint.to_owned()]).await?;
     let found = client.get(PREFIX, Some(GetOptions::new().with_prefix())).await?;
-    let mut there = BTreeMap::new();
+    let mut stored = BTreeMap::new();
     for kv in found.kvs() {
-        there.insert(kv.key_str()?.to_owned(), (kv.value_str()?.parse::<u64>()?, kv.mod_revision()));
+        stored.insert(kv.key_str()?.to_owned(), (kv.value_str()?.parse::<u64>()?, kv.mod_revision()));
     }
     for (writer, history) in histories {
-        let [a, b] = keys(*writer).map(|key| there.get(&key).copied());
+        let [a, b] = keys(*writer).map(|key| stored.get(&key).copied());
         ensure!(a == b, "writer {writer}: transaction applied partially: {a:?} and {b:?}");
         let last = history.acknowledged.last_key_value().map(|(number, revision)| (*number, *revision));
         let kept = match (a, last) {

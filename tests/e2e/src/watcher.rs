@@ -60,7 +60,7 @@ impl Watchers {
     pub fn start(cluster: &Arc<Cluster>, namespace: &str) -> Result<Watchers> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let (mut received, mut connections, mut tasks) = (Vec::new(), Vec::new(), JoinSet::new());
-        for (name, follow_leader) in [("that follows the lease", true), ("that stays", false)] {
+        for (name, follow_leader) in [("leader-following", true), ("pinned", false)] {
             let config = cluster.connect_config(&cluster.masters()?, follow_leader)?;
             let connection = runtime.block_on(client::transport::connect(config, CONNECT_WAIT))?;
             let api: Api<ConfigMap> = Api::namespaced(connection.client(), namespace);
@@ -70,7 +70,7 @@ impl Watchers {
             connections.push(connection);
         }
         for (name, received) in &received {
-            eventually(&format!("the watcher {name} has listed"), CONNECT_WAIT, || {
+            eventually(&format!("the {name} watcher has listed"), CONNECT_WAIT, || {
                 ensure!(received.lock().lists == 1, "initial list is not complete");
                 Ok(())
             })?;
@@ -125,7 +125,7 @@ impl Watchers {
                 let received = received.lock();
                 let seen: Vec<&Change> = received.changes.iter().filter(|(_, at)| *at > compared).collect();
                 let wrong = first_difference(&seen, &true_changes);
-                ensure!(wrong.is_none(), "the watcher {name}: {}", wrong.unwrap_or_default());
+                ensure!(wrong.is_none(), "the {name} watcher: {}", wrong.unwrap_or_default());
             }
             Ok(())
         })?;
@@ -133,7 +133,7 @@ impl Watchers {
             bail!("the acknowledged change {lost:?} was never delivered");
         }
         for (name, received) in &self.received {
-            ensure!(received.lock().lists == 1, "the watcher {name} listed {} times", received.lock().lists);
+            ensure!(received.lock().lists == 1, "the {name} watcher listed {} times", received.lock().lists);
         }
         self.compared = now;
         Ok(true_changes.len())

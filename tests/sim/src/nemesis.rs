@@ -194,10 +194,10 @@ impl Nemesis {
 
     /// Heals the network after a delay, so that the run keeps making progress.
     fn heal_later(&mut self) {
-        let lasts = self.rng.duration(Duration::from_millis(50), Duration::from_millis(2500));
+        let fault_length = self.rng.duration(Duration::from_millis(50), Duration::from_millis(2500));
         let (cluster, normal_net) = (self.cluster.clone(), self.normal_net.clone());
         self.cluster.world().spawn(async move {
-            cluster.sleep(lasts).await;
+            cluster.sleep(fault_length).await;
             cluster.world().net().heal();
             cluster.world().net().set_config(normal_net);
         });
@@ -228,10 +228,10 @@ impl Nemesis {
         disk.set_config(stalling);
         // Sometimes stall long enough to trigger a leadership transfer.
         let (min, max) = if self.rng.chance(1, 4) { (7000, 12_000) } else { (200, 2000) };
-        let lasts = self.rng.duration(Duration::from_millis(min), Duration::from_millis(max));
+        let fault_length = self.rng.duration(Duration::from_millis(min), Duration::from_millis(max));
         let cluster = self.cluster.clone();
         self.cluster.world().spawn(async move {
-            cluster.sleep(lasts).await;
+            cluster.sleep(fault_length).await;
             disk.set_config(normal);
         });
     }
@@ -254,10 +254,10 @@ impl Nemesis {
         let victim = self.victim();
         let history = self.cluster.world().history(victim);
         history.set_full(true);
-        let lasts = self.rng.duration(Duration::from_millis(200), Duration::from_millis(4000));
+        let fault_length = self.rng.duration(Duration::from_millis(200), Duration::from_millis(4000));
         let cluster = self.cluster.clone();
         self.cluster.world().spawn(async move {
-            cluster.sleep(lasts).await;
+            cluster.sleep(fault_length).await;
             history.set_full(false);
         });
     }
@@ -272,10 +272,10 @@ impl Nemesis {
         self.faults.degradations += 1;
         let disk = self.cluster.world().disk(victim);
         disk.set_full(true);
-        let lasts = self.rng.duration(Duration::from_millis(500), Duration::from_millis(4000));
+        let fault_length = self.rng.duration(Duration::from_millis(500), Duration::from_millis(4000));
         let cluster = self.cluster.clone();
         self.cluster.world().spawn(async move {
-            cluster.sleep(lasts).await;
+            cluster.sleep(fault_length).await;
             disk.set_full(false);
         });
     }

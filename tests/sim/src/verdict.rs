@@ -96,7 +96,7 @@ impl Display for SeedReport {
             Verdict::Unknown { .. } => "unknown",
         };
         let open = history.operations.iter().filter(|operation| operation.outcome == Outcome::Open).count();
-        let refused =
+        let rejections =
             history.operations.iter().filter(|operation| operation.outcome == Outcome::Refused).count();
         let delivered = history
             .watches
@@ -116,7 +116,7 @@ impl Display for SeedReport {
         } = faults;
         write!(
             f,
-            "seed {seed}: {verdict}; {:.1} s simulated, {} operations ({open} indeterminate, {refused} rejected), \
+            "seed {seed}: {verdict}; {:.1} s simulated, {} operations ({open} indeterminate, {rejections} rejected), \
              {delivered} revisions watched, {} leader lease periods, {crashes} crashes, \
              {mass_crashes} mass crashes, {handovers} handovers, {partitions} partitions, \
              {degradations} degradations, {history_faults} history faults, {changes} membership changes, \

@@ -96,8 +96,8 @@ impl Watcher {
                 let mut own_rng = rng.clone();
                 rng.next();
                 let (min, max) = if self.is_fast() { (20, 120) } else { (1000, 10_000) };
-                let lasts = rng.duration(Duration::from_millis(min), Duration::from_millis(max));
-                let until = cluster.world().now() + lasts;
+                let watch_duration = rng.duration(Duration::from_millis(min), Duration::from_millis(max));
+                let until = cluster.world().now() + watch_duration;
                 let world = cluster.world().clone();
                 let left = move || until.saturating_sub(world.now());
                 cluster

@@ -110,8 +110,8 @@ async fn back_up_and_restore(world: World) {
     let after = start(&world, "after", &members).await;
     for member in &after {
         assert_eq!(read(&world, member, None).await, Ok(kept));
-        let past = read(&world, member, Some(content.revision)).await;
-        assert!(matches!(past, Err(ReadError::Compacted { .. })), "{past:?}");
+        let historical = read(&world, member, Some(content.revision)).await;
+        assert!(matches!(historical, Err(ReadError::Compacted { .. })), "{historical:?}");
     }
     assert!(write(&world, &after[0], kept + 1).await, "the new cluster accepts writes");
     assert!(after[0].store.revision().0 > content.revision.0 + BUMP);

@@ -55,9 +55,9 @@ async fn propose(world: &World, stores: &[StoreHandle], number: u64, op: Op) -> 
     world.start(MemberId(1 + at as u64), move |_: SimEnv| work).await.unwrap_or(false)
 }
 
-/// Writes for the duration `lasts`. Returns the final leader and the number of leader changes.
-async fn write_for(world: &World, stores: &[StoreHandle], lasts: Duration) -> (Option<MemberId>, u32) {
-    let until = world.now() + lasts;
+/// Writes for `duration`. Returns the final leader and the number of leader changes.
+async fn write_for(world: &World, stores: &[StoreHandle], duration: Duration) -> (Option<MemberId>, u32) {
+    let until = world.now() + duration;
     let (mut last, mut changes, mut number) = (leader(stores), 0, 0);
     while world.now() < until {
         number += 1;

@@ -148,7 +148,7 @@ fn crash_and_call(seed: u64) -> Run<u64> {
 }
 
 #[test]
-fn a_seed_replays_to_the_byte() {
+fn seed_replay_is_deterministic() {
     let (first, second, other) = (crash_and_call(4), crash_and_call(4), crash_and_call(5));
     assert!(first.events > 500, "{}", first.events);
     assert_eq!(first.trace_lines, second.trace_lines);
@@ -176,7 +176,7 @@ fn crashed_file(seed: u64, durability: Durability, wait: Duration) -> Vec<u8> {
 }
 
 #[test]
-fn a_crash_keeps_what_was_synced_and_tears_the_rest() {
+fn crash_keeps_synced_data_and_tears_unsynced_writes() {
     let after: Vec<Vec<u8>> =
         (0..60).map(|seed| crashed_file(seed, Durability::Durable, Duration::ZERO)).collect();
     assert!(after.iter().all(|bytes| bytes[..16] == [1; 16]), "synced bytes survive");

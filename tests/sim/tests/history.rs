@@ -19,10 +19,10 @@ fn seeds_cover_all_history_faults() {
     for seed in 101..=130 {
         let report = sim::run_seed(seed, &options);
         assert_eq!(report.verdict, Verdict::Pass, "{report}");
-        let happened = |what: &str| {
+        let occurred = |what: &str| {
             report.trace_lines.iter().any(|line| line.contains("history") && line.contains(what))
         };
-        missing.retain(|what| !happened(what));
+        missing.retain(|what| !occurred(what));
         if missing.is_empty() {
             return;
         }

@@ -102,8 +102,8 @@ async fn lose_a_quorum(world: World) {
     }
     // A majority has every acknowledged write, so recovery is rejected.
     let majority: Vec<Survivor> = all[..3].iter().map(|(survivor, _)| survivor.clone()).collect();
-    let refused = recovery::plan(&majority, &BTreeSet::new());
-    assert_eq!(refused, Err(RecoveryError::Majority { survivors: 3, voters: 5 }));
+    let rejection = recovery::plan(&majority, &BTreeSet::new());
+    assert_eq!(rejection, Err(RecoveryError::Majority { survivors: 3, voters: 5 }));
     let furthest = majority.iter().enumerate().max_by_key(|(_, one)| (one.last.1, one.last.0));
     let (furthest, _) = furthest.expect("three survivors");
     assert!(number(&all[furthest].1) >= acknowledged, "a majority lost an acknowledged write");

@@ -53,11 +53,11 @@ fn check_caught_within_ten_seeds(mutant: Mutant) {
 }
 
 #[test]
-fn disks_that_acknowledge_before_they_sync_are_caught() {
+fn disks_acknowledging_before_fsync_are_caught() {
     check_caught_within_ten_seeds(Mutant::AcknowledgeBeforeSync);
 }
 
 #[test]
-fn members_that_lost_their_disks_and_vote_under_their_old_ids_are_caught() {
+fn wiped_members_voting_under_old_ids_are_caught() {
     check_caught_within_ten_seeds(Mutant::WipeOnPowerLoss);
 }

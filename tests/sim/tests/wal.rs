@@ -212,9 +212,9 @@ fn completed_calls_survive_power_loss() {
 
 #[test]
 fn a_disk_that_acknowledges_too_early_is_caught() {
-    let lying = Durability::AcknowledgesEarly(Duration::from_millis(20));
+    let early_ack = Durability::AcknowledgesEarly(Duration::from_millis(20));
     let caught = (0..20)
-        .filter(|seed| !crash_loop(*seed, lying).outcome.expect("the run finishes").is_empty())
+        .filter(|seed| !crash_loop(*seed, early_ack).outcome.expect("the run finishes").is_empty())
         .count();
     assert!(caught >= 10, "{caught} of 20");
 }

@@ -140,7 +140,7 @@ async fn closed_watch_resumes_and_expired_watch_relists() {
     assert!(!requests[3].contains("watch=true"), "410 must cause a relist: {requests:?}");
     let seen: Vec<(String, bool)> = seen.lock().clone();
     let expected = [("a", true), ("b", true), ("c", true), ("a", false)];
-    assert_eq!(seen, expected.map(|(name, is_there)| (name.to_owned(), is_there)));
+    assert_eq!(seen, expected.map(|(name, exists)| (name.to_owned(), exists)));
     informers.stop().await;
 }
 

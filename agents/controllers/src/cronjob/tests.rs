@@ -1,3 +1,5 @@
+//! Tests of the CronJob controller.
+
 use super::*;
 
 const CREATED: &str = "2026-01-01T00:00:30Z";

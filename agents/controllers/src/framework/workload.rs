@@ -117,7 +117,7 @@ pub trait Reconciler: Sized + Send + Sync + 'static {
         _owner: &Self::Owner,
         _note: &mut Option<Self::State>,
         _action: &Action,
-        _answer: Result<&Response, &ActionError>,
+        _result: Result<&Response, &ActionError>,
     ) -> Option<Action> {
         None
     }

@@ -1,3 +1,5 @@
+//! Tests of the HorizontalPodAutoscaler (HPA) controller.
+
 use super::*;
 
 fn autoscaler(metrics: Value) -> HorizontalPodAutoscaler {

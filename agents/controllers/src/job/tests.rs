@@ -1,3 +1,5 @@
+//! Tests of the Job controller.
+
 use serde_json::Value;
 
 use super::pod_state::TRACKING_FINALIZER;

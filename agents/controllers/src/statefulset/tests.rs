@@ -1,3 +1,5 @@
+//! Tests of the StatefulSet controller.
+
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::*;

@@ -294,7 +294,7 @@ mod tests {
         Arc::new(serde_json::from_value(pod).expect("valid pod"))
     }
 
-    fn asks(name: &str, amount: &str) -> Value {
+    fn requesting(name: &str, amount: &str) -> Value {
         json!({ "containers": [{ "name": "c", "resources": { "requests": { name: amount } } }] })
     }
 
@@ -309,11 +309,11 @@ mod tests {
     fn unfit_pod_is_rejected_with_upstream_messages() {
         let none = AdmittedPods::default();
         let cpu = "Node didn't have enough resource: cpu, requested: 3000, used: 0, capacity: 2000";
-        check(&none, &pod("a", asks("cpu", "3")), Some(("OutOfcpu", cpu)));
+        check(&none, &pod("a", requesting("cpu", "3")), Some(("OutOfcpu", cpu)));
         let memory =
             "Node didn't have enough resource: memory, requested: 2147483648, used: 0, capacity: 1073741824";
-        check(&none, &pod("a", asks("memory", "2Gi")), Some(("OutOfmemory", memory)));
-        check(&none, &pod("a", asks("example.com/gpu", "1")), None);
+        check(&none, &pod("a", requesting("memory", "2Gi")), Some(("OutOfmemory", memory)));
+        check(&none, &pod("a", requesting("example.com/gpu", "1")), None);
         let affinity = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
         let elsewhere = pod("b", json!({ "nodeSelector": { "disk": "tape" } }));
         check(&none, &elsewhere, Some((NODE_AFFINITY, affinity)));
@@ -335,18 +335,18 @@ mod tests {
             let rejection = AdmittedPods::default().admit(&pod("a", spec), &node).expect("pod is rejected");
             depends_on_cached_node(&rejection)
         };
-        assert!(is_rechecked(asks("example.com/gpu", "2")));
+        assert!(is_rechecked(requesting("example.com/gpu", "2")));
         assert!(is_rechecked(json!({ "nodeSelector": { "disk": "tape" } })));
-        assert!(!is_rechecked(asks("cpu", "3")));
+        assert!(!is_rechecked(requesting("cpu", "3")));
     }
 
     #[test]
     fn resize_is_allocated_only_if_it_fits() {
         let admitted = AdmittedPods::default();
-        check(&admitted, &pod("a", asks("cpu", "1")), None);
-        check(&admitted, &pod("b", asks("cpu", "500m")), None);
+        check(&admitted, &pod("a", requesting("cpu", "1")), None);
+        check(&admitted, &pod("b", requesting("cpu", "500m")), None);
         let check = |cpu: &str, expected: Option<(&str, &str)>| {
-            let rejection = admitted.resize(&pod("a", asks("cpu", cpu)), &node());
+            let rejection = admitted.resize(&pod("a", requesting("cpu", cpu)), &node());
             let actual =
                 rejection.as_ref().map(|rejection| (rejection.reason.as_str(), rejection.message.as_str()));
             assert_eq!(actual, expected, "{cpu}");
@@ -356,18 +356,18 @@ mod tests {
         let never = "Node didn't have enough capacity: cpu, requested: 3000, capacity: 2000";
         check("3", Some(("Infeasible", never)));
         check("1500m", None);
-        assert_eq!(admitted.get("a"), Some(pod("a", asks("cpu", "1500m"))), "allocation is updated");
+        assert_eq!(admitted.get("a"), Some(pod("a", requesting("cpu", "1500m"))), "allocation is updated");
     }
 
     #[test]
     fn resources_are_reserved_once_and_released() {
         let admitted = AdmittedPods::default();
-        check(&admitted, &pod("a", asks("cpu", "1500m")), None);
+        check(&admitted, &pod("a", requesting("cpu", "1500m")), None);
         let short = "Node didn't have enough resource: cpu, requested: 1000, used: 1500, capacity: 2000";
-        check(&admitted, &pod("b", asks("cpu", "1")), Some(("OutOfcpu", short)));
-        check(&admitted, &pod("a", asks("cpu", "1500m")), None);
+        check(&admitted, &pod("b", requesting("cpu", "1")), Some(("OutOfcpu", short)));
+        check(&admitted, &pod("a", requesting("cpu", "1500m")), None);
         admitted.remove("a");
-        check(&admitted, &pod("b", asks("cpu", "1")), None);
+        check(&admitted, &pod("b", requesting("cpu", "1")), None);
         check(&admitted, &pod("c", json!({})), None);
         check(&admitted, &pod("d", json!({})), None);
         let locations = "Node didn't have enough resource: pods, requested: 1, used: 3, capacity: 3";

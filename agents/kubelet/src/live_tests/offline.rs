@@ -60,8 +60,8 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     let stop = end.child_token();
     let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), stop.clone()));
     eventually("the static pod runs", async || runs(&cri, "own-worker-1").await).await?;
-    let meanwhile = [running(&cri, "kept").await?, running(&cri, "deleted").await?];
-    assert_eq!(meanwhile, before, "pods must be left alone until the API server is reachable");
+    let while_offline = [running(&cri, "kept").await?, running(&cri, "deleted").await?];
+    assert_eq!(while_offline, before, "pods must be left alone until the API server is reachable");
 
     let first = running(&cri, "own-worker-1").await?;
     stop.cancel();

@@ -194,9 +194,9 @@ fn conditions(seen: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<N
         None => condition("Ready", "True", "KubeletReady", "kubelet is posting ready status".to_owned()),
         Some(why) => condition("Ready", "False", "KubeletNotReady", why),
     };
-    let pressure = |pressure: Pressure, bad: (&str, &str), fine: (&str, &str)| {
+    let pressure = |pressure: Pressure, bad: (&str, &str), good: (&str, &str)| {
         let is_bad = seen.pressures.contains(&pressure);
-        let (reason, message) = if is_bad { bad } else { fine };
+        let (reason, message) = if is_bad { bad } else { good };
         condition(pressure.condition(), if is_bad { "True" } else { "False" }, reason, message.to_owned())
     };
     vec![

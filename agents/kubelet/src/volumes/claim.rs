@@ -116,8 +116,8 @@ mod tests {
             bound_to(&claim(changes), &pod, volume).expect_err("claim is rejected")
         };
         assert_eq!(rejected(json!({ "status": { "phase": "Pending" } }), &plain), "PVC is not bound");
-        let going = json!({ "name": "c", "deletionTimestamp": "2026-01-01T00:00:00Z" });
-        assert_eq!(rejected(json!({ "metadata": going }), &plain), "PVC is being deleted");
+        let terminating = json!({ "name": "c", "deletionTimestamp": "2026-01-01T00:00:00Z" });
+        assert_eq!(rejected(json!({ "metadata": terminating }), &plain), "PVC is being deleted");
         assert!(rejected(json!({}), &own).contains("pod is not owner"));
         let owner =
             json!({ "apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u-pod", "controller": true });

@@ -32,8 +32,8 @@ pub(super) fn make(
     memory_limit: i128,
 ) -> io::Result<()> {
     let in_memory = source.medium.as_deref() == Some("Memory");
-    let is_there = if in_memory { is_mounted(dir)? } else { dir.exists() };
-    if is_there {
+    let already_set_up = if in_memory { is_mounted(dir)? } else { dir.exists() };
+    if already_set_up {
         return Ok(());
     }
     fs::create_dir_all(dir)?;

@@ -104,8 +104,8 @@ impl TokenManager {
         let status = response.status.ok_or("TokenRequest response has no status")?;
         let token = status.token.ok_or("TokenRequest response has no token")?;
         let expires = status.expiration_timestamp.ok_or("TokenRequest response has no expiration time")?.0;
-        let life = expires.duration_since(now).max(SignedDuration::ZERO);
-        let life = Duration::try_from(life).unwrap_or_default();
-        Ok(CachedToken { token, renew_at: after(now, (life * 4 / 5).min(RENEW_MAX)), expires })
+        let lifetime = expires.duration_since(now).max(SignedDuration::ZERO);
+        let lifetime = Duration::try_from(lifetime).unwrap_or_default();
+        Ok(CachedToken { token, renew_at: after(now, (lifetime * 4 / 5).min(RENEW_MAX)), expires })
     }
 }

@@ -196,8 +196,8 @@ impl Dns {
                 }
                 Lookup::Records(mut records, additionals) => {
                     // Rotate the records by query ID, because many clients use only the first address.
-                    let turn = usize::from(response.metadata.id) % records.len().max(1);
-                    records.rotate_left(turn);
+                    let rotation = usize::from(response.metadata.id) % records.len().max(1);
+                    records.rotate_left(rotation);
                     response.add_answers(records);
                     response.add_additionals(additionals);
                     return;
@@ -230,10 +230,10 @@ impl Dns {
         question.add_query(Query::query(target.clone(), kind));
         let Ok(raw) = question.to_vec() else { return };
         let Some(raw) = self.forwarder.forward(&raw, over).await else { return };
-        if let Ok(theirs) = Message::from_vec(&raw) {
-            response.metadata.response_code = theirs.metadata.response_code;
-            response.metadata.truncation = theirs.metadata.truncation;
-            response.add_answers(theirs.answers);
+        if let Ok(upstream_response) = Message::from_vec(&raw) {
+            response.metadata.response_code = upstream_response.metadata.response_code;
+            response.metadata.truncation = upstream_response.metadata.truncation;
+            response.add_answers(upstream_response.answers);
         }
     }
 }

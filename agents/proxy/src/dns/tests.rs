@@ -153,13 +153,13 @@ async fn external_names_are_forwarded() {
     let dns = Dns::new(zone(), Forwarder::new(vec![upstream().await]));
     let name = |text: &str| Name::from_ascii(text).expect("a name");
     let kind = RecordType::A;
-    for (asked, code, data) in [
+    for (qname, code, data) in [
         ("example.org.", ResponseCode::NoError, &["192.0.2.1"][..]),
         ("far.default.svc.cluster.local.", ResponseCode::NoError, &["example.org.", "192.0.2.1"]),
         ("nobody.default.svc.cluster.local.", ResponseCode::NXDomain, &[]),
     ] {
         let data = data.iter().map(|text| (*text).to_owned()).collect();
-        assert_eq!(resolve(&dns, &name(asked), kind).await, (code, data), "{asked}");
+        assert_eq!(resolve(&dns, &name(qname), kind).await, (code, data), "{qname}");
     }
 }
 
@@ -228,9 +228,9 @@ async fn unresponsive_upstream_is_tried_last() -> std::io::Result<()> {
     silent.set_nonblocking(true)?;
     let dns = Dns::new(zone(), Forwarder::new(vec![silent.local_addr()?, upstream().await]));
     let outside = Name::from_ascii("example.org.").expect("a name");
-    for is_asked in [true, false] {
+    for is_queried in [true, false] {
         assert_eq!(resolve(&dns, &outside, RecordType::A).await.0, ResponseCode::NoError);
-        assert_eq!(silent.recv(&mut [0; 512]).is_ok(), is_asked);
+        assert_eq!(silent.recv(&mut [0; 512]).is_ok(), is_queried);
     }
     Ok(())
 }

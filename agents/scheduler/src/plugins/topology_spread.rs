@@ -88,12 +88,12 @@ fn in_group(constraint: &TopologySpreadConstraint, pod: &Pod, other: &Pod) -> bo
 /// 2, so only the other two are feasible.
 pub fn failure(hard: &[Spread<'_>], node: &NodeView) -> Option<FilterFailure> {
     for spread in hard {
-        let Some(there) = spread.around(node) else {
+        let Some(domain_count) = spread.around(node) else {
             return Some(FilterFailure::unresolvable(
                 "node(s) didn't match pod topology spread constraints (missing required label)",
             ));
         };
-        let skew = there + i64::from(spread.is_in_group) - spread.least;
+        let skew = domain_count + i64::from(spread.is_in_group) - spread.least;
         if skew > i64::from(spread.constraint.max_skew) {
             return Some(FilterFailure::resolvable("node(s) didn't match pod topology spread constraints"));
         }

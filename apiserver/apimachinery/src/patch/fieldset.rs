@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_format_survives_a_round_trip() {
+    fn wire_format_round_trips() {
         let fields = json!({
             "f:metadata": {"f:labels": {".": {}, "f:app": {}}},
             "f:spec": {"f:ports": {"k:{\"port\":80,\"protocol\":\"TCP\"}": {".": {}, "f:port": {}}}},

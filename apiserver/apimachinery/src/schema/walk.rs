@@ -144,7 +144,7 @@ impl<'a> Schema<'a> {
 }
 
 impl ObjectSchema {
-    fn knows(&self, name: &str) -> bool {
+    fn is_known_field(&self, name: &str) -> bool {
         self.field(name).is_some()
             || self.additional.is_some()
             || (self.embedded && matches!(name, "apiVersion" | "kind" | "metadata"))
@@ -153,7 +153,7 @@ impl ObjectSchema {
     fn keeps(&self, name: &str, value: &Value) -> bool {
         match self.field(name) {
             Some(field) => !value.is_null() || field.nullable,
-            None => self.knows(name),
+            None => self.is_known_field(name),
         }
     }
 }
@@ -198,7 +198,7 @@ impl Check {
                                 self.visit(schema, value, &path, &object.name);
                             }
                         }
-                        None if object.knows(name) => {}
+                        None if object.is_known_field(name) => {}
                         None => {
                             if self.unknown {
                                 self.push(&path, IssueKind::UnknownField);

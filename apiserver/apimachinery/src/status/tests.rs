@@ -1,3 +1,5 @@
+//! Tests of API error messages and their `Status` representation.
+
 use super::*;
 use crate::field_error::{FieldError, Path};
 

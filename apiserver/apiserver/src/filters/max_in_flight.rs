@@ -1,5 +1,5 @@
-//! Max-in-flight filter: rejects requests with 429 when too many are running. Upstream uses this filter when
-//! API Priority and Fairness is disabled.
+//! Max-in-flight filter: applies backpressure by rejecting requests with 429 when too many are running.
+//! Upstream uses this filter for rate limiting when API Priority and Fairness is disabled.
 
 use apimachinery::ApiError;
 use auth::UserInfo;

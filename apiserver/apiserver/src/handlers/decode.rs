@@ -54,14 +54,14 @@ pub(crate) fn check(
     kind: &GroupVersionKind,
     value: &mut Value,
     duplicates: &[apimachinery::schema::DecodeIssue],
-    refuse: &dyn Fn(&Value, String) -> ApiError,
+    reject: &dyn Fn(&Value, String) -> ApiError,
 ) -> Result<(), ApiError> {
     let validation = resource.call.query.get("fieldValidation").and_then(FieldValidation::parse);
     let Some(schema) = resource.call.catalog.body_schema(kind) else {
         return Err(ApiError::internal(format_args!("no schema found for {kind}")));
     };
     let checked = decode::check_and_prune(value, duplicates, schema, validation.unwrap_or_default());
-    for warning in checked.map_err(|reason| refuse(value, reason))? {
+    for warning in checked.map_err(|reason| reject(value, reason))? {
         resource.call.warn(warning);
     }
     Ok(())

@@ -73,8 +73,8 @@ async fn self_reviews_report_identity_and_access() {
     let api = Api::start().await;
     let alice = api.user("alice");
     let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
-    let who = send_as(&alice, Method::POST, path, &[], "{}").await;
-    assert_eq!(who.expect(201)["status"]["userInfo"]["username"], "alice");
+    let self_review = send_as(&alice, Method::POST, path, &[], "{}").await;
+    assert_eq!(self_review.expect(201)["status"]["userInfo"]["username"], "alice");
     let may =
         json!({"spec": {"resourceAttributes": {"verb": "get", "resource": "pods", "namespace": "default"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";

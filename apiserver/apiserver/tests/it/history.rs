@@ -52,8 +52,8 @@ async fn as_of_reads_an_earlier_state() {
     let history = api.get(&format!("{OBJECT}?history=true")).await.expect(200);
     let time = |at: usize| history["changes"][at]["time"].as_str().expect("a timestamp").to_owned();
     // If two changes fall in the same millisecond, the later one wins.
-    let there = api.get(&format!("{OBJECT}?asOf={}", time(1))).await;
-    assert!(there.code == 404 && time(2) == time(1) || there.expect(200)["data"]["k"] == "2");
+    let as_of_time = api.get(&format!("{OBJECT}?asOf={}", time(1))).await;
+    assert!(as_of_time.code == 404 && time(2) == time(1) || as_of_time.expect(200)["data"]["k"] == "2");
     api.get(&format!("{OBJECT}?asOf={}", time(2))).await.expect(404);
     api.get(&format!("{OBJECT}?asOf=1")).await.expect(404);
     for (wrong, expected) in [("soon", "RFC 3339"), ("5&resourceVersion=5", "resourceVersion")] {

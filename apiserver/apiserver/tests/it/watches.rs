@@ -35,7 +35,7 @@ async fn watch_resumes_after_its_resource_version() {
 }
 
 #[tokio::test]
-async fn a_watch_for_one_name_shows_no_other_object() {
+async fn watch_by_name_excludes_other_objects() {
     let api = Api::start().await;
     create(&api, "a", json!({})).await;
     create(&api, "b", json!({})).await;

@@ -1,3 +1,5 @@
+//! Tests of client certificates, bootstrap tokens, join tokens and impersonation.
+
 use std::collections::HashMap;
 use std::sync::Arc;
 

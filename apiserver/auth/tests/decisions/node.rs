@@ -1,3 +1,5 @@
+//! Tests of the node authorizer.
+
 use auth::{Authorizer, UserInfo};
 use serde_json::{Value, json};
 

@@ -1,3 +1,5 @@
+//! Tests of the RBAC authorizer, the default policy and privilege escalation prevention.
+
 use apimachinery::ApiError;
 use auth::rbac::{check_binding, check_role};
 use auth::{Authorizer, UserInfo};

@@ -1,3 +1,5 @@
+//! Tests of the review APIs.
+
 use auth::UserInfo;
 use auth::reviews::{
     local_subject_access_review, self_subject_access_review, self_subject_review, self_subject_rules_review,

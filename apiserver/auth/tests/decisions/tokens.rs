@@ -1,3 +1,5 @@
+//! Tests of service account tokens and the TokenRequest API.
+
 use std::collections::HashMap;
 use std::sync::Arc;
 

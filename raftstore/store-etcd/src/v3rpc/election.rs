@@ -100,7 +100,7 @@ impl ServerContext {
         own: &LeaderKey,
         canceled: &CancellationToken,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let turn = async {
+        let wait_until_oldest = async {
             loop {
                 let request = RangeRequest {
                     max_create_revision: own.rev,
@@ -127,7 +127,7 @@ impl ServerContext {
             }
         };
         tokio::select! {
-            turn = turn => turn,
+            result = wait_until_oldest => result,
             lost = keep_alive => lost,
         }
     }

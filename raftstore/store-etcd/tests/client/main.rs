@@ -151,8 +151,8 @@ async fn watches_share_a_stream() -> TestResult {
         let mut stream = client.watch("w/", Some(options)).await?;
         let created = stream.message().await?.ok_or("no response")?;
         assert!(created.created());
-        let past = stream.message().await?.ok_or("no event")?;
-        assert_eq!(past.events()[0].kv().map(|kv| kv.value()), Some(&b"1"[..]));
+        let historical = stream.message().await?.ok_or("no event")?;
+        assert_eq!(historical.events()[0].kv().map(|kv| kv.value()), Some(&b"1"[..]));
         client.delete("w/1", None).await?;
         let event = stream.message().await?.ok_or("no event")?;
         assert_eq!(event.events()[0].event_type(), EventType::Delete);

@@ -81,8 +81,8 @@ impl Archive {
         let (epoch, moved, more) = self.scan(target, &view);
         let excess = self.inner().cursor(target).pending_bytes.saturating_sub(resident_bytes);
         // Wait for a batch that is large enough to amortize its fsyncs.
-        let worthwhile = self.config.block_bytes.max(resident_bytes / 8);
-        if excess == 0 || (resident_bytes > 0 && excess < worthwhile) {
+        let threshold_bytes = self.config.block_bytes.max(resident_bytes / 8);
+        if excess == 0 || (resident_bytes > 0 && excess < threshold_bytes) {
             return Ok(more);
         }
         let batch = self.assemble_blocks(target, &view, moved, excess.min(MOVE_BYTES_MAX));

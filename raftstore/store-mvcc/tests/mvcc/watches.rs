@@ -77,13 +77,13 @@ fn watch_starts_at_past_current_or_future_revision() {
     for key in ["a", "b", "a", "b"] {
         store.put(key);
     }
-    let mut past = store.watch(KeyRange::key("a"), Some(2));
+    let mut historical = store.watch(KeyRange::key("a"), Some(2));
     let mut now = store.watch(KeyRange::key("a"), None);
     let mut future = store.watch(KeyRange::key("a"), Some(8));
     for _ in 0..3 {
         store.put("a");
     }
-    check_revisions(&mut past, &[2, 4, 6, 7, 8]);
+    check_revisions(&mut historical, &[2, 4, 6, 7, 8]);
     check_revisions(&mut now, &[6, 7, 8]);
     check_revisions(&mut future, &[8]);
 }
@@ -194,7 +194,7 @@ fn watch_resumes_after_snapshot_install() {
     let mut leader = Fixture::new();
     let mut follower = Fixture::new();
     let mut watch = follower.watch(KeyRange::all(), Some(2));
-    let mut unlucky = follower.watch(KeyRange::all(), Some(2));
+    let mut compacted_watch = follower.watch(KeyRange::all(), Some(2));
     leader.put("a");
     follower.put("a");
     check_revisions(&mut watch, &[2]);
@@ -210,7 +210,7 @@ fn watch_resumes_after_snapshot_install() {
     follower.hub.reset();
     check_revisions(&mut watch, &[3, 4, 5, 6, 7]);
     let compacted = WatchError::Compacted { requested: Revision(2), compacted: Revision(3) };
-    assert_eq!(poll(&mut unlucky), Some(Err(compacted)));
+    assert_eq!(poll(&mut compacted_watch), Some(Err(compacted)));
 }
 
 #[test]

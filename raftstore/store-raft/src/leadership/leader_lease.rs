@@ -141,18 +141,18 @@ impl LeaseTracker {
     /// this member is the leader.
     pub(crate) fn acked_since(&self, since: BootInstant) -> BTreeSet<MemberId> {
         let Some(leading) = &self.leading else { return BTreeSet::new() };
-        let heard = leading.acks.iter().filter(|(_, sent)| **sent >= since).map(|(id, _)| *id);
-        heard.chain([self.me]).collect()
+        let recently_acked = leading.acks.iter().filter(|(_, sent)| **sent >= since).map(|(id, _)| *id);
+        recently_acked.chain([self.me]).collect()
     }
 
     /// Returns whether there is evidence of a working leader at or after `since`: an acknowledgment from a
     /// quorum if this member leads, and contact with the leader otherwise.
     pub(crate) fn has_leader_since(&self, since: BootInstant, now: BootInstant) -> bool {
-        let heard = match &self.leading {
+        let last_contact = match &self.leading {
             Some(leading) => self.acknowledged_by_quorum(leading, now),
             None => self.acknowledged,
         };
-        heard.is_some_and(|heard| heard >= since)
+        last_contact.is_some_and(|last_contact| last_contact >= since)
     }
 
     /// Returns the latest time such that a quorum acknowledged an append sent then or later.

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn majority_decides_who_diverged() {
+    fn majority_identifies_diverged_member() {
         check(&[(1, 7), (2, 7), (3, 7)], 3, Finding::Agreement);
         check(&[(1, 7)], 3, Finding::Agreement);
         check(&[(1, 7), (2, 7), (3, 8)], 3, Finding::Others([MemberId(3)].into()));

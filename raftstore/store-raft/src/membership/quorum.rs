@@ -116,9 +116,9 @@ mod tests {
 
     #[test]
     fn rejection_names_unreachable_members() {
-        let refused = check_change(&ids(&[1, 2, 3]), &ids(&[1, 3]), &ids(&[1, 2]), name);
+        let rejection = check_change(&ids(&[1, 2, 3]), &ids(&[1, 3]), &ids(&[1, 2]), name);
         assert_eq!(
-            refused,
+            rejection,
             Err(Rejection::QuorumLost(
                 "only 1 of the resulting voters are reachable and a quorum is 2; first restart or remove m3"
                     .to_owned()

@@ -473,13 +473,13 @@ mod tests {
     #[test]
     fn window_round_trips_through_a_snapshot() {
         let mut window = DedupWindow::default();
-        let refused = Arc::new(Err(WriteError::Fenced { carried: Term(1), current: Term(2) }));
+        let rejection = Arc::new(Err(WriteError::Fenced { carried: Term(1), current: Term(2) }));
         window.insert(LogIndex(1), id(1), put(10));
-        window.insert(LogIndex(2), id(2), refused.clone());
+        window.insert(LogIndex(2), id(2), rejection.clone());
         window.insert(LogIndex(2), id(4), put(20));
         let mut restored = DedupWindow::from_wire(window.to_wire(), window.is_batched());
         assert_eq!(restored.to_wire(), window.to_wire());
-        assert_eq!(restored.seen(id(2)), Some(Seen::Cached(refused)));
+        assert_eq!(restored.seen(id(2)), Some(Seen::Cached(rejection)));
         restored.insert(LogIndex(3), id(3), put(1));
         assert_eq!(restored.seen(id(4)), Some(Seen::Cached(put(20))));
         window.insert(LogIndex(3), id(3), put(1));

@@ -51,8 +51,8 @@ async fn restored_cluster_continues_at_a_bumped_revision() {
     let member = cluster.follower().await;
     let store = cluster.handle(member);
     assert_eq!(get(&store, "a").await.as_deref(), Some("1"));
-    let past = Range { revision: Some(old), ..Range::now(KeyRange::all()) };
-    let read = store.range(&past, Consistency::Linearizable, WAIT).await;
+    let historical = Range { revision: Some(old), ..Range::now(KeyRange::all()) };
+    let read = store.range(&historical, Consistency::Linearizable, WAIT).await;
     assert!(matches!(read, Err(ReadError::Compacted { .. })), "{read:?}");
     let watch = store.watch(WatchRequest { range: KeyRange::all(), start: Some(old.next()) });
     assert!(matches!(watch.err(), Some(WatchError::Compacted { .. })), "watchers must relist");
@@ -89,8 +89,8 @@ async fn recovery_accepts_one_survivor_of_three_and_rejects_two() {
         survivors.push(recovery::inspect(&before.env(id).await).await.expect("a survivor"));
     }
     let both: Vec<_> = survivors.iter().map(|(survivor, _)| survivor.clone()).collect();
-    let refused = recovery::plan(&both, &BTreeSet::new());
-    assert_eq!(refused, Err(RecoveryError::Majority { survivors: 2, voters: 3 }));
+    let rejection = recovery::plan(&both, &BTreeSet::new());
+    assert_eq!(rejection, Err(RecoveryError::Majority { survivors: 2, voters: 3 }));
     assert_eq!((both[0].revision, both[0].state_hash), (agreed, both[1].state_hash));
 
     let (survivor, state) = survivors.pop().expect("two survivors");
@@ -102,8 +102,8 @@ async fn recovery_accepts_one_survivor_of_three_and_rejects_two() {
     recovery::force_new_cluster(&after.env(17).await, &bump_revision(&state), "again", &me)
         .await
         .expect("force a new cluster");
-    let stranger = Replica::start(after.env(17).await, after.config(17)).await.map(drop);
-    assert!(matches!(stranger, Err(StartError::IdentityMismatch { .. })), "{stranger:?}");
+    let foreign = Replica::start(after.env(17).await, after.config(17)).await.map(drop);
+    assert!(matches!(foreign, Err(StartError::IdentityMismatch { .. })), "{foreign:?}");
     let config = ReplicaConfig {
         cluster_id: "again".into(),
         initial_members: vec![me.clone()],

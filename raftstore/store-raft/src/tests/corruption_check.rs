@@ -35,7 +35,7 @@ async fn diverged_member_is_quarantined() {
         () = tokio::time::sleep(std::time::Duration::from_secs(60)) => panic!("divergence was not detected"),
     }
     cluster.kill(victim).await;
-    let refused = Replica::start(cluster.env(victim).await, cluster.config(victim)).await;
-    assert!(matches!(refused, Err(StartError::Damaged(_))), "a quarantined member must not restart");
+    let rejection = Replica::start(cluster.env(victim).await, cluster.config(victim)).await;
+    assert!(matches!(rejection, Err(StartError::Damaged(_))), "a quarantined member must not restart");
     put(&cluster.handle(others[0]), "b", "3").await.expect("the majority accepts writes");
 }

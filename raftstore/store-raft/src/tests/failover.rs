@@ -162,6 +162,6 @@ async fn data_directory_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::start(1).await;
     cluster.kill(1).await;
     let other = ReplicaConfig { cluster_id: "other".into(), ..cluster.config(1) };
-    let refused = Replica::start(cluster.env(1).await, other).await;
-    assert!(matches!(refused, Err(StartError::IdentityMismatch { .. })));
+    let rejection = Replica::start(cluster.env(1).await, other).await;
+    assert!(matches!(rejection, Err(StartError::IdentityMismatch { .. })));
 }

@@ -30,10 +30,10 @@ impl Cluster {
         self.replica(through).remove(MemberId(id), WAIT).await
     }
 
-    /// Waits until member `asked` reports `count` members.
-    async fn voters(&self, asked: u64, count: usize) {
+    /// Waits until member `queried` reports `count` members.
+    async fn voters(&self, queried: u64, count: usize) {
         let of = |cluster: &Cluster| {
-            let members = cluster.handle(asked).status().members;
+            let members = cluster.handle(queried).status().members;
             (members.len() == count).then_some(())
         };
         self.eventually("the membership change is visible", of).await;
@@ -87,9 +87,9 @@ async fn rejects_changes_that_lose_quorum_and_replaces_failed_member() {
     );
     retry_change(async || cluster.remove(one, dead).await).await;
     // Both remaining members are now needed for a quorum.
-    let refused =
+    let rejection =
         cluster.replica(other).add_learner(store_api::Member { id: MemberId(7), ..member(one) }, WAIT).await;
-    assert!(matches!(refused, Err(ChangeError::AddressTaken(_))), "{refused:?}");
+    assert!(matches!(rejection, Err(ChangeError::AddressTaken(_))), "{rejection:?}");
     cluster.grow(4).await;
     cluster.voters(one, 3).await;
     cluster.kill(other).await;
@@ -108,8 +108,8 @@ async fn unreachable_learner_is_not_promoted() {
     };
     cluster.eventually("the leader knows that the learner has caught up", caught_up).await;
     cluster.kill(2).await;
-    let refused = cluster.replica(1).promote(MemberId(2), WAIT).await;
-    assert!(matches!(refused, Err(ChangeError::QuorumLost(_))), "{refused:?}");
+    let rejection = cluster.replica(1).promote(MemberId(2), WAIT).await;
+    assert!(matches!(rejection, Err(ChangeError::QuorumLost(_))), "{rejection:?}");
     put(&cluster.handle(1), "k", "v").await.expect("the single voter accepts writes");
 }
 
@@ -125,9 +125,9 @@ async fn corrupt_member_rejoins_under_a_new_id() {
     let identity = env.disk().open(Path::new("identity"), OpenMode::Write).await.expect("the file");
     identity.write_at_and_sync(0, bytes::Bytes::from_static(b"rot")).await.expect("write");
     drop(identity);
-    let refused = Replica::start(env, cluster.config(victim)).await.map(drop);
-    let Err(StartError::Damaged(_)) = &refused else { panic!("{refused:?}") };
-    let message = refused.map_err(|error| error.to_string()).expect_err("the start fails");
+    let rejection = Replica::start(env, cluster.config(victim)).await.map(drop);
+    let Err(StartError::Damaged(_)) = &rejection else { panic!("{rejection:?}") };
+    let message = rejection.map_err(|error| error.to_string()).expect_err("the start fails");
     assert!(message.contains("add it again under a new ID"), "{message}");
 
     let through = cluster.ids()[0];

@@ -11,7 +11,7 @@ use super::Cluster;
 use super::cluster::{WAIT, get, put, put_if, put_op};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_through_any_member_is_read_through_any_other() {
+async fn write_is_readable_through_every_member() {
     let cluster = Cluster::start(3).await;
     for writer in cluster.ids() {
         let key = format!("k{writer}");
@@ -70,8 +70,11 @@ async fn write_with_wrong_fence_is_rejected() {
         async move { store.txn(txn, context, WAIT).await }
     };
     let never = Term(1 << 40);
-    let refused = write(never).await;
-    assert!(matches!(refused, Err(WriteError::Fenced { carried, .. }) if carried == never), "{refused:?}");
+    let rejection = write(never).await;
+    assert!(
+        matches!(rejection, Err(WriteError::Fenced { carried, .. }) if carried == never),
+        "{rejection:?}"
+    );
     assert_eq!(get(&cluster.handle(follower), "k").await, None);
     // The term may change between reading it and writing with it.
     loop {

@@ -88,7 +88,7 @@ fn duplicate_write_is_caught() {
 }
 
 #[test]
-fn a_condition_that_did_not_hold_is_caught() {
+fn violated_txn_condition_is_caught() {
     let mut history = sample(vec![], vec![]);
     history.operations[2] = cas((50, 60), (2, Some("a1")), delete_write("a"), done(4));
     check_violation(&history, "any complete client write");

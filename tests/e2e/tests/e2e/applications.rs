@@ -347,12 +347,12 @@ fn in_cluster_api_access() -> Result<()> {
     let kubectl = cluster.kubectl()?;
     kubectl.apply(&pod_with_curl(&image))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/client", "--timeout=60s"])?;
-    let ask = "cd /var/run/secrets/kubernetes.io/serviceaccount; \
+    let curl_script = "cd /var/run/secrets/kubernetes.io/serviceaccount; \
         /usr/bin/curl -sS --max-time 5 --cacert ca.crt -H \"Authorization: Bearer $(cat token)\" \
         https://kubernetes.default.svc";
     let expect_output = |path: &str, expected: &str| {
         eventually(&format!("{path} returns {expected}"), SOON, || {
-            let output = in_client(&kubectl, "default", &format!("{ask}{path}"))?;
+            let output = in_client(&kubectl, "default", &format!("{curl_script}{path}"))?;
             ensure!(output.contains(expected), "{output}");
             Ok(())
         })

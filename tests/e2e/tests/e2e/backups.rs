@@ -80,8 +80,8 @@ fn etcd_snapshot_round_trip() -> Result<()> {
     let mut stores = StoreCluster::start_plain(&create_dir(dir.path(), "ours")?, 1, &[])?;
     stores.user = ROOT.to_owned();
     restore(&mut stores, &dir.path().join("theirs.db"), &[])?;
-    let here = key_values(&stores.ok(&ALL)?)?;
-    ensure!(here == before, "etcd had {before}, the store has {here}");
+    let in_store = key_values(&stores.ok(&ALL)?)?;
+    ensure!(in_store == before, "etcd had {before}, the store has {in_store}");
     ensure!(stores.ok(&["--user", "ann:secret", "get", "a"])? == "a\n3\n");
     stores.rejected(&["--user", "ann:secret", "get", "c"], "permission denied")?;
     stores.rejected(&["--user", "ann:other", "get", "a"], "authentication failed")?;
@@ -91,15 +91,15 @@ fn etcd_snapshot_round_trip() -> Result<()> {
     stores.ok(&["put", "d", "1"])?;
     stores.ok(&["put", "d", "2"])?;
     stores.ok(&["snapshot", "save", &path("ours.db")])?;
-    let here = key_values(&stores.ok(&ALL)?)?;
+    let in_store = key_values(&stores.ok(&ALL)?)?;
     let status = etcd::run("etcdutl", &["snapshot", "status", &path("ours.db"), "-w", "json"])?;
     let status: Value = serde_json::from_str(&status)?;
-    let newest = here.as_array().into_iter().flatten().filter_map(|kv| kv["mod_revision"].as_u64()).max();
+    let newest = in_store.as_array().into_iter().flatten().filter_map(|kv| kv["mod_revision"].as_u64()).max();
     ensure!(status["revision"].as_u64() == newest, "snapshot status {status}, expected revision {newest:?}");
     etcd::run("etcdutl", &["snapshot", "restore", &path("ours.db"), "--data-dir", &path("again")])?;
     let theirs = Etcd::start(&dir.path().join("again"), ROOT)?;
     let again = key_values(&theirs.ctl(&ALL)?)?;
-    ensure!(again == here, "the store had {here}, etcd has {again}");
+    ensure!(again == in_store, "the store had {in_store}, etcd has {again}");
     for user in ["ann:secret", "bob:other"] {
         ensure!(theirs.ctl(&["--user", user, "get", "a"])? == "a\n3\n");
         let rejected = format!("{:?}", theirs.ctl(&["--user", user, "get", "c"]));
@@ -192,11 +192,11 @@ fn point_in_time_restore() -> Result<()> {
     restore(&mut stores, &newest, &["--at", "0s"])?;
     ensure!(stores.ok(&["get", "", "--from-key"])? == "a\nspoilt\n");
     let file = newest.display().to_string();
-    let nowhere = format!("{data}-not");
+    let missing_dir = format!("{data}-not");
     let rejected =
-        xebec(&["snapshot", "restore", &file, "--at", "999999", "--data-dir", &nowhere])?.rejected()?;
+        xebec(&["snapshot", "restore", &file, "--at", "999999", "--data-dir", &missing_dir])?.rejected()?;
     ensure!(rejected.contains("does not contain revision 999999"), "{rejected}");
-    ensure!(!Path::new(&nowhere).exists(), "{nowhere} was created");
+    ensure!(!Path::new(&missing_dir).exists(), "{missing_dir} was created");
     Ok(())
 }
 

@@ -216,9 +216,9 @@ fn hooks_probes_and_termination_messages() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = create_namespace(&cluster.kubectl()?, "hooks")?;
-    let talkative =
+    let verbose_script =
         "yes this is one of very many lines | head -c 11000000; while :; do echo on; sleep 1; done";
-    kubectl.apply(&pod("talkative", &image, &["sh", "-c", talkative], &json!({})))?;
+    kubectl.apply(&pod("talkative", &image, &["sh", "-c", verbose_script], &json!({})))?;
     kubectl.apply(&grpc_probe_pod(&image)?)?;
     let words = |name: &str, script: &str, policy: &str| {
         json!({
@@ -449,8 +449,8 @@ fn image_pull_secret() -> Result<()> {
         Ok(())
     })?;
     let server = format!("--docker-server={}", image.split('/').next().unwrap_or_default());
-    let who = ["--docker-username=reader", "--docker-password=reader"];
-    kubectl.ok(&[&["create", "secret", "docker-registry", "key", &server][..], &who].concat())?;
+    let credential_flags = ["--docker-username=reader", "--docker-password=reader"];
+    kubectl.ok(&[&["create", "secret", "docker-registry", "key", &server][..], &credential_flags].concat())?;
     let with_key = json!({"imagePullSecrets": [{"name": "key"}]});
     kubectl.apply(&pod("in", &image, &["sleep", "3600"], &with_key))?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/in", "--timeout=90s"])?;

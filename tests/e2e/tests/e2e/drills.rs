@@ -56,7 +56,7 @@ fn failover() -> Result<()> {
     let mut unwatched = history;
     unwatched["watches"] = json!([]);
     check(Some(&unwatched), 3, "verdict: unknown")?;
-    check(Some(&json!("nothing of the kind")), 3, "is not a valid history file")
+    check(Some(&json!("not a history")), 3, "is not a valid history file")
 }
 
 fn drill(args: &[&str]) -> Result<()> {

@@ -173,12 +173,12 @@ impl Drop for Streaming {
 
 fn watches(stores: &StoreCluster) -> Result<()> {
     let revision = stores.json(&["put", "w", "1"])?["header"]["revision"].to_string();
-    let mut past = Streaming::start(stores, &["watch", "w", "--rev", &revision, "--prev-kv"])?;
-    past.expect(&["PUT", "w", "1"])?;
+    let mut historical = Streaming::start(stores, &["watch", "w", "--rev", &revision, "--prev-kv"])?;
+    historical.expect(&["PUT", "w", "1"])?;
     stores.ok(&["put", "w", "2"])?;
-    past.expect(&["PUT", "w", "1", "w", "2"])?;
+    historical.expect(&["PUT", "w", "1", "w", "2"])?;
     stores.ok(&["del", "w"])?;
-    past.expect(&["DELETE", "w", "2", "w", ""])?;
+    historical.expect(&["DELETE", "w", "2", "w", ""])?;
     let now = stores.json(&["get", "w"])?["header"]["revision"].to_string();
     stores.ok(&["compaction", &now])?;
     stores.rejected(&["compaction", &now], "etcdserver: mvcc: required revision has been compacted")?;
@@ -203,8 +203,11 @@ fn leases(stores: &StoreCluster) -> Result<()> {
     let granted = stores.json(&["lease", "grant", "600"])?;
     let id = granted["ID"].as_u64().map(|id| format!("{id:x}")).context("a lease id")?;
     stores.ok(&["put", "leased", "v", "--lease", &id])?;
-    let life = stores.ok(&["lease", "timetolive", &id, "--keys"])?;
-    ensure!(life.contains("granted with TTL(600s)") && life.contains("attached keys([leased])"), "{life}");
+    let ttl_output = stores.ok(&["lease", "timetolive", &id, "--keys"])?;
+    ensure!(
+        ttl_output.contains("granted with TTL(600s)") && ttl_output.contains("attached keys([leased])"),
+        "{ttl_output}"
+    );
     ensure!(stores.ok(&["lease", "list"])?.contains(&id));
     ensure!(stores.ok(&["lease", "keep-alive", "--once", &id])?.contains("keepalived with TTL(600)"));
     ensure!(stores.ok(&["lease", "revoke", &id])?.contains("revoked"));
@@ -254,7 +257,7 @@ fn mirror(stores: &StoreCluster) -> Result<()> {
 
 fn maintenance(stores: &StoreCluster) -> Result<()> {
     let status = stores.json(&["endpoint", "status"])?;
-    let all = status.as_array().context("one status a member")?;
+    let all = status.as_array().context("endpoint status is not an array")?;
     ensure!(all.len() == 3, "{status}");
     let of = |status: &Value, field: &str| status["Status"][field].as_u64();
     ensure!(
@@ -262,7 +265,7 @@ fn maintenance(stores: &StoreCluster) -> Result<()> {
     );
     eventually("all members agree on the leader", CHANGE, || {
         let status = stores.json(&["endpoint", "status"])?;
-        let all = status.as_array().context("one status a member")?;
+        let all = status.as_array().context("endpoint status is not an array")?;
         ensure!(all.iter().all(|status| of(status, "leader") == of(&all[0], "leader")), "{status}");
         Ok(())
     })?;

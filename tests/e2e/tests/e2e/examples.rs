@@ -170,7 +170,7 @@ fn blue_green() -> Result<()> {
     let stop = AtomicBool::new(false);
     let before = curl(&[&url])?.trim().to_owned();
     let responses = std::thread::scope(|scope| -> Result<Vec<String>> {
-        let asking = scope.spawn(|| -> Result<Vec<String>> {
+        let poller = scope.spawn(|| -> Result<Vec<String>> {
             let mut responses = vec![before];
             while !stop.load(Ordering::Relaxed) {
                 responses.push(curl(&[&url])?.trim().to_owned());
@@ -189,7 +189,7 @@ fn blue_green() -> Result<()> {
             kubectl.ok(&["wait", "--for=delete", "pod", "-l", "release=blue", "--timeout=60s"])
         })();
         stop.store(true, Ordering::Relaxed);
-        let responses = asking.join().map_err(|_| anyhow!("the client thread panicked"))?;
+        let responses = poller.join().map_err(|_| anyhow!("the client thread panicked"))?;
         moved?;
         responses.context("a request failed during the cutover")
     })?;

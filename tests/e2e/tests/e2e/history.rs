@@ -108,28 +108,29 @@ fn etcd_api_of_a_master() -> Result<()> {
     let url = cluster.url("master-2")?;
     let endpoint = url.trim_end_matches(":6443").to_owned() + ":2379";
     let file = |name: &str| cluster.dir().join("pki").join(name).display().to_string();
-    let ask = |verb: &[&str], identity: &str| {
+    let run_as = |verb: &[&str], identity: &str| {
         let (ca, cert, key) = (file("etcd-ca.crt"), file(identity) + ".crt", file(identity) + ".key");
         let tls = ["--endpoints", &endpoint, "--cacert", &ca, "--cert", &cert, "--key", &key];
         xebec(&[&["store"], verb, &tls].concat())
     };
     let key = "/registry/core/configmaps/default/b";
-    let value = ask(&["get", key], "etcd-client")?.ok()?;
+    let value = run_as(&["get", key], "etcd-client")?.ok()?;
     ensure!(value.contains("\"k\":\"1\""), "{value}");
-    let history: Value = serde_json::from_str(&ask(&["history", key, "-o", "json"], "etcd-client")?.ok()?)?;
+    let history: Value =
+        serde_json::from_str(&run_as(&["history", key, "-o", "json"], "etcd-client")?.ok()?)?;
     ensure!(history["changes"][0]["user"] == "kubernetes-admin", "{history}");
     let revision = history["changes"][0]["revision"].as_str().context("a revision")?;
     kubectl.ok(&["delete", "configmap", "b"])?;
-    ensure!(ask(&["get", key, "--at-revision", revision], "etcd-client")?.ok()?.contains("\"k\":\"1\""));
-    ensure!(ask(&["get", key], "etcd-client")?.code == 1, "the deleted key is still readable");
+    ensure!(run_as(&["get", key, "--at-revision", revision], "etcd-client")?.ok()?.contains("\"k\":\"1\""));
+    ensure!(run_as(&["get", key], "etcd-client")?.code == 1, "the deleted key is still readable");
     // The Kubernetes admin certificate grants no access to the store.
-    let rejected = ask(&["get", key, "--at-revision", revision], "admin")?;
+    let rejected = run_as(&["get", key, "--at-revision", revision], "admin")?;
     ensure!(rejected.code == 1 && !rejected.out.contains("\"k\""), "{} {}", rejected.code, rejected.out);
 
     // Masters adopt a new election timeout one at a time, each by re-executing in place.
     let pids = || cluster.masters()?.iter().map(|master| cluster.pid(master)).collect::<Result<Vec<_>>>();
     let before = pids()?;
-    let received = ask(&["profile", "--election", "400ms"], "etcd-client")?.ok()?;
+    let received = run_as(&["profile", "--election", "400ms"], "etcd-client")?.ok()?;
     ensure!(received.contains("400 ms"), "{received}");
     eventually("all masters use the new election timeout", TIMEOUT, || {
         let status = cluster.status()?;

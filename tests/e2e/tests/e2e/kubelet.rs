@@ -170,11 +170,11 @@ fn volumes_and_host_port() -> Result<()> {
     let worker = cluster.workers()?.pop().context("a worker")?;
     let disk = cluster.worker_dir(&worker).join("disk");
     std::fs::create_dir_all(&disk)?;
-    let here = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [worker]});
+    let on_worker = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [worker]});
     let volume = json!({
         "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": disk},
         "persistentVolumeReclaimPolicy": "Retain",
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_worker]}]}},
     });
     let claim = json!({
         "volumeName": "disk", "storageClassName": "", "accessModes": ["ReadWriteOnce"],
@@ -371,13 +371,18 @@ fn pod_admission_rejects_unfit_pods() -> Result<()> {
     let image = cluster.registry()?;
     let kubectl = create_namespace(&cluster.kubectl()?, "refused")?;
     let node = kubectl.ok(&["get", "nodes", "-o", "jsonpath={.items[0].metadata.name}"])?;
-    let asks = |name: &str, amount: &str| {
+    let requesting = |name: &str, amount: &str| {
         let resources = json!({"requests": {name: amount}});
         json!({"nodeName": node, "containers": [{"name": "c", "image": image, "resources": resources}]})
     };
     let cases = [
-        ("cpu", asks("cpu", "1k"), "OutOfcpu", "Node didn't have enough resource: cpu, requested: 1000000, "),
-        ("memory", asks("memory", "1Ti"), "OutOfmemory", "Node didn't have enough resource: memory, "),
+        (
+            "cpu",
+            requesting("cpu", "1k"),
+            "OutOfcpu",
+            "Node didn't have enough resource: cpu, requested: 1000000, ",
+        ),
+        ("memory", requesting("memory", "1Ti"), "OutOfmemory", "Node didn't have enough resource: memory, "),
         (
             "elsewhere",
             json!({"nodeName": node, "nodeSelector": {"on": "the-moon"}}),

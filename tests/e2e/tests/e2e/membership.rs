@@ -124,10 +124,10 @@ fn two_releases() -> Result<()> {
     let flags = ["--auto-compaction-retention", "0"];
     let mut stores = StoreCluster::start_release(dir.path(), 3, &flags, &old)?;
     let mut load = Load::start(&stores.endpoints(), WRITERS)?;
-    let careful = new.up_to(&old);
-    let forth_and_back = [("m1", &new), ("m2", &new), ("m1", &old), ("m1", &new)];
-    let all_but_decided = [("m3", &careful), ("m2", &old), ("m2", &new), ("m3", &new)];
-    for (name, release) in forth_and_back.into_iter().chain(all_but_decided) {
+    let capped_at_old_level = new.up_to(&old);
+    let upgrade_and_downgrade = [("m1", &new), ("m2", &new), ("m1", &old), ("m1", &new)];
+    let remaining_steps = [("m3", &capped_at_old_level), ("m2", &old), ("m2", &new), ("m3", &new)];
+    for (name, release) in upgrade_and_downgrade.into_iter().chain(remaining_steps) {
         let before = load.acknowledged();
         stores
             .switch_release(name, release)

@@ -292,8 +292,8 @@ fn worker_restart_and_disk_pressure(
     ensure!(again["restartCount"] == 1, "{again}");
     eventually("the unused image is removed", READY, || {
         let images = ctr(&socket, &["images", "list", "--quiet"]);
-        let is_there = |name: &str| images.iter().any(|image| image.ends_with(name));
-        ensure!(is_there("busybox:1") && !is_there("busybox:2"), "{images:?}");
+        let has_image = |name: &str| images.iter().any(|image| image.ends_with(name));
+        ensure!(has_image("busybox:1") && !has_image("busybox:2"), "{images:?}");
         Ok(())
     })?;
     kubectl.ok(&["run", "another", "--image", other, "--restart=Never", "--", "true"])?;

@@ -177,14 +177,14 @@ fn check(cluster: &Cluster, acknowledged: &Acknowledged) -> Result<()> {
     for master in MASTERS {
         let (status, list) = runtime.block_on(cluster.request(master, Method::GET, CONFIG_MAPS, None))?;
         ensure!(status == StatusCode::OK, "{master}: {status} {list}");
-        let mut there = Acknowledged::new();
+        let mut stored = Acknowledged::new();
         for item in list["items"].as_array().into_iter().flatten() {
             let name = item["metadata"]["name"].as_str().context("missing object name")?;
             let Some(number) = item["data"]["number"].as_str() else { continue };
-            there.insert(name.to_owned(), (number.parse()?, version_of(item)?));
+            stored.insert(name.to_owned(), (number.parse()?, version_of(item)?));
         }
         for (name, (number, version)) in acknowledged {
-            let found = there.get(name);
+            let found = stored.get(name);
             let kept = found
                 .is_some_and(|(now, at)| (now, at) == (number, version) || (now > number && at > version));
             ensure!(kept, "{master}: {name} was acknowledged as {number} at {version}, found {found:?}");

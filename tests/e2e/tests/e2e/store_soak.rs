@@ -160,27 +160,30 @@ fn snapshot_catch_up() -> Result<()> {
         took.as_secs_f64()
     ));
     // Acceptance runs only, because a shared CI host can stall for seconds.
-    ensure!(!is_acceptance() || least.is_some_and(|least| *least > 0), "seconds without a put: {counts:?}");
+    ensure!(
+        !is_acceptance() || least.is_some_and(|least| *least > 0),
+        "no put succeeded in some seconds: {counts:?}"
+    );
     Ok(())
 }
 
 /// Counts acknowledged puts per second.
 struct Seconds<'a> {
     load: &'a PutLoad,
-    began: Instant,
+    started_at: Instant,
     before: u64,
     counts: Vec<u64>,
 }
 
 impl<'a> Seconds<'a> {
     fn new(load: &'a PutLoad) -> Seconds<'a> {
-        Seconds { load, began: Instant::now(), before: load.acknowledged(), counts: Vec::new() }
+        Seconds { load, started_at: Instant::now(), before: load.acknowledged(), counts: Vec::new() }
     }
 
     /// Waits for the current second to end and records its count.
     fn next(&mut self) {
-        self.began += Duration::from_secs(1);
-        std::thread::sleep(self.began.saturating_duration_since(Instant::now()));
+        self.started_at += Duration::from_secs(1);
+        std::thread::sleep(self.started_at.saturating_duration_since(Instant::now()));
         let now = self.load.acknowledged();
         self.counts.push(now - self.before);
         self.before = now;

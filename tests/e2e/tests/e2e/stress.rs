@@ -161,9 +161,9 @@ fn node_is_deleted() -> Result<()> {
     let before = PodResources::of(&cluster, "stress-node")?;
     let kubectl = create_namespace(&cluster.kubectl()?, "stress-node")?;
     let worker = cluster.workers()?.pop().context("a worker")?;
-    let here = json!({"nodeName": worker});
+    let on_worker = json!({"nodeName": worker});
     for name in ["one", "two"] {
-        kubectl.apply(&pod(name, &image, "sleep 3600", &here).to_string())?;
+        kubectl.apply(&pod(name, &image, "sleep 3600", &on_worker).to_string())?;
         kubectl.ok(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=120s"])?;
     }
     let (running, known) = (containers(&kubectl)?, kubectl.json(&["get", "node", &worker])?);
@@ -188,7 +188,7 @@ fn node_is_deleted() -> Result<()> {
     })?;
     let now = containers(&kubectl)?;
     ensure!(now == running, "{running:?} became {now:?}");
-    kubectl.apply(&pod("three", &image, "sleep 3600", &here).to_string())?;
+    kubectl.apply(&pod("three", &image, "sleep 3600", &on_worker).to_string())?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/three", "--timeout=120s"])?;
     if is_acceptance() {
         // Keep the worker from re-registering.
@@ -212,7 +212,7 @@ fn node_is_deleted() -> Result<()> {
 const CRASHING: Duration = Duration::from_secs(60 * 60);
 /// Expected restarts within that time, given backoffs of 10, 20, 40, 80, 160 and then 300 s, with some
 /// allowance for startup time.
-const RESTARTS_MEANWHILE: std::ops::RangeInclusive<u64> = 13..=17;
+const EXPECTED_RESTARTS: std::ops::RangeInclusive<u64> = 13..=17;
 /// Maximum growth of the worker's RSS during the crash loop.
 const GROWTH_KIB_MAX: u64 = 16 << 10;
 
@@ -261,7 +261,7 @@ fn crash_loop() -> Result<()> {
     let restarts = shown["restartCount"].as_u64().unwrap_or(0);
     ensure!(shown["lastState"]["terminated"]["exitCode"] == 3, "{shown}");
     if is_acceptance() {
-        ensure!(RESTARTS_MEANWHILE.contains(&restarts), "{restarts} restarts");
+        ensure!(EXPECTED_RESTARTS.contains(&restarts), "{restarts} restarts");
         let grown = resident_kib(&cluster, &worker)?.saturating_sub(memory);
         ensure!(grown <= GROWTH_KIB_MAX, "the worker grew by {grown} KiB");
         note(format!("{restarts} restarts in an hour, the worker grew by {grown} KiB"));

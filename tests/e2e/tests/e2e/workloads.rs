@@ -238,8 +238,8 @@ fn drain_and_taint(kubectl: &Kubectl, node: &str) -> Result<()> {
     let labels = kubectl.json(&["get", "node", node])?["metadata"]["labels"].clone();
     let host = labels["kubernetes.io/hostname"].as_str().context("missing hostname label")?.to_owned();
     let image = get(kubectl, &["deployment", "leaving"], ".spec.template.spec.containers[0].image")?;
-    let here = json!({"nodeSelector": {"kubernetes.io/hostname": host}});
-    let pod = template(&image, "sleep 3600", &here)["spec"].clone();
+    let on_host = json!({"nodeSelector": {"kubernetes.io/hostname": host}});
+    let pod = template(&image, "sleep 3600", &on_host)["spec"].clone();
     kubectl.apply(&object("v1", "Pod", "picky", pod))?;
     wait_for_event(kubectl, "Pod", "FailedScheduling")?;
     let condition = ".status.conditions[?(@.type==\"PodScheduled\")].message";

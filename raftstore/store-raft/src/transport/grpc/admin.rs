@@ -78,7 +78,7 @@ async fn change(net: &TonicNet, members: &[&Member], call: &MembershipCall) -> R
                 Ok(MembershipReply::QuorumLost(reason) | MembershipReply::Failed(reason)) => {
                     last_error = reason
                 }
-                Ok(refused) => last_error = format!("{refused:?}"),
+                Ok(rejection) => last_error = format!("{rejection:?}"),
                 Err(error) => last_error = format!("{}: {error}", member.name),
             }
         }

@@ -1,3 +1,5 @@
+//! Tests of the gRPC peer transport and its mutual TLS authentication.
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -228,13 +230,13 @@ async fn mismatched_identity_is_rejected() {
     let listener = two.listen(any_port()).await.expect("a listener");
     let to = at(2, listener.address());
 
-    let stranger = TonicNet::new(MemberId(1), other.tls(&ca, 1));
-    assert!(call(&stranger, &to, PeerMethod::Vote, 1).await.is_err(), "a certificate of another CA");
+    let untrusted = TonicNet::new(MemberId(1), other.tls(&ca, 1));
+    assert!(call(&untrusted, &to, PeerMethod::Vote, 1).await.is_err(), "a certificate of another CA");
     let impostor = TonicNet::new(MemberId(1), ca.tls(&ca, 3));
-    let refused = call(&impostor, &to, PeerMethod::Vote, 1).await;
+    let rejection = call(&impostor, &to, PeerMethod::Vote, 1).await;
     assert!(
-        matches!(&refused, Err(PeerCallError::Refused(reason)) if reason.contains("member 3")),
-        "{refused:?}"
+        matches!(&rejection, Err(PeerCallError::Refused(reason)) if reason.contains("member 3")),
+        "{rejection:?}"
     );
     let one = TonicNet::new(MemberId(1), ca.tls(&ca, 1));
     let wrong = call(&one, &at(5, listener.address()), PeerMethod::Vote, 1).await;
@@ -251,10 +253,10 @@ async fn other_cluster_is_rejected_despite_valid_certificate() {
     let listener = two.listen(any_port()).await.expect("a listener");
     let to = at(2, listener.address());
     let old_member = TonicNet::in_cluster("old", MemberId(1), ca.tls(&ca, 1));
-    let refused = call(&old_member, &to, PeerMethod::Vote, 1).await;
+    let rejection = call(&old_member, &to, PeerMethod::Vote, 1).await;
     assert!(
-        matches!(&refused, Err(PeerCallError::Refused(reason)) if reason.contains("cluster new")),
-        "{refused:?}"
+        matches!(&rejection, Err(PeerCallError::Refused(reason)) if reason.contains("cluster new")),
+        "{rejection:?}"
     );
     let one = TonicNet::in_cluster("new", MemberId(1), ca.tls(&ca, 1));
     assert_eq!(call(&one, &to, PeerMethod::Vote, 1).await.as_deref(), Ok("1 Vote 1"));

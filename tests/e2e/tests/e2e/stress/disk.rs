@@ -139,6 +139,6 @@ pub(super) fn master_disk_is_full() -> Result<()> {
         let log = std::fs::read_to_string(cluster.dir().join("logs").join(format!("{master}.log")))?;
         ensure!(!log.contains("panicked"), "{master} panicked:\n{log}");
     }
-    ensure!(!Path::new(&own.image.path().join("ballast")).exists(), "the ballast is still there");
+    ensure!(!Path::new(&own.image.path().join("ballast")).exists(), "the ballast file was not removed");
     Ok(())
 }

@@ -1,3 +1,5 @@
+//! Tests of the Pod Security Standards checks and their messages.
+
 use serde_json::json;
 
 use super::*;
