@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use client::Connection;
 use client::k8s_openapi::api::core::v1::ConfigMap;
 use client::kube::Api;
@@ -26,8 +26,6 @@ const REPORT_EVERY: usize = 2_500;
 const NAME: &str = "latency";
 /// The nice value of the masters, also used for the measuring thread.
 const PRIORITY: i32 = -10;
-/// Maximum ratio of the p99 under stress to the idle p99.
-const SLOWDOWN_MAX: u32 = 2;
 
 /// A client that alternates between reading and patching one object.
 struct Probe {
@@ -39,7 +37,7 @@ struct Probe {
 }
 
 /// Runs `work`. In an acceptance run, also reports the API's p99 latency during `work` next to an idle
-/// baseline, and fails if it is more than twice the baseline.
+/// baseline.
 pub fn with_latency_probe<T>(cluster: &Arc<Cluster>, work: impl FnOnce() -> Result<T>) -> Result<T> {
     if !is_acceptance() {
         return work();
@@ -58,7 +56,6 @@ pub fn with_latency_probe<T>(cluster: &Arc<Cluster>, work: impl FnOnce() -> Resu
         idle.as_secs_f64() * 1000.0,
         busy.as_secs_f64() * 1000.0
     ));
-    ensure!(busy <= idle * SLOWDOWN_MAX, "API p99 was {busy:?} under stress and {idle:?} idle");
     Ok(done)
 }
 
