@@ -35,9 +35,10 @@ lint:
 	cargo fmt --all --check
 	cargo clippy --all-targets --locked -- -D warnings
 
-# The inner loop: formatting, lints and unit tests.
+# The inner loop: formatting, lints and unit tests. The kubelet's live tests start containers, so they are left
+# to `make test`.
 check: lint
-	cargo test --lib --bins --locked
+	cargo test --lib --bins --locked -- --skip live_tests::
 
 # Everything: lints, unit, integration, documentation and end-to-end tests.
 test: lint

@@ -62,7 +62,7 @@ pub struct Listen {
 
 /// A failure to bind a client address.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to listen on client address {address}: {source}")]
+#[error("failed to listen on client address {address}")]
 pub struct ListenError {
     /// The address that could not be bound.
     pub address: SocketAddr,

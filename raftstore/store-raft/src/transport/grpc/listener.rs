@@ -47,7 +47,7 @@ pub struct PeerListener {
 
 /// A failure to bind the peer listener.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to listen on peer address {address}: {source}")]
+#[error("failed to listen on peer address {address}")]
 pub struct ListenError {
     /// The address to bind.
     pub address: SocketAddr,

@@ -45,7 +45,7 @@ impl From<PeerTls> for PeerAuth {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// An input is not valid PEM.
-    #[error("{what} is not valid PEM: {source}")]
+    #[error("{what} is not valid PEM")]
     Pem {
         /// The input that failed to parse.
         what: &'static str,
