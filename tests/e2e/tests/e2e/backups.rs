@@ -1,4 +1,4 @@
-//! Snapshots: interoperability with etcd, periodic backups, and point-in-time restore.
+//! Snapshots: interoperability with etcd, periodic backups, point-in-time restore, and older formats.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "backups::etcd_snapshot_round_trip", run: etcd_snapshot_round_trip },
     Scenario { name: "backups::point_in_time_restore", run: point_in_time_restore },
     Scenario { name: "backups::control_plane_restore", run: control_plane_restore },
+    Scenario { name: "backups::files_of_release_0_1_0", run: files_of_release_0_1_0 },
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,6 +51,36 @@ fn restore(stores: &mut StoreCluster, file: &Path, flags: &[&str]) -> Result<Str
     stores.restart("m1")?;
     stores.wait_ready()?;
     Ok(output)
+}
+
+/// Opens a data directory and restores a backup that release 0.1.0 wrote; see `testdata/README.md`.
+fn files_of_release_0_1_0() -> Result<()> {
+    let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/0.1.0");
+    let dir = tempfile::tempdir()?;
+    let flags = ["--auto-compaction-retention", "0"];
+    let mut stores = StoreCluster::start_plain(&create_dir(dir.path(), "store")?, 1, &flags)?;
+    let expect = |stores: &StoreCluster, args: &[&str], expected: &str| -> Result<()> {
+        let output = stores.ok(args)?;
+        ensure!(output.split_whitespace().eq(expected.split(' ')), "{args:?} returned {output:?}");
+        Ok(())
+    };
+
+    stores.kill("m1")?;
+    fs::remove_dir_all(stores.data("m1"))?;
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(testdata.join("data.tar.gz")).arg("-C").arg(dir.path());
+    ensure!(tar.status()?.success(), "{tar:?} failed");
+    fs::rename(dir.path().join("data"), stores.data("m1"))?;
+    stores.restart("m1")?;
+    stores.wait_ready()?;
+    expect(&stores, &["get", "", "--from-key"], "counter 15 last written")?;
+    expect(&stores, &["get", "counter", "--rev", "4"], "counter 3")?;
+    stores.ok(&["put", "after", "upgrade"])?;
+
+    restore(&mut stores, &testdata.join("backup.xebec"), &[])?;
+    expect(&stores, &["get", "", "--from-key"], "counter 15 last written")?;
+    restore(&mut stores, &testdata.join("backup.xebec"), &["--at", "17"])?;
+    expect(&stores, &["get", "", "--from-key"], "counter 15 deleted x")
 }
 
 /// Restores an etcd snapshot into Xebec and a Xebec snapshot into etcd, preserving keys, revisions and users.
