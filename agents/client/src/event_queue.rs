@@ -82,7 +82,7 @@ impl EventQueue {
         let item = Item { involved_object, event_type, reason, message, at: Timestamp::now() };
         if let Err(TrySendError::Full(Item { involved_object, reason, .. })) = self.sender.try_send(item) {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
-            // Log with exponential backoff.
+            // Log only the 1st, 2nd, 4th, 8th, ... dropped event.
             if dropped.is_power_of_two() {
                 let object = involved_object.name.as_deref().unwrap_or_default();
                 tracing::warn!(dropped, object, %reason, "event queue is full; dropping event");

@@ -209,7 +209,7 @@ mod tests {
         let recorder = recorder();
         let at = |second: i64| Timestamp::from_second(second).expect("a time");
         recorder.track(EventKey::default(), "event".to_owned(), at(0));
-        // Every ten seconds for two hours.
+        // Repeat the event every ten seconds for two hours.
         let written = |second: &i64| {
             recorder.count_repeat(&EventKey::default(), at(*second)).is_some_and(|event| event.2)
         };

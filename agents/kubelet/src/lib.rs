@@ -182,7 +182,7 @@ async fn serve(
     for task in loops {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task));
     }
-    // These two watch `stop` themselves and shut down gracefully.
+    // The listener and the sync loop observe `stop` themselves and shut down gracefully.
     tasks.spawn(listener::serve(listener, server).map(Some));
     tasks.spawn(pod_workers::sync_loop::run(workers, pods, stop.clone()).map(Some));
     stop.cancelled().await;

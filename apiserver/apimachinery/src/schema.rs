@@ -175,7 +175,7 @@ impl SchemaTable {
         id
     }
 
-    /// Reserves an id for a recursive type. Its node is [`SchemaNode::Any`] until [`SchemaTable::set`] is
+    /// Reserves an ID for a recursive type. Its node is [`SchemaNode::Any`] until [`SchemaTable::set`] is
     /// called.
     pub fn reserve(&mut self) -> SchemaId {
         let id = u32::try_from(self.nodes.len()).expect("invariant: fewer than 2^32 schema nodes");
@@ -183,7 +183,7 @@ impl SchemaTable {
         SchemaId(id)
     }
 
-    /// Replaces the node with this id.
+    /// Replaces the node with this ID.
     pub fn set(&mut self, id: SchemaId, mut node: SchemaNode) {
         if let SchemaNode::Object(object) = &mut node {
             object.fields.sort_by(|a, b| a.name.cmp(&b.name));
@@ -191,12 +191,12 @@ impl SchemaTable {
         self.nodes[id.0 as usize] = node;
     }
 
-    /// Returns the node with this id.
+    /// Returns the node with this ID.
     pub fn node(&self, id: SchemaId) -> &SchemaNode {
         &self.nodes[id.0 as usize]
     }
 
-    /// Returns the node with this id for modification, such as overlaying list types and merge keys on a
+    /// Returns the node with this ID for modification, such as overlaying list types and merge keys on a
     /// generated table. The caller must keep fields sorted by name.
     pub fn node_mut(&mut self, id: SchemaId) -> &mut SchemaNode {
         &mut self.nodes[id.0 as usize]
@@ -255,7 +255,7 @@ impl<'a> Schema<'a> {
         self.table.node(self.id)
     }
 
-    /// Returns the id of the node.
+    /// Returns the ID of the node.
     pub fn id(self) -> SchemaId {
         self.id
     }

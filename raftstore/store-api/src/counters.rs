@@ -77,7 +77,7 @@ pub struct HistogramSnapshot {
 /// Traffic exchanged with one peer since this member started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerTraffic {
-    /// The peer's id.
+    /// The peer's ID.
     pub peer: MemberId,
     /// Bytes of requests and responses sent to the peer.
     pub sent_bytes: u64,
@@ -131,7 +131,7 @@ pub struct StoreCounters {
     pub log_syncs: HistogramSnapshot,
     /// Commit latency of the history database.
     pub history_commits: HistogramSnapshot,
-    /// Traffic per peer, ordered by id.
+    /// Traffic per peer, ordered by ID.
     pub peers: Vec<PeerTraffic>,
 }
 

@@ -41,7 +41,7 @@ pub enum WriteError {
     /// The store lease does not exist.
     #[error("store lease {0} not found")]
     LeaseNotFound(StoreLeaseId),
-    /// A store lease with this id already exists.
+    /// A store lease with this ID already exists.
     #[error("store lease {0} already exists")]
     LeaseExists(StoreLeaseId),
     /// The key of an [`Op::Update`](crate::Op::Update) does not exist.

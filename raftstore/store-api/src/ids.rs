@@ -1,4 +1,4 @@
-//! Newtypes for revisions, terms, log indexes and ids.
+//! Newtypes for revisions, terms, log indexes and IDs.
 
 use std::fmt;
 
@@ -35,12 +35,12 @@ id!(
     LogIndex
 );
 id!(
-    /// The id of a member (a Raft peer). It is never reused after the member is removed, wiped or found
+    /// The ID of a member (a Raft peer). It is never reused after the member is removed, wiped or found
     /// corrupt.
     MemberId
 );
 id!(
-    /// The id of a store lease. Keys attached to a lease are deleted when it expires. 0 means no lease.
+    /// The ID of a store lease. Keys attached to a lease are deleted when it expires. 0 means no lease.
     StoreLeaseId
 );
 

@@ -107,7 +107,7 @@ pub trait Operations: Send + Sync + 'static {
     /// Returns the hash of the history up to `revision`, or up to the current revision if `None`.
     fn history_hash(&self, revision: Option<Revision>) -> Result<HistoryHash, ReadError>;
 
-    /// Returns the ids of all store leases, in ascending order.
+    /// Returns the IDs of all store leases, in ascending order.
     fn leases(&self) -> Vec<StoreLeaseId>;
 
     /// Returns the keys attached to a store lease, in ascending order.

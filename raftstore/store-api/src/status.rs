@@ -11,7 +11,7 @@ use crate::ids::{LogIndex, MemberId, Revision, Term};
 /// A Raft peer, as recorded in the cluster membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The member's id.
+    /// The member's ID.
     pub id: MemberId,
     /// The human-readable name, such as `master-1`.
     pub name: String,
@@ -65,7 +65,7 @@ pub struct LeaderLease {
 /// The detailed status of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreStatus {
-    /// The member's id.
+    /// The member's ID.
     pub id: MemberId,
     /// The current Raft role.
     pub role: MemberRole,

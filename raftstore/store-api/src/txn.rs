@@ -85,7 +85,7 @@ pub enum Operand {
     CreateRevision(i64),
     /// The key's mod revision.
     ModRevision(i64),
-    /// The id of the key's store lease.
+    /// The ID of the key's store lease.
     Lease(i64),
     /// The key's value, compared lexicographically.
     Value(Value),
@@ -311,7 +311,7 @@ pub struct Author {
     pub verb: String,
     /// The field manager, if any.
     pub field_manager: String,
-    /// The request's audit id.
+    /// The request's audit ID.
     pub request_id: String,
 }
 
@@ -334,16 +334,16 @@ pub enum Command {
         /// The new compacted revision. Reads and watches below it fail with `Compacted`.
         revision: Revision,
     },
-    /// Grants a store lease. Fails if the id is in use.
+    /// Grants a store lease. Fails if the ID is in use.
     LeaseGrant {
-        /// The lease id, chosen by the proposer.
+        /// The lease ID, chosen by the proposer.
         id: StoreLeaseId,
         /// The TTL in seconds.
         ttl_seconds: u64,
     },
     /// Revokes a store lease and deletes its keys in one revision.
     LeaseRevoke {
-        /// The lease id.
+        /// The lease ID.
         id: StoreLeaseId,
     },
     /// Updates a setting by compare-and-swap. Fails with `SettingChanged` unless it has the expected version.

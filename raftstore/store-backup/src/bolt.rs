@@ -4,7 +4,7 @@
 //! A file consists of fixed-size pages. A page is `id u64, flags u16, count u16, overflow u32`, followed by
 //! the elements and then the data that they point to. A page with a nonzero overflow continues into the
 //! following pages. Pages 0 and 1 are meta pages, and the one with a valid checksum and the higher
-//! transaction id is current. It points to the root bucket, whose values are buckets: `root page u64,
+//! transaction ID is current. It points to the root bucket, whose values are buckets: `root page u64,
 //! sequence u64`, followed by an inline page if the root page is 0. All integers are little-endian. See
 //! `page.go` and `db.go` in bbolt 1.3.
 
@@ -116,7 +116,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Parses the meta page at offset `at` into its transaction id, page size and root page.
+/// Parses the meta page at offset `at` into its transaction ID, page size and root page.
 fn meta(bytes: &[u8], at: usize) -> Option<(u64, usize, u64)> {
     let body = bytes.get(at + PAGE_HEAD..)?;
     if u32_at(body, 0)? as u32 != MAGIC || u32_at(body, 4)? as u32 != VERSION {
@@ -137,7 +137,7 @@ pub(crate) struct Writer<W> {
     buckets: Vec<(Vec<u8>, u64)>,
     leaf: Vec<Element>,
     leaf_bytes: usize,
-    /// The first key and the page id of each leaf of the current bucket.
+    /// The first key and the page ID of each leaf of the current bucket.
     leaves: Vec<(Vec<u8>, u64)>,
 }
 
@@ -182,7 +182,7 @@ impl<W: Write + Seek> Writer<W> {
             body.extend_from_slice(&VERSION.to_le_bytes());
             body.extend_from_slice(&(PAGE_BYTES as u32).to_le_bytes());
             body.extend_from_slice(&0u32.to_le_bytes());
-            // Root page, bucket sequence, freelist page, high-water mark and transaction id.
+            // Root page, bucket sequence, freelist page, high-water mark and transaction ID.
             for number in [root, 0, 2, self.next, id] {
                 body.extend_from_slice(&number.to_le_bytes());
             }

@@ -1,7 +1,7 @@
 //! Import and export of etcd snapshot files.
 //!
 //! The `key` bucket maps a revision (`main u64, '_', sub u64`, big-endian, with a trailing `t` for a
-//! tombstone) to the key-value pair written at it. `lease` maps ids to leases, and `meta` holds the compacted
+//! tombstone) to the key-value pair written at it. `lease` maps IDs to leases, and `meta` holds the compacted
 //! revision. `auth` holds the enabled flag and the auth revision, and `authUsers` and `authRoles` map names
 //! to users and roles. See etcd's `server/storage/mvcc` and `server/storage/schema`. The layout is that of
 //! etcd 3.5.

@@ -114,7 +114,7 @@ pub(crate) fn encode_lease(id: u64, ttl_seconds: u64) -> Vec<u8> {
     out
 }
 
-/// Decodes a `leasepb.Lease` into its id and TTL in seconds.
+/// Decodes a `leasepb.Lease` into its ID and TTL in seconds.
 pub(crate) fn decode_lease(mut bytes: &[u8]) -> Option<(u64, u64)> {
     let (mut id, mut ttl_seconds) = (0, 0);
     while !bytes.is_empty() {

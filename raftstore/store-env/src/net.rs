@@ -38,7 +38,7 @@ pub enum PeerMethod {
     StateHash,
     /// A query for a member's election timeout, or an instruction to switch to a new one.
     Profile,
-    /// A query for the membership, sent by a newly added member that does not know its id yet.
+    /// A query for the membership, sent by a newly added member that does not know its ID yet.
     Introduce,
 }
 

@@ -57,6 +57,6 @@ pub trait Env: Clone + Debug + Send + Sync + 'static {
     fn now(&self) -> BootInstant;
     /// Reads the wall clock. It is for display and for timestamps fixed before proposing, never for safety.
     fn wall_clock(&self) -> SystemTime;
-    /// Returns a random number, for ids and jitter.
+    /// Returns a random number, for IDs and jitter.
     fn random(&self) -> u64;
 }

@@ -20,7 +20,7 @@ pub(crate) struct Alarms {
     operations: Arc<dyn Operations>,
 }
 
-/// Activated alarms as (member id, alarm type). The setting stores them as pairs of little-endian integers.
+/// Activated alarms as (member ID, alarm type). The setting stores them as pairs of little-endian integers.
 pub(crate) type Raised = BTreeSet<(u64, i32)>;
 
 impl Alarms {

@@ -58,9 +58,9 @@ pub struct Parts {
     pub operations: Arc<dyn Operations>,
     /// The source for `Maintenance.Snapshot`, or `None` to disable that method.
     pub snapshots: Option<Arc<dyn SnapshotSource>>,
-    /// The cluster id reported in response headers.
+    /// The cluster ID reported in response headers.
     pub cluster_id: u64,
-    /// This member's id.
+    /// This member's ID.
     pub member_id: u64,
     /// The URL scheme of peer addresses: `http` or `https`.
     pub peer_scheme: &'static str,

@@ -2,7 +2,7 @@
 //! for a 256-byte value.
 //!
 //! The buffer holds the hash, the key length, the key, the create and mod revisions, the version, the lease
-//! id and the value. Integers are LEB128 varints: 300 is `ac 02`.
+//! ID and the value. Integers are LEB128 varints: 300 is `ac 02`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The timestamp and author of each revision, stored compactly: authors are interned, and request ids are
+//! The timestamp and author of each revision, stored compactly: authors are interned, and request IDs are
 //! stored in binary when they are UUIDs.
 //!
 //! This data is informational. No hash covers it and no decision depends on it, but it is replicated, so
@@ -41,15 +41,15 @@ impl Provenance {
     }
 }
 
-/// An interned author and a request id.
+/// An interned author and a request ID.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
-    /// The author, with an empty request id.
+    /// The author, with an empty request ID.
     author_ref: Arc<Author>,
     request: RequestId,
 }
 
-/// A request id. Most are UUIDs.
+/// A request ID. Most are UUIDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum RequestId {
     None,
@@ -90,7 +90,7 @@ fn uuid_text(bytes: &[u8; 16]) -> String {
 /// The table of interned authors. Its contents affect only memory usage.
 #[derive(Debug, Default)]
 pub(crate) struct AuthorInterner {
-    /// Sorted, and without request ids.
+    /// Sorted, and without request IDs.
     known: Vec<Arc<Origin>>,
 }
 

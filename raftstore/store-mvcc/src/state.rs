@@ -184,7 +184,7 @@ struct Found<T> {
 }
 
 impl<T> Found<T> {
-    /// Maps the values within the limit through `keep` and counts the rest.
+    /// Collects up to `range.limit` values, converted by `keep`, and counts all of them.
     fn collect<V>(range: &Range, mut values: impl Iterator<Item = V>, keep: impl Fn(V) -> T) -> Found<T> {
         let limit =
             if range.limit == 0 { usize::MAX } else { usize::try_from(range.limit).unwrap_or(usize::MAX) };

@@ -66,7 +66,7 @@ fn holds(state: &State, compare: &Compare) -> bool {
 /// Compares a field of `kv` with the operand. Returns `None` for the value of a missing key.
 fn compare_field(kv: Option<Fields<'_>>, operand: &Operand) -> Option<Ordering> {
     let number = |property: fn(Fields<'_>) -> u64, than: i64| {
-        // etcd compares revisions, versions and lease ids as signed integers.
+        // etcd compares revisions, versions and lease IDs as signed integers.
         (kv.map_or(0, property) as i64).cmp(&than)
     };
     Some(match operand {

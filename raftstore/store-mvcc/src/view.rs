@@ -317,7 +317,7 @@ impl View {
         self.state.leases.get(&id).map(|state| state.lease)
     }
 
-    /// Returns all store leases, ordered by id.
+    /// Returns all store leases, ordered by ID.
     pub fn leases(&self) -> Vec<StoreLease> {
         self.state.leases.values().map(|state| state.lease).collect()
     }

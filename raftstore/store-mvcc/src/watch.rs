@@ -114,7 +114,7 @@ struct Groups {
     /// The last dispatched revision.
     revision: Revision,
     stopped: Option<String>,
-    /// Each group with its watcher count. Groups are notified in id order.
+    /// Each group with its watcher count. Groups are notified in ID order.
     by_id: BTreeMap<u64, (Arc<Group>, usize)>,
     next_id: u64,
     /// Single-key groups, by key.

@@ -19,7 +19,7 @@ fn first_twenty_seeds_pass() {
 
 #[test]
 fn seeds_are_deterministic() {
-    // Seed 6 has an operator that replaces members.
+    // Seed 6 includes membership changes by the simulated operator.
     for (seed, has_operator) in [(4, false), (6, true)] {
         let (report, same) = sim::replay(seed, &options());
         assert!(report.trace_events > 10_000, "{report}");

@@ -364,8 +364,8 @@ impl Worker {
         }
     }
 
-    /// Executes a pod's first steps and reports the preceding status only if they take longer than `delay`.
-    /// This saves two API writes per started pod.
+    /// Executes a pod's first steps. The status from before those steps is reported only if they take longer
+    /// than `delay`, which saves two API writes per started pod.
     async fn execute_with_deferred_status(
         &mut self,
         desired: &DesiredPod,

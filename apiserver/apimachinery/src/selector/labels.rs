@@ -79,7 +79,7 @@ impl LabelSelector {
         Self { requirements: labels.iter().map(requirement).collect(), nothing: false }
     }
 
-    /// Returns whether the selector matches the labels that `label` looks up.
+    /// Returns whether the selector matches. `label` returns the value of the label with a given key.
     pub fn matches<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
         !self.nothing && self.requirements.iter().all(|r| r.matches(label(&r.key)))
     }

@@ -17,13 +17,13 @@ const NAMESPACE: &str = "kube-system";
 /// A bootstrap token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BootstrapToken {
-    /// The public id: six lowercase letters or digits.
+    /// The public ID: six lowercase letters or digits.
     pub id: String,
     /// The secret: sixteen lowercase letters or digits.
     pub secret: String,
 }
 
-/// A bootstrap token error. Messages include the id but never the secret.
+/// A bootstrap token error. Messages include the ID but never the secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapTokenError {
     /// The token is not of the form `<id>.<secret>`.
@@ -34,24 +34,24 @@ pub enum BootstrapTokenError {
         /// A description of the input that does not reveal it.
         found: String,
     },
-    /// No Secret exists for this id.
+    /// No Secret exists for this ID.
     #[error(
         "bootstrap token {id:?} not found: it was deleted or belongs to another cluster; create a new token"
     )]
     Unknown {
-        /// The token's id.
+        /// The token's ID.
         id: String,
     },
     /// The secret does not match.
     #[error("invalid secret for bootstrap token {id:?}: copy the whole token again")]
     WrongSecret {
-        /// The token's id.
+        /// The token's ID.
         id: String,
     },
     /// The token has expired.
     #[error("bootstrap token {id:?} expired at {expiration}: create a new token")]
     Expired {
-        /// The token's id.
+        /// The token's ID.
         id: String,
         /// The expiration time.
         expiration: String,
@@ -61,13 +61,13 @@ pub enum BootstrapTokenError {
         "bootstrap token {id:?} may not be used for authentication: usage-bootstrap-authentication is not \"true\""
     )]
     NotForAuthentication {
-        /// The token's id.
+        /// The token's ID.
         id: String,
     },
     /// The Secret is malformed.
     #[error("invalid Secret kube-system/bootstrap-token-{id}: {reason}")]
     BadSecret {
-        /// The token's id.
+        /// The token's ID.
         id: String,
         /// The problem with the Secret.
         reason: String,

@@ -42,7 +42,7 @@ pub struct Claims {
     pub iat: i64,
     /// The issuer.
     pub iss: String,
-    /// Unique id of this credential.
+    /// Unique ID of this credential.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub jti: String,
     /// The objects that the token is bound to.

@@ -95,7 +95,7 @@ fn collect_disk(scrape: &mut Scrape<'_>, status: &StoreStatus) -> fmt::Result {
 }
 
 fn collect_peers(scrape: &mut Scrape<'_>, peers: &[PeerTraffic]) -> fmt::Result {
-    // etcd formats member ids in hexadecimal.
+    // etcd formats member IDs in hexadecimal.
     let label = |name: &'static str, peer: &PeerTraffic| [(name, format!("{:x}", peer.peer.0))];
     scrape.counter_family(
         "etcd_network_peer_sent_bytes_total",

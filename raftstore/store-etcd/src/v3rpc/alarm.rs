@@ -39,7 +39,7 @@ impl ServerContext {
                     after.insert(key);
                     vec![key]
                 }
-                // A zero member id or alarm type matches all.
+                // A zero member ID or alarm type matches all.
                 AlarmAction::Deactivate => {
                     let gone = |raised: &(u64, i32)| {
                         (request.member_id == 0 || raised.0 == request.member_id)

@@ -95,7 +95,7 @@ impl ServerContext {
     ) -> Result<MemberAddResponse, Status> {
         self.auth.permit_admin(&caller)?;
         let peer_address = peer_address(&request.peer_ur_ls)?;
-        // A random id, so that the ids of removed members are not reused.
+        // A random ID, so that the IDs of removed members are not reused.
         let id = MemberId(rand::random_range(1..u64::MAX));
         let member = Member { id, name: String::new(), peer_address, client_url: String::new() };
         self.linearize().await?;
@@ -196,7 +196,7 @@ impl ServerContext {
         let members = self.store.status().members;
         for id in pending {
             let done = match members.iter().find(|(member, _)| member.id == id) {
-                // The id is listed before the member is added. If the add failed, the entry is dropped with
+                // The ID is listed before the member is added. If the add failed, the entry is dropped with
                 // the next successful promotion.
                 None => false,
                 Some((_, MemberKind::Voter)) => true,

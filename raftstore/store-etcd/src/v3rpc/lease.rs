@@ -21,7 +21,7 @@ use crate::v3rpc::txn::lease_id;
 
 /// Maximum lease TTL in seconds, as in etcd.
 const TTL_MAX: i64 = 9_000_000_000;
-/// Maximum number of retries when a randomly chosen lease id is already in use.
+/// Maximum number of retries when a randomly chosen lease ID is already in use.
 const ATTEMPTS_MAX: usize = 8;
 
 impl ServerContext {
@@ -37,7 +37,7 @@ impl ServerContext {
         let ttl = request.ttl.max(self.limits.lease_seconds_min);
         for attempt in 0.. {
             let chosen = request.id == 0;
-            // Like etcd, generate only positive ids.
+            // Like etcd, generate only positive IDs.
             let id = if chosen { rand::random_range(1..i64::MAX) } else { request.id };
             let ttl_seconds = u64::try_from(ttl).unwrap_or(1);
             let command = Command::LeaseGrant { id: lease_id(id), ttl_seconds };

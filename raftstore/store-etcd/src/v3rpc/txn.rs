@@ -46,7 +46,7 @@ pub(crate) fn delete_op(request: &DeleteRangeRequest) -> Result<Op, Status> {
     Ok(Op::Delete { range: range::key_range(&request.key, &request.range_end) })
 }
 
-/// Converts a signed etcd lease id.
+/// Converts a signed etcd lease ID.
 pub(crate) fn lease_id(id: i64) -> StoreLeaseId {
     StoreLeaseId(id as u64)
 }

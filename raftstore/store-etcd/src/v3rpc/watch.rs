@@ -31,7 +31,7 @@ use crate::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReques
 use crate::proto::mvccpb;
 use crate::v3rpc::range;
 
-/// The watch id of a response that applies to no watch or to the whole stream.
+/// The watch ID of a response that applies to no watch or to the whole stream.
 const NO_WATCH: i64 = -1;
 /// Maximum number of revisions batched into one response.
 const BATCH_ITEMS_MAX: usize = 64;
@@ -44,7 +44,7 @@ const LEADERLESS_MAX: u32 = 3;
 /// Maximum number of watches per stream.
 const WATCHES_MAX: usize = 100_000;
 
-/// A watch id with the watch's next batch of items.
+/// A watch ID with the watch's next batch of items.
 type Batch = (i64, Result<Vec<WatchItem>, WatchError>);
 
 /// The state of one Watch stream.
@@ -227,7 +227,7 @@ impl<S> WatchStream<S> {
         }
         let id = match request.watch_id {
             0 => self.free_id(),
-            // The rejection must not carry this id, or the client would cancel the existing watch.
+            // The rejection must not carry this ID, or the client would cancel the existing watch.
             wanted if self.watches.contains_key(&wanted) => {
                 let reason = "mvcc: duplicate watch ID provided on the WatchStream";
                 return self.reject(reason.to_owned());
@@ -407,7 +407,7 @@ fn value_bytes(item: &WatchItem) -> usize {
     events.iter().map(|event| event.kv.value.len() + before(event)).sum()
 }
 
-/// Returns the progress notifications to send, as (watch id, revision), once all watches have reached
+/// Returns the progress notifications to send, as (watch ID, revision), once all watches have reached
 /// `progress_requested`. A watch is never notified of a revision below its last event, which would rewind
 /// the Kubernetes API server's watch cache.
 fn progress(progress_requested: Revision, reported: Vec<(i64, Revision)>) -> Vec<(i64, Revision)> {

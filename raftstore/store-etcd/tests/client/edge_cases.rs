@@ -1,4 +1,4 @@
-//! Edge cases: canceled calls, omitted fields and reused ids.
+//! Edge cases: canceled calls, omitted fields and reused IDs.
 
 use std::time::Duration;
 

@@ -36,7 +36,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum apply lag, in entries, at which a member counts as caught up.
 const LAG_MAX: u64 = 1_000;
 
-/// A request for the profile version that a member runs.
+/// A request for the version of the election timeout profile that a member is using.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProfileCall {
     /// Whether the member should now adopt the current profile.

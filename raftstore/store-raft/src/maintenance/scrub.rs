@@ -31,7 +31,7 @@ const IDLE_MIN: Duration = Duration::from_secs(5);
 /// Bytes of live values verified per step, and the pause between steps.
 const LIVE_BYTES: u64 = 256 << 10;
 const STEP_PAUSE: Duration = Duration::from_millis(10);
-/// Target time for reading the disk, subject to [`PAUSES`].
+/// Target duration of one pass over the snapshot and the log, subject to [`PAUSES`].
 const READ_TIME: Duration = Duration::from_secs(40);
 /// Bounds on the pause after each MiB read, which limit throughput to between 4 and 16 MiB/s. That covers 640
 /// MiB of snapshot and log per pass; more takes longer.

@@ -68,7 +68,7 @@ impl Policy {
 pub(super) fn policy(namespace: &Value) -> (Policy, FieldErrors) {
     let mut errors = FieldErrors::new();
     let enforce = standard(namespace, "enforce", Level::Restricted, &mut errors);
-    // `warn` and `audit` default to `enforce`, so that users hear about a violating workload before its pods
+    // `warn` and `audit` default to `enforce`, so that users learn of a violating workload before its pods
     // are rejected.
     let mut with_enforce_default = |mode: &str| {
         let own = standard(namespace, mode, Level::Privileged, &mut errors);
