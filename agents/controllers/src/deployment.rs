@@ -2,9 +2,10 @@
 //! `pkg/controller/deployment`.
 //!
 //! [`strategy`] reads the rollout parameters, [`replica_sets`] separates the new ReplicaSet from the old
-//! ones, [`scaling`] sizes them, and [`status`] computes the status.
+//! ones, [`rolling_update`] and [`scaling`] size them, and [`status`] computes the status.
 
 pub mod replica_sets;
+pub mod rolling_update;
 pub mod scaling;
 pub mod status;
 pub mod strategy;
@@ -162,24 +163,27 @@ impl DeploymentSync<'_> {
     }
 
     fn roll(mut self) -> Plan {
-        let size = scaling::new_set_size(self.deployment, &self.sets, 0);
+        let size = rolling_update::new_set_size(self.deployment, &self.sets, 0);
         let Some(new) = self.ensure_new(size) else { return self.finish_with_progress() };
         let total = desired(self.deployment);
         let present = replicas(&new);
-        let size =
-            if present > total { total } else { scaling::new_set_size(self.deployment, &self.sets, present) };
+        let size = if present > total {
+            total
+        } else {
+            rolling_update::new_set_size(self.deployment, &self.sets, present)
+        };
         if size != present {
             self.resize(vec![(new, size)]);
             return self.finish_with_progress();
         }
-        let sizes = scaling::scale_down_old(self.deployment, &new, &self.sets);
+        let sizes = rolling_update::scale_down_old(self.deployment, &new, &self.sets);
         self.resize(sizes);
         self.clean_up_if_complete();
         self.finish_with_progress()
     }
 
     fn recreate(mut self, pods: &[Arc<Pod>]) -> Plan {
-        let sizes = scaling::scale_old_to_zero(&self.sets);
+        let sizes = rolling_update::scale_old_to_zero(&self.sets);
         if !sizes.is_empty() {
             self.resize(sizes);
             return self.finish_with_progress();

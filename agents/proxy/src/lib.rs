@@ -23,7 +23,7 @@ mod netlink;
 pub mod nft;
 pub mod plan;
 pub mod ruleset;
-mod services;
+mod service_rules;
 mod sync;
 
 pub use config::ProxyConfig;

@@ -15,7 +15,7 @@ use crate::ruleset::{
     Action, ChainName, Element, Frontend, Hook, MARK_CHAIN, Map, Match, Protocol, REJECT_CHAIN, Rule,
     Ruleset, Verdict,
 };
-use crate::services::plan_service;
+use crate::service_rules::plan_service;
 
 /// The label that associates an EndpointSlice with its Service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";

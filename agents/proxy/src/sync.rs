@@ -24,7 +24,7 @@ use crate::host_ports::plan_pod;
 use crate::nft::Table;
 use crate::plan::{Fragment, NodeContext, assemble, base, service_of};
 use crate::ruleset::{Ruleset, diff};
-use crate::services::plan_service;
+use crate::service_rules::plan_service;
 
 /// Minimum interval between syncs (kube-proxy's `minSyncPeriod`), which coalesces the endpoint changes of a
 /// rollout.

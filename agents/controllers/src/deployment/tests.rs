@@ -293,5 +293,5 @@ fn scale_down_ignores_stale_available_count() {
         Arc::new(serde_json::from_value(set).expect("valid ReplicaSet"))
     };
     let sets = replica_sets::ReplicaSets { new: Some(set(1, 0)), old: vec![set(4, 10)] };
-    assert_eq!(scaling::scale_down_old(&deployment, &set(1, 0), &sets), [(set(4, 10), 3)]);
+    assert_eq!(rolling_update::scale_down_old(&deployment, &set(1, 0), &sets), [(set(4, 10), 3)]);
 }

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use client::k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::services::cluster_ip;
+use crate::service_rules::cluster_ip;
 
 /// The target of an SRV record: an endpoint hostname, or `None` for the Service itself, and a port.
 pub(super) type PortTarget = (Option<String>, u16);

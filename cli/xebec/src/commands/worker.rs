@@ -41,7 +41,7 @@ const DNS_LISTEN: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WorkerArgs {
     /// Comma-separated URLs of the masters.
-    #[arg(long, value_delimiter = ',', required = true)]
+    #[arg(long, value_delimiter = ',', required_unless_present = "teardown")]
     server: Vec<Uri>,
     /// Join token. Only needed for the first start; the node certificate is saved.
     #[arg(long)]

@@ -1,4 +1,4 @@
-//! Service load balancing: endpoint selection, traffic policies, topology hints and session affinity. The
+//! The nftables rules of one Service: endpoint selection, traffic policies, topology hints and affinity. The
 //! upstream counterpart is `pkg/proxy/topology.go`.
 
 use std::collections::BTreeMap;
