@@ -207,7 +207,7 @@ fn about(options: &Store, measured: &Measured) -> Result<Vec<String>> {
     lines.push(format!(
         "{} of {} runs complete; {} s per workload after {} s of warm-up; {} client thread(s); \
          128 clients per connection",
-        measured.beside.len(),
+        measured.references.len(),
         options.runs,
         options.seconds,
         options.warm_up,

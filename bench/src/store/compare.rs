@@ -40,7 +40,7 @@ pub(crate) struct Reference {
 pub(crate) struct Measured {
     pub(crate) parts: Vec<PartOutcome>,
     /// The reference measurements of each run.
-    pub(crate) beside: Vec<Reference>,
+    pub(crate) references: Vec<Reference>,
     /// The number of parts not yet run.
     pub(crate) missing: usize,
 }
@@ -67,8 +67,8 @@ impl Comparison<'_> {
                     None => measured.missing += 1,
                 }
             }
-            match self.reference(&runs.join(format!("{run:02}-beside.json")))? {
-                Some(reference) => measured.beside.push(reference),
+            match self.reference(&runs.join(format!("{run:02}-reference.json")))? {
+                Some(reference) => measured.references.push(reference),
                 None => measured.missing += 1,
             }
         }

@@ -207,15 +207,20 @@ fn compaction(measured: &Measured) -> Vec<Ratio> {
 
 fn reference_ratios(measured: &Measured, medians: &Medians<'_>) -> Vec<Ratio> {
     let mut rows = Vec::new();
-    let in_process: Vec<f64> =
-        measured.beside.iter().filter_map(|one| one.in_process.as_ref()).map(|one| one.per_second).collect();
+    let in_process: Vec<f64> = measured
+        .references
+        .iter()
+        .filter_map(|one| one.in_process.as_ref())
+        .map(|one| one.per_second)
+        .collect();
     let etcd = medians.get(System::Etcd, "put-256B-1000", Metric::Throughput);
     if let Some(etcd) = etcd.filter(|_| !in_process.is_empty()) {
         let what = "in process, 1,000 writers: throughput".to_owned();
         rows.push(ratio(what, "/s", median(&in_process), etcd, None));
     }
     for workload in ["put-256B-64", "put-256B-1000"] {
-        let all = measured.beside.iter().flat_map(|one| &one.limit).filter(|one| one.workload == workload);
+        let all =
+            measured.references.iter().flat_map(|one| &one.limit).filter(|one| one.workload == workload);
         let limit: Vec<f64> = all.map(|one| one.per_second).collect();
         let ours = medians.get(System::Xebec, workload, Metric::Throughput);
         if let Some(ours) = ours.filter(|_| !limit.is_empty()) {

@@ -18,7 +18,8 @@ pub struct History {
     pub watches: Vec<WatchLog>,
     /// Responses to key history queries.
     #[serde(default)]
-    pub pasts: Vec<KeyHistoryLog>,
+    #[serde(rename = "pasts")]
+    pub key_histories: Vec<KeyHistoryLog>,
     /// State samples reported by members.
     #[serde(default)]
     pub replicas: Vec<ReplicaSample>,

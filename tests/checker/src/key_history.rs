@@ -17,7 +17,7 @@ pub fn check(history: &History, replay: &Replay) -> Verdict {
             _ => None,
         })
         .collect();
-    for key_history in &history.pasts {
+    for key_history in &history.key_histories {
         let expected = expected(key_history, replay);
         let reported: Vec<(u64, bool)> =
             key_history.versions.iter().map(|v| (v.revision, v.deleted)).collect();

@@ -128,7 +128,7 @@ pub fn judge(watches: &[Vec<Change>], requests: &[Request], claims: Vec<LeaseCla
         by_value: requests.iter().map(|request| revisions.by_value(request)).collect(),
         watches: logs,
         replicas: Vec::new(),
-        pasts: Vec::new(),
+        key_histories: Vec::new(),
         lease_claims: claims,
         final_revision: Some(revisions.last()),
     };

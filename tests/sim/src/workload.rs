@@ -250,7 +250,7 @@ impl Client {
         let requested = Bytes::from(key.clone());
         let reply = self.cluster.on(member, move |store| async move { store.key_history(&requested, 0) });
         if let Some(Ok(key_history)) = reply.await {
-            self.recorder.history().pasts.push(recorder::key_history(key, &key_history));
+            self.recorder.history().key_histories.push(recorder::key_history(key, &key_history));
         }
     }
 

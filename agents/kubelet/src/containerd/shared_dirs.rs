@@ -19,7 +19,7 @@ const SHARED_DIRS: [&str; 7] = [
 ];
 
 /// File that lists the shared directories that did not exist before. All workers on a host append to it.
-const MISSING_DIRS_FILE: &str = "/run/xebec/folders-not-there-before";
+const MISSING_DIRS_FILE: &str = "/run/xebec/created-directories";
 
 /// Records which shared directories do not exist yet, so that teardown can remove them.
 pub(super) fn record_missing_dirs() {

@@ -133,8 +133,8 @@ pub(crate) fn issue_peer_certificate(
     address: IpAddr,
     now: OffsetDateTime,
 ) -> Result<CertKeyPair> {
-    let authority = x509::read_pair(&pki.join("peer-ca.crt"), &pki.join("peer-ca.key"))?;
-    CertificateAuthority::from_pair(&authority)?.issue(&peer(member, address), CA_LIFETIME, now)
+    let ca = x509::read_pair(&pki.join("peer-ca.crt"), &pki.join("peer-ca.key"))?;
+    CertificateAuthority::from_pair(&ca)?.issue(&peer(member, address), CA_LIFETIME, now)
 }
 
 fn peer(member: MemberId, address: IpAddr) -> Subject {

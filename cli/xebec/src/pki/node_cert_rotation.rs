@@ -190,8 +190,8 @@ mod tests {
         let tmp = tempfile::tempdir()?;
         let (dir, now) = (tmp.path(), OffsetDateTime::UNIX_EPOCH);
         assert!(NodeCertificates::read(dir).is_err());
-        let authority = CertificateAuthority::load_or_create(dir, "ca", "test", now)?;
-        let pair = authority.issue(&Subject::default(), LEAF_LIFETIME, now)?;
+        let ca = CertificateAuthority::load_or_create(dir, "ca", "test", now)?;
+        let pair = ca.issue(&Subject::default(), LEAF_LIFETIME, now)?;
         // The file layout of earlier releases.
         x509::write_pair(dir, "node", &pair)?;
         let old = NodeCertificates::read(dir)?;

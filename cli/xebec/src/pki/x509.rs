@@ -190,7 +190,7 @@ pub(crate) fn read_pair(cert: &Path, key: &Path) -> Result<CertKeyPair> {
 
 /// Verifies that a certificate is signed by the CA and has not expired. Checking at startup gives a clear
 /// error instead of failed handshakes later.
-pub(crate) fn ensure_signed(cert: &Path, authority: &Path) -> Result<()> {
+pub(crate) fn ensure_signed(cert: &Path, ca: &Path) -> Result<()> {
     let read = |path: &Path| -> Result<Vec<CertificateDer<'static>>> {
         let pem = files::read_to_string(path)?;
         CertificateDer::pem_slice_iter(pem.as_bytes())
@@ -198,8 +198,8 @@ pub(crate) fn ensure_signed(cert: &Path, authority: &Path) -> Result<()> {
             .with_context(|| format!("invalid PEM certificate in {}", path.display()))
     };
     let mut roots = RootCertStore::empty();
-    for root in read(authority)? {
-        roots.add(root).with_context(|| format!("invalid CA certificate in {}", authority.display()))?;
+    for root in read(ca)? {
+        roots.add(root).with_context(|| format!("invalid CA certificate in {}", ca.display()))?;
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
@@ -210,7 +210,7 @@ pub(crate) fn ensure_signed(cert: &Path, authority: &Path) -> Result<()> {
             "{} is not a valid certificate for the CA {}; copy both files again from the same cluster \
              (`xebec up` reissues certificates on every start)",
             cert.display(),
-            authority.display()
+            ca.display()
         )
     })
 }

@@ -204,7 +204,7 @@ fn wrong_key_history_is_caught() {
     let reported = |oldest, versions: &[(u64, Option<u64>)]| {
         let versions = versions.iter().copied().map(version).collect();
         let key_history = KeyHistoryLog { key: "a".into(), oldest, revision: 5, versions };
-        checker::History { pasts: vec![key_history], ..sample(vec![], vec![]) }
+        checker::History { key_histories: vec![key_history], ..sample(vec![], vec![]) }
     };
     // Client IDs equal invocation times here, so client 70 wrote revision 5.
     check_pass(&reported(1, &[(2, None), (3, None), (4, None), (5, Some(70))]));
