@@ -198,6 +198,7 @@ impl Builder {
     }
 
     async fn start_member(self) -> Result<Store, Error> {
+        self.check_limits()?;
         let standalone = matches!(self.topology, Topology::Standalone);
         let security = match &self.security {
             // A standalone store has no peers and no listener, so its transport is never used.
@@ -214,9 +215,13 @@ impl Builder {
 
         let disk = replica::wait_for_data_dir(&self.data_dir).await?;
         let stored = store_raft::owner(&disk).await?;
+        // A unit file written for etcd names etcd's directory. Starting empty there would hide all its data.
+        if stored.is_none() && self.data_dir.join("member").exists() {
+            return Err(Error::EtcdDataDir(self.data_dir));
+        }
         let plan = match &self.topology {
             Topology::Standalone => standalone_plan(),
-            Topology::Static(cluster) => cluster.plan(&self.data_dir, stored, &security).await?,
+            Topology::Static(cluster) => cluster.plan(stored, &security).await?,
             Topology::Provisioned(cluster) => cluster.plan(stored, &security).await?,
         };
         let config = self.replica_config(&plan)?;
@@ -238,6 +243,19 @@ impl Builder {
             cluster.remove_marker()?;
         }
         Ok(store)
+    }
+
+    /// Rejects limits of zero, which are easily mistaken for "unlimited".
+    fn check_limits(&self) -> Result<(), Error> {
+        let limits = [
+            ("request timeout", self.request_timeout.is_zero()),
+            ("quota", self.quota_bytes == Some(0)),
+            ("snapshot count", self.snapshot_count == Some(0)),
+        ];
+        match limits.into_iter().find(|(_, is_zero)| *is_zero) {
+            Some((name, _)) => Err(Error::Config(format!("the {name} must be greater than zero"))),
+            None => Ok(()),
+        }
     }
 
     async fn resolve_listen_addresses(&self) -> Result<Vec<SocketAddr>, Error> {

@@ -194,6 +194,25 @@ async fn etcd_data_directory_is_rejected() -> Result {
     fs::create_dir_all(fixture.data_dir("a").join("member/snap"))?;
     let started = fixture.builder("a", Bootstrap::NewCluster).start().await;
     assert!(matches!(started, Err(Error::EtcdDataDir(_))), "{started:?}");
+    let standalone = Store::builder(fixture.data_dir("a")).start().await;
+    assert!(matches!(standalone, Err(Error::EtcdDataDir(_))), "{standalone:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn invalid_configuration_is_rejected() -> Result {
+    let mut fixture = Fixture::new(&["a"])?;
+    fixture.members.push(("b", fixture.members[0].1.clone()));
+    let standalone = || Store::builder(fixture.data_dir("standalone"));
+    for builder in [
+        fixture.builder("a", Bootstrap::NewCluster),
+        standalone().request_timeout(Duration::ZERO),
+        standalone().quota_bytes(0),
+        standalone().snapshot_count(0),
+    ] {
+        let started = builder.start().await;
+        assert!(matches!(started, Err(Error::Config(_))), "{started:?}");
+    }
     Ok(())
 }
 

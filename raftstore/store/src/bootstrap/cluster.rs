@@ -1,8 +1,6 @@
 //! Static bootstrap, as with etcd's `--initial-cluster`: members derive their IDs from a shared list of
 //! addresses.
 
-use std::path::Path;
-
 use store_api::{Member, MemberId};
 use store_raft::ClusterInfo;
 
@@ -23,7 +21,9 @@ pub enum Bootstrap {
     /// Waits for a peer to respond, then adds this member under a new ID and promotes it once it has caught up.
     /// If the member has run before, its old ID is removed first, which needs a quorum of the other members.
     ///
-    /// A restored cluster has a new cluster ID and is rejected; use [`Bootstrap::Join`] there.
+    /// Only an initial member can rejoin, because the cluster ID is derived from the initial member list. A member
+    /// that was added later, or one of a restored cluster, fails with [`Error::ClusterIdMismatch`]; use
+    /// [`Bootstrap::Join`] for those.
     Rejoin,
     /// Creates the cluster together with the other initial members. Fails with [`Error::WipedMember`] if a
     /// reachable peer has seen this member run. Unreachable peers are assumed not to have started yet, so use
@@ -140,6 +140,7 @@ impl Cluster {
     /// same state agree on the cluster ID, and it differs from that of any member that was not restored.
     pub(crate) fn restored_identity(&self, revision: u64, state_hash: u64) -> Result<Identity, Error> {
         let identity = self.initial_identity()?;
+        check_distinct_addresses(&identity.members)?;
         let parts = [parse_cluster_id(&identity.cluster_id)?, revision, state_hash].map(u64::to_le_bytes);
         let cluster_id = format_cluster_id(derive_id(&[b"restored", parts.as_flattened()]));
         Ok(Identity { cluster_id, ..identity })
@@ -148,15 +149,13 @@ impl Cluster {
     /// Decides how the member starts. `stored` is the cluster and member ID in the data directory, if any.
     pub(crate) async fn plan(
         &self,
-        data_dir: &Path,
         stored: Option<(String, MemberId)>,
         security: &PeerSecurity,
     ) -> Result<StartPlan, Error> {
-        // A unit file written for etcd names etcd's directory. Starting empty there would hide all its data.
-        if stored.is_none() && data_dir.join("member").exists() {
-            return Err(Error::EtcdDataDir(data_dir.to_owned()));
-        }
         let initial = self.initial_identity()?;
+        if stored.is_none() {
+            check_distinct_addresses(&initial.members)?;
+        }
         let identity = match (stored, self.bootstrap) {
             (Some((cluster_id, id)), _) => with_ids(initial, cluster_id, id),
             (None, Bootstrap::NewCluster) => {
@@ -186,6 +185,19 @@ impl Cluster {
             updatable_addresses: true,
         })
     }
+}
+
+/// Fails if two members share an address. IDs are derived from addresses, so both could run under the same ID.
+fn check_distinct_addresses(members: &[Member]) -> Result<(), Error> {
+    for (index, member) in members.iter().enumerate() {
+        if let Some(other) = members[..index].iter().find(|other| other.shares_address(member)) {
+            return Err(Error::Config(format!(
+                "members {:?} and {:?} have the same peer address",
+                other.name, member.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the derived cluster and member IDs with the actual ones.

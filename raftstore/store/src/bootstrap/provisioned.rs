@@ -94,7 +94,10 @@ impl ProvisionedCluster {
         let path = self.marker_dir.join(BOOTSTRAP_MARKER);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(Error::io(&path)),
+            // A marker that reappeared after a power loss would let a wiped member start under its old ID.
+            removed => {
+                removed.and_then(|()| File::open(&self.marker_dir)?.sync_all()).map_err(Error::io(&path))
+            }
         }
     }
 }
