@@ -9,11 +9,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
 use apimachinery::schema::{OwnedSchema, Schema};
-use apimachinery::{GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource};
+use apimachinery::{GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource, names};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::builtin;
+use crate::conversion::Conversion;
 use crate::kind::Kind;
 
 /// An immutable snapshot of the served kinds.
@@ -54,6 +55,14 @@ pub enum CatalogError {
         "all versions of resource {0} must have the same kind, scope and storage version, in the same group"
     )]
     InconsistentVersions(GroupResource),
+    /// The group, version or plural cannot be used in URLs and store keys.
+    #[error(
+        "resource {0} needs a domain with at least one dot as its group, and DNS labels as its version and plural"
+    )]
+    InvalidName(GroupResource),
+    /// The replacement would misread the objects that are already stored.
+    #[error("cannot change the scope of resource {0}, or its storage version if versions need conversion")]
+    IncompatibleStorage(GroupResource),
 }
 
 impl Catalog {
@@ -166,6 +175,8 @@ impl Catalog {
         let retained = kinds.len();
         for kind in added {
             check_conflicts(&kind, &kinds[..retained], &kinds[retained..])?;
+            check_names(&kind)?;
+            check_replacement(&kind, &self.kinds)?;
             kinds.push(Arc::new(kind));
         }
         // The order must not depend on the order of registration, so that all masters serve the same
@@ -265,6 +276,27 @@ fn check_conflicts(kind: &Kind, registered: &[Arc<Kind>], added: &[Arc<Kind>]) -
         }
     }
     Ok(())
+}
+
+/// Checks the names that become part of store keys. Groups without a dot are reserved: `core`, for example, would
+/// share its keys with the core group.
+fn check_names(kind: &Kind) -> Result<(), CatalogError> {
+    let group = &kind.gvk.group;
+    let is_valid = group.contains('.')
+        && names::dns1123_subdomain(group).is_empty()
+        && [&kind.gvk.version, &kind.plural].into_iter().all(|name| names::dns1035_label(name).is_empty());
+    if is_valid { Ok(()) } else { Err(CatalogError::InvalidName(kind.group_resource())) }
+}
+
+/// Checks that `kind` can read the objects stored by the versions that it replaces. The scope determines their
+/// keys, and they do not record the version in which they were written.
+fn check_replacement(kind: &Kind, previous: &[Arc<Kind>]) -> Result<(), CatalogError> {
+    let resource = kind.group_resource();
+    let converts = |kind: &Kind| !matches!(kind.conversion, Conversion::TypeMetaOnly);
+    let is_incompatible = previous.iter().filter(|old| is_version_of(old, &resource)).any(|old| {
+        old.scope != kind.scope || (old.storage != kind.storage && (converts(old) || converts(kind)))
+    });
+    if is_incompatible { Err(CatalogError::IncompatibleStorage(resource)) } else { Ok(()) }
 }
 
 fn names(kind: &Kind) -> impl Iterator<Item = &String> {

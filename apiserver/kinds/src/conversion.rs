@@ -34,7 +34,7 @@ pub trait Converter: Send + Sync {
     /// Converts `objects` to the version `target` and returns them in the same order.
     ///
     /// Each object carries its current `apiVersion`, which differs from the target and may differ from that
-    /// of the other objects.
+    /// of the other objects. Changes to metadata other than labels and annotations are discarded.
     async fn convert(
         &self,
         objects: Vec<Value>,
@@ -123,10 +123,37 @@ impl Conversion {
         if converted.len() != pending.len() {
             return Err(ConversionError::WrongCount { expected: pending.len(), returned: converted.len() });
         }
-        for (object, converted) in pending.into_iter().zip(converted) {
+        for (original, converted) in pending.iter().zip(&converted) {
+            check_identity(original, converted)?;
+        }
+        for (object, mut converted) in pending.into_iter().zip(converted) {
+            restore_metadata(object, &mut converted);
             *object = converted;
             object::set_type_meta(object, &api_version, &target.kind);
         }
         Ok(())
     }
+}
+
+/// Fails unless a converter returned the same API object that it was given.
+fn check_identity(original: &Value, converted: &Value) -> Result<(), ConversionError> {
+    let is_unchanged = |field: &str| original["metadata"][field] == converted["metadata"][field];
+    if converted.is_object() && ["namespace", "name", "uid"].into_iter().all(is_unchanged) {
+        return Ok(());
+    }
+    let name = object::name(original);
+    Err(ConversionError::Failed(format!("converter changed the name, namespace or UID of {name:?}")))
+}
+
+/// Discards a converter's changes to metadata other than labels and annotations, like upstream's
+/// `restoreObjectMeta`.
+fn restore_metadata(original: &Value, converted: &mut Value) {
+    let Some(mut metadata) = original["metadata"].as_object().cloned() else { return };
+    for field in ["labels", "annotations"] {
+        match converted["metadata"].get(field) {
+            Some(value) => metadata.insert(field.to_owned(), value.clone()),
+            None => metadata.remove(field),
+        };
+    }
+    converted["metadata"] = Value::Object(metadata);
 }

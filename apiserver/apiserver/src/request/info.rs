@@ -76,8 +76,12 @@ impl RequestInfo {
             parts = &parts[1..];
         }
         if parts[0] == "namespaces" && parts.len() > 1 {
-            info.namespace.clone_from(&parts[1]);
-            if parts.len() > 2 && !NAMESPACE_SUBRESOURCES.contains(&parts[2].as_str()) {
+            let is_namespaced = parts.len() > 2 && !NAMESPACE_SUBRESOURCES.contains(&parts[2].as_str());
+            // Only a core Namespace is authorized within itself. In other groups, `namespaces` is a plain resource.
+            if is_namespaced || info.group.is_empty() {
+                info.namespace.clone_from(&parts[1]);
+            }
+            if is_namespaced {
                 parts = &parts[2..];
             }
         }

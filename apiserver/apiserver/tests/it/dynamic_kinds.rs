@@ -7,7 +7,10 @@ use std::time::Duration;
 use apimachinery::{GroupResource, GroupVersionKind};
 use async_trait::async_trait;
 use http::Method;
-use kinds::{Conversion, ConversionError, Converter, Kind, KindBuilder, ScalePaths, SelectableField};
+use kinds::{
+    CatalogError, Conversion, ConversionError, Converter, Kind, KindBuilder, ScalePaths, Scope,
+    SelectableField,
+};
 use serde_json::{Value, json};
 use store_api::{KeyRange, Range, StoreLeaseId};
 
@@ -325,4 +328,75 @@ async fn failed_conversion_is_an_error_and_writes_nothing() {
 
     webhook.is_down.store(false, Ordering::SeqCst);
     assert_eq!(api.get(&path).await.expect(200)["spec"], json!({"replicas": 4}));
+}
+
+#[tokio::test]
+async fn cluster_scoped_kind_named_namespace_is_a_plain_object() {
+    let api = Api::start().await;
+    let mut kind = builder("v1", "Namespace", "namespaces").build();
+    kind.scope = Scope::Cluster;
+    api.catalog.register([kind]).expect("register");
+    let collection = format!("/apis/{GROUP}/v1/namespaces");
+    let path = format!("{collection}/default");
+    let created = api.post(&collection, &json!({"metadata": {"name": "default"}})).await.expect(201);
+    assert_eq!(api.get(&path).await.expect(200), created);
+    api.delete(&path).await.expect(200);
+    api.get(&path).await.expect(404);
+}
+
+#[tokio::test]
+async fn kinds_cannot_share_store_keys_with_other_resources() {
+    let api = Api::start().await;
+    for (group, plural) in
+        [("core", "secrets"), ("ranges", "things"), (GROUP, "widgets/default"), (GROUP, "")]
+    {
+        let kind = Kind::builder(GroupVersionKind::new(group, "v1", "Thing"), plural).build();
+        let expected = CatalogError::InvalidName(GroupResource::new(group, plural));
+        assert_eq!(api.catalog.register([kind]).err(), Some(expected));
+    }
+}
+
+#[tokio::test]
+async fn replacement_must_be_able_to_read_stored_objects() {
+    let (api, _) = with_two_versions().await;
+    let mut cluster_scoped = builder("v1", "Widget", "widgets").build();
+    cluster_scoped.scope = Scope::Cluster;
+    for kind in [cluster_scoped, builder("v2", "Widget", "widgets").build()] {
+        let expected = CatalogError::IncompatibleStorage(GroupResource::new(GROUP, "widgets"));
+        assert_eq!(api.catalog.replace([kind]).err(), Some(expected));
+    }
+}
+
+/// A converter that overwrites `metadata` with the fields of `spec`.
+struct MetadataWriter;
+
+#[async_trait]
+impl Converter for MetadataWriter {
+    async fn convert(
+        &self,
+        mut objects: Vec<Value>,
+        _: &GroupVersionKind,
+    ) -> Result<Vec<Value>, ConversionError> {
+        for object in &mut objects {
+            for (field, value) in object["spec"].as_object().cloned().unwrap_or_default() {
+                object["metadata"][field] = value;
+            }
+        }
+        Ok(objects)
+    }
+}
+
+#[tokio::test]
+async fn converter_may_change_only_labels_and_annotations_in_metadata() {
+    let api = Api::start().await;
+    let conversion = Conversion::External(Arc::new(MetadataWriter));
+    let v2 = builder("v2", "Widget", "widgets").storage_version("v1").conversion(conversion);
+    api.catalog.register([builder("v1", "Widget", "widgets").build(), v2.build()]).expect("register");
+    let widgets = collection("v2", "widgets");
+    let widget = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
+
+    api.post(&widgets, &widget(json!({"namespace": "kube-system"}))).await.expect(500);
+    let spec = json!({"labels": {"x": "y"}, "finalizers": ["example.com/f"]});
+    let metadata = &api.post(&widgets, &widget(spec)).await.expect(201)["metadata"];
+    assert_eq!((&metadata["labels"], metadata.get("finalizers")), (&json!({"x": "y"}), None));
 }
