@@ -12,6 +12,7 @@ use crate::field_error::LazyPath;
 use crate::gvk::GroupVersionKind;
 use crate::schema::{DecodeIssue, IssueKind, Schema};
 use crate::status::{ApiError, quote};
+use crate::weight;
 
 /// The handling of unknown and duplicate fields, selected by the `fieldValidation` query parameter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,29 +47,23 @@ const METADATA_DEPTH_MAX: usize = 110;
 pub(crate) const OBJECT_DEPTH_MAX: usize = METADATA_DEPTH_MAX + 1;
 /// Prefix of the field names that serde_json reserves for special values.
 const PRIVATE_NAMES: &str = "$serde_json::private::";
-/// Maximum number of values and bytes that alias expansion may add to a document.
-const ALIASED_MAX: usize = 100_000;
 
 /// Parses JSON. The last occurrence of a duplicate field wins, and a bounded number of duplicates is
-/// reported.
+/// reported. Fails if the value exceeds [`weight::MAX`].
 pub fn from_slice(body: &[u8]) -> Result<(Value, Vec<DecodeIssue>), serde_json::Error> {
-    let (mut duplicates, mut budget) = (BTreeSet::new(), usize::MAX);
+    let (mut duplicates, mut budget) = (BTreeSet::new(), weight::MAX);
+    let mut reports_left = DUPLICATES_MAX;
     let mut deserializer = serde_json::Deserializer::from_slice(body);
-    let seed = Strict { parent: &LazyPath::Root, duplicates: &mut duplicates, budget: &mut budget };
+    let seed = Strict {
+        parent: &LazyPath::Root,
+        duplicates: &mut duplicates,
+        reports_left: &mut reports_left,
+        budget: &mut budget,
+    };
     let value = seed.deserialize(&mut deserializer)?;
     deserializer.end()?;
     let issue = |path| DecodeIssue { path, kind: IssueKind::DuplicateField };
     Ok((value, duplicates.into_iter().map(issue).collect()))
-}
-
-/// Deserializes a document of `length` bytes in a format with aliases, such as YAML. The expanded size is
-/// bounded, because a short document could otherwise exhaust memory.
-pub fn from_aliased<'de, D: Deserializer<'de>>(deserializer: D, length: usize) -> Result<Value, D::Error> {
-    let mut duplicates = BTreeSet::new();
-    // Unescaping can lengthen a string, but not double it.
-    let mut budget = length.saturating_mul(2).saturating_add(ALIASED_MAX);
-    Strict { parent: &LazyPath::Root, duplicates: &mut duplicates, budget: &mut budget }
-        .deserialize(deserializer)
 }
 
 /// Returns the reason why a value, once stored, could not be parsed back unchanged, if there is one.
@@ -134,14 +129,14 @@ const DUPLICATES_MAX: usize = 64;
 struct Strict<'a> {
     parent: &'a LazyPath<'a>,
     duplicates: &'a mut BTreeSet<String>,
-    /// The remaining budget, in values and string bytes.
+    /// Counts occurrences rather than distinct paths, because building a path is what costs.
+    reports_left: &'a mut usize,
+    /// The weight that the rest of the document may have.
     budget: &'a mut usize,
 }
 
-/// Deducts a value and its field name from the budget.
-fn charge_budget<E: de::Error>(budget: &mut usize, name: &str, value: &Value) -> Result<(), E> {
-    let taken = 1 + name.len() + value.as_str().map_or(0, str::len);
-    *budget = budget.checked_sub(taken).ok_or_else(|| E::custom("document contains excessive aliasing"))?;
+fn charge_budget<E: de::Error>(budget: &mut usize, taken: usize) -> Result<(), E> {
+    *budget = budget.checked_sub(taken).ok_or_else(|| E::custom(weight::EXCEEDED))?;
     Ok(())
 }
 
@@ -192,10 +187,14 @@ impl<'de> Visitor<'de> for Strict<'_> {
         let mut list = Vec::new();
         loop {
             let parent = LazyPath::Item(self.parent, list.len());
-            let seed =
-                Strict { parent: &parent, duplicates: &mut *self.duplicates, budget: &mut *self.budget };
+            let seed = Strict {
+                parent: &parent,
+                duplicates: &mut *self.duplicates,
+                reports_left: &mut *self.reports_left,
+                budget: &mut *self.budget,
+            };
             let Some(item) = items.next_element_seed(seed)? else { return Ok(Value::Array(list)) };
-            charge_budget::<A::Error>(self.budget, "", &item)?;
+            charge_budget::<A::Error>(self.budget, weight::shallow(&item))?;
             list.push(item);
         }
     }
@@ -204,16 +203,21 @@ impl<'de> Visitor<'de> for Strict<'_> {
         let mut map = Map::new();
         while let Some(key) = fields.next_key::<String>()? {
             let parent = LazyPath::Field(self.parent, &key);
-            let seed =
-                Strict { parent: &parent, duplicates: &mut *self.duplicates, budget: &mut *self.budget };
+            let seed = Strict {
+                parent: &parent,
+                duplicates: &mut *self.duplicates,
+                reports_left: &mut *self.reports_left,
+                budget: &mut *self.budget,
+            };
             let value = fields.next_value_seed(seed)?;
-            charge_budget::<A::Error>(self.budget, &key, &value)?;
+            charge_budget::<A::Error>(self.budget, weight::of_name(&key) + weight::shallow(&value))?;
             match map.entry(key) {
                 Entry::Vacant(slot) => {
                     slot.insert(value);
                 }
                 Entry::Occupied(mut slot) => {
-                    if self.duplicates.len() < DUPLICATES_MAX {
+                    if *self.reports_left > 0 {
+                        *self.reports_left -= 1;
                         let path = LazyPath::Field(self.parent, slot.key()).path();
                         self.duplicates.insert(path.to_string());
                     }

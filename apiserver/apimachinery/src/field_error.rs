@@ -7,6 +7,18 @@ use serde_json::Value;
 
 use crate::gvk::GroupKind;
 use crate::status::{ApiError, quote};
+use crate::weight;
+
+/// Maximum length of a name or key in a path. It is repeated in the path of everything below it.
+const SEGMENT_BYTES_MAX: usize = 512;
+/// Maximum number of errors reported for one object.
+pub const ERRORS_MAX: usize = 256;
+/// The weight of quoted values and details after which no further error is reported.
+const ERRORS_WEIGHT_MAX: usize = 1024 * 1024;
+
+fn shortened(segment: &str) -> &str {
+    &segment[..segment.floor_char_boundary(SEGMENT_BYTES_MAX)]
+}
 
 /// The path of a field, such as `spec.containers[0].ports[http]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,6 +39,7 @@ impl Path {
     /// Appends a field name.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
+        let name = shortened(name);
         // Avoids `format!` because validation calls this for every field that it visits.
         if self.0.is_empty() { Self(name.to_owned()) } else { Self([self.0.as_str(), ".", name].concat()) }
     }
@@ -40,7 +53,7 @@ impl Path {
     /// Appends a map key.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        Self(format!("{}[{key}]", self.0))
+        Self(format!("{}[{}]", self.0, shortened(key)))
     }
 
     /// Returns the path as a string.
@@ -242,8 +255,13 @@ impl fmt::Display for FieldError {
 }
 
 /// A list of field errors. Displays as a single error or as `[first, second]`, without repeated messages.
+///
+/// The list is bounded: once it [is full](Self::is_full), further errors are dropped.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct FieldErrors(Vec<FieldError>);
+pub struct FieldErrors {
+    errors: Vec<FieldError>,
+    weight: usize,
+}
 
 impl FieldErrors {
     /// Creates an empty list.
@@ -253,7 +271,15 @@ impl FieldErrors {
 
     /// Adds an error.
     pub fn push(&mut self, error: FieldError) {
-        self.0.push(error);
+        if !self.is_full() {
+            self.weight += error.value.as_ref().map_or(0, weight::of) + error.detail.len();
+            self.errors.push(error);
+        }
+    }
+
+    /// Returns whether further errors are dropped. Check it before building an error that quotes a large value.
+    pub fn is_full(&self) -> bool {
+        self.errors.len() >= ERRORS_MAX || self.weight >= ERRORS_WEIGHT_MAX
     }
 
     /// Adds an `Invalid value` error for each message returned by a validator in [`crate::names`].
@@ -265,17 +291,17 @@ impl FieldErrors {
 
     /// Returns whether there are no errors.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.errors.is_empty()
     }
 
     /// Returns the number of errors.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.errors.len()
     }
 
     /// Iterates over the errors in insertion order.
     pub fn iter(&self) -> std::slice::Iter<'_, FieldError> {
-        self.0.iter()
+        self.errors.iter()
     }
 
     /// Returns `Ok` if the list is empty, and otherwise a 422 error that lists all errors.
@@ -286,13 +312,15 @@ impl FieldErrors {
 
 impl Extend<FieldError> for FieldErrors {
     fn extend<I: IntoIterator<Item = FieldError>>(&mut self, errors: I) {
-        self.0.extend(errors);
+        errors.into_iter().for_each(|error| self.push(error));
     }
 }
 
 impl FromIterator<FieldError> for FieldErrors {
     fn from_iter<I: IntoIterator<Item = FieldError>>(errors: I) -> Self {
-        Self(errors.into_iter().collect())
+        let mut list = Self::new();
+        list.extend(errors);
+        list
     }
 }
 
@@ -301,7 +329,7 @@ impl IntoIterator for FieldErrors {
     type IntoIter = std::vec::IntoIter<FieldError>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.0.into_iter()
+        self.errors.into_iter()
     }
 }
 
@@ -310,14 +338,14 @@ impl<'a> IntoIterator for &'a FieldErrors {
     type IntoIter = std::slice::Iter<'a, FieldError>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.0.iter()
+        self.errors.iter()
     }
 }
 
 impl fmt::Display for FieldErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut texts: Vec<String> = Vec::with_capacity(self.0.len());
-        for error in &self.0 {
+        let mut texts: Vec<String> = Vec::with_capacity(self.len());
+        for error in self {
             let text = error.to_string();
             if !texts.contains(&text) {
                 texts.push(text);

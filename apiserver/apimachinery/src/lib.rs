@@ -24,6 +24,7 @@ pub mod schema;
 pub mod selector;
 pub mod status;
 pub mod time;
+pub mod weight;
 
 pub use resources::quantity;
 

@@ -102,7 +102,10 @@ impl<'a> FieldRef<'a> {
 
     /// Reports the value as invalid.
     pub fn invalid(&self, errors: &mut FieldErrors, detail: &str) {
-        errors.push(FieldError::invalid(&self.path, self.value.clone(), detail));
+        // A long list may be reported once for each of its items.
+        if !errors.is_full() {
+            errors.push(FieldError::invalid(&self.path, self.value.clone(), detail));
+        }
     }
 
     /// Reports the field as forbidden.

@@ -1,5 +1,7 @@
 //! Accessors for JSON objects that have already been checked against their schema.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
 
 /// The fields of a JSON object.
@@ -47,6 +49,11 @@ pub(crate) fn is_zero(value: &Value) -> bool {
         Value::Array(items) => items.is_empty(),
         Value::Object(fields) => fields.is_empty(),
     }
+}
+
+/// Indexes a list by the string field `key`. The first of several items with the same key wins.
+pub(crate) fn by_key<'a>(items: &'a [Value], key: &str) -> BTreeMap<&'a str, &'a Value> {
+    items.iter().rev().map(|item| (text(item, &[key]), item)).collect()
 }
 
 /// Compares two values, treating absent, null and empty lists and maps as equal, as upstream's

@@ -10,7 +10,7 @@ use crate::codec::StoredObject;
 use crate::convert;
 use crate::keys;
 use crate::registry::{
-    ATTEMPTS_MAX, CommitOutcome, Registry, RequestContext, key_of, namespace_of, track_fields,
+    ATTEMPTS_MAX, CommitOutcome, Registry, RequestContext, check_weight, key_of, namespace_of, track_fields,
 };
 
 /// Maximum number of names generated for one request before a name conflict is returned.
@@ -40,6 +40,7 @@ impl Registry {
         object::set_uid(&mut object, &self.new_uid());
         self.fill_system_metadata(context, kind, namespace, &mut object);
         kind.apply_defaults(&mut object);
+        check_weight(&object, None)?;
         let prefix = object::generate_name(&object);
         let prefix: Option<String> = (object::name(&object).is_empty() && !prefix.is_empty())
             .then(|| prefix.chars().take(NAME_PREFIX_MAX).collect());
@@ -80,6 +81,7 @@ impl Registry {
         admission.mutate(&mut change).await?;
         let mut object = change.object.take().unwrap_or_default();
         kind.apply_defaults(&mut object);
+        check_weight(&object, None)?;
         kind.prepare_for_create(&mut object);
         object::set_type_meta(&mut object, &kind.api_version(), &kind.gvk.kind);
         if !context.is_apply {

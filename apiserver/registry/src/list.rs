@@ -50,6 +50,12 @@ impl Registry {
         }
     }
 
+    /// Returns the size of this member's copy of an object, or 0 if it has none.
+    pub fn stored_bytes(&self, kind: &Kind, namespace: &str, name: &str) -> usize {
+        let stored = self.read_local(&key_of(kind, namespace_of(kind, namespace), name));
+        stored.ok().flatten().map_or(0, |kv| kv.value.len())
+    }
+
     /// Returns one page of a collection. An empty `namespace` lists all namespaces.
     pub async fn list(
         &self,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::patch::apply::Writer;
-use apimachinery::{ApiError, time};
+use apimachinery::{ApiError, StatusReason, time, weight};
 use jiff::Timestamp;
 use kinds::{Kind, SharedCatalog};
 use serde_json::Value;
@@ -28,6 +28,17 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts of a write that conflicts with concurrent writes, after which it fails with
 /// 409.
 pub(crate) const ATTEMPTS_MAX: u32 = 24;
+
+/// Rejects an object that a patch, defaults or admission have grown beyond [`weight::MAX`], before the later
+/// steps copy it. An object that is stored already may always shrink, so that its finalizers can be removed.
+pub(crate) fn check_weight(new: &Value, old: Option<&Value>) -> Result<(), ApiError> {
+    let found = weight::of(new);
+    if found <= weight::MAX || old.is_some_and(|old| found <= weight::of(old)) {
+        return Ok(());
+    }
+    let message = format!("Request entity too large: {}", weight::EXCEEDED);
+    Err(ApiError::new(413, StatusReason::RequestEntityTooLarge, message))
+}
 
 /// Generic storage for API objects of every kind.
 pub struct Registry {

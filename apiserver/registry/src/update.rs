@@ -13,7 +13,8 @@ use crate::codec::StoredObject;
 use crate::convert;
 use crate::deletion;
 use crate::registry::{
-    ATTEMPTS_MAX, CommitOutcome, KeyState, Registry, RequestContext, key_of, namespace_of, track_fields,
+    ATTEMPTS_MAX, CommitOutcome, KeyState, Registry, RequestContext, check_weight, key_of, namespace_of,
+    track_fields,
 };
 
 /// The part of an object that an update may modify.
@@ -156,6 +157,7 @@ impl Registry {
         check_resource_version(kind, update, &new, current.revision())?;
         preserve_system_metadata(kind, &old, &mut new)?;
         kind.apply_defaults(&mut new);
+        check_weight(&new, Some(&old))?;
 
         let mut change = Change {
             name: update.name.to_owned(),

@@ -14,6 +14,14 @@ pub trait Amount: Clone + Default {
 
     /// Raises `self` to at least `other`.
     fn raise_to(&mut self, other: &Self);
+
+    /// Returns the sum of `base` and `self`, for only the resources that `self` names.
+    #[must_use]
+    fn on_top_of(self, base: &Self) -> Self {
+        let mut sum = base.clone();
+        sum.accumulate(&self);
+        sum
+    }
 }
 
 impl Amount for ResourceList {
@@ -24,6 +32,15 @@ impl Amount for ResourceList {
     fn raise_to(&mut self, other: &Self) {
         // On a tie `max` returns its argument, which keeps the existing format.
         merge(self, other, |own, other| other.max(own));
+    }
+
+    fn on_top_of(mut self, base: &Self) -> Self {
+        for (name, quantity) in &mut self {
+            if let Some(below) = base.get(name) {
+                *quantity = below.add(quantity);
+            }
+        }
+        self
     }
 }
 

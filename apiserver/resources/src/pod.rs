@@ -26,9 +26,8 @@ pub fn peak<S: PodSpecView, A: Amount>(spec: &S, amount: impl Fn(ContainerView<'
         if container.restart_policy == "Always" {
             running.accumulate(&amount(container));
         } else {
-            let mut concurrent = running.clone();
-            concurrent.accumulate(&amount(container));
-            init_peak.raise_to(&concurrent);
+            // Resources that only the sidecars name peak later, because `running` never shrinks.
+            init_peak.raise_to(&amount(container).on_top_of(&running));
         }
     }
     for container in spec.containers() {

@@ -2,7 +2,7 @@
 //! CA and the namespace into its containers. The upstream counterpart is
 //! `plugin/pkg/admission/serviceaccount`.
 
-use apimachinery::{ApiError, GroupResource};
+use apimachinery::{ApiError, GroupResource, names};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
@@ -113,7 +113,8 @@ fn mount_token(pod: &mut Value, new_volume: &str) {
     let existing = items(&spec["volumes"])
         .iter()
         .map(|volume| text(&volume["name"]))
-        .find(|name| name.starts_with(VOLUME_PREFIX))
+        // The name is copied into every container, and has not been validated yet.
+        .find(|name| name.starts_with(VOLUME_PREFIX) && names::dns1123_label(name).is_empty())
         .map(str::to_owned);
     let volume = existing.clone().unwrap_or_else(|| new_volume.to_owned());
     let mut mounted = false;

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::fieldset::FieldSet;
 use super::managers::{self, ManagerEntry, Operation};
 use super::typed;
+use crate::field_error::ERRORS_MAX;
 use crate::object;
 use crate::schema::Schema;
 use crate::status::{ApiError, StatusCause};
@@ -62,6 +63,8 @@ const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// The manager for which the client-side apply annotation is maintained.
 const KUBECTL: &str = "kubectl";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// Maximum length of a manager's description in a conflict.
+const MANAGER_BYTES_SHOWN: usize = 512;
 /// Identifying fields, which no manager owns.
 const UNOWNED: [&[&str]; 12] = [
     &["apiVersion"],
@@ -301,6 +304,11 @@ fn conflict(mut conflicts: Vec<(String, FieldSet)>) -> ApplyError {
     let mut causes = Vec::new();
     let mut parts = Vec::new();
     for (manager, fields) in &conflicts {
+        if causes.len() >= ERRORS_MAX {
+            break;
+        }
+        // Stored manager names have no length limit, and each cause repeats the name.
+        let manager = &manager[..manager.floor_char_boundary(MANAGER_BYTES_SHOWN)];
         let paths = fields.paths();
         for path in &paths {
             causes.push(StatusCause {

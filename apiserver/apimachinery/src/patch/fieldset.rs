@@ -13,6 +13,9 @@ use serde_json::{Map, Value};
 use crate::schema::{Schema, SchemaNode};
 use crate::status::quote;
 
+/// Total length after which no further path is listed. Every path repeats the names of its ancestors.
+const PATHS_BYTES_MAX: usize = 64 * 1024;
+
 /// A set of field paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet {
@@ -127,8 +130,17 @@ impl FieldSet {
         self.combine(other, |own, theirs| own && !theirs, true)
     }
 
-    /// Removes the paths of `other` in place, in time proportional to the size of `other`.
+    /// Removes the paths of `other` in place, in time proportional to the size of the smaller set.
     pub(super) fn subtract(&mut self, other: &Self) {
+        if self.nodes.len() < other.nodes.len() {
+            return self.nodes.retain(|element, own| {
+                if let Some(theirs) = other.nodes.get(element) {
+                    own.member &= !theirs.member;
+                    own.children.subtract(&theirs.children);
+                }
+                !own.is_empty()
+            });
+        }
         for (element, theirs) in &other.nodes {
             let Some(own) = self.nodes.get_mut(element) else { continue };
             own.member &= !theirs.member;
@@ -198,20 +210,27 @@ impl FieldSet {
         result
     }
 
-    /// Returns all paths in upstream's notation, such as `.spec.containers[name="a"].image`.
+    /// Returns the paths in upstream's notation, such as `.spec.containers[name="a"].image`, up to a total
+    /// length that suits an error message.
     pub fn paths(&self) -> Vec<String> {
-        let mut paths = Vec::new();
-        self.collect_paths("", &mut paths);
+        let (mut paths, mut bytes_left) = (Vec::new(), PATHS_BYTES_MAX);
+        self.collect_paths(&mut String::new(), &mut paths, &mut bytes_left);
         paths
     }
 
-    fn collect_paths(&self, prefix: &str, paths: &mut Vec<String>) {
+    fn collect_paths(&self, path: &mut String, paths: &mut Vec<String>, bytes_left: &mut usize) {
+        let prefix = path.len();
         for (element, node) in &self.nodes {
-            let path = format!("{prefix}{}", element_text(element));
+            if *bytes_left == 0 {
+                return;
+            }
+            path.push_str(&element_text(element));
             if node.member {
+                *bytes_left = bytes_left.saturating_sub(path.len());
                 paths.push(path.clone());
             }
-            node.children.collect_paths(&path, paths);
+            node.children.collect_paths(path, paths, bytes_left);
+            path.truncate(prefix);
         }
     }
 }

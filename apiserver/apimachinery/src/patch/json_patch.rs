@@ -2,7 +2,7 @@
 //! error messages and extensions (negative array indices, and `test` of a missing path against `null`).
 //!
 //! The number of operations and the bytes added by `copy` are limited, because a short patch could otherwise
-//! double an object repeatedly.
+//! double an object repeatedly. So is the number of list items that insertions and removals shift.
 
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{
@@ -14,11 +14,23 @@ use serde_json::Value;
 use super::error::PatchError;
 use crate::decode::{OBJECT_DEPTH_MAX, round_trip_problem};
 use crate::status::quote;
+use crate::weight;
 
 /// Maximum number of operations in one patch.
 pub const OPERATIONS_MAX: usize = 10_000;
 /// Maximum number of bytes that the `copy` operations of one patch may add.
 pub const COPY_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// Maximum number of list items that one patch may shift. It allows every operation to insert at the front of
+/// a list that starts out short.
+const SHIFTED_ITEMS_MAX: usize = OPERATIONS_MAX * OPERATIONS_MAX * 2 / 3;
+
+/// The work that a patch has caused beyond its own size.
+#[derive(Default)]
+struct Cost {
+    copied_bytes: usize,
+    copied_weight: usize,
+    shifted_items: usize,
+}
 
 /// Returns `target` with the operations applied in order.
 pub fn apply(target: &Value, patch: &Value) -> Result<Value, PatchError> {
@@ -32,15 +44,15 @@ pub fn apply(target: &Value, patch: &Value) -> Result<Value, PatchError> {
         )));
     }
     let mut document = target.clone();
-    let mut copied_bytes = 0;
+    let mut cost = Cost::default();
     for operation in operations {
-        apply_one(&mut document, operation, &mut copied_bytes)?;
+        apply_one(&mut document, operation, &mut cost)?;
     }
     Ok(document)
 }
 
 /// Applies one operation. Limits and negative indices depend on the result of the preceding operations.
-fn apply_one(document: &mut Value, operation: &Value, copied_bytes: &mut usize) -> Result<(), PatchError> {
+fn apply_one(document: &mut Value, operation: &Value, cost: &mut Cost) -> Result<(), PatchError> {
     let op = operation.get("op").and_then(Value::as_str).unwrap_or_default();
     let path = string_member(operation, op, "path")?;
     let resolve = |path, is_insertion| pointer(document, path, is_insertion).ok_or_else(|| missing(op, path));
@@ -73,7 +85,7 @@ fn apply_one(document: &mut Value, operation: &Value, copied_bytes: &mut usize) 
             }
             // A move to a deeper path traverses the value, so it is charged like a copy.
             if depth(path) > depth(from) {
-                charge_copy(value, copied_bytes)?;
+                charge_copy(value, cost)?;
                 check_depth(op, path, value)?;
             }
             // A move within an array does not change its length.
@@ -84,7 +96,7 @@ fn apply_one(document: &mut Value, operation: &Value, copied_bytes: &mut usize) 
         }
         "copy" => {
             let (_, _, value) = source()?;
-            charge_copy(value, copied_bytes)?;
+            charge_copy(value, cost)?;
             PatchOperation::Add(AddOperation { value: checked(value)?, path: resolve(path, true)? })
         }
         "test" => {
@@ -97,6 +109,16 @@ fn apply_one(document: &mut Value, operation: &Value, copied_bytes: &mut usize) 
         }
         other => return Err(PatchError::Unprocessable(format!("Unexpected kind: {other}"))),
     };
+    match &operation {
+        PatchOperation::Add(AddOperation { path, .. }) | PatchOperation::Remove(RemoveOperation { path }) => {
+            charge_shift(document, path, cost)?
+        }
+        PatchOperation::Move(MoveOperation { from, path }) => {
+            charge_shift(document, from, cost)?;
+            charge_shift(document, path, cost)?;
+        }
+        _ => {}
+    }
     // No undo log is needed: the document is a copy that is dropped on error.
     json_patch::patch_unsafe(document, &[operation]).map_err(|error| {
         let in_array = document.pointer(parent(error.path.as_str())).is_some_and(Value::is_array);
@@ -136,13 +158,33 @@ fn pointer(document: &Value, path: &str, is_insertion: bool) -> Option<PointerBu
     Some(pointer)
 }
 
-fn charge_copy(value: &Value, copied_bytes: &mut usize) -> Result<(), PatchError> {
-    *copied_bytes += value.to_string().len();
-    if *copied_bytes > COPY_BYTES_MAX {
+/// Charges the items that follow `path` in its list, if it is in one.
+fn charge_shift(document: &Value, path: &PointerBuf, cost: &mut Cost) -> Result<(), PatchError> {
+    let Some((list, index)) = path.as_str().rsplit_once('/') else { return Ok(()) };
+    if let (Ok(index), Some(Value::Array(items))) = (index.parse::<usize>(), document.pointer(list)) {
+        cost.shifted_items += items.len().saturating_sub(index);
+    }
+    if cost.shifted_items > SHIFTED_ITEMS_MAX {
+        return Err(PatchError::TooLarge(format!(
+            "the operations shift more than {SHIFTED_ITEMS_MAX} list items; replace the list at {} instead",
+            quote(list)
+        )));
+    }
+    Ok(())
+}
+
+fn charge_copy(value: &Value, cost: &mut Cost) -> Result<(), PatchError> {
+    cost.copied_weight += weight::of(value);
+    cost.copied_bytes += value.to_string().len();
+    let copied_bytes = cost.copied_bytes;
+    if copied_bytes > COPY_BYTES_MAX {
         return Err(PatchError::TooLarge(format!(
             "Unable to complete the copy, the accumulated size increase of copy is {copied_bytes}, \
              exceeding the limit {COPY_BYTES_MAX}"
         )));
+    }
+    if cost.copied_weight > weight::MAX {
+        return Err(PatchError::TooLarge(weight::EXCEEDED.to_owned()));
     }
     Ok(())
 }

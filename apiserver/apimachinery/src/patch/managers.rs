@@ -1,5 +1,7 @@
 //! Decoding, encoding and capping of `managedFields` entries.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 
 use super::fieldset::FieldSet;
@@ -108,32 +110,28 @@ pub(super) fn encode(mut entries: Vec<ManagerEntry>) -> Vec<Value> {
 pub(super) fn cap(entries: &mut Vec<ManagerEntry>) {
     sort(entries);
     let mut updates = entries.iter().filter(|entry| entry.operation == Operation::Update).count();
-    let mut at = 0;
-    while updates > UPDATE_MANAGERS_MAX && at < entries.len() {
-        let entry = &entries[at];
+    let bucket_of = |entry: &ManagerEntry| (entry.api_version.clone(), entry.subresource.clone());
+    let ancient = entries.iter().enumerate().rev().filter(|(_, entry)| entry.manager == ANCIENT_MANAGER);
+    let mut buckets: BTreeMap<_, usize> = ancient.map(|(at, entry)| (bucket_of(entry), at)).collect();
+    for at in 0..entries.len() {
+        if updates <= UPDATE_MANAGERS_MAX {
+            break;
+        }
+        let entry = &mut entries[at];
         if entry.operation == Operation::Apply || entry.manager == ANCIENT_MANAGER {
-            at += 1;
             continue;
         }
-        let bucket = entries.iter().position(|other| {
-            other.manager == ANCIENT_MANAGER
-                && other.api_version == entry.api_version
-                && other.subresource == entry.subresource
-        });
-        match bucket {
-            Some(bucket) => {
-                let old = entries.remove(at);
-                let bucket = if bucket > at { bucket - 1 } else { bucket };
-                entries[bucket].fields.add(&old.fields);
-                entries[bucket].time = old.time;
-                updates -= 1;
-            }
-            None => {
-                entries[at].manager = ANCIENT_MANAGER.into();
-                at += 1;
-            }
+        let bucket = *buckets.entry(bucket_of(entry)).or_insert(at);
+        if bucket == at {
+            entry.manager = ANCIENT_MANAGER.into();
+            continue;
         }
+        let (fields, time) = (std::mem::take(&mut entry.fields), entry.time.clone());
+        entries[bucket].fields.add(&fields);
+        entries[bucket].time = time;
+        updates -= 1;
     }
+    entries.retain(|entry| !entry.fields.is_empty());
 }
 
 fn sort(entries: &mut [ManagerEntry]) {

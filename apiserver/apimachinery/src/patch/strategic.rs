@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 
 use super::error::PatchError;
 use crate::schema::{PatchStrategy, Schema, SchemaNode};
+use crate::weight;
 
 const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -24,12 +25,19 @@ pub fn apply(target: &Value, patch: &Value, schema: Schema<'_>) -> Result<Value,
         return Err(PatchError::Malformed("invalid JSON document".into()));
     };
     let original = target.as_object().cloned().unwrap_or_default();
-    merge_map(original, changes, Some(schema)).map(Value::Object)
+    let mut budget = weight::MAX;
+    merge_map(original, changes, Some(schema), &mut budget).map(Value::Object)
 }
 
 type Fields = Map<String, Value>;
 
-fn merge_map(mut original: Fields, patch: &Fields, schema: Option<Schema<'_>>) -> Result<Fields, PatchError> {
+/// Merges a map. `budget` is the weight of the list items that may still be merged more than once.
+fn merge_map(
+    mut original: Fields,
+    patch: &Fields,
+    schema: Option<Schema<'_>>,
+    budget: &mut usize,
+) -> Result<Fields, PatchError> {
     match patch.get(PATCH).map(Value::as_str) {
         None | Some(Some("merge")) => {}
         Some(Some("replace")) => original.clear(),
@@ -42,7 +50,9 @@ fn merge_map(mut original: Fields, patch: &Fields, schema: Option<Schema<'_>>) -
     let server_orders: Fields = patch
         .keys()
         .filter_map(|name| name.strip_prefix(SET_ORDER))
-        .filter_map(|field| Some((field.to_owned(), original.get(field)?.clone())))
+        .filter_map(|field| {
+            Some((field.to_owned(), original.get(field).filter(|list| list.is_array())?.clone()))
+        })
         .collect();
     for (name, change) in patch {
         if name == PATCH || name == RETAIN_KEYS || name.starts_with(SET_ORDER) {
@@ -57,7 +67,7 @@ fn merge_map(mut original: Fields, patch: &Fields, schema: Option<Schema<'_>>) -
             continue;
         }
         let old = original.remove(name);
-        if let Some(merged) = merge_value(old, change, field_schema(schema, name))? {
+        if let Some(merged) = merge_value(old, change, field_schema(schema, name), budget)? {
             original.insert(name.clone(), merged);
         }
     }
@@ -80,6 +90,7 @@ fn merge_value(
     old: Option<Value>,
     change: &Value,
     schema: Option<Schema<'_>>,
+    budget: &mut usize,
 ) -> Result<Option<Value>, PatchError> {
     Ok(Some(match change {
         Value::Object(change) => {
@@ -92,14 +103,14 @@ fn merge_value(
             if !existed && change.get(PATCH).is_some_and(|directive| directive == "delete") {
                 return Ok(None);
             }
-            Value::Object(merge_map(old, change, if any { None } else { schema })?)
+            Value::Object(merge_map(old, change, if any { None } else { schema }, budget)?)
         }
         Value::Array(change) => {
             let old = match old {
                 Some(Value::Array(items)) => items,
                 _ => Vec::new(),
             };
-            Value::Array(merge_list(old, change, schema)?)
+            Value::Array(merge_list(old, change, schema, budget)?)
         }
         scalar => scalar.clone(),
     }))
@@ -109,6 +120,7 @@ fn merge_list(
     old: Vec<Value>,
     patch: &[Value],
     schema: Option<Schema<'_>>,
+    budget: &mut usize,
 ) -> Result<Vec<Value>, PatchError> {
     let Some(SchemaNode::List(list)) = schema.map(Schema::node) else {
         return Ok(plain_items(patch));
@@ -128,7 +140,7 @@ fn merge_list(
     if key.is_empty() {
         return Err(PatchError::Unprocessable("a list of maps without merge key cannot be merged".into()));
     }
-    merge_maps_by_key(old, patch, item, key)
+    merge_maps_by_key(old, patch, item, key, budget)
 }
 
 fn merge_maps_by_key(
@@ -136,6 +148,7 @@ fn merge_maps_by_key(
     patch: &[Value],
     item: Option<Schema<'_>>,
     key: &str,
+    budget: &mut usize,
 ) -> Result<Vec<Value>, PatchError> {
     let mut changes: Vec<&Fields> = Vec::new();
     let mut deleted = BTreeSet::new();
@@ -170,16 +183,25 @@ fn merge_maps_by_key(
     let server_order = old.clone();
     let mut merged = old;
     let mut positions = positions(&merged, key);
+    let mut visited = BTreeSet::new();
     for change in &changes {
         let wanted = change.get(key).ok_or_else(|| no_merge_key(change, key))?.to_string();
         match positions.get(&wanted) {
             Some(at) => {
-                let fields = merged[*at].as_object().cloned().unwrap_or_default();
-                merged[*at] = Value::Object(merge_map(fields, change, item)?);
+                // Each merge traverses the whole item, so a patch that names it repeatedly costs more than its size.
+                if !visited.insert(*at) {
+                    *budget = budget.checked_sub(weight::of(&merged[*at])).ok_or_else(|| {
+                        PatchError::TooLarge(format!(
+                            "the patch names the item with {key} {wanted} too often; combine its changes"
+                        ))
+                    })?;
+                }
+                let fields = merged[*at].as_object_mut().map(std::mem::take).unwrap_or_default();
+                merged[*at] = Value::Object(merge_map(fields, change, item, budget)?);
             }
             None => {
                 positions.insert(wanted, merged.len());
-                merged.push(Value::Object(merge_map(Fields::new(), change, item)?));
+                merged.push(Value::Object(merge_map(Fields::new(), change, item, budget)?));
             }
         }
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::fieldset::{FieldSet, Node, field_element, is_named_field};
-use crate::field_error::Path;
+use crate::field_error::LazyPath;
 use crate::schema::{ListSchema, ListType, Schema, SchemaNode};
 
 /// The way that apply traverses a value. A schemaless value is traversed only if it is an object.
@@ -83,16 +83,16 @@ fn elements(items: &[Value], list: &ListSchema, schema: Option<Schema<'_>>) -> V
 
 /// Returns the fields that an applied configuration owns. Rejects list items with missing or duplicate keys.
 pub(super) fn field_set(value: &Value, schema: Schema<'_>) -> Result<FieldSet, String> {
-    Ok(fields_node(value, Some(schema), &Path::root())?.children)
+    Ok(fields_node(value, Some(schema), &LazyPath::Root)?.children)
 }
 
-fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &Path) -> Result<Node, String> {
+fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &LazyPath<'_>) -> Result<Node, String> {
     let mut node = Node::default();
     match shape(value, schema) {
         Shape::Leaf => node.member = true,
         Shape::Fields => {
             for (name, value) in fields_of(Some(value)) {
-                let mut children = fields_node(value, field(schema, name), &path.child(name))?;
+                let mut children = fields_node(value, field(schema, name), &LazyPath::Field(path, name))?;
                 let empty = value.as_object().is_some_and(Map::is_empty);
                 children.member |= empty || !schema.is_some_and(|schema| is_named_field(schema, name));
                 node.children.put(&field_element(name), children);
@@ -102,17 +102,19 @@ fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &Path) -> Result
             let schema = item(schema);
             for (at, value) in items_of(Some(value)).iter().enumerate() {
                 let element = element(value, list, schema).map_err(|key| {
+                    let path = path.path();
                     format!(
                         ".{path}: element {at}: associative list with keys has an element that omits key \
                          field \"{key}\" (and doesn't have default value)"
                     )
                 })?;
                 if node.children.node(&element).is_some() {
+                    let path = path.path();
                     let mut twice = FieldSet::new();
                     twice.put(&element, Node { member: true, children: FieldSet::new() });
                     return Err(format!(".{path}: duplicate entries for key {}", twice.paths().concat()));
                 }
-                let mut children = fields_node(value, schema, &path.index(at))?;
+                let mut children = fields_node(value, schema, &LazyPath::Item(path, at))?;
                 children.member = true;
                 node.children.put(&element, children);
             }
@@ -263,9 +265,11 @@ fn merge_values(old: &Value, new: &Value, schema: Option<Schema<'_>>) -> Value {
     match common_shape(old, new, schema) {
         Shape::Leaf => new.clone(),
         Shape::Fields => {
-            let mut merged: Map<String, Value> = old.as_object().cloned().unwrap_or_default();
+            let kept = fields_of(Some(old)).filter(|(name, _)| new.get(name.as_str()).is_none());
+            let mut merged: Map<String, Value> =
+                kept.map(|(name, value)| (name.clone(), value.clone())).collect();
             for (name, value) in fields_of(Some(new)) {
-                let value = match merged.get(name) {
+                let value = match old.get(name.as_str()) {
                     Some(old) => merge_values(old, value, field(schema, name)),
                     None => value.clone(),
                 };

@@ -1,5 +1,7 @@
 //! The table-driven protobuf decoder.
 
+use std::cell::Cell;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -9,7 +11,7 @@ use super::error::ProtobufError;
 use super::table::{Field, MessageTable, Shape, Type};
 use super::wire::{BYTES, FIXED64, PREFIX, Reader, VARINT};
 use crate::gvk::GroupVersionKind;
-use crate::{object, time};
+use crate::{object, time, weight};
 
 /// Maximum message nesting depth. CRD schemas are the most deeply nested messages.
 const DEPTH_MAX: usize = 100;
@@ -50,7 +52,7 @@ impl MessageTable {
             return Err(ProtobufError::NotRegistered { kind, api_version });
         };
         let mut fields = Map::new();
-        self.message_into(message, raw, 0, &mut fields)?;
+        self.message_into(message, raw, 0, &Cell::new(weight::MAX), &mut fields)?;
         let mut value = Value::Object(fields);
         object::set_type_meta(&mut value, &api_version, &kind);
         Ok(value)
@@ -62,6 +64,7 @@ impl MessageTable {
         message: usize,
         bytes: &[u8],
         depth: usize,
+        budget: &Cell<usize>,
         fields: &mut Map<String, Value>,
     ) -> Result<(), ProtobufError> {
         if depth > DEPTH_MAX {
@@ -74,7 +77,7 @@ impl MessageTable {
                 reader.skip(number, wire)?;
                 continue;
             };
-            let mut input = Input { table: self, reader: &mut reader, wire, depth, field };
+            let mut input = Input { table: self, reader: &mut reader, wire, depth, budget, field };
             match (&field.name, field.shape) {
                 (None, _) => input.inlined(fields)?,
                 (Some(name), Shape::One) => input.one(name, fields)?,
@@ -124,6 +127,8 @@ struct Input<'r, 'a> {
     reader: &'r mut Reader<'a>,
     wire: u8,
     depth: usize,
+    /// The weight that the rest of the body may have.
+    budget: &'r Cell<usize>,
     field: &'r Field,
 }
 
@@ -132,7 +137,9 @@ impl<'a> Input<'_, 'a> {
     fn inlined(&mut self, fields: &mut Map<String, Value>) -> Result<(), ProtobufError> {
         let bytes = self.bytes()?;
         match self.field.of {
-            Type::Message(message) => self.table.message_into(message, bytes, self.depth + 1, fields),
+            Type::Message(message) => {
+                self.table.message_into(message, bytes, self.depth + 1, self.budget, fields)
+            }
             _ => Ok(()),
         }
     }
@@ -190,6 +197,7 @@ impl<'a> Input<'_, 'a> {
                 _ => reader.skip(number, wire)?,
             }
         }
+        self.charge(weight::of_name(&key))?;
         let value = value.unwrap_or_else(|| zero(self.field.of));
         match fields.get_mut(name) {
             Some(Value::Object(map)) => {
@@ -204,6 +212,23 @@ impl<'a> Input<'_, 'a> {
 
     /// Decodes a value of the field's type. Returns null for an empty time or raw JSON value.
     fn value(&mut self, before: Option<Value>) -> Result<Value, ProtobufError> {
+        let value = self.uncharged_value(before)?;
+        // The fields of a message have been charged already.
+        let taken = if matches!(self.field.of, Type::Message(_)) {
+            weight::shallow(&value)
+        } else {
+            weight::of(&value)
+        };
+        self.charge(taken)?;
+        Ok(value)
+    }
+
+    fn charge(&self, taken: usize) -> Result<(), ProtobufError> {
+        self.budget.set(self.budget.get().checked_sub(taken).ok_or(ProtobufError::TooLarge)?);
+        Ok(())
+    }
+
+    fn uncharged_value(&mut self, before: Option<Value>) -> Result<Value, ProtobufError> {
         Ok(match self.field.of {
             Type::String => Value::from(text(self.bytes()?)),
             Type::Bytes => Value::from(STANDARD.encode(self.bytes()?)),
@@ -246,7 +271,7 @@ impl<'a> Input<'_, 'a> {
                     Some(Value::Object(fields)) if !is_union => fields,
                     _ => Map::new(),
                 };
-                self.table.message_into(message, bytes, self.depth + 1, &mut fields)?;
+                self.table.message_into(message, bytes, self.depth + 1, self.budget, &mut fields)?;
                 if is_union {
                     // The fields of a union are named by their numbers.
                     fields.into_iter().next_back().map_or(Value::Null, |(_, value)| value)

@@ -43,6 +43,9 @@ pub enum ProtobufError {
     /// The nesting limit was exceeded.
     #[error("proto: messages are nested too deeply")]
     TooDeep,
+    /// The decoded object would exceed [`crate::weight::MAX`].
+    #[error("{}", crate::weight::EXCEEDED)]
+    TooLarge,
     /// A field contains malformed JSON.
     #[error("{0}")]
     Json(String),

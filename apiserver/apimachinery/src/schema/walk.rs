@@ -279,7 +279,9 @@ impl Check {
     }
 
     fn push(&mut self, path: &LazyPath<'_>, kind: IssueKind) {
-        self.issues.push(DecodeIssue { path: path.path().to_string(), kind });
+        if self.issues.len() < ISSUES_MAX {
+            self.issues.push(DecodeIssue { path: path.path().to_string(), kind });
+        }
     }
 }
 

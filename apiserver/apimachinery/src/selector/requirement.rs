@@ -78,7 +78,7 @@ impl Requirement {
 
     /// Returns whether a label value satisfies the requirement. `None` means that the label is absent.
     pub fn matches(&self, value: Option<&str>) -> bool {
-        let among = |value: &str| self.values.iter().any(|wanted| wanted == value);
+        let among = |value: &str| self.values.binary_search_by(|wanted| wanted.as_str().cmp(value)).is_ok();
         let number = |value: &str| value.parse::<i64>().ok();
         let bound = || self.values.first().and_then(|value| number(value));
         match (self.operator, value) {

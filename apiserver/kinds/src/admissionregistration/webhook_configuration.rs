@@ -1,5 +1,7 @@
 //! ValidatingWebhookConfiguration and MutatingWebhookConfiguration: defaults, validation and printer columns.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingWebhookConfiguration, ValidatingWebhookConfiguration,
@@ -37,7 +39,7 @@ impl Strategy for WebhookConfigurationStrategy {
     }
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        let mut seen = Vec::new();
+        let mut seen = BTreeSet::new();
         for hook in object.get("webhooks").items() {
             let name = hook.get("name");
             name.require_name(errors, names::dns1123_subdomain);
@@ -47,7 +49,7 @@ impl Strategy for WebhookConfigurationStrategy {
             if !name.is_zero() && seen.contains(&name.text()) {
                 errors.push(FieldError::duplicate(&name.path, name.text()));
             }
-            seen.push(name.text());
+            seen.insert(name.text());
             validate_resource_rules(&hook.get("rules"), errors);
             hook.get("failurePolicy").one_of(errors, &["Fail", "Ignore"]);
             hook.get("matchPolicy").one_of(errors, &["Equivalent", "Exact"]);

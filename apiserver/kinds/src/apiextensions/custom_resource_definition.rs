@@ -2,6 +2,8 @@
 //!
 //! The upstream counterpart is `k8s.io/apiextensions-apiserver/pkg/registry/customresourcedefinition`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Value, json};
@@ -118,11 +120,12 @@ fn set_name_defaults(fields: &mut Fields) {
 /// Returns `before` plus the current storage version.
 fn stored_versions(fields: &Fields, before: &[&str]) -> Value {
     let mut stored: Vec<Value> = before.iter().map(|name| Value::from(*name)).collect();
+    let mut known: BTreeSet<&str> = before.iter().copied().collect();
     let versions = fields.get("spec").map_or(&[][..], |spec| list(spec, &["versions"]));
     for version in versions.iter().filter(|version| version["storage"] == true) {
-        let name = Value::from(text(version, &["name"]));
-        if !stored.contains(&name) {
-            stored.push(name);
+        let name = text(version, &["name"]);
+        if known.insert(name) {
+            stored.push(Value::from(name));
         }
     }
     Value::Array(stored)

@@ -1,6 +1,8 @@
 //! StatefulSet: defaults, validation and printer columns. The upstream counterpart is
 //! `pkg/registry/apps/statefulset`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldErrors, names};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use serde_json::{Value, json};
@@ -150,7 +152,8 @@ fn template_with_claim_volumes(claims: &FieldRef<'_>, template: &Value) -> Value
         *volumes = Value::Array(Vec::new());
     }
     if let Some(volumes) = volumes.as_array_mut() {
-        volumes.retain(|volume| !names.contains(&volume["name"].as_str().unwrap_or_default()));
+        let claimed: BTreeSet<&str> = names.iter().copied().collect();
+        volumes.retain(|volume| !claimed.contains(volume["name"].as_str().unwrap_or_default()));
         volumes.extend(
             names
                 .iter()

@@ -3,6 +3,8 @@
 //!
 //! The upstream counterpart is `pkg/registry/certificates/certificates`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::status::quote;
 use apimachinery::{FieldError, FieldErrors, names};
 use base64::Engine;
@@ -13,7 +15,7 @@ use serde_json::{Value, json};
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::{restore_all_except, restore_field};
-use crate::json::{at, ensure_object, list, text};
+use crate::json::{at, by_key, ensure_object, list, text};
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
 use crate::table::format::human_duration;
@@ -61,11 +63,11 @@ impl Strategy for CertificateSigningRequestStrategy {
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         // A signer may not edit the approval or the denial.
         let conditions = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+        let mut before = by_key(list(old, &["status", "conditions"]), "type");
         for condition in conditions.into_iter().flatten() {
             let name = text(condition, &["type"]);
             let is_decision = matches!(name, "Approved" | "Denied");
-            let before = list(old, &["status", "conditions"]).iter().find(|old| text(old, &["type"]) == name);
-            if let Some(before) = before.filter(|_| is_decision) {
+            if let Some(before) = before.remove(name).filter(|_| is_decision) {
                 condition.clone_from(before);
             }
         }
@@ -99,13 +101,13 @@ impl Strategy for CertificateSigningRequestStrategy {
         if usages.is_empty() {
             usages.required(errors, "");
         }
-        let mut seen = Vec::new();
+        let mut seen = BTreeSet::new();
         for usage in usages.items() {
             usage.one_of(errors, &KEY_USAGES);
             if seen.contains(&usage.text()) {
                 errors.push(FieldError::duplicate(&usage.path, usage.text()));
             }
-            seen.push(usage.text());
+            seen.insert(usage.text());
         }
         let seconds = spec.get("expirationSeconds");
         if seconds.int().is_some_and(|seconds| seconds < 600) {
@@ -187,7 +189,7 @@ fn validate_conditions_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
             new.forbidden(errors, &detail);
         }
     }
-    let mut seen = Vec::new();
+    let mut seen = BTreeSet::new();
     for condition in new.items() {
         let name = condition.get("type");
         if matches!(name.text(), "Approved" | "Denied" | "Failed") {
@@ -203,7 +205,7 @@ fn validate_conditions_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
         } else if excluded.is_some_and(|excluded| seen.contains(&excluded)) {
             name.invalid(errors, "Approved and Denied conditions are mutually exclusive");
         }
-        seen.push(name.text());
+        seen.insert(name.text());
     }
 }
 

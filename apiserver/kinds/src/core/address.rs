@@ -1,10 +1,12 @@
 //! Validation of IP addresses, CIDRs and load balancer status, shared by the core, discovery and networking
 //! groups.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use apimachinery::{FieldErrors, names};
 use ipnet::IpNet;
+use serde_json::Value;
 
 use crate::field_ref::FieldRef;
 use crate::json::text;
@@ -30,13 +32,26 @@ pub(crate) fn validate_endpoint_ip(field: &FieldRef<'_>, ip: IpAddr, errors: &mu
     }
 }
 
+/// Returns every string value in `old`, for [`validate_cidr`].
+pub(crate) fn strings_of<'a>(old: Option<&FieldRef<'a>>) -> BTreeSet<&'a str> {
+    let (mut strings, mut pending) = (BTreeSet::new(), Vec::from_iter(old.map(|old| old.value)));
+    while let Some(value) = pending.pop() {
+        match value {
+            Value::Array(items) => pending.extend(items),
+            Value::Object(fields) => pending.extend(fields.values()),
+            scalar => strings.extend(scalar.as_str()),
+        }
+    }
+    strings
+}
+
 /// Validates a CIDR and returns it if it can be parsed.
 ///
 /// Validation ratchets: a value that occurs anywhere in `old` is accepted, because earlier releases were more
 /// lenient.
 pub(crate) fn validate_cidr(
     cidr: &FieldRef<'_>,
-    old: Option<&FieldRef<'_>>,
+    old: Option<&BTreeSet<&str>>,
     errors: &mut FieldErrors,
 ) -> Option<IpNet> {
     let parsed = cidr
@@ -48,7 +63,7 @@ pub(crate) fn validate_cidr(
         Some(net) if net.network() != net.addr() => "must not have bits set beyond the prefix length",
         Some(_) => return parsed,
     };
-    if old.is_none_or(|old| !old.value.to_string().contains(&cidr.value.to_string())) {
+    if old.is_none_or(|old| !old.contains(cidr.text())) {
         cidr.invalid(errors, detail);
     }
     parsed

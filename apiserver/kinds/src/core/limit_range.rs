@@ -1,5 +1,7 @@
 //! LimitRange: defaults and validation. The upstream counterpart is `pkg/registry/core/limitrange`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::core::v1::LimitRange;
 use resources::Quantity;
@@ -23,7 +25,7 @@ impl Strategy for LimitRangeStrategy {
     }
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        let mut seen = Vec::new();
+        let mut seen = BTreeSet::new();
         for item in object.get2("spec", "limits").items() {
             let limited = item.get("type");
             let name = limited.text();
@@ -36,7 +38,7 @@ impl Strategy for LimitRangeStrategy {
             if seen.contains(&name) {
                 errors.push(FieldError::duplicate(&limited.path, name));
             }
-            seen.push(name);
+            seen.insert(name);
             let sizes = [item.get2("min", "storage"), item.get2("max", "storage")];
             if name == "PersistentVolumeClaim" && sizes.iter().all(FieldRef::is_absent) {
                 let detail = "either minimum or maximum storage value is required, but neither was provided";

@@ -2,7 +2,7 @@
 //!
 //! The upstream counterpart is `pkg/registry/core/node`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use apimachinery::{FieldError, FieldErrors, Path, names};
 use k8s_openapi::api::core::v1::Node;
@@ -124,12 +124,11 @@ impl Strategy for NodeStrategy {
 }
 
 fn validate_addresses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let mut seen = Vec::new();
+    let mut seen = HashSet::new();
     for address in status.get("addresses").items() {
-        if seen.contains(&address.value) {
+        if !seen.insert(address.value) {
             errors.push(FieldError::duplicate(&address.path, address.value.clone()));
         }
-        seen.push(address.value);
     }
 }
 

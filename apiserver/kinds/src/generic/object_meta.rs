@@ -1,5 +1,7 @@
 //! Validation of `ObjectMeta`. The upstream counterpart is `k8s.io/apimachinery/pkg/api/validation`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
 
@@ -37,11 +39,11 @@ pub(crate) fn validate_create(
 pub(crate) fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !old.get("deletionTimestamp").is_absent() {
         let finalizers = new.get("finalizers");
-        let before = old.get("finalizers").items();
+        let before: BTreeSet<&str> = old.get("finalizers").items().iter().map(FieldRef::text).collect();
         let mut added: Vec<String> = finalizers
             .items()
             .iter()
-            .filter(|item| !before.iter().any(|old| old.value == item.value))
+            .filter(|item| !before.contains(item.text()))
             .map(|item| format!("{:?}", item.text()))
             .collect();
         if !added.is_empty() {
@@ -86,6 +88,9 @@ pub(crate) fn validate_annotations(annotations: &FieldRef<'_>, errors: &mut Fiel
 fn validate_owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut controller: Option<String> = None;
     for owner in references.items() {
+        if errors.is_full() {
+            return;
+        }
         let text = |name: &str| owner.get(name).text();
         let version = text("apiVersion").rsplit('/').next().unwrap_or_default();
         let empty = |errors: &mut FieldErrors, name: &str, detail: &str| {

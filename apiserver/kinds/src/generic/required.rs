@@ -1,6 +1,6 @@
 //! Validation of the fields that a schema marks as required.
 
-use apimachinery::field_error::LazyPath;
+use apimachinery::field_error::{ERRORS_MAX, LazyPath};
 use apimachinery::schema::{Schema, SchemaNode};
 use apimachinery::{FieldError, FieldErrors, Path};
 use serde_json::Value;
@@ -36,13 +36,18 @@ pub(crate) fn check(schema: Schema<'_>, builtin: bool, object: &Value, errors: &
     walk(schema, builtin, object, &LazyPath::Root, &mut missing);
     let known: Vec<String> = errors.iter().map(|error| error.field.clone()).collect();
     let covered = |path: &Path| {
-        known.iter().any(|field| field == path.as_str() || field.starts_with(&format!("{path}.")))
+        let mut rests = known.iter().filter_map(|field| field.strip_prefix(path.as_str()));
+        rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
     };
     let new = missing.into_iter().filter(|path| !covered(path));
     errors.extend(new.map(|path| FieldError::required(&path, "")));
 }
 
 fn walk(schema: Schema<'_>, builtin: bool, value: &Value, path: &LazyPath<'_>, missing: &mut Vec<Path>) {
+    // Each of these becomes an error unless one covers it already, so more could not be reported.
+    if missing.len() >= ERRORS_MAX {
+        return;
+    }
     match (schema.node(), value) {
         (SchemaNode::Object(object), Value::Object(fields)) => {
             for field in &object.fields {

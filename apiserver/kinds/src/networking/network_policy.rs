@@ -2,12 +2,14 @@
 //!
 //! The upstream counterpart is `pkg/registry/networking/networkpolicy`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldError, FieldErrors};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::address::validate_cidr;
+use crate::core::address::{strings_of, validate_cidr};
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_absent, set_if_zero};
 use crate::strategy::Strategy;
@@ -34,6 +36,7 @@ impl Strategy for NetworkPolicyStrategy {
     }
 
     fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        let old = &strings_of(old);
         let spec = object.get("spec");
         spec.get("podSelector").selector(errors);
         for (list, peers) in [("ingress", "from"), ("egress", "to")] {
@@ -81,7 +84,7 @@ fn validate_policy_port(item: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_policy_peer(peer: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate_policy_peer(peer: &FieldRef<'_>, old: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let block = peer.get("ipBlock");
     let selectors = [peer.get("podSelector"), peer.get("namespaceSelector")];
     selectors.iter().for_each(|selector| {
@@ -98,14 +101,14 @@ fn validate_policy_peer(peer: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors:
     }
 }
 
-fn validate_ip_block(block: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate_ip_block(block: &FieldRef<'_>, old: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let cidr = block.get("cidr");
     if !cidr.require(errors) {
         return;
     }
-    let Some(outer) = validate_cidr(&cidr, old, errors) else { return };
+    let Some(outer) = validate_cidr(&cidr, Some(old), errors) else { return };
     for except in block.get("except").items() {
-        let Some(inner) = validate_cidr(&except, old, errors) else { continue };
+        let Some(inner) = validate_cidr(&except, Some(old), errors) else { continue };
         if inner.prefix_len() <= outer.prefix_len() || !outer.contains(&inner.addr()) {
             except.invalid(errors, "must be a strict subset of `cidr`");
         }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
-use crate::json::semantic_eq;
+use crate::json::{by_key, list, semantic_eq};
 use crate::storage::names::validate_driver_name;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
@@ -32,20 +32,19 @@ impl Strategy for CSINodeStrategy {
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        let before = old.get2("spec", "drivers").items();
+        let mut before = by_key(list(old.value, &["spec", "drivers"]), "name");
         for driver in new.get2("spec", "drivers").items() {
-            let same_name = |old: &&FieldRef<'_>| old.get("name").value == driver.get("name").value;
             // `allocatable` is mutable: the driver refreshes it periodically.
-            let immutable_part = |driver: &FieldRef<'_>| {
-                let mut driver = driver.value.clone();
+            let immutable_part = |driver: &Value| {
+                let mut driver = driver.clone();
                 driver.as_object_mut().map(|fields| fields.remove("allocatable"));
                 driver
             };
-            if let Some(before) = before.iter().find(same_name)
-                && !semantic_eq(&immutable_part(&driver), &immutable_part(before))
+            if let Some(before) = before.remove(driver.get("name").text())
+                && !semantic_eq(&immutable_part(driver.value), &immutable_part(before))
             {
                 let path = Path::new("spec.drivers");
-                errors.push(FieldError::immutable(&path, immutable_part(&driver)));
+                errors.push(FieldError::immutable(&path, immutable_part(driver.value)));
             }
         }
     }

@@ -5,7 +5,7 @@
 //! does not exist, so two Services can never receive the same one. Each allocated IP also gets an IPAddress
 //! object (KEP-1880). An IPAddress created by a user reserves that address.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
@@ -318,20 +318,22 @@ impl Allocator<'_> {
             chosen.insert(wanted);
         }
         let mut allocated: Vec<Option<u16>> = ports.iter().map(|port| number(&port["nodePort"])).collect();
+        let explicit = ports.iter().zip(&allocated).rev();
+        let mut by_port: BTreeMap<Option<i64>, u16> =
+            explicit.filter_map(|(port, number)| Some((port["port"].as_i64(), (*number)?))).collect();
         for (index, port) in ports.iter().enumerate() {
             if allocated[index].is_some() || !allocate {
                 continue;
             }
             // In a new Service, entries with the same port and different protocols (such as DNS) share one
             // node port.
-            let mut others = ports.iter().zip(&allocated);
-            let shared_port =
-                others.find_map(|(other, number)| number.filter(|_| other["port"] == port["port"]));
+            let shared_port = by_port.get(&port["port"].as_i64()).copied();
             let node_port = match shared_port.filter(|_| self.is_new) {
                 Some(shared) => shared,
                 None => self.free_port(&chosen)?,
             };
             chosen.insert(node_port);
+            by_port.entry(port["port"].as_i64()).or_insert(node_port);
             allocated[index] = Some(node_port);
         }
         for (port, number) in spec["ports"].as_array_mut().into_iter().flatten().zip(allocated) {
@@ -371,7 +373,7 @@ impl Allocator<'_> {
         let found = self.probe(count, PORTS, |index| {
             let port = start + index;
             // A port already chosen for this Service has no allocation key yet.
-            if chosen.iter().any(|taken| u64::from(*taken) == port) {
+            if u16::try_from(port).is_ok_and(|port| chosen.contains(&port)) {
                 String::new()
             } else {
                 port.to_string()

@@ -2,6 +2,8 @@
 //!
 //! The upstream counterpart is `printPod` in `pkg/printers/internalversion`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::time;
 use serde_json::{Value, json};
 
@@ -64,7 +66,7 @@ impl Summary {
         if conditions.iter().any(gated) {
             summary.reason = "SchedulingGated".to_owned();
         }
-        let sidecars: Vec<&str> = row
+        let sidecars: BTreeSet<&str> = row
             .list(&["spec", "initContainers"])
             .iter()
             .filter(|container| text(container, &["restartPolicy"]) == "Always")
@@ -88,7 +90,7 @@ impl Summary {
 
     /// Counts init containers up to the first incomplete one. Returns whether there is such a container, and
     /// the restart count and last restart time of the sidecars.
-    fn init_containers(&mut self, row: &Row<'_>, sidecars: &[&str]) -> (bool, i64, Option<i64>) {
+    fn init_containers(&mut self, row: &Row<'_>, sidecars: &BTreeSet<&str>) -> (bool, i64, Option<i64>) {
         let (mut sidecar_restarts, mut sidecar_last) = (0, None);
         let total = row.list(&["spec", "initContainers"]).len();
         for (index, status) in list(row.object, &["status", "initContainerStatuses"]).iter().enumerate() {

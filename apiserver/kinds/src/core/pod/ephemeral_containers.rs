@@ -7,7 +7,7 @@ use crate::core::pod::update::is_mirror_pod;
 use crate::core::pod::validation::validate_pod;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_all_except;
-use crate::json::{at, ensure_object, semantic_eq};
+use crate::json::{at, by_key, ensure_object, list, semantic_eq};
 
 /// Restores everything in `new` except its metadata and ephemeral containers.
 pub(crate) fn prepare_ephemeral_containers(new: &mut Value, old: &Value) {
@@ -31,11 +31,12 @@ pub(crate) fn validate_ephemeral_containers_update(
     }
     validate_pod(new, false, errors);
     let containers = new.get2("spec", "ephemeralContainers");
+    let by_name = by_key(list(containers.value, &[]), "name");
     for before in old.get2("spec", "ephemeralContainers").items() {
         let name = before.get("name").text();
-        let change = match containers.items().iter().find(|item| item.get("name").text() == name) {
+        let change = match by_name.get(name) {
             None => "removed",
-            Some(after) if !semantic_eq(after.value, before.value) => "changed",
+            Some(after) if !semantic_eq(after, before.value) => "changed",
             Some(_) => continue,
         };
         containers

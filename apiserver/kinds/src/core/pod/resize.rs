@@ -9,7 +9,7 @@ use crate::core::pod::update::is_mirror_pod;
 use crate::core::pod::validation::validate_pod;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_all_except;
-use crate::json::{ensure_object, is_zero, list, semantic_eq};
+use crate::json::{by_key, ensure_object, is_zero, list, semantic_eq, text};
 
 const ONLY_CPU_AND_MEMORY: &str = "only cpu and memory resources are mutable";
 
@@ -24,9 +24,10 @@ pub(crate) fn prepare_resize(new: &mut Value, old: &Value) {
         spec.insert("resources".into(), resources.clone());
     }
     for name in ["containers", "initContainers"] {
-        let before = list(old, &["spec", name]);
+        // Each container is copied at most once, however often the request names it.
+        let mut before = by_key(list(old, &["spec", name]), "name");
         let containers = list(&requested, &["spec", name]).iter().map(|container| {
-            let Some(existing) = before.iter().find(|item| item["name"] == container["name"]) else {
+            let Some(existing) = before.remove(text(container, &["name"])) else {
                 return container.clone();
             };
             let mut merged = existing.clone();

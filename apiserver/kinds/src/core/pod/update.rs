@@ -3,6 +3,8 @@
 //! The upstream counterparts are `ValidatePodUpdate` and `ValidatePodStatusUpdate` in
 //! `pkg/apis/core/validation`.
 
+use std::collections::HashSet;
+
 use apimachinery::{FieldError, FieldErrors};
 use serde_json::Value;
 
@@ -42,9 +44,10 @@ pub(crate) fn validate_pod_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors
         return;
     }
     validate_tolerations_update(&after.get("tolerations"), &before.get("tolerations"), errors);
-    let gates = before.get("schedulingGates").items();
+    let gates: HashSet<&Value> =
+        before.get("schedulingGates").items().iter().map(|gate| gate.value).collect();
     for gate in after.get("schedulingGates").items() {
-        if !gates.iter().any(|old| old.value == gate.value) {
+        if !gates.contains(gate.value) {
             let detail = "only deletion is allowed, but found new scheduling gate '".to_owned()
                 + gate.get("name").text()
                 + "'";
@@ -83,7 +86,7 @@ fn validate_tolerations_update(after: &FieldRef<'_>, before: &FieldRef<'_>, erro
         value.as_object_mut().map(|fields| fields.remove("tolerationSeconds"));
         value
     };
-    let kept: Vec<Value> = after.items().iter().map(without_seconds).collect();
+    let kept: HashSet<Value> = after.items().iter().map(without_seconds).collect();
     if before.items().iter().any(|old| !kept.contains(&without_seconds(old))) {
         after.forbidden(errors, "existing toleration can not be modified except its tolerationSeconds");
     } else {

@@ -20,6 +20,7 @@ use crate::core::pod::security_context::validate_pod_security_context;
 use crate::core::pod::volume::validate_volumes;
 use crate::field_ref::FieldRef;
 use crate::generic::object_meta;
+use crate::json::{list, text};
 
 /// Validates the spec of a Pod.
 pub(crate) fn validate_pod(object: &FieldRef<'_>, is_create: bool, errors: &mut FieldErrors) {
@@ -140,12 +141,13 @@ fn validate_containers(spec: &FieldRef<'_>, volumes: &BTreeSet<String>, errors: 
         validate_unique_name(&item, &mut seen, errors);
         validate_unique_host_ports(std::slice::from_ref(&item), errors);
     }
+    let targets: BTreeSet<&str> =
+        list(spec.value, &["containers"]).iter().map(|item| text(item, &["name"])).collect();
     for item in spec.get("ephemeralContainers").items() {
         validate_container(&item, ContainerType::Ephemeral, volumes, errors);
         validate_unique_name(&item, &mut seen, errors);
         let target = item.get("targetContainerName");
-        let known = || regular.items().iter().any(|other| other.get("name").text() == target.text());
-        if !target.is_zero() && !known() {
+        if !target.is_zero() && !targets.contains(target.text()) {
             errors.push(FieldError::not_found(&target.path, target.text()));
         }
     }

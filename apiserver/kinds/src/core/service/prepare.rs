@@ -4,9 +4,11 @@
 //! The upstream counterparts are `patchAllocatedValues` and `dropTypeDependentFields` in
 //! `pkg/registry/core/service`.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
-use crate::json::{Fields, at, ensure_object, field, int, is_zero, list, text};
+use crate::json::{Fields, at, by_key, ensure_object, field, int, is_zero, list, text};
 
 /// Restores allocated values that the update omits.
 pub(crate) fn preserve_allocated_values(new: &mut Value, old: &Value) {
@@ -51,10 +53,11 @@ pub(crate) fn preserve_allocated_values(new: &mut Value, old: &Value) {
 /// now uses it.
 fn preserve_node_ports(spec: &mut Fields, before: &[Value]) {
     let Some(ports) = spec.get_mut("ports").and_then(Value::as_array_mut) else { return };
-    let taken: Vec<i64> = ports.iter().filter_map(node_port).collect();
+    let before = by_key(before, "name");
+    let taken: BTreeSet<i64> = ports.iter().filter_map(node_port).collect();
     for port in ports.iter_mut().filter(|port| node_port(port).is_none()) {
-        let semantic_eq = before.iter().find(|old| text(old, &["name"]) == text(port, &["name"]));
-        if let Some(number) = semantic_eq.and_then(node_port).filter(|number| !taken.contains(number)) {
+        let same_name = before.get(text(port, &["name"])).copied();
+        if let Some(number) = same_name.and_then(node_port).filter(|number| !taken.contains(number)) {
             port["nodePort"] = json!(number);
         }
     }
@@ -83,7 +86,7 @@ fn drop_type_dependent_fields(fields: &mut Fields, old: &Value) {
         unused.extend(["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"]);
     }
     if !has_node_ports(&new_type) && has_node_ports(old_type) {
-        let before: Vec<i64> = list(old, &["spec", "ports"]).iter().filter_map(node_port).collect();
+        let before: BTreeSet<i64> = list(old, &["spec", "ports"]).iter().filter_map(node_port).collect();
         for port in spec.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
             if node_port(port).is_some_and(|number| before.contains(&number)) {
                 port.as_object_mut().map(|port| port.remove("nodePort"));

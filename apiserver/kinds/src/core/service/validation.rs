@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::json;
 
-use crate::core::address::{PROTOCOLS, validate_cidr, validate_endpoint_ip};
+use crate::core::address::{PROTOCOLS, strings_of, validate_cidr, validate_endpoint_ip};
 use crate::field_ref::FieldRef;
 
 /// Validates the spec of a Service.
@@ -53,10 +53,11 @@ pub(crate) fn validate_service(object: &FieldRef<'_>, old: Option<&FieldRef<'_>>
             field.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");
         }
     }
+    let old_strings = strings_of(old);
     for range in ranges.items() {
         // Surrounding whitespace is allowed.
         let value = json!(range.text().trim());
-        validate_cidr(&FieldRef { value: &value, path: range.path }, old, errors);
+        validate_cidr(&FieldRef { value: &value, path: range.path }, Some(&old_strings), errors);
     }
     if is_load_balancer {
         spec.get("loadBalancerClass").check_name(errors, names::qualified_name);
