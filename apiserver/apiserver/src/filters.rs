@@ -1,9 +1,10 @@
 //! The filter chain that every request passes through, in the order of [`FilterChain::serve`]: panic
-//! recovery, audit, authentication, max-in-flight limits, impersonation, authorization, fencing and timeout.
+//! recovery, audit, authentication, max-in-flight limits, impersonation, authorization, fencing, timeout and cost.
 //! The upstream counterparts are `DefaultBuildHandlerChain` and `k8s.io/apiserver/pkg/endpoints/filters`.
 
 pub(crate) mod authentication;
 mod authorization;
+mod cost;
 mod fence;
 mod max_in_flight;
 mod timeout;
@@ -23,6 +24,7 @@ use self::authentication::Peer;
 use crate::audit::{AuditContext, CreatedName, PendingEvent};
 use crate::backends::Backends;
 use crate::extension::Extension;
+use crate::flow_control::Account;
 use crate::metrics::RequestLabels;
 use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
@@ -31,6 +33,10 @@ use crate::request::query::Query;
 use crate::response::{self, AUDIT_ID, HandlerResult};
 use crate::routes;
 use crate::state::ServerState;
+
+/// Response extension that tells the listener that the request had a valid credential.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Authenticated;
 
 /// The request pipeline between the listener and the handlers.
 pub(crate) struct FilterChain {
@@ -91,9 +97,18 @@ impl FilterChain {
             }
         };
 
+        let account = response.extensions_mut().remove::<Arc<Account>>();
         // Proxied responses are passed through unmodified.
         if wants_pretty && info.subresource != "proxy" {
-            response = response::indented(response).await;
+            let length = response::length(&response);
+            let indented = response::indented(response);
+            response = match &account {
+                Some(account) => account.run(length, indented).await,
+                None => indented.await,
+            };
+        }
+        if let Some(account) = account {
+            response = response::delivery::holding(response, account, &self.server.tasks).await;
         }
         if compress {
             response = response::compressed(response).await;
@@ -103,6 +118,9 @@ impl FilterChain {
         }
         if !info.is_long_running() {
             self.server.metrics.observe_duration(verb_label(&info.verb), started.elapsed());
+        }
+        if !matches!(audit_context.user.name.as_str(), "" | auth::ANONYMOUS) {
+            response.extensions_mut().insert(Authenticated);
         }
         let code = response.status().as_u16();
         if let (Some(audit), Some(record)) = (audit, record) {
@@ -116,7 +134,8 @@ impl FilterChain {
         response
     }
 
-    /// Runs the filters in order, then the handler.
+    /// Runs the filters in order, then the handler. Unless the request is long-running, its response carries
+    /// its [`Account`].
     async fn filter(
         &self,
         peer: &Peer,
@@ -128,7 +147,7 @@ impl FilterChain {
     ) -> HandlerResult {
         let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
         audit_context.user.clone_from(&caller);
-        let _slot = max_in_flight::acquire(&self.server.metrics, info, &caller)?;
+        let account = Arc::new(max_in_flight::acquire(&self.server, info, &caller)?);
         let user = authentication::impersonate(&self.server, caller, request.headers())?;
         audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
         let query = Query::parse(request.uri().query().unwrap_or_default());
@@ -140,6 +159,8 @@ impl FilterChain {
             query,
             headers: request.headers().clone(),
             user,
+            account: Arc::clone(&account),
+            is_in_process: matches!(peer, Peer::InProcess(_)),
             audit_id: audit_id.to_owned(),
             fence,
             now: self.server.registry.now(),
@@ -152,14 +173,18 @@ impl FilterChain {
         }
         let timeout = timeout::request_timeout(&call.query)?;
         match tokio::time::timeout(timeout, self.handle(call, request)).await {
-            Ok(result) => result,
+            Ok(result) => result.map(|mut response| {
+                response.extensions_mut().insert(account);
+                response
+            }),
             Err(_) => Err(ApiError::timeout("request did not complete within the allotted timeout", 0)),
         }
     }
 
     async fn handle(&self, call: ApiCall, request: Request<Body>) -> HandlerResult {
         if call.info.is_resource {
-            return self.backends.serve(&self.server, &call, request).await;
+            let handler = |request| self.backends.serve(&self.server, &call, request);
+            return cost::charged(&self.server, &call, request, handler).await;
         }
         let Ok(response) = self.routes.clone().oneshot(request).await;
         Ok(response)

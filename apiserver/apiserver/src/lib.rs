@@ -15,7 +15,7 @@
 //! - Generic code never matches on the name of a kind or resource. Special cases are properties of the kind,
 //!   or entries in the `resources` table, which is keyed by group and resource.
 //! - The server owns all its tasks and waits for them on shutdown.
-//! - Connections, in-flight requests and body sizes are bounded.
+//! - Connections, in-flight requests, body sizes and the memory of each user's requests are bounded.
 //!
 //! # Out of scope
 //! Raft, files and store internals: the server uses only `store_api::StoreHandle`. Protobuf is accepted in
@@ -28,6 +28,7 @@ mod bootstrap;
 mod discovery;
 mod extension;
 mod filters;
+mod flow_control;
 mod handlers;
 mod health;
 mod keyed_mutex;
@@ -35,6 +36,7 @@ mod listener;
 mod lookup;
 mod metrics;
 mod node_proxy;
+mod quorum;
 mod request;
 mod resources;
 mod response;

@@ -1,11 +1,10 @@
 //! The HTTPS listener: TLS, connection limits and graceful shutdown. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/server/secure_serving.go`.
 
-use std::collections::HashMap;
-use std::convert::Infallible;
+mod connections;
 
-use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,23 +15,17 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use crate::filters::FilterChain;
+use self::connections::{ConnectionSlot, Connections};
 use crate::filters::authentication::Peer;
+use crate::filters::{Authenticated, FilterChain};
 
-/// Maximum number of concurrent connections across all listeners. Further connections wait in the kernel's
-/// accept backlog. An HTTP/2 client needs only one.
-const CONNECTIONS_MAX: usize = 4096;
-/// Maximum number of connections from one IP address, so that a single client cannot starve the others.
-const CONNECTIONS_PER_IP_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum total size of a request's headers.
@@ -86,44 +79,7 @@ impl TlsConfig {
 pub(crate) struct Acceptor {
     chain: Arc<FilterChain>,
     tls: Arc<ServerConfig>,
-    connections: Arc<Semaphore>,
-    addresses: Arc<ConnectionCounts>,
-}
-
-/// Open connection counts by client IP.
-#[derive(Debug, Default)]
-struct ConnectionCounts(Mutex<HashMap<IpAddr, usize>>);
-
-/// Guard that counts one connection against its client IP.
-#[derive(Debug)]
-struct ConnectionSlot {
-    addresses: Arc<ConnectionCounts>,
-    address: IpAddr,
-}
-
-impl ConnectionCounts {
-    /// Reserves a connection slot for `address`, or returns `None` if it is at the limit.
-    fn reserve(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionSlot> {
-        let mut counts = self.0.lock();
-        let count = counts.entry(address).or_default();
-        if *count >= CONNECTIONS_PER_IP_MAX {
-            return None;
-        }
-        *count += 1;
-        Some(ConnectionSlot { addresses: Arc::clone(self), address })
-    }
-}
-
-impl Drop for ConnectionSlot {
-    fn drop(&mut self) {
-        let mut counts = self.addresses.0.lock();
-        if let Some(count) = counts.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.address);
-            }
-        }
-    }
+    connections: Arc<Connections>,
 }
 
 /// Completes if no request arrives within `timeout`. Never completes once a request has arrived.
@@ -135,12 +91,7 @@ async fn idle_timeout(got_request: &CancellationToken, timeout: Duration) {
 
 impl Acceptor {
     pub(crate) fn new(chain: Arc<FilterChain>, tls: ServerConfig) -> Arc<Acceptor> {
-        Arc::new(Acceptor {
-            chain,
-            tls: Arc::new(tls),
-            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            addresses: Arc::default(),
-        })
+        Arc::new(Acceptor { chain, tls: Arc::new(tls), connections: Arc::default() })
     }
 
     /// Spawns the accept loop, which runs until the server stops. Accept errors, such as file descriptor
@@ -152,19 +103,27 @@ impl Acceptor {
             loop {
                 let accepted = tokio::select! {
                     () = stop.cancelled() => return,
-                    accepted = serving.accept(&listener) => accepted,
+                    accepted = listener.accept() => accepted,
                 };
                 match accepted {
-                    Ok((stream, address, permit)) => {
-                        let Some(slot) = serving.addresses.reserve(address.ip()) else {
-                            tracing::debug!(%address, "rejecting connection: per-IP limit reached");
+                    Ok((stream, address)) => {
+                        let Some(slot) = serving.connections.reserve(address.ip()) else {
+                            tracing::debug!(%address, "rejecting connection: limit reached");
                             continue;
                         };
                         let connection = Arc::clone(&serving);
                         serving.chain.server.tasks.spawn(async move {
-                            connection.serve_connection(stream, address).await;
-                            drop((permit, slot));
+                            let displaced = slot.displaced.clone();
+                            displaced
+                                .run_until_cancelled(connection.serve_connection(
+                                    stream,
+                                    address,
+                                    Arc::new(slot),
+                                ))
+                                .await;
                         });
+                        // Lets a displaced connection close its socket before the next one is accepted.
+                        tokio::task::yield_now().await;
                     }
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept connection");
@@ -175,17 +134,13 @@ impl Acceptor {
         });
     }
 
-    async fn accept(
-        &self,
-        listener: &TcpListener,
-    ) -> io::Result<(TcpStream, SocketAddr, OwnedSemaphorePermit)> {
-        let permit = Arc::clone(&self.connections).acquire_owned().await.map_err(io::Error::other)?;
-        let (stream, address) = listener.accept().await?;
-        Ok((stream, address, permit))
-    }
-
     /// Performs the TLS handshake, then serves requests until the client disconnects or the server stops.
-    async fn serve_connection(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
+    async fn serve_connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        address: SocketAddr,
+        slot: Arc<ConnectionSlot>,
+    ) {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
@@ -207,14 +162,23 @@ impl Acceptor {
             .peer_certificates()
             .and_then(|chain| chain.first())
             .map(|certificate| ClientCertificate::read(certificate));
+        if certificate.is_some() {
+            slot.mark_authenticated();
+        }
         let peer = Arc::new(Peer::Tls { address, certificate });
         let chain = Arc::clone(&self.chain);
         let got_request = CancellationToken::new();
         let first = got_request.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             first.cancel();
-            let (chain, peer) = (Arc::clone(&chain), Arc::clone(&peer));
-            async move { Ok::<_, Infallible>(chain.serve(&peer, request.map(Body::new)).await) }
+            let (chain, peer, slot) = (Arc::clone(&chain), Arc::clone(&peer), Arc::clone(&slot));
+            async move {
+                let response = chain.serve(&peer, request.map(Body::new)).await;
+                if response.extensions().get::<Authenticated>().is_some() {
+                    slot.mark_authenticated();
+                }
+                Ok::<_, Infallible>(response)
+            }
         });
         let tasks = &self.chain.server.tasks;
         let mut builder = auto::Builder::new(tasks.clone());
@@ -248,19 +212,6 @@ impl Acceptor {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn connections_are_limited_per_ip() {
-        let addresses = Arc::new(ConnectionCounts::default());
-        let (greedy, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        let mut slots: Vec<ConnectionSlot> = std::iter::from_fn(|| addresses.reserve(greedy)).collect();
-        assert_eq!(slots.len(), CONNECTIONS_PER_IP_MAX);
-        assert!(addresses.reserve(other).is_some());
-        slots.pop();
-        assert!(addresses.reserve(greedy).is_some());
-        slots.clear();
-        assert!(addresses.0.lock().is_empty());
-    }
 
     #[tokio::test]
     async fn idle_timeout_fires_only_before_the_first_request() {

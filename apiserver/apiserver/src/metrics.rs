@@ -149,6 +149,7 @@ impl Metrics {
 }
 
 /// Keeps a gauge incremented until it is dropped.
+#[derive(Debug)]
 pub(crate) struct GaugeGuard(Gauge);
 
 impl GaugeGuard {

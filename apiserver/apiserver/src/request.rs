@@ -6,3 +6,4 @@ pub(crate) mod call;
 pub(crate) mod info;
 pub(crate) mod negotiate;
 pub(crate) mod query;
+mod yaml;

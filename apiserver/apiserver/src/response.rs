@@ -1,6 +1,7 @@
 //! Response construction: serialization, `Status` errors, `Warning` headers, pretty-printing and compression.
 //! The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/handlers/responsewriters`.
 
+pub(crate) mod delivery;
 pub(crate) mod encode;
 
 use std::convert::Infallible;
@@ -34,6 +35,11 @@ pub(crate) fn bytes(code: StatusCode, content_type: &'static str, body: impl Int
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     response
+}
+
+/// Returns the length of a response's body, or 0 if it is a stream of unknown length.
+pub(crate) fn length(response: &Response<Body>) -> usize {
+    http_body::Body::size_hint(response.body()).exact().and_then(|bytes| bytes.try_into().ok()).unwrap_or(0)
 }
 
 /// Builds a response by serializing `value`.
@@ -115,7 +121,10 @@ pub(crate) async fn indented(response: Response<Body>) -> Response<Body> {
     }
 }
 
-/// Indents valid, compact JSON without parsing it into a tree.
+/// Maximum factor by which indentation may enlarge a response. Deep nesting could reach a hundred.
+const INDENTED_GROWTH_MAX: usize = 8;
+
+/// Indents valid, compact JSON without parsing it into a tree. JSON that would grow too much stays compact.
 fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
     let (mut depth, mut in_text, mut is_escaped) = (0_usize, false, false);
@@ -124,6 +133,9 @@ fn indent(json: &[u8]) -> Vec<u8> {
         out.resize(out.len() + 2 * depth, b' ');
     };
     for (i, &byte) in json.iter().enumerate() {
+        if out.len() > INDENTED_GROWTH_MAX * json.len() {
+            return json.to_vec();
+        }
         if in_text {
             in_text = is_escaped || byte != b'"';
             is_escaped = !is_escaped && byte == b'\\';

@@ -25,12 +25,14 @@ use crate::backends::metrics_api::{self, MetricsBackend};
 use crate::extension::Extension;
 use crate::filters::FilterChain;
 use crate::filters::authentication::Peer;
+use crate::flow_control::FlowControl;
 use crate::health::Readiness;
 use crate::keyed_mutex::KeyedMutex;
 use crate::listener::{Acceptor, TlsConfig};
 use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
 use crate::node_proxy::NodeDialer;
+use crate::quorum::QuorumMonitor;
 use crate::state::ServerState;
 use crate::tasks::Tasks;
 use crate::{bootstrap, resources};
@@ -115,13 +117,16 @@ impl ApiServer {
         ));
         let lookup = Arc::new(RegistryLookup::new(Arc::clone(&registry)));
         let tasks = Tasks::new();
+        let metrics = Arc::new(Metrics::new().with_store(config.store.clone()));
         let server = Arc::new(ServerState {
             authenticator: Authenticator::new(verifier, lookup.clone()),
             authorizer: AuthorizerCache::default(),
             admission: config.admission,
             tokens: config.tokens,
             lookup,
-            metrics: Arc::new(Metrics::new().with_store(config.store.clone())),
+            flow_control: FlowControl::new(metrics.rejected.clone()),
+            metrics,
+            quorum: QuorumMonitor::default(),
             readiness: Readiness::new(config.store.clone()),
             nodes: config.nodes,
             audit: config.audit,
@@ -135,6 +140,12 @@ impl ApiServer {
         tasks.spawn({
             let server = Arc::clone(&server);
             async move { server.authorizer.run(&server.registry, &server.tasks.stop).await }
+        });
+        tasks.spawn({
+            let server = Arc::clone(&server);
+            async move {
+                server.tasks.stop.run_until_cancelled(server.quorum.run(&server.store)).await;
+            }
         });
         tasks.spawn(bootstrap::run(Arc::clone(&server), tasks.stop.clone()));
         let mut backends = Backends::new(CatalogBackend::new(resources::builtin()));

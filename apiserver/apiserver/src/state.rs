@@ -10,11 +10,13 @@ use store_api::StoreHandle;
 
 use crate::audit::AuditSink;
 use crate::authorizer_cache::AuthorizerCache;
+use crate::flow_control::FlowControl;
 use crate::health::Readiness;
 use crate::keyed_mutex::KeyedMutex;
 use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
 use crate::node_proxy::NodeDialer;
+use crate::quorum::QuorumMonitor;
 use crate::tasks::Tasks;
 
 /// State shared by the filters and handlers.
@@ -28,6 +30,8 @@ pub(crate) struct ServerState {
     pub(crate) lookup: Arc<RegistryLookup>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) readiness: Readiness,
+    pub(crate) quorum: QuorumMonitor,
+    pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
     pub(crate) audit: Option<Arc<dyn AuditSink>>,
     pub(crate) tasks: Tasks,

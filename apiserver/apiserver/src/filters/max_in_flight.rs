@@ -5,8 +5,9 @@ use apimachinery::ApiError;
 use auth::UserInfo;
 
 use super::fence::FENCED_USERS;
-use crate::metrics::{GaugeGuard, Metrics};
+use crate::flow_control::Account;
 use crate::request::info::RequestInfo;
+use crate::state::ServerState;
 
 /// Maximum number of read-only requests in flight. Further requests are rejected with 429.
 const READ_ONLY_MAX: i64 = 400;
@@ -14,34 +15,33 @@ const READ_ONLY_MAX: i64 = 400;
 /// Maximum number of mutating requests in flight.
 const MUTATING_MAX: i64 = 200;
 
-/// Acquires an in-flight slot, or fails with 429. Returns `None` for exempt requests.
+/// Opens the account of a request and takes a seat unless it is exempt, or fails with 429.
 pub(super) fn acquire(
-    metrics: &Metrics,
+    server: &ServerState,
     info: &RequestInfo,
     caller: &UserInfo,
-) -> Result<Option<GaugeGuard>, ApiError> {
-    if !is_limited(info, caller) {
-        return Ok(None);
+) -> Result<Account, ApiError> {
+    let mut account = server.flow_control.open(caller, is_exempt(caller));
+    if is_limited(info, caller) {
+        let (taken, limit) = if info.is_mutating() {
+            (&server.metrics.mutating, MUTATING_MAX)
+        } else {
+            (&server.metrics.read_only, READ_ONLY_MAX)
+        };
+        account.take_seat(info.is_mutating(), taken, limit)?;
     }
-    let (gauge, limit) = if info.is_mutating() {
-        (&metrics.mutating, MUTATING_MAX)
-    } else {
-        (&metrics.read_only, READ_ONLY_MAX)
-    };
-    let slot = GaugeGuard::with_limit(gauge, limit);
-    if slot.is_none() {
-        metrics.rejected.inc();
-        return Err(ApiError::too_many_requests("Too many requests, please try again later.", 1));
-    }
-    Ok(slot)
+    Ok(account)
 }
 
 /// Returns whether the request counts against the in-flight limits. Besides long-running requests, the
 /// exemptions are `system:masters` (so that an overloaded cluster can be repaired), health checks, and the
 /// scheduler and controllers (because in-flight requests may be waiting for them).
 fn is_limited(info: &RequestInfo, caller: &UserInfo) -> bool {
-    let is_exempt = caller.in_group(auth::MASTERS) || FENCED_USERS.contains(&caller.name.as_str());
-    !(info.is_long_running() || auth::is_open_to_anonymous(&info.path) || is_exempt)
+    !(info.is_long_running() || auth::is_open_to_anonymous(&info.path) || is_exempt(caller))
+}
+
+fn is_exempt(caller: &UserInfo) -> bool {
+    caller.in_group(auth::MASTERS) || FENCED_USERS.contains(&caller.name.as_str())
 }
 
 #[cfg(test)]

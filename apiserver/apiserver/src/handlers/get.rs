@@ -34,6 +34,7 @@ pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?;
     let options = list_options(&resource.call.query)?;
     let page = resource.server.registry.list(resource.kind, resource.namespace(), &options).await?;
+    encoder.reserve_list(&page).await?;
     encoder.list(&page).await
 }
 

@@ -1,5 +1,5 @@
 //! The `watch` verb: streams newline-delimited events until the client disconnects, the watch times out, the
-//! kind is unregistered or replaced, or the server shuts down.
+//! kind is unregistered or replaced, the member loses its quorum, or the server shuts down.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,12 +18,13 @@ use registry::watch::BOOKMARK_INTERVAL;
 use registry::{ApiWatch, ReadAt};
 use store_api::Revision;
 
+use crate::flow_control::Reservation;
 use crate::handlers::get;
 use crate::handlers::scope::ResourceRequest;
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::request::query::Query;
 use crate::response::HandlerResult;
-use crate::response::encode::{self, Encoder};
+use crate::response::encode::{self, CHUNK_BYTES, Encoder};
 
 /// Request header that asks for a bookmark as soon as the store's revision advances. The scheduler and
 /// controllers send it because a new leader lease holder may act only when all its caches, including idle
@@ -32,8 +33,6 @@ const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmar
 const EAGER_BOOKMARK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
-/// Approximate maximum size of a batch of events written as one chunk.
-const CHUNK_BYTES: usize = 64 * 1024;
 
 pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?;
@@ -42,11 +41,27 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     let mut options = watch_options(&resource.call.query, bookmark_interval)?;
     select_name(&mut options.fields, resource.name())?;
     let server = resource.server;
+    // Components of this process have no other server to turn to.
+    let needs_quorum = !resource.call.is_in_process;
+    if needs_quorum && server.quorum.is_lost() {
+        // 429 is the only status after which client-go resumes a watch instead of relisting.
+        return Err(ApiError::too_many_requests(
+            "this API server cannot reach a quorum; try again or use another master",
+            1,
+        ));
+    }
     let watch = server.registry.watch(resource.kind, resource.namespace(), &options).await?;
     let (stop, catalog, kind) =
         (server.tasks.stop.clone(), server.registry.catalog().clone(), Arc::clone(resource.kind));
     // Ending the watch makes the client reconnect, and so pick up the kind's new definition or a 404.
-    let ended = async move { stop.run_until_cancelled(catalog.removed(&kind)).await };
+    let removed = async move { stop.run_until_cancelled(catalog.removed(&kind)).await };
+    let quorum_lost = server.quorum.lost();
+    let ended = async move {
+        tokio::select! {
+            _ = removed => {}
+            () = quorum_lost, if needs_quorum => {}
+        }
+    };
     let lines = encode_events(watch, encoder, Arc::clone(&server.metrics)).take_until(ended);
     let mut response = Response::new(Body::from_stream(batch(lines)));
     let headers = response.headers_mut();
@@ -55,8 +70,20 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     Ok(response)
 }
 
+/// Encoded events, and the memory that is reserved for them until the connection has sent them.
+struct Chunk {
+    bytes: Vec<u8>,
+    memory: Reservation,
+}
+
+impl AsRef<[u8]> for Chunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 /// Encodes each event as one line. An error is sent as an `ERROR` event and ends the stream.
-fn encode_events(watch: ApiWatch, encoder: Encoder, metrics: Arc<Metrics>) -> impl Stream<Item = Vec<u8>> {
+fn encode_events(watch: ApiWatch, encoder: Encoder, metrics: Arc<Metrics>) -> impl Stream<Item = Chunk> {
     struct State {
         watch: ApiWatch,
         encoder: Encoder,
@@ -71,30 +98,34 @@ fn encode_events(watch: ApiWatch, encoder: Encoder, metrics: Arc<Metrics>) -> im
         let event = state.watch.next().await?;
         state.metrics.watch_events.inc();
         state.encoder.set_now(Timestamp::now());
-        let mut line = Vec::new();
         let encoded = match event {
-            Ok(event) => state.encoder.event(&event, state.is_first, &mut line).await,
+            Ok(event) => state.encoder.event(&event, state.is_first).await,
             Err(error) => Err(error),
         };
-        if let Err(error) = encoded {
-            encode::error_event(&error, &mut line);
-            return Some((line, None));
-        }
         state.is_first = false;
-        Some((line, Some(state)))
+        match encoded {
+            Ok((bytes, memory)) => Some((Chunk { bytes, memory }, Some(state))),
+            Err(error) => {
+                let mut bytes = Vec::new();
+                encode::error_event(&error, &mut bytes);
+                Some((Chunk { bytes, memory: Reservation::default() }, None))
+            }
+        }
     })
 }
 
 /// Joins the lines that are ready at the same time into chunks of about [`CHUNK_BYTES`].
-fn batch(lines: impl Stream<Item = Vec<u8>>) -> impl Stream<Item = Result<Bytes, Infallible>> {
+fn batch(lines: impl Stream<Item = Chunk>) -> impl Stream<Item = Result<Bytes, Infallible>> {
     stream::unfold(Box::pin(lines.fuse()), |mut lines| async move {
         let mut chunk = lines.next().await?;
-        while chunk.len() < CHUNK_BYTES
+        while chunk.bytes.len() < CHUNK_BYTES
             && let Some(Some(line)) = lines.next().now_or_never()
         {
-            chunk.extend_from_slice(&line);
+            chunk.bytes.extend_from_slice(&line.bytes);
+            // Only a line that fills the chunk has a reservation, so none is replaced.
+            chunk.memory = line.memory;
         }
-        Some((Ok(Bytes::from(chunk)), lines))
+        Some((Ok(Bytes::from_owner(chunk)), lines))
     })
 }
 

@@ -12,6 +12,7 @@ use kinds::Catalog;
 use parking_lot::Mutex;
 use store_api::{Author, Term, WriteContext};
 
+use crate::flow_control::Account;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::{self, Format};
 use crate::request::query::Query;
@@ -37,6 +38,10 @@ pub(crate) struct ApiCall {
     pub(crate) headers: HeaderMap,
     /// Effective user, after impersonation.
     pub(crate) user: UserInfo,
+    /// The seat, memory and CPU turns of the request.
+    pub(crate) account: Arc<Account>,
+    /// Whether the caller is a component of this process.
+    pub(crate) is_in_process: bool,
     /// Request ID.
     pub(crate) audit_id: String,
     /// Fencing token: the term of the leader lease that the writer holds.

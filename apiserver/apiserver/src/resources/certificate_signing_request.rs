@@ -1,6 +1,8 @@
 //! Server-set fields of a CertificateSigningRequest (CSR). The upstream counterpart is the strategy in
 //! `pkg/registry/certificates/certificates`.
 
+use std::collections::HashMap;
+
 use admission::Operation;
 use apimachinery::time;
 use auth::UserInfo;
@@ -34,11 +36,15 @@ fn stamp_requestor(user: &UserInfo, object: &mut Value) {
 fn stamp_conditions(call: &ApiCall, object: &mut Value, old: Option<&Value>) {
     let now = Value::from(time::format_time(call.now.as_second()));
     let before = old.and_then(|old| old.pointer("/status/conditions")).and_then(Value::as_array);
+    let before: HashMap<_, &Value> = before
+        .into_iter()
+        .flatten()
+        .rev()
+        .map(|old| ((old.get("type").cloned(), old.get("status").cloned()), old))
+        .collect();
     let conditions = object.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
     for fields in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
-        let is_same =
-            |old: &&Value| old.get("type") == fields.get("type") && old.get("status") == fields.get("status");
-        let previous = before.into_iter().flatten().find(is_same);
+        let previous = before.get(&(fields.get("type").cloned(), fields.get("status").cloned()));
         let since = previous.and_then(|old| old.get("lastTransitionTime")).filter(|since| !since.is_null());
         for (name, time) in [("lastUpdateTime", &now), ("lastTransitionTime", since.unwrap_or(&now))] {
             if fields.get(name).is_none_or(Value::is_null) {

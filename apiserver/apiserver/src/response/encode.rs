@@ -14,13 +14,21 @@ use kinds::Kind;
 use registry::{ListPage, StoredObject, WatchEvent};
 use serde_json::{Value, json};
 use store_api::Revision;
+use tokio_util::task::AbortOnDropHandle;
 
+use crate::flow_control::{Account, LARGE_BYTES, Pool, Reservation};
 use crate::request::call::ApiCall;
 use crate::request::negotiate::{Encoding, Format, View};
 use crate::response::{self, HandlerResult};
 
-/// Number of list items decoded and converted in one batch. The task yields to the runtime between batches.
+/// Number and size of the list items decoded and converted in one batch. The task yields to the runtime between
+/// batches.
 const DECODE_BATCH: usize = 64;
+const DECODE_BATCH_BYTES: usize = 128 * 1024;
+/// How many times faster stored bytes are copied than decoded.
+const COPY_SPEEDUP: usize = 256;
+/// Approximate maximum size of a batch of watch events written as one chunk.
+pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The `includeObject` parameter: how much of each object a Table row embeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,9 +39,10 @@ pub(crate) enum IncludeObject {
 }
 
 /// Encoder for the response to one request.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Encoder {
     kind: Arc<Kind>,
+    account: Arc<Account>,
     format: Format,
     include: IncludeObject,
     now: Timestamp,
@@ -49,7 +58,13 @@ impl Encoder {
                 return Err(ApiError::bad_request(format!("unrecognized includeObject value: {other:?}")));
             }
         };
-        Ok(Encoder { kind: Arc::clone(kind), format: call.format()?, include, now: call.now })
+        Ok(Encoder {
+            kind: Arc::clone(kind),
+            account: Arc::clone(&call.account),
+            format: call.format()?,
+            include,
+            now: call.now,
+        })
     }
 
     /// Sets the time relative to which Table cells show ages.
@@ -96,37 +111,110 @@ impl Encoder {
         if let Some(remaining) = page.remaining {
             metadata["remainingItemCount"] = json!(remaining);
         }
+        let bytes: usize = page.items.iter().map(|item| item.body().len()).sum();
         if self.splices() {
-            return Ok(self.spliced_list(&metadata, &page.items));
+            return self
+                .account
+                .run(bytes / COPY_SPEEDUP, async { Ok(self.spliced_list(&metadata, &page.items)) })
+                .await;
         }
-        let mut items = Vec::with_capacity(page.items.len());
-        for batch in page.items.chunks(DECODE_BATCH) {
-            let values = registry::decode_all(&self.kind, batch).await?;
+        self.account.run(bytes, self.decoded_list(metadata, &page.items)).await
+    }
 
-            // Decoded objects are many times larger than their bytes, so keep only the part that is returned.
-            items.extend(values.into_iter().map(|mut value| match self.format.view {
-                View::Table => self.row(value),
-                View::Metadata => partial(&value),
-                View::Full => {
-                    object::clear_type_meta(&mut value);
-                    value
+    /// Encodes a list item by item, because decoded objects are many times larger than their bytes.
+    async fn decoded_list(&self, metadata: Value, mut items: &[StoredObject]) -> HandlerResult {
+        let (mut envelope, field) = match self.format.view {
+            View::Table => (self.table(metadata, Vec::new(), true), "rows"),
+            View::Metadata => (
+                json!({"kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1", "metadata": metadata}),
+                "items",
+            ),
+            View::Full => (
+                json!({"kind": self.kind.list_kind, "apiVersion": self.kind.api_version(), "metadata": metadata}),
+                "items",
+            ),
+        };
+        if items.is_empty() {
+            envelope[field] = json!([]);
+            return Ok(response::value(StatusCode::OK, &envelope, self.format.encoding));
+        }
+        envelope.as_object_mut().map(|fields| fields.remove(field));
+        let mut out = match self.format.encoding {
+            Encoding::Json => {
+                let mut out = envelope.to_string();
+                out.pop();
+                format!("{out},\"{field}\":[")
+            }
+            Encoding::Yaml => format!("{}{field}:\n", response::yaml(&envelope)),
+        };
+        while !items.is_empty() {
+            let mut bytes = 0;
+            let fitting = items.iter().take(DECODE_BATCH).take_while(|item| {
+                bytes += item.body().len();
+                bytes <= DECODE_BATCH_BYTES
+            });
+            let (batch, rest) = items.split_at(fitting.count().max(1));
+            items = rest;
+            for mut value in registry::decode_all(&self.kind, batch).await? {
+                let item = match self.format.view {
+                    View::Table => self.row(value),
+                    View::Metadata => partial(&value),
+                    View::Full => {
+                        object::clear_type_meta(&mut value);
+                        value
+                    }
+                };
+                match self.format.encoding {
+                    Encoding::Json => out.extend([item.to_string().as_str(), ","]),
+                    Encoding::Yaml => out.push_str(&response::yaml(&Value::Array(vec![item]))),
                 }
-            }));
-            if batch.len() == DECODE_BATCH {
+            }
+            if !items.is_empty() {
                 tokio::task::yield_now().await;
             }
         }
-        let (kind, api_version) = match self.format.view {
-            View::Table => {
-                let table = self.table(metadata, items, true);
-                return Ok(response::value(StatusCode::OK, &table, self.format.encoding));
+        Ok(match self.format.encoding {
+            Encoding::Json => {
+                out.pop();
+                response::bytes(StatusCode::OK, "application/json", out + "]}\n")
             }
-            View::Metadata => ("PartialObjectMetadataList", "meta.k8s.io/v1".to_owned()),
-            View::Full => (self.kind.list_kind.as_str(), self.kind.api_version()),
+            Encoding::Yaml => response::bytes(StatusCode::OK, "application/yaml", out),
+        })
+    }
+
+    /// Reserves memory for the response that lists `page`, or fails with 429.
+    pub(crate) async fn reserve_list(&self, page: &ListPage) -> Result<(), ApiError> {
+        let bytes: usize = page.items.iter().map(|item| item.body().len()).sum();
+        self.account.reserve_response(bytes).await
+    }
+
+    /// Encodes a watch event as one line. The memory of a large one stays reserved until the returned
+    /// reservation is dropped.
+    pub(crate) async fn event(
+        &self,
+        event: &WatchEvent,
+        first: bool,
+    ) -> Result<(Vec<u8>, Reservation), ApiError> {
+        let bytes = match event {
+            WatchEvent::Added(stored) | WatchEvent::Modified(stored) | WatchEvent::Deleted(stored) => {
+                stored.body().len()
+            }
+            WatchEvent::Bookmark { .. } => 0,
         };
-        let mut list = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
-        list["items"] = Value::Array(items);
-        Ok(response::value(StatusCode::OK, &list, self.format.encoding))
+        let reserved = if bytes < CHUNK_BYTES { 0 } else { bytes };
+        let memory = self.account.reserve(Pool::Events, reserved).await?;
+        let mut line = Vec::new();
+        if self.splices() || bytes <= LARGE_BYTES {
+            self.append_event(event, first, &mut line).await?;
+            return Ok((line, memory));
+        }
+        // In a task, because the connection stops polling a watch that its client does not read.
+        let (encoder, event) = (self.clone(), event.clone());
+        let task = tokio::spawn(async move {
+            encoder.account.run(bytes, encoder.append_event(&event, first, &mut line)).await?;
+            Ok((line, memory))
+        });
+        AbortOnDropHandle::new(task).await.map_err(ApiError::internal)?
     }
 
     fn spliced_list(&self, metadata: &Value, items: &[StoredObject]) -> Response<Body> {
@@ -151,12 +239,7 @@ impl Encoder {
 
     /// Appends a watch event to `out` as one line. In a Table watch, the `first` event includes the column
     /// definitions.
-    pub(crate) async fn event(
-        &self,
-        event: &WatchEvent,
-        first: bool,
-        out: &mut Vec<u8>,
-    ) -> Result<(), ApiError> {
+    async fn append_event(&self, event: &WatchEvent, first: bool, out: &mut Vec<u8>) -> Result<(), ApiError> {
         let (name, stored) = match event {
             WatchEvent::Added(stored) => ("ADDED", stored),
             WatchEvent::Modified(stored) => ("MODIFIED", stored),

@@ -70,7 +70,7 @@ impl Api {
         Api::start_on(self.store.clone(), None, None).await
     }
 
-    async fn start_on(
+    pub(crate) async fn start_on(
         store: StoreHandle,
         nodes: Option<Arc<dyn NodeDialer>>,
         audit: Option<Arc<dyn AuditSink>>,
@@ -195,7 +195,7 @@ pub(crate) async fn send_as(
     Reply { code: parts.status.as_u16(), headers: parts.headers, bytes }
 }
 
-async fn call(
+pub(crate) async fn call(
     client: &InProcess,
     method: Method,
     path: &str,

@@ -1,5 +1,6 @@
 //! Integration tests of the API server's HTTP interface, on an in-memory store.
 
+mod allocations;
 mod api;
 mod store;
 
@@ -7,6 +8,7 @@ mod audit;
 mod authorization;
 mod bootstrap;
 mod conversion;
+mod cost;
 mod crud;
 mod deletion;
 mod discovery;
@@ -17,6 +19,7 @@ mod history;
 mod lists;
 mod metrics_api;
 mod node_proxy;
+mod overload;
 mod patches;
 mod quota;
 mod services;

@@ -61,8 +61,8 @@ fn respond(mut request: Request<hyper::body::Incoming>) -> Result<Response<Body>
     Ok(response)
 }
 
-async fn with_pod() -> (Api, String) {
-    let api = Api::start_with(Some(Arc::new(Echo))).await;
+/// Returns the token of a new service account with administrator rights.
+pub(crate) async fn with_token(api: &Api) -> String {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     api.post(accounts, &json!({"metadata": {"name": "default"}})).await.expect(201);
     let token = api.post(&format!("{accounts}/default/token"), &json!({"spec": {}})).await.expect(201);
@@ -72,6 +72,12 @@ async fn with_pod() -> (Api, String) {
         "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "default"}],
     });
     api.post("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", &binding).await.expect(201);
+    token["status"]["token"].as_str().expect("a token").to_owned()
+}
+
+async fn with_pod() -> (Api, String) {
+    let api = Api::start_with(Some(Arc::new(Echo))).await;
+    let token = with_token(&api).await;
     api.post("/api/v1/nodes", &json!({"metadata": {"name": "n1"}})).await.expect(201);
     let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});
     api.patch("/api/v1/nodes/n1/status", "application/merge-patch+json", &status).await.expect(200);
@@ -80,11 +86,16 @@ async fn with_pod() -> (Api, String) {
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "busybox:1"}]},
     });
     api.post("/api/v1/namespaces/default/pods", &pod).await.expect(201);
-    (api, token["status"]["token"].as_str().expect("a token").to_owned())
+    (api, token)
 }
 
 /// Sends one HTTP/1.1 request on a new connection that supports upgrades.
-async fn send_request(api: &Api, token: &str, path: &str, upgrade: bool) -> Response<hyper::body::Incoming> {
+pub(crate) async fn send_request(
+    api: &Api,
+    token: &str,
+    path: &str,
+    upgrade: bool,
+) -> Response<hyper::body::Incoming> {
     let mut roots = RootCertStore::empty();
     roots.add(api.certificate.clone()).expect("a certificate");
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());

@@ -1,5 +1,6 @@
 //! A single-member store without disk or consensus: the real MVCC state machine behind a mutex.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -18,6 +19,8 @@ pub(crate) struct TestStore {
     reader: store_mvcc::Reader,
     hub: WatchHub,
     lease_changes: watch::Sender<u64>,
+    /// While this is false, linearizable reads time out.
+    pub(crate) has_quorum: AtomicBool,
 }
 
 pub(crate) const TERM: Term = Term(3);
@@ -31,6 +34,7 @@ impl TestStore {
             reader,
             mvcc: Mutex::new(mvcc),
             lease_changes: watch::Sender::new(0),
+            has_quorum: AtomicBool::new(true),
         }
     }
 
@@ -60,7 +64,14 @@ impl Store for TestStore {
         applied.outcome
     }
 
-    async fn barrier(&self, _: Consistency, _: Duration) -> Result<Revision, ReadError> {
+    async fn barrier(&self, consistency: Consistency, timeout: Duration) -> Result<Revision, ReadError> {
+        let deadline = tokio::time::Instant::now() + timeout;
+        while matches!(consistency, Consistency::Linearizable) && !self.has_quorum.load(Ordering::Relaxed) {
+            if tokio::time::Instant::now() >= deadline {
+                return Err(ReadError::NoQuorum("timed out".into()));
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         Ok(self.revision())
     }
 

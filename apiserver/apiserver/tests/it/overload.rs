@@ -1,0 +1,169 @@
+//! One user cannot take the server's seats or memory from the others, and a server without a quorum ends its
+//! watches. The clock is paused, so it advances only when every task waits.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use apiserver::InProcess;
+use auth::UserInfo;
+use http::Method;
+use http_body_util::BodyExt;
+use serde_json::json;
+use store_api::StoreHandle;
+
+use crate::allocations::measured;
+use crate::api::{Api, call, send_as};
+use crate::node_proxy::{send_request, with_token};
+use crate::store::TestStore;
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const MIB: usize = 1024 * 1024;
+
+/// Starts a server with `count` ConfigMaps of `bytes` each, which everyone may read.
+async fn with_config_maps(count: usize, bytes: usize) -> Api {
+    let api = Api::start().await;
+    for n in 0..count {
+        let object = json!({"metadata": {"name": format!("c{n}")}, "data": {"a": "x".repeat(bytes)}});
+        assert_eq!(api.post(CONFIG_MAPS, &object).await.code, 201);
+    }
+    let binding = json!({
+        "metadata": {"name": "all"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": auth::AUTHENTICATED}],
+    });
+    api.post("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", &binding).await.expect(201);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    api
+}
+
+/// Returns a client for the `n`th service account of one namespace.
+fn tenant(api: &Api, n: usize) -> InProcess {
+    api.server.in_process(UserInfo::new(format!("system:serviceaccount:greedy:a{n}"), [auth::AUTHENTICATED]))
+}
+
+/// Starts lists without reading them until one is rejected, and returns the others.
+async fn unread_lists(api: &Api) -> Vec<axum::body::Body> {
+    let mut unread = Vec::new();
+    for n in 0..400 {
+        let response = call(&tenant(api, n), Method::GET, CONFIG_MAPS, &[], "").await;
+        if response.status() != 200 {
+            assert_eq!(
+                (response.status().as_u16(), response.headers()["retry-after"].as_bytes()),
+                (429, &b"1"[..])
+            );
+            return unread;
+        }
+        unread.push(response.into_body());
+    }
+    panic!("one tenant holds {} unread lists", unread.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_lists_hold_their_memory_until_they_are_read_or_time_out() {
+    let api = with_config_maps(4, 1_000_000).await;
+    let mut unread = unread_lists(&api).await;
+    assert_eq!(unread.len(), 12);
+    assert_eq!(send_as(&api.user("other"), Method::GET, CONFIG_MAPS, &[], "").await.code, 200);
+
+    let list = async || send_as(&tenant(&api, 0), Method::GET, CONFIG_MAPS, &[], "").await.code;
+    unread[0].frame().await.expect("a frame").expect("data");
+    assert_eq!(list().await, 429);
+    while unread[0].frame().await.is_some() {}
+    assert_eq!(list().await, 200);
+
+    tokio::time::sleep(Duration::from_secs(61)).await;
+    assert!(unread[1].frame().await.expect("a frame").is_err());
+    assert_eq!(unread_lists(&api).await.len(), 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_tenant_cannot_take_all_seats() {
+    let api = with_config_maps(1, 100_000).await;
+    let unread = unread_lists(&api).await;
+    assert_eq!(unread.len(), 300);
+    assert_eq!(send_as(&api.user("other"), Method::GET, CONFIG_MAPS, &[], "").await.code, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsent_watch_events_are_bounded() {
+    let api = with_config_maps(1, 1_000_000).await;
+    let path = format!("{CONFIG_MAPS}?watch=1");
+    let watch = async |client| {
+        let mut body = call(&client, Method::GET, &path, &[], "").await.into_body();
+        tokio::time::timeout(Duration::from_secs(1), body.frame()).await.ok()
+    };
+    let mut unsent = Vec::new();
+    let ((), bytes) = measured(async {
+        for n in 0..40 {
+            unsent.push(watch(tenant(&api, n)).await);
+        }
+    })
+    .await;
+    assert!(bytes < 64 * MIB && unsent.iter().flatten().count() == 16, "{bytes} bytes");
+    assert!(watch(api.user("other")).await.is_some());
+    unsent.clear();
+    assert!(watch(tenant(&api, 0)).await.is_some());
+}
+
+/// A list of one name is charged both as a list and for the object that it names.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn large_objects_are_served_in_every_format() {
+    let api = Api::start().await;
+    for name in ["a", "b"] {
+        api.post(CONFIG_MAPS, &json!({"metadata": {"name": name}, "data": {"a": "x\n".repeat(50_000)}}))
+            .await
+            .expect(201);
+    }
+    for query in ["", "?fieldSelector=metadata.name%3Da", "?labelSelector=none"] {
+        let path = format!("{CONFIG_MAPS}{query}");
+        let yaml = api.send(Method::GET, &path, &[("accept", "application/yaml")], "").await;
+        let yaml: serde_json::Value = yaml_serde::from_slice(&yaml.bytes).expect("YAML");
+        assert!(yaml == api.get(&path).await.expect(200), "{query}");
+    }
+    let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
+    let mut events = api.watch_with(&format!("{CONFIG_MAPS}?watch=1"), &table).await;
+    assert_eq!(events.next().await.expect("an event")["object"]["rows"][0]["cells"][0], "a");
+}
+
+#[tokio::test]
+async fn watches_outlast_an_election_but_not_a_lost_quorum() {
+    let store = Arc::new(TestStore::new());
+    let api = Api::start_on(StoreHandle::new(store.clone()), None, None).await;
+    let token = with_token(&api).await;
+    let path = format!("{CONFIG_MAPS}?watch=1&resourceVersion={}", api.store.revision());
+    let mut watch = send_request(&api, &token, &path, false).await;
+    while watch.status() == 403 {
+        watch = send_request(&api, &token, &path, false).await;
+    }
+    let (mut watch, mut local) = (watch.into_body(), api.watch(&path).await);
+    // Only the outages pass in paused time, because it would also skip waits for the socket.
+    let outage = async |millis| {
+        tokio::time::pause();
+        store.has_quorum.store(false, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(millis)).await;
+        tokio::time::resume();
+    };
+    let recover = async || {
+        tokio::time::pause();
+        store.has_quorum.store(true, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(1700)).await;
+        tokio::time::resume();
+    };
+    for _ in 0..5 {
+        outage(1200).await;
+        recover().await;
+    }
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await.expect(201);
+    watch.frame().await.expect("an event").expect("data");
+
+    outage(4900).await;
+    assert_eq!(send_request(&api, &token, &path, false).await.status(), 429);
+    let rest = watch.collect().await.expect("a clean end").to_bytes();
+    assert!(!String::from_utf8_lossy(&rest).contains("ERROR"));
+
+    recover().await;
+    assert_eq!(send_request(&api, &token, &path, false).await.status(), 200);
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "b"}})).await.expect(201);
+    assert_eq!([local.summary().await, local.summary().await], ["ADDED a", "ADDED b"]);
+}
