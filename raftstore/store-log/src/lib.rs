@@ -8,6 +8,8 @@
 //! - Recovery either restores every completed call or fails. A truncated torn tail holds only calls that
 //!   never completed, unless the disk corrupted the very last writes (within [`LogConfig::watermark_delay`]).
 //!   The two cases are indistinguishable, so [`Recovered::must_catch_up`] then keeps the member from voting.
+//! - A missing newest segment or WAL directory fails recovery, and a segment that was replaced by a copy from
+//!   an earlier run counts as torn. The evidence is a file next to the directory, `NAME.extent`.
 //! - Discarded frames never reappear. Each open starts a new epoch, after which frames of older epochs are
 //!   ignored, and every checksum includes the segment's generation, which invalidates the old contents of a
 //!   recycled segment.
@@ -20,9 +22,10 @@
 //! entries are freed when their whole segment is. It has no repair tool: a corrupt member is replaced.
 //!
 //! Reading order: [`types`], [`wal`], then the internals: `shared`, `entry_index`, `writer`, `segment`,
-//! `frame`, `recovery`, `scrub`.
+//! `frame`, `extent`, `recovery`, `scrub`.
 
 mod entry_index;
+mod extent;
 mod frame;
 mod fsync_latency;
 mod recovery;

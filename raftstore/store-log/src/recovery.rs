@@ -3,7 +3,7 @@
 //!
 //! The log ends at the first invalid frame, unless there is evidence that this frame was durable: a later
 //! segment whose header starts at a higher sequence number, or a later valid frame whose watermark covers it.
-//! In that case the WAL is corrupt.
+//! In that case the WAL is corrupt. So it is if the [`crate::extent`] file names a segment that is missing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use store_api::LogIndex;
 use store_env::{Disk, DiskFile, Env, OpenMode};
 
 use crate::entry_index::{EntryIndex, Location};
+use crate::extent::ExtentFile;
 use crate::frame::{
     BadHeader, Body, FORMAT, FRAME_BYTES, HEADER_BYTES, Header, Meta, UnverifiedHead, body, parse_head,
 };
@@ -40,6 +41,7 @@ pub(crate) struct Replayed<F> {
     /// The highest epoch of any valid frame, including discarded ones.
     pub(crate) epoch: u32,
     pub(crate) torn_tail: Option<TornTail>,
+    pub(crate) extent: ExtentFile<F>,
 }
 
 impl From<DiskFailure> for OpenError {
@@ -56,8 +58,10 @@ pub(crate) async fn replay<E: Env>(
 ) -> Result<Replayed<<E::Disk as Disk>::File>, OpenError> {
     let disk = env.disk();
     with_path(dir, disk.create_dir_all(dir).await)?;
+    let extent = ExtentFile::open(disk, dir).await?;
+    let reached = extent.read().await?;
     // A killed process may have left directory entries that were never synced. Make them durable before
-    // relying on them. The file contents are synced by the next write to the last segment.
+    // relying on them.
     let parent = dir.parent().unwrap_or(Path::new(""));
     with_path(parent, disk.sync_dir(parent).await)?;
     with_path(dir, disk.sync_dir(dir).await)?;
@@ -76,6 +80,10 @@ pub(crate) async fn replay<E: Env>(
             FileKind::Unfinished => with_path(&path, disk.remove(&path).await)?,
             FileKind::Foreign => {}
         }
+    }
+    if generations.iter().all(|(generation, _)| *generation < reached.generation) && reached.generation > 0 {
+        let what = format!("the newest segment, {:x}, is missing", reached.generation);
+        return Err(OpenError::Corrupt { file: dir.to_owned(), offset: 0, what });
     }
     if generations.is_empty() && next_spare > FIRST_SPARE + 1 {
         let what = "found preallocated segments but no active ones".to_owned();
@@ -110,6 +118,13 @@ pub(crate) async fn replay<E: Env>(
     if let Some(oldest) = oldest {
         replay.check_complete(&oldest.path, oldest.generation)?;
     }
+    // A killed process may also have left frames that were never synced. The next frame or segment header
+    // declares them durable, and a power loss during that write could keep it but not them.
+    if let Some((_, newest)) = segments.last_key_value() {
+        with_path(&newest.path, newest.file.sync_data().await)?;
+    }
+    let is_short = replay.next_sequence <= reached.sequence;
+    let torn_end = before.filter(|end| end.torn || is_short);
     Ok(Replayed {
         entries: replay.entries,
         meta: replay.meta,
@@ -119,7 +134,8 @@ pub(crate) async fn replay<E: Env>(
         position,
         next_sequence: replay.next_sequence,
         epoch: replay.epoch_seen,
-        torn_tail: before.and_then(|end| end.torn.then_some(TornTail { file: end.path, offset: end.offset })),
+        torn_tail: torn_end.map(|end| TornTail { file: end.path, offset: end.offset }),
+        extent,
     })
 }
 

@@ -40,7 +40,8 @@ pub(crate) enum Job {
         up_to: LogPosition,
         done: Done,
     },
-    CaughtUp {
+    MustCatchUp {
+        value: bool,
         done: Done,
     },
     Close,

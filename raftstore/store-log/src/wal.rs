@@ -79,6 +79,7 @@ impl<E: Env> Log<E> {
             meta: found.meta,
             spares: VecDeque::from(found.spares),
             next_spare: found.next_spare,
+            extent: found.extent,
         };
         let view = View {
             entries: found.entries,
@@ -202,7 +203,13 @@ impl<E: Env> Log<E> {
     /// Durably records that the member has caught up with a leader, so that an earlier torn tail no longer
     /// keeps it from voting.
     pub async fn caught_up(&self) -> Result<(), WriteError> {
-        self.durably(|_, done| Job::CaughtUp { done }).await
+        self.durably(|_, done| Job::MustCatchUp { value: false, done }).await
+    }
+
+    /// Durably sets [`Recovered::must_catch_up`], for a log that may lack acknowledged entries for another
+    /// reason than a torn tail.
+    pub async fn require_catch_up(&self) -> Result<(), WriteError> {
+        self.durably(|_, done| Job::MustCatchUp { value: true, done }).await
     }
 
     /// Waits until all earlier writes are durable.

@@ -13,9 +13,10 @@ use std::time::Duration;
 use bytes::BytesMut;
 use openraft_rt::{AsyncRuntime, Instant};
 use store_api::LogIndex;
-use store_env::{DiskFile, Env};
+use store_env::{Disk, DiskFile, Env};
 use tokio::sync::{mpsc, watch};
 
+use crate::extent::{Extent, ExtentFile};
 use crate::frame::{Body, FrameHead, HEADER_BYTES, Header, Meta, TERMINATOR_BYTES, put_frame};
 use crate::segment::{DiskFailure, Pace, PreallocatedSegment, begin, preallocate, retire, with_path};
 use crate::shared::{Done, Job, SegmentOf, Shared};
@@ -52,6 +53,7 @@ pub(crate) struct Cursor<E: Env> {
     pub(crate) meta: Meta,
     pub(crate) spares: VecDeque<PreallocatedSegment>,
     pub(crate) next_spare: u64,
+    pub(crate) extent: ExtentFile<<E::Disk as Disk>::File>,
 }
 
 pub(crate) struct Writer<E: Env> {
@@ -107,7 +109,13 @@ impl<E: Env> Writer<E> {
     /// Starts a new epoch after the recovered frames, so that discarded frames are never replayed.
     pub(crate) async fn open_epoch(&mut self) -> Result<(), DiskFailure> {
         self.put(&Body::Meta(self.at.meta)).await?;
-        self.flush().await
+        self.flush().await?;
+        self.record_extent().await
+    }
+
+    /// Records the current segment in the extent file. Nothing in a segment is acknowledged before that.
+    async fn record_extent(&mut self) -> Result<(), DiskFailure> {
+        self.at.extent.write(Extent { generation: self.at.segment.generation, sequence: self.durable }).await
     }
 
     /// Runs the writer until the log is closed or dropped.
@@ -209,9 +217,9 @@ impl<E: Env> Writer<E> {
                 self.flush().await?;
                 self.recycle().await?;
             }
-            Job::CaughtUp { done } => {
+            Job::MustCatchUp { value, done } => {
                 self.current = Some(done);
-                self.at.meta.must_catch_up = false;
+                self.at.meta.must_catch_up = value;
                 self.put(&Body::Meta(self.at.meta)).await?;
                 self.complete_with_batch();
             }
@@ -343,6 +351,7 @@ impl<E: Env> Writer<E> {
         };
         self.at.segment = begin(&self.shared.env, &self.shared.dir, &spare.path, header).await?;
         self.at.position = HEADER_BYTES;
+        self.record_extent().await?;
         self.shared.view().segments.insert(header.generation, self.at.segment.clone());
         self.put_in_current_segment(&Body::Meta(self.at.meta));
         Ok(())
@@ -457,7 +466,7 @@ fn reject(job: Job, reason: &str) {
         | Job::Vote { done, .. }
         | Job::Truncate { done, .. }
         | Job::Purge { done, .. }
-        | Job::CaughtUp { done } => done(Err(io::Error::other(reason.to_owned()))),
+        | Job::MustCatchUp { done, .. } => done(Err(io::Error::other(reason.to_owned()))),
         Job::Committed(_) | Job::Close => {}
     }
 }

@@ -76,7 +76,9 @@ fn files(dir: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
         .collect()
 }
 
+/// Replaces the WAL with `files`. The extent file is cleared, because it describes a later state.
 fn restore(dir: &Path, files: &BTreeMap<PathBuf, Vec<u8>>) -> io::Result<()> {
+    fs::write(dir.join("log.extent"), [])?;
     fs::remove_dir_all(dir.join("log"))?;
     fs::create_dir_all(dir.join("log"))?;
     files.iter().try_for_each(|(path, bytes)| fs::write(path, bytes))
@@ -292,6 +294,59 @@ async fn missing_or_truncated_segment_fails_recovery() -> TestResult {
     header[40..44].copy_from_slice(&crc.to_le_bytes());
     restore(dir.path(), &later)?;
     assert!(matches!(open(dir.path()).await, Err(OpenError::Format { found: 9, known: 1, .. })));
+    Ok(())
+}
+
+#[tokio::test]
+async fn missing_newest_segment_or_directory_fails_recovery() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let (log, _) = open(dir.path()).await?;
+    append(&log, (0..40).map(|index| entry(index, 3000)).collect()).await?;
+    log.close().await;
+    drop(log);
+    let is_segment = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "seg");
+    fs::remove_file(files(dir.path())?.into_keys().rfind(is_segment).expect("a segment"))?;
+    assert!(matches!(open(dir.path()).await, Err(OpenError::Corrupt { .. })));
+    fs::remove_dir_all(dir.path().join("log"))?;
+    for attempt in 0..2 {
+        assert!(matches!(open(dir.path()).await, Err(OpenError::Corrupt { .. })), "attempt {attempt}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn segment_from_an_earlier_run_must_catch_up() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let mut copies = Vec::new();
+    for index in 0..2 {
+        let (log, _) = open(dir.path()).await?;
+        append(&log, vec![entry(index, 100)]).await?;
+        log.close().await;
+        copies.push(files(dir.path())?);
+    }
+    copies[0].iter().try_for_each(|(path, bytes)| fs::write(path, bytes))?;
+    let (log, recovered) = open(dir.path()).await?;
+    assert_eq!((recovered.state.last, recovered.must_catch_up), (Some(position(0)), true));
+    log.close().await;
+    Ok(())
+}
+
+/// A crash during a rotation, or a release without the extent file, leaves the log ahead of that file.
+#[tokio::test]
+async fn outdated_or_invalid_extent_never_rejects_an_intact_log() -> TestResult {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("log.extent");
+    let (log, _) = open(dir.path()).await?;
+    let outdated = fs::read(&path)?;
+    append(&log, (0..40).map(|index| entry(index, 3000)).collect()).await?;
+    log.close().await;
+    drop(log);
+    for extent in [outdated, Vec::new(), vec![0xff; 20], vec![0; 20]] {
+        fs::write(&path, extent)?;
+        let (log, recovered) = open(dir.path()).await?;
+        assert_eq!((recovered.state.last, recovered.must_catch_up), (Some(position(39)), false));
+        log.close().await;
+    }
     Ok(())
 }
 

@@ -27,8 +27,8 @@ pub struct ReplicaConfig {
     /// Whether a member with an empty data directory bootstraps the cluster together with the other initial
     /// members, which must be configured the same way. Otherwise an empty member waits to be added.
     ///
-    /// Never set this for a member that lost its data directory, because it could vote twice in one term.
-    /// Such a member must rejoin under a new ID.
+    /// The cluster is created only once every initial member is running and none of them has any history,
+    /// because an empty member cannot tell on its own whether it is new or has lost its data.
     pub bootstrap: bool,
     /// The highest feature level that this member accepts and reports; at most the level of this release.
     /// Pinning it to the previous release's level during a rolling upgrade keeps a downgrade possible: as

@@ -25,10 +25,13 @@ pub enum StartError {
     },
     /// The data directory is corrupt or quarantined.
     #[error(
-        "data directory is corrupt: {0}; do not reuse it: remove this member from the cluster and add it \
+        "data directory is corrupt: {0}; move it aside, remove this member from the cluster and add it \
          again under a new ID"
     )]
     Damaged(String),
+    /// The cluster contradicted entries that this member committed. The directory may be the only good copy.
+    #[error("{0}")]
+    Contradicted(String),
     /// The log could not be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
@@ -47,6 +50,13 @@ pub enum StartError {
     /// openraft failed to start.
     #[error("failed to start Raft: {0}")]
     Raft(String),
+}
+
+impl StartError {
+    /// Returns whether the data directory is damaged, so that the member has to be replaced.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, StartError::Damaged(_) | StartError::Log(OpenError::Corrupt { .. }))
+    }
 }
 
 /// A failure to transfer leadership.

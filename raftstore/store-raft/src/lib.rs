@@ -7,6 +7,8 @@
 //!
 //! # Invariants
 //! - A write is acknowledged only after a quorum has it on disk and this member has applied it.
+//! - A member that knows its log may be incomplete, or that has none, does not vote. A member never lets a
+//!   leader overwrite entries that it knows to be committed.
 //! - The applied index and an entry's effects advance atomically.
 //! - A proposal takes effect at most once. Apply looks up its ID in a replicated deduplication window, and
 //!   the proposal expires before the window can forget it.
@@ -30,7 +32,7 @@
 //! | `storage` | data directory, WAL, snapshots, state machine, proposal deduplication |
 //! | `state` | the core that all components share |
 //! | `write`, `read` | proposals, batching and quota; ReadIndex and local reads |
-//! | `leadership` | leader lease, leadership transfer, election timeouts |
+//! | `leadership` | bootstrap, voting restrictions, leader lease, leadership transfer, election timeouts |
 //! | `membership` | membership changes, feature levels |
 //! | `store_leases` | lease renewal and expiry |
 //! | `maintenance` | auto-compaction, snapshot triggers, disk health, scrubbing |

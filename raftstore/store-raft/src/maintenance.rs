@@ -2,6 +2,7 @@
 //! the corruption check.
 
 pub(crate) mod auto_compaction;
+pub(crate) mod contradiction;
 pub(crate) mod corruption_check;
 pub(crate) mod disk_health;
 pub(crate) mod history_archive;

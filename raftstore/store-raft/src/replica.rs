@@ -1,23 +1,22 @@
 //! The lifecycle of a replica: startup, background tasks and shutdown.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::errors::{InitializeError, RaftError};
 use openraft::{AsyncRuntime, Raft, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
 use store_api::{ChangeError, Member, MemberId, Operations, StoreHandle, StoreLeaseId, WriteError};
 use store_env::{Env, PeerNet};
+use store_log::LogState;
 use store_mvcc::{History, MemoryHistory};
 
 use crate::backup::Backups;
 use crate::components::{Components, FailureCounters};
 use crate::config::ReplicaConfig;
-use crate::encoding::raft_types::Peer;
 use crate::encoding::rpc::MembershipCall;
 use crate::error::{StartError, TransferError};
-use crate::leadership::catch_up::{VoteGuard, Voting};
+use crate::leadership::bootstrap;
+use crate::leadership::catch_up::{Stage, VoteGuard, Voting};
 use crate::leadership::election_timeout::ElectionTimeouts;
 use crate::leadership::leader_lease::LeaseTracker;
 use crate::leadership::monitor::{self, MembershipSender};
@@ -30,7 +29,7 @@ use crate::membership::change::MembershipChanger;
 use crate::membership::feature_negotiation;
 use crate::read::linearizable::{ReadBarrier, ReadRequests};
 use crate::state::ReplicaState;
-use crate::storage::data_dir::{check_identity, check_quarantine};
+use crate::storage::data_dir::{check_contradicted, check_identity, check_quarantine};
 use crate::storage::log_store::LogStore;
 use crate::storage::{OpenedStorage, Storage};
 use crate::store_leases::keep_alive::LeaseKeeper;
@@ -63,19 +62,31 @@ impl<E: Env> Replica<E> {
     ) -> Result<Replica<E>, StartError> {
         // Validate the configuration before claiming the directory.
         raft_config(&config)?;
+        check_contradicted(&env).await?;
         check_quarantine(&env).await?;
         let profile = check_identity(&env, &config).await?;
         if let Some(profile) = profile {
             config.timings = config.timings.with_election(profile.election_millis);
         }
         let raft_config = raft_config(&config)?;
-        let OpenedStorage { storage, machine, boot, has_run_before, must_catch_up } =
+        let OpenedStorage { storage, machine, boot, has_run_before, is_empty, mut must_catch_up } =
             Storage::open(&env, &config, history).await?;
+        if is_empty && !config.bootstrap {
+            // The member may have been a voter under this ID before it lost its data.
+            let required = storage.log.require_catch_up().await;
+            required
+                .map_err(|error| StartError::Io { what: "failed to write the log", source: error.into() })?;
+            must_catch_up = true;
+        }
+        let stage = bootstrap_stage(&config, is_empty, &storage.log.state());
+        let is_restricted = must_catch_up || stage != Stage::Done;
+        let raft_config = openraft::Config { enable_elect: !is_restricted, ..raft_config };
         let config = Arc::new(config);
         let voting = Voting {
             not_before: has_run_before.then(|| env.now().plus(config.timings.election_max)),
             must_catch_up,
-            floor: None,
+            stage,
+            ..Voting::default()
         };
         let mut tracker = LeaseTracker::new(config.member.id, config.timings.lease());
         if has_run_before {
@@ -102,13 +113,15 @@ impl<E: Env> Replica<E> {
         let profile_version = profile.map_or(0, |profile| profile.version);
         let (components, reads) = assemble(&state, &context, voting, boot, profile_version);
         state.env.net().serve(Arc::new(PeerHandler::new(&components)));
-        if state.config.bootstrap {
-            initialize(&state, state.config.initial_members.clone()).await?;
+        if is_empty && state.config.bootstrap && stage == Stage::Done {
+            bootstrap::initialize(&state).await.map_err(StartError::Raft)?;
         }
         let mut tasks = spawn_tasks(&components, context.membership.clone(), reads, proposals);
-        if must_catch_up {
-            state.raft.runtime_config().elect(false);
-            tasks.push(spawn(&components, |c| async move { c.votes.run().await }));
+        if is_restricted {
+            tasks.push(spawn(&components, |c| async move {
+                bootstrap::run(&c.state, &c.votes).await;
+                c.votes.run().await;
+            }));
         }
         Ok(Replica { components, tasks: Mutex::new(tasks) })
     }
@@ -255,21 +268,13 @@ where
     })
 }
 
-/// Bootstraps a new cluster, unless this member already has Raft state.
-async fn initialize<E: Env>(state: &ReplicaState<E>, members: Vec<Member>) -> Result<(), StartError> {
-    let initialized =
-        state.raft.is_initialized().await.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
-    if initialized {
-        return Ok(());
-    }
-    // Each member publishes its own client URL later, which tells the others whether it has ever started.
-    let unpublished = |member: Member| (member.id.0, Peer(Member { client_url: String::new(), ..member }));
-    let members: BTreeMap<u64, Peer> = members.into_iter().map(unpublished).collect();
-    match state.raft.initialize(members).await {
-        Ok(()) => Ok(()),
-        // Another member initialized first and has already replicated its log.
-        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-        Err(error) => Err(StartError::Raft(error.to_string())),
+/// Returns how far this member has come in the bootstrap. The only member of a cluster needs no confirmation.
+fn bootstrap_stage(config: &ReplicaConfig, is_empty: bool, log: &LogState) -> Stage {
+    match log.last {
+        _ if !config.bootstrap || config.initial_members.len() == 1 => Stage::Done,
+        None if is_empty => Stage::Empty,
+        Some(last) if last.term.0 == 0 => Stage::Initialized,
+        _ => Stage::Done,
     }
 }
 
@@ -293,6 +298,9 @@ fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {
         max_in_snapshot_log_to_keep: config.snapshots.entries_kept,
         purge_batch_size: 64,
         snapshot_max_chunk_size: config.snapshots.chunk_bytes as u64,
+        // A follower's log becomes shorter when it truncates a torn tail. Without this, the leader would
+        // never send it the lost entries again.
+        allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
         // A leader that can send but not receive pauses its heartbeats, so that the others can elect a

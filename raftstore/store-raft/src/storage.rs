@@ -61,6 +61,8 @@ pub(crate) struct OpenedStorage<E: Env> {
     pub(crate) boot: u64,
     /// Whether the log holds a vote or an entry from an earlier run.
     pub(crate) has_run_before: bool,
+    /// Whether there is no Raft state at all: the member is new, or has lost everything.
+    pub(crate) is_empty: bool,
     /// Whether a torn tail was truncated from the log and the member has not caught up since.
     pub(crate) must_catch_up: bool,
 }
@@ -93,6 +95,13 @@ impl<E: Env> Storage<E> {
                 purged.index
             )));
         }
+        let has_run_before = recovered.state.vote.is_some() || recovered.state.last.is_some();
+        // Only a restore writes a snapshot before the log, and that snapshot covers a single entry.
+        if !has_run_before && covered > store_api::LogIndex(1) {
+            return Err(StartError::Damaged(format!("found a snapshot of entry {covered} but no log")));
+        }
+        let has_voted = recovered.state.vote.is_some_and(|vote| vote.term.0 > 0);
+        let is_empty = !has_voted && recovered.state.last.is_none() && found.is_none();
         let boot = env.random();
         let progress = Arc::new(Progress::default());
 
@@ -139,8 +148,14 @@ impl<E: Env> Storage<E> {
             feature_gate,
             disk_bytes: AtomicU64::new(0),
         };
-        let has_run_before = recovered.state.vote.is_some() || recovered.state.last.is_some();
-        Ok(OpenedStorage { storage, machine, boot, has_run_before, must_catch_up: recovered.must_catch_up })
+        Ok(OpenedStorage {
+            storage,
+            machine,
+            boot,
+            has_run_before,
+            is_empty,
+            must_catch_up: recovered.must_catch_up,
+        })
     }
 
     /// Updates [`Self::disk_bytes`].

@@ -3,6 +3,7 @@
 mod backups;
 mod cluster;
 mod corruption_check;
+mod damage;
 mod failover;
 mod feature_levels;
 mod key_history;

@@ -12,4 +12,5 @@ pub(crate) mod cluster;
 pub(crate) mod identity;
 pub(crate) mod provisioned;
 pub(crate) mod publish;
+pub(crate) mod repair;
 mod wiped_member;

@@ -15,6 +15,7 @@ use crate::backup::RestoredState;
 use crate::bootstrap::cluster::Cluster;
 use crate::bootstrap::identity::{Identity, StartPlan, derive_id};
 use crate::bootstrap::provisioned::ProvisionedCluster;
+use crate::bootstrap::repair;
 use crate::client::Client;
 use crate::error::{BoxError, Error};
 use crate::member::Store;
@@ -192,12 +193,34 @@ impl Builder {
     /// Starts the member on the current tokio runtime.
     ///
     /// This does not wait for a leader, so the members of a new cluster can be started one after another; use
-    /// [`Store::ready`] for that. It does wait for a peer if the member has to rejoin.
+    /// [`Store::ready`] for that. It does wait for a peer if the member has to rejoin, and for a quorum of the
+    /// other members if it has to repair a damaged data directory.
     pub fn start(self) -> BoxFuture<'static, Result<Store, Error>> {
-        Box::pin(self.start_member())
+        Box::pin(async move {
+            match self.start_member().await {
+                Err(Error::Replica(error)) if error.is_damage() => self.repair(error.into()).await?,
+                started => return started,
+            }
+            self.start_member().await
+        })
     }
 
-    async fn start_member(self) -> Result<Store, Error> {
+    /// Sets a damaged data directory aside if this member may replace itself, and otherwise returns `damage`.
+    async fn repair(&self, damage: Error) -> Result<(), Error> {
+        let (identity, security) = match (&self.topology, &self.security) {
+            (Topology::Static(cluster), Some(security)) if cluster.may_replace_member() => {
+                (cluster.initial_identity()?, security)
+            }
+            (Topology::Provisioned(cluster), Some(security)) => {
+                cluster.remove_marker()?;
+                (cluster.identity(), security)
+            }
+            _ => return Err(damage),
+        };
+        repair::set_aside(&self.data_dir, &identity, security, damage).await
+    }
+
+    async fn start_member(&self) -> Result<Store, Error> {
         let standalone = matches!(self.topology, Topology::Standalone);
         let security = match &self.security {
             // A standalone store has no peers and no listener, so its transport is never used.
@@ -226,14 +249,23 @@ impl Builder {
         for address in addresses {
             listeners.push(net.listen(address).await?);
         }
-        let replica = replica::start(disk, net, config).await?;
+        let replica = match replica::start(disk, net, config).await {
+            Ok(replica) => replica,
+            Err(error) => {
+                // Free the addresses for the next attempt.
+                for listener in &listeners {
+                    listener.shutdown().await;
+                }
+                return Err(error);
+            }
+        };
         let client = Client {
             handle: replica.handle(),
             operations: replica.operations(),
             timeout: self.request_timeout,
             standalone,
         };
-        let store = Store::new(replica, client, listeners, plan, self.data_dir, peer_tls);
+        let store = Store::new(replica, client, listeners, plan, self.data_dir.clone(), peer_tls);
         if let Topology::Provisioned(cluster) = &self.topology {
             cluster.remove_marker()?;
         }

@@ -286,6 +286,34 @@ async fn wiped_provisioned_member_rejoins_under_a_new_id() -> Result {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_member_is_repaired_only_from_a_quorum_of_the_others() -> Result {
+    let fixture = Fixture::new(&["a", "b", "c"])?;
+    let stores = fixture.start_all().await?;
+    stores[2].put("k", "v").await?;
+    let old = stores[2].member().id;
+    shutdown_all(stores).await;
+    let (damaged, kept) = (fixture.data_dir("c"), fixture.data_dir("c").with_extension("damaged-1"));
+    fs::remove_dir_all(damaged.join("log"))?;
+    let started = fixture.builder("c", Bootstrap::NewCluster).start().await;
+    assert!(matches!(&started, Err(Error::Replica(error)) if error.is_damage()), "{started:?}");
+
+    let a = fixture.builder("a", Bootstrap::Join).start().await?;
+    let mut repair = fixture.builder("c", Bootstrap::Rejoin).start();
+    assert!(timeout(Duration::from_secs(1), &mut repair).await.is_err(), "one other member is no quorum");
+    assert!(damaged.join("identity").exists() && !kept.exists());
+
+    let b = fixture.builder("b", Bootstrap::Join).start().await?;
+    let repaired = timeout(TIMEOUT, repair).await??;
+    timeout(TIMEOUT, repaired.ready()).await??;
+    catch_up(&repaired).await?;
+    assert_ne!(repaired.member().id, old);
+    assert_eq!(value(&repaired, "k").await?.as_deref(), Some("v"));
+    assert!(kept.join("identity").exists());
+    shutdown_all(vec![a, b, repaired]).await;
+    Ok(())
+}
+
 #[tokio::test]
 async fn backup_restores_in_either_format_and_at_an_earlier_revision() -> Result {
     let root = tempfile::tempdir()?;

@@ -210,6 +210,27 @@ fn completed_calls_survive_power_loss() {
     }
 }
 
+/// A killed process leaves unsynced frames, which the next incarnation reads from the page cache.
+#[test]
+fn power_loss_during_recovery_from_a_kill_leaves_a_valid_log() {
+    for seed in 0..40 {
+        let config = WorldConfig { members: 1, ..WorldConfig::new(seed) };
+        let run = run(config, |world: World| async move {
+            let mut rng = world.rng("lives");
+            let member = Member { history: Arc::default(), violations: Arc::default() };
+            for crash in [Crash::Process, Crash::Power].into_iter().cycle().take(40) {
+                let (incarnation, incarnation_rng) = (member.clone(), SimRng::new(rng.next(), 0));
+                world.start(ONE, |env| incarnation.run_incarnation(env, incarnation_rng));
+                let span = if crash == Crash::Power { 10 } else { 40 };
+                world.sleep(rng.duration(Duration::ZERO, Duration::from_millis(span))).await;
+                world.kill(ONE, crash);
+            }
+            member.violations.lock().clone()
+        });
+        assert_eq!(run.outcome, Ok(Vec::new()), "seed {seed}");
+    }
+}
+
 #[test]
 fn a_disk_that_acknowledges_too_early_is_caught() {
     let early_ack = Durability::AcknowledgesEarly(Duration::from_millis(20));

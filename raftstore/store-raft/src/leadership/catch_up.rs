@@ -2,7 +2,8 @@
 //!
 //! A member that restarts may have acknowledged a leader just before, so it rejects vote requests for one
 //! election timeout. A member that truncated a torn tail from its log may have lost entries that it
-//! acknowledged, so it neither votes nor campaigns until it has caught up.
+//! acknowledged, so it neither votes nor campaigns until it has caught up. The same applies to a member that
+//! starts empty, unless it takes part in a [`bootstrap`](super::bootstrap).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use store_api::MemberId;
+use store_api::{MemberId, Term};
 use store_env::{BootInstant, Env, PeerMethod};
 
 use crate::encoding::raft_types::RaftLogId;
@@ -22,6 +23,18 @@ use crate::storage::log_store::last_log_id;
 /// Interval at which a member that truncated its log polls the other voters.
 const CATCH_UP_POLL: Duration = Duration::from_millis(200);
 
+/// The progress of an initial member through the [`bootstrap`](super::bootstrap).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The member has no state, and takes no part in Raft.
+    Empty,
+    /// The initial membership is durable here, but perhaps not on all other members.
+    Initialized,
+    /// The bootstrap is complete, or this member has no part in it.
+    #[default]
+    Done,
+}
+
 /// Restrictions on voting and campaigning.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Voting {
@@ -32,6 +45,9 @@ pub(crate) struct Voting {
     /// The last log ID of the most up-to-date voter, once all voters have responded. No acknowledged entry
     /// beyond it survives anywhere.
     pub(crate) floor: Option<Option<RaftLogId>>,
+    pub(crate) stage: Stage,
+    /// Leaders of earlier terms are known to be deposed, although the local vote does not show it.
+    pub(crate) term_min: Term,
 }
 
 impl Voting {
@@ -40,10 +56,14 @@ impl Voting {
         if self.not_before.is_some_and(|not_before| now < not_before) {
             return Err("it has just started");
         }
+        let has_had_leader = last.is_some_and(|last| last.leader_id.term > 0);
+        if self.stage == Stage::Empty || (self.stage == Stage::Initialized && !has_had_leader) {
+            return Err("not all initial members have confirmed that the cluster is new");
+        }
         match &self.floor {
             _ if !self.must_catch_up => Ok(()),
             Some(floor) if last >= floor.as_ref() => Ok(()),
-            _ => Err("it truncated its log and has not caught up"),
+            _ => Err("its log may be incomplete and it has not caught up"),
         }
     }
 }
@@ -64,6 +84,29 @@ impl<E: Env> VoteGuard<E> {
         self.voting.lock().allows(self.state.env.now(), last)
     }
 
+    /// Checks whether this member may accept entries or a snapshot from the leader of `term`. Its
+    /// acknowledgment counts toward that leader's quorum, just like a vote.
+    pub(crate) fn may_follow(&self, term: Term) -> Result<(), &'static str> {
+        let voting = self.voting.lock();
+        if voting.stage == Stage::Empty {
+            return Err("it has no data and may have lost it");
+        }
+        if term < voting.term_min { Err("there is a leader of a later term") } else { Ok(()) }
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        self.voting.lock().stage
+    }
+
+    /// Changes the restrictions, and allows or forbids campaigns accordingly.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Voting)) {
+        let local = last_log_id(&self.state.storage.log);
+        let mut voting = self.voting.lock();
+        change(&mut voting);
+        let is_complete = !voting.must_catch_up || voting.floor.is_some_and(|floor| local >= floor);
+        self.state.raft.runtime_config().elect(voting.stage == Stage::Done && is_complete);
+    }
+
     pub(crate) fn must_catch_up(&self) -> bool {
         self.voting.lock().must_catch_up
     }
@@ -79,9 +122,7 @@ impl<E: Env> VoteGuard<E> {
                 return;
             }
             if let Some(floor) = self.most_advanced().await {
-                let local = last_log_id(&self.state.storage.log);
-                self.state.raft.runtime_config().elect(local >= floor);
-                self.voting.lock().floor = Some(floor);
+                self.update(|voting| voting.floor = Some(floor));
             }
             if self.state.sleep_or_stop(CATCH_UP_POLL).await.is_break() {
                 return;
@@ -106,13 +147,10 @@ impl<E: Env> VoteGuard<E> {
     }
 
     /// Handles the commit index of a leader that has committed an entry in its own term. Once the local log
-    /// reaches that index, it contains everything this member may have acknowledged before the truncation.
-    pub(crate) async fn observe_commit(&self, committed: Option<PositionWire>) {
-        if !self.must_catch_up() {
-            return;
-        }
-        let last = self.state.storage.log.state().last.map(|last| last.index);
-        if committed.map(|committed| committed.index) <= last {
+    /// has `matched` the leader's up to that index, it contains everything this member may have acknowledged
+    /// before the truncation. Its length alone proves nothing, since it may end in entries of another leader.
+    pub(crate) async fn observe_commit(&self, committed: PositionWire, matched: Option<PositionWire>) {
+        if self.must_catch_up() && matched >= Some(committed) {
             self.finish().await;
         }
     }
@@ -122,8 +160,7 @@ impl<E: Env> VoteGuard<E> {
         // Persist first: a member that restarts before this is durable must catch up again.
         match self.state.storage.log.caught_up().await {
             Ok(()) => {
-                self.voting.lock().must_catch_up = false;
-                self.state.raft.runtime_config().elect(true);
+                self.update(|voting| voting.must_catch_up = false);
                 tracing::info!("caught up with the leader; voting again");
             }
             Err(error) => tracing::warn!(%error, "failed to persist catch-up state"),

@@ -7,16 +7,20 @@
 //! its data directory and stops. It must rejoin under a new ID. If no quorum agrees on a hash, every member
 //! logs an error and keeps running.
 //!
+//! The majority decides only among members with the same log. If the logs differ, the minority may be right;
+//! see [`crate::maintenance::contradiction`].
+//!
 //! Members of earlier releases compare per-revision chain hashes instead; those requests are still served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use store_api::{LogIndex, MemberId};
 use store_env::{Env, PeerMethod};
 
 use crate::deadline::Deadline;
-use crate::encoding::rpc::{self, HashCall, HashReply};
+use crate::encoding::rpc::{self, HashCall, HashReply, StatusReply};
 use crate::leadership::status::Leadership;
 use crate::leadership::transfer;
 use crate::state::ReplicaState;
@@ -82,6 +86,9 @@ async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) {
     let known = replies.into_iter().filter_map(|(id, reply)| Some((id, reply.hash?)));
     let hashes: BTreeMap<MemberId, u64> = known.chain([(me, local)]).collect();
     let finding = compare_hashes(me, &hashes, &voters);
+    if finding == Finding::ThisMember && !shares_log_with_quorum(state, &voters).await {
+        return;
+    }
     if std::mem::replace(logged, finding.clone()) == finding {
         return;
     }
@@ -99,11 +106,21 @@ async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) {
     }
 }
 
+/// Returns whether the logs of a quorum of other voters end in the term of the last entry applied here. They
+/// then come from the same leader, so they contain the same entries.
+async fn shares_log_with_quorum<E: Env>(state: &ReplicaState<E>, voters: &BTreeSet<MemberId>) -> bool {
+    let (term, timeout) = (state.storage.progress.term_start().term, state.config.timings.transfer_timeout);
+    let replies: BTreeMap<MemberId, StatusReply> =
+        state.broadcast(voters, PeerMethod::Status, Bytes::new(), timeout).await;
+    replies.values().filter(|reply| reply.last.is_some_and(|last| last.term == term)).count()
+        > voters.len() / 2
+}
+
 /// Stops this member and prevents it from restarting on this data directory.
 async fn quarantine<E: Env>(leadership: &Leadership<E>, entry: LogIndex) {
     let reason = format!(
-        "state diverged from the majority at entry {entry}; remove this member from the cluster and add it \
-         again under a new ID"
+        "state diverged from the majority at entry {entry}; this member must rejoin under a new ID, which a \
+         master does at its next start"
     );
     tracing::error!(reason, "quarantining this member");
     // Persist the marker first, so that a restart cannot bring the member back.

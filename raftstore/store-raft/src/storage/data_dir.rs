@@ -1,11 +1,13 @@
-//! The data directory: its layout, identity file and quarantine marker.
+//! The data directory: its layout, identity file and markers.
 //!
 //! | path | contents |
 //! |---|---|
 //! | `identity` | cluster ID, member ID and election timeout profile |
 //! | `log/` | the write-ahead log (WAL) |
+//! | `log.extent` | how far the WAL has reached, to detect the loss of its end |
 //! | `snapshots/` | snapshot files |
 //! | `quarantine` | present if the member diverged and must not start again |
+//! | `contradicted` | present if the cluster lost entries that this member has committed |
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -143,27 +145,49 @@ pub(crate) async fn dir_size<E: Env>(env: &E, dir: &Path) -> io::Result<u64> {
 
 /// The quarantine marker. It contains the reason.
 const QUARANTINE: &str = "quarantine";
+/// The marker of a member whose committed entries were contradicted. It contains the explanation. Unlike a
+/// quarantine, it does not keep backup and recovery from reading the directory.
+pub(crate) const CONTRADICTED: &str = "contradicted";
 
 /// Writes the quarantine marker, which prevents any further start from this directory.
 pub(crate) async fn quarantine<E: Env>(env: &E, reason: &str) -> io::Result<()> {
-    let disk = env.disk();
-    let file = disk.open(Path::new(QUARANTINE), OpenMode::Write).await?;
-    file.set_len(0).await?;
-    file.write_at_and_sync(0, Bytes::copy_from_slice(reason.as_bytes())).await?;
-    disk.sync_dir(Path::new("")).await
+    write_marker(env, QUARANTINE, reason).await
 }
 
 /// Fails if the directory is quarantined.
 pub(crate) async fn check_quarantine<E: Env>(env: &E) -> Result<(), StartError> {
-    let failed = |source| StartError::Io { what: "failed to read the quarantine marker", source };
-    let file = match env.disk().open(Path::new(QUARANTINE), OpenMode::Read).await {
+    let Some(reason) = read_marker(env, QUARANTINE).await? else { return Ok(()) };
+    Err(StartError::Damaged(format!("member is quarantined: {reason}")))
+}
+
+/// Writes the [`CONTRADICTED`] marker, which prevents a start until the operator removes it.
+pub(crate) async fn mark_contradicted<E: Env>(env: &E, explanation: &str) -> io::Result<()> {
+    write_marker(env, CONTRADICTED, explanation).await
+}
+
+/// Fails if the directory has the [`CONTRADICTED`] marker.
+pub(crate) async fn check_contradicted<E: Env>(env: &E) -> Result<(), StartError> {
+    read_marker(env, CONTRADICTED).await?.map_or(Ok(()), |text| Err(StartError::Contradicted(text)))
+}
+
+async fn write_marker<E: Env>(env: &E, name: &str, text: &str) -> io::Result<()> {
+    let disk = env.disk();
+    let file = disk.open(Path::new(name), OpenMode::Write).await?;
+    file.set_len(0).await?;
+    file.write_at_and_sync(0, Bytes::copy_from_slice(text.as_bytes())).await?;
+    disk.sync_dir(Path::new("")).await
+}
+
+async fn read_marker<E: Env>(env: &E, name: &str) -> Result<Option<String>, StartError> {
+    let failed = |source| StartError::Io { what: "failed to read a marker file", source };
+    let file = match env.disk().open(Path::new(name), OpenMode::Read).await {
         Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(failed(source)),
     };
     let size = file.size().await.map_err(failed)?;
-    let reason = file.read_at(0, size as usize).await.map_err(failed)?;
-    Err(StartError::Damaged(format!("member is quarantined: {}", String::from_utf8_lossy(&reason))))
+    let text = file.read_at(0, size as usize).await.map_err(failed)?;
+    Ok(Some(String::from_utf8_lossy(&text).into_owned()))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Formatter};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -118,7 +119,8 @@ impl Cluster {
         cluster.begin().await
     }
 
-    fn empty(count: u64, snapshots: SnapshotConfig) -> Cluster {
+    /// Returns a cluster whose members have not started.
+    pub(crate) fn empty(count: u64, snapshots: SnapshotConfig) -> Cluster {
         Cluster {
             dir: tempfile::tempdir().expect("a temporary directory"),
             network: Arc::default(),
@@ -168,12 +170,20 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn data_dir(&self, id: u64) -> PathBuf {
+        self.dir.path().join(id.to_string())
+    }
+
     /// Returns the environment of a member. A canceled peer call can hold the directory lock briefly after
     /// the replica has stopped.
     pub(crate) async fn env(&self, id: u64) -> Env {
-        let dir = self.dir.path().join(id.to_string());
+        let dir = self.data_dir(id);
         let disk = self.eventually("the data directory is unlocked", |_| RealDisk::open(&dir).ok()).await;
-        RealEnv::new(disk, LocalNet { me: MemberId(id), network: self.network.clone() })
+        RealEnv::new(disk, self.net(id))
+    }
+
+    pub(crate) fn net(&self, id: u64) -> LocalNet {
+        LocalNet { me: MemberId(id), network: self.network.clone() }
     }
 
     /// Starts a member on its data directory.

@@ -18,7 +18,7 @@ mod message;
 mod tls;
 mod traffic;
 
-pub use self::admin::{ANONYMOUS, add_learner, fetch_cluster_info, remove_member};
+pub use self::admin::{ANONYMOUS, add_learner, fetch_cluster_info, has_quorum, remove_member};
 pub use self::client::TonicNet;
 pub use self::listener::{ListenError, PeerListener};
 pub use self::tls::{PeerAuth, PeerTls, TlsError, peer_name};

@@ -18,9 +18,11 @@ use crate::encoding::raft_types::{Proposal, RaftLogId};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_id_from_stored};
 use crate::encoding::rpc::{
     self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, MembershipCall,
-    MembershipReply, StatusReply, Transfer, TransferReply, VoteCall, VoteReply, refused,
+    MembershipReply, SnapshotChunk, StatusReply, Transfer, TransferReply, VoteCall, VoteReply, refused,
 };
-use crate::maintenance::corruption_check;
+use crate::leadership::bootstrap;
+use crate::leadership::catch_up::Stage;
+use crate::maintenance::{contradiction, corruption_check};
 use crate::transport::snapshot_receiver::SnapshotReceiver;
 
 /// Upper bound on the timeout of a forwarded write.
@@ -57,11 +59,11 @@ impl<E: Env> PeerService for PeerHandler<E> {
             PeerMethod::PreVote => {
                 vote(&replica, rpc::decode_call(&body)?, true).await.map(|a| rpc::encode(&a))
             }
-            PeerMethod::Snapshot => self
-                .snapshots
-                .receive(&replica.state, from, rpc::decode_call(&body)?)
-                .await
-                .map(|a| rpc::encode(&a)),
+            PeerMethod::Snapshot => {
+                let chunk: SnapshotChunk = rpc::decode_call(&body)?;
+                check_leader(&replica, chunk.vote, [chunk.last].into_iter()).await?;
+                self.snapshots.receive(&replica.state, from, chunk).await.map(|a| rpc::encode(&a))
+            }
             PeerMethod::TransferLeader => {
                 transfer(&replica, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a))
             }
@@ -92,7 +94,11 @@ impl<E: Env> PeerService for PeerHandler<E> {
                     let member = replica.state.config.resolve_member(MemberId(*id), &recorded.0);
                     Member { client_url: recorded.0.client_url.clone(), ..member }
                 });
-                let members = known.collect();
+                let members = match replica.votes.stage() {
+                    // The other initial members may need the list to start, and the bootstrap waits for them.
+                    Stage::Empty => bootstrap::initial_members(&replica.state.config).collect(),
+                    Stage::Initialized | Stage::Done => known.collect(),
+                };
                 let cluster_id = replica.state.config.cluster_id.clone();
                 Ok(rpc::encode(&ClusterInfo { cluster_id, members }))
             }
@@ -105,7 +111,24 @@ impl<E: Env> PeerService for PeerHandler<E> {
     }
 }
 
+/// Checks that it is safe to accept data from a `leader` whose log has entries at `positions`.
+async fn check_leader<E: Env>(
+    replica: &Components<E>,
+    leader: VoteWire,
+    positions: impl Iterator<Item = PositionWire>,
+) -> Result<(), PeerCallError> {
+    replica
+        .votes
+        .may_follow(leader.term)
+        .map_err(|reason| refused(format!("member cannot follow: {reason}")))?;
+    contradiction::check_entries(&replica.state, leader, positions).await
+}
+
 async fn append<E: Env>(replica: &Components<E>, call: Append) -> Result<AppendReply, PeerCallError> {
+    let positions: Vec<_> =
+        call.previous.into_iter().chain(call.entries.iter().map(|entry| entry.at)).collect();
+    let last = positions.last().copied();
+    check_leader(replica, call.vote, positions.into_iter()).await?;
     let entries: Result<Vec<_>, CodecError> = call.entries.into_iter().map(EntryWire::into_entry).collect();
     let request = AppendEntriesRequest {
         vote: call.vote.vote(),
@@ -118,9 +141,11 @@ async fn append<E: Env>(replica: &Components<E>, call: Append) -> Result<AppendR
     if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
         // Record the contact before replying: the leader lease's safety depends on this order.
         replica.leadership.record_leader_append(call.vote.term, Duration::from_millis(call.lease_left_ms));
-        if call.committed.is_some_and(|committed| committed.term == call.vote.term) {
-            replica.votes.observe_commit(call.committed).await;
-        }
+    }
+    if matches!(response, AppendEntriesResponse::Success)
+        && let Some(committed) = call.committed.filter(|committed| committed.term == call.vote.term)
+    {
+        replica.votes.observe_commit(committed, last).await;
     }
     Ok(match response {
         AppendEntriesResponse::Success => AppendReply::Success,
@@ -197,10 +222,12 @@ fn status<E: Env>(replica: &Components<E>) -> StatusReply {
     let view = replica.state.storage.reader.view();
     let log = replica.state.storage.log.state();
     let must_catch_up = replica.votes.must_catch_up();
+    // The bootstrap relies on the first entry being durable once it is reported.
+    let last = log.last.filter(|_| replica.votes.stage() != Stage::Empty);
     StatusReply {
         member: replica.state.config.member.id,
         term: log.vote.map_or(Term(0), |vote| vote.term),
-        last: log.last.map(|last| PositionWire::of(&log_id_from_stored(last))),
+        last: last.map(|last| PositionWire::of(&log_id_from_stored(last))),
         applied: view.applied().0,
         revision: view.revision(),
         state_hash: view.state_hash(),

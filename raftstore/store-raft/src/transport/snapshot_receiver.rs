@@ -12,6 +12,7 @@ use store_env::{Env, PeerCallError};
 use crate::encoding::raft_types::Snapshot;
 use crate::encoding::raft_values::{PositionWire, VoteWire};
 use crate::encoding::rpc::{SnapshotChunk, SnapshotReply, refused};
+use crate::maintenance::contradiction;
 use crate::state::ReplicaState;
 use crate::storage::snapshots::IncomingSnapshot;
 
@@ -128,6 +129,9 @@ async fn install<E: Env>(
     let meta = data.file.meta.clone();
     if meta.last_log_id.as_ref().map(PositionWire::of) != Some(last) || last.term > vote.term {
         return Err(refused("snapshot does not match its announced metadata"));
+    }
+    if let Some(received) = data.received_state.as_ref().map(|received| received.mvcc.view()) {
+        contradiction::check_snapshot(state, received).await?;
     }
     let response = state
         .raft

@@ -22,12 +22,13 @@ pub enum Bootstrap {
     Join,
     /// Waits for a peer to respond, then adds this member under a new ID and promotes it once it has caught up.
     /// If the member has run before, its old ID is removed first, which needs a quorum of the other members.
+    /// With such a quorum, a damaged data directory is renamed to `NAME.damaged-N` and the member rejoins too.
     ///
     /// A restored cluster has a new cluster ID and is rejected; use [`Bootstrap::Join`] there.
     Rejoin,
     /// Creates the cluster together with the other initial members. Fails with [`Error::WipedMember`] if a
-    /// reachable peer has seen this member run. Unreachable peers are assumed not to have started yet, so use
-    /// this for the first start only. The equivalent of etcd's `--initial-cluster-state new`.
+    /// reachable peer has seen this member run. No leader is elected until all initial members are running. The
+    /// equivalent of etcd's `--initial-cluster-state new`.
     NewCluster,
 }
 
@@ -157,6 +158,7 @@ impl Cluster {
             return Err(Error::EtcdDataDir(data_dir.to_owned()));
         }
         let initial = self.initial_identity()?;
+        let initial_ids = (initial.cluster_id.clone(), initial.member.id);
         let identity = match (stored, self.bootstrap) {
             (Some((cluster_id, id)), _) => with_ids(initial, cluster_id, id),
             (None, Bootstrap::NewCluster) => {
@@ -178,10 +180,12 @@ impl Cluster {
                 with_ids(initial, cluster_id, id)
             }
         };
+        // The bootstrap needs every initial member, however it was started, and no other.
+        let initialize = (identity.cluster_id.clone(), identity.member.id) == initial_ids;
         Ok(StartPlan {
             etcd_cluster_id: parse_cluster_id(&identity.cluster_id)?,
             identity,
-            initialize: self.bootstrap == Bootstrap::NewCluster,
+            initialize,
             self_promote: self.bootstrap == Bootstrap::Rejoin,
             updatable_addresses: true,
         })

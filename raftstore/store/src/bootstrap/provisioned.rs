@@ -18,7 +18,7 @@ const BOOTSTRAP_MARKER: &str = "begins";
 ///
 /// A member with an empty data directory creates the cluster only if [`allow_bootstrap`] was called for
 /// `marker_dir`, and that permission is used up by its first start. Otherwise it behaves as with
-/// [`Bootstrap::Rejoin`](crate::Bootstrap::Rejoin).
+/// [`Bootstrap::Rejoin`](crate::Bootstrap::Rejoin), which also repairs a damaged data directory.
 ///
 /// The addresses given here take precedence over the replicated membership, so a stopped cluster can be moved
 /// to new addresses.

@@ -1,8 +1,9 @@
 //! Detects a member that has lost its data, and either rejects it or replaces it under a new ID.
 //!
 //! A peer's view of the membership can be stale, so all reachable peers are queried, and one that has seen the
-//! member start overrides the rest. One case remains undetected: the member lost its data moments after its very
-//! first start, and the only reachable peer has been disconnected since before then.
+//! member start overrides the rest. If no reachable peer has seen it, the member starts under its old ID, but the
+//! replica does not vote until every initial member has confirmed that the cluster is new, or it has caught up with
+//! a leader.
 
 use std::time::Duration;
 

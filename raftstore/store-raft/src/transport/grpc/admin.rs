@@ -8,7 +8,7 @@ use store_api::{Member, MemberId};
 use store_env::{PeerMethod, PeerNet};
 use tokio::time::Instant;
 
-use crate::encoding::rpc::{self, ClusterInfo, MembershipCall, MembershipReply};
+use crate::encoding::rpc::{self, ClusterInfo, MembershipCall, MembershipReply, ReadIndexReply};
 use crate::transport::grpc::client::{TonicNet, connect};
 use crate::transport::grpc::message::Call;
 use crate::transport::grpc::tls::PeerAuth;
@@ -33,6 +33,19 @@ pub async fn fetch_cluster_info(auth: PeerAuth, address: &str) -> Result<Cluster
     let reply = tokio::time::timeout(CLUSTER_INFO_TIMEOUT, connection.call(call)).await;
     let reply = reply.map_err(|_| format!("{address}: request timed out"))?;
     reply.and_then(|bytes| rpc::decode_reply(&bytes)).map_err(|error| format!("{address}: {error}"))
+}
+
+/// Returns whether one of the members has just confirmed its leadership with a quorum. `auth` and `cluster` are
+/// the argument and result of [`fetch_cluster_info`].
+pub async fn has_quorum(auth: PeerAuth, cluster: &ClusterInfo) -> bool {
+    let net = TonicNet::in_cluster(cluster.cluster_id.clone(), ANONYMOUS, auth);
+    for member in &cluster.members {
+        let called = net.call(member, PeerMethod::ReadIndex, Bytes::new(), CLUSTER_INFO_TIMEOUT).await;
+        if matches!(called.and_then(|bytes| rpc::decode_reply(&bytes)), Ok(ReadIndexReply::At(_))) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Adds `new` as a learner, after removing `old` if given (the previous ID of a member that lost its data).

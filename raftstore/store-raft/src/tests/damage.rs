@@ -1,0 +1,180 @@
+//! Members that lost part or all of their data.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use store_api::{KeyRange, LogIndex, MemberId, Range, Term};
+use store_env::{PeerMethod, PeerNet};
+
+use super::cluster::{Cluster, LocalNet, WAIT, get, member, put, retry_change};
+use crate::backup;
+use crate::config::SnapshotConfig;
+use crate::encoding::raft_values::{PositionWire, VoteWire};
+use crate::encoding::rpc::{self, VoteCall};
+use crate::error::StartError;
+use crate::replica::Replica;
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a listing") {
+        let entry = entry.expect("an entry");
+        if entry.path().is_dir() {
+            copy_dir(&entry.path(), &to.join(entry.file_name()));
+        } else {
+            fs::copy(entry.path(), to.join(entry.file_name())).expect("a copy");
+        }
+    }
+}
+
+/// Stops a member and returns its data directory once nothing uses it.
+async fn stop(cluster: &mut Cluster, id: u64) -> PathBuf {
+    cluster.kill(id).await;
+    drop(cluster.env(id).await);
+    cluster.data_dir(id)
+}
+
+/// Asks a member for a pre-vote on behalf of the best possible candidate, and returns why it refuses to answer.
+async fn refusal(net: &LocalNet, id: u64) -> Option<String> {
+    let vote = VoteWire { term: Term(1000), member: MemberId(9), committed: false };
+    let last = Some(PositionWire { term: Term(999), index: LogIndex(1 << 30) });
+    let call = rpc::encode(&VoteCall { vote, last, transfer: false });
+    net.call(&member(id), PeerMethod::PreVote, call, WAIT).await.err().map(|error| error.to_string())
+}
+
+/// Returns a cluster whose members are all stopped. Members 1 and 2 have acknowledged the key `late` while
+/// member 3 was down. The path is a copy of member 2's directory from before that.
+async fn with_lagging_member(snapshots: SnapshotConfig) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::start_with(3, snapshots).await;
+    put(&cluster.handle(1), "early", "1").await.expect("write");
+    cluster.converge().await;
+    let copy = cluster.data_dir(20);
+    stop(&mut cluster, 3).await;
+    copy_dir(&stop(&mut cluster, 2).await, &copy);
+    cluster.run(2).await;
+    put(&cluster.handle(1), "late", "1").await.expect("write");
+    stop(&mut cluster, 1).await;
+    stop(&mut cluster, 2).await;
+    (cluster, copy)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_without_its_log_does_not_vote() {
+    let (mut cluster, _) = with_lagging_member(SnapshotConfig::default()).await;
+    fs::remove_dir_all(cluster.data_dir(2).join("log")).expect("the log exists");
+    let started = Replica::start(cluster.env(2).await, cluster.config(2)).await;
+    assert!(started.is_err_and(|error| error.is_damage()));
+
+    let net = cluster.net(9);
+    cluster.run(3).await;
+    for bootstrap in [false, true] {
+        fs::remove_dir_all(stop(&mut cluster, 2).await).expect("the directory exists");
+        cluster.run_with(crate::ReplicaConfig { bootstrap, ..cluster.config(2) }).await;
+        // Long enough for several rounds of the bootstrap, none of which may lift the restriction.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        let refusal = refusal(&net, 2).await.expect("an empty member does not vote");
+        assert!(refusal.contains("cannot vote"), "{refusal}");
+    }
+
+    cluster.run(1).await;
+    cluster.holder().await;
+    cluster.converge().await;
+    assert_eq!(get(&cluster.handle(2), "late").await.as_deref(), Some("1"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_member_stops_once_it_learns_that_it_has_run() {
+    let mut cluster = Cluster::start(3).await;
+    let operations = cluster.replica(2).operations();
+    retry_change(async || operations.update(member(2), WAIT).await).await;
+    drop(operations);
+    cluster.converge().await;
+    fs::remove_dir_all(stop(&mut cluster, 2).await).expect("the directory exists");
+    cluster.run(2).await;
+    let reason = tokio::time::timeout(WAIT, cluster.replica(2).stopped()).await.expect("the member stops");
+    assert!(reason.contains("lost its data"), "{reason}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_waits_for_every_initial_member() {
+    let mut cluster = Cluster::empty(3, SnapshotConfig::default());
+    cluster.run(1).await;
+    cluster.run(2).await;
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert!(refusal(&cluster.net(9), 1).await.is_some());
+    stop(&mut cluster, 2).await;
+    cluster.run(2).await;
+    cluster.run(3).await;
+    // From the first leader on, any two members are a quorum.
+    let holder = cluster.holder().await;
+    cluster.kill(holder).await;
+    cluster.holder().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_with_a_torn_tail_catches_up_and_votes_again() {
+    let mut cluster = Cluster::start(3).await;
+    let victim = cluster.follower().await;
+    put(&cluster.handle(victim), "torn-key", "1").await.expect("write");
+    cluster.converge().await;
+    let segment = stop(&mut cluster, victim).await.join("log/0000000000000001.seg");
+    let mut bytes = fs::read(&segment).expect("the segment exists");
+    let at = bytes.windows(8).position(|window| window == b"torn-key").expect("the entry is in the log");
+    bytes[at..].fill(0);
+    fs::write(&segment, bytes).expect("write");
+
+    cluster.run(victim).await;
+    assert_eq!(get(&cluster.handle(victim), "torn-key").await.as_deref(), Some("1"));
+    let votes = |cluster: &Cluster| !cluster.replica(victim).components.votes.must_catch_up();
+    cluster.eventually("the member votes again", |cluster| votes(cluster).then_some(())).await;
+}
+
+/// Starts member 2 from an older copy, so that it and member 3 continue without the key `late`, and checks that
+/// member 1 preserves that key.
+async fn check_contradicted(snapshots: SnapshotConfig, purges: bool) {
+    let (mut cluster, copy) = with_lagging_member(snapshots).await;
+    let applied = backup::read_data_dir(&cluster.env(1).await).await.expect("a state").applied();
+    fs::remove_dir_all(cluster.data_dir(2)).expect("the directory exists");
+    fs::rename(copy, cluster.data_dir(2)).expect("the copy exists");
+    // Repeat the election until it has passed the terms that member 2 forgot.
+    loop {
+        cluster.run(2).await;
+        cluster.run(3).await;
+        let holder = cluster.holder().await;
+        if cluster.replica(holder).components.state.storage.progress.term_start().term > applied.1 {
+            break;
+        }
+        stop(&mut cluster, 2).await;
+        stop(&mut cluster, 3).await;
+    }
+    let is_purged = |cluster: &Cluster, id| {
+        let purged = cluster.replica(id).components.state.storage.log.state().purged;
+        purged.is_some_and(|purged| purged.index > applied.0)
+    };
+    while purges && !(is_purged(&cluster, 2) && is_purged(&cluster, 3)) {
+        put(&cluster.handle(3), "fork", "1").await.expect("write");
+    }
+
+    cluster.run(1).await;
+    let reason = tokio::time::timeout(WAIT, cluster.replica(1).stopped()).await.expect("the member stops");
+    assert!(reason.contains("Keep this data directory") && !reason.contains("remove"), "{reason}");
+    stop(&mut cluster, 1).await;
+    let started = Replica::start(cluster.env(1).await, cluster.config(1)).await;
+    assert!(started.is_err_and(|error| matches!(error, StartError::Contradicted(_)) && !error.is_damage()));
+    let state = backup::read_data_dir(&cluster.env(1).await).await.expect("a backup is possible");
+    assert_eq!(state.view().range(&Range::now(KeyRange::key("late"))).expect("a read").kvs.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_contradicted_by_entries_stops_and_keeps_its_data() {
+    check_contradicted(SnapshotConfig::default(), false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_contradicted_by_a_snapshot_stops_and_keeps_its_data() {
+    check_contradicted(
+        SnapshotConfig { log_entries: 50, entries_kept: 0, ..SnapshotConfig::default() },
+        true,
+    )
+    .await;
+}
