@@ -25,9 +25,10 @@ use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::enqueue_controller_on_change;
 use crate::framework::key_state::KeyState;
 use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::burst::Burst;
 use crate::util::history::{self, Current, REVISION_HASH, hash_of};
 use crate::util::int_or_percent::{Round, count};
-use crate::util::pod::{self, BURST_REPLICAS, count_i32, next_available, positive};
+use crate::util::pod::{self, count_i32, next_available, positive};
 use backoff::Backoffs;
 use placement::{pinned_affinity, should_run, target_node};
 
@@ -165,7 +166,6 @@ pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Plan {
     if pod_actions.is_empty() {
         pod_actions = sync.update();
     }
-    pod_actions.truncate(BURST_REPLICAS);
     if !pod_actions.is_empty() {
         actions.push(Action::Batch(pod_actions));
     }
@@ -206,8 +206,8 @@ struct DaemonSetSync<'a> {
 
 impl DaemonSetSync<'_> {
     fn should_run_on(&self, node: &Node) -> (bool, bool) {
-        let template = self.view.set.spec.as_ref().and_then(|spec| spec.template.spec.clone());
-        should_run(&template.unwrap_or_default(), node)
+        let template = self.view.set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+        should_run(template.unwrap_or(&Default::default()), node)
     }
 
     fn pods_on(&self, node: &Node) -> &[Arc<Pod>] {
@@ -223,7 +223,7 @@ impl DaemonSetSync<'_> {
     /// Creates missing pods and deletes surplus ones. Also returns the remaining backoff of the next failed
     /// pod.
     fn place(&self, failures: &mut Backoffs) -> (Vec<Action>, Option<Duration>) {
-        let mut pod_actions = Vec::new();
+        let mut pod_actions = Burst::default();
         let mut wait: Option<Duration> = None;
         for node in &self.view.nodes {
             let (start, stay) = self.should_run_on(node);
@@ -235,7 +235,7 @@ impl DaemonSetSync<'_> {
             }
             if present.is_empty() {
                 if start {
-                    pod_actions.push(self.create_on(node));
+                    pod_actions.push(|| self.create_on(node));
                 }
                 continue;
             }
@@ -261,7 +261,7 @@ impl DaemonSetSync<'_> {
                 pods.iter().filter(|pod| pod::node_name(pod).is_empty() && !pod::is_terminating(pod));
             pod_actions.extend(unbound.map(|pod| Action::delete(pod.as_ref(), "")));
         }
-        (pod_actions, wait)
+        (pod_actions.into_actions(), wait)
     }
 
     /// Returns the event for a daemon pod that has terminated.
@@ -279,6 +279,9 @@ impl DaemonSetSync<'_> {
     /// Returns the surplus pods on one node. The oldest pod is kept; during a surge, one old and one new pod
     /// are.
     fn surplus<'p>(&self, mut running: Vec<&'p Arc<Pod>>) -> Vec<&'p Pod> {
+        if running.len() < 2 {
+            return Vec::new();
+        }
         sort_by_age(&mut running);
         let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| hash_label(pod) == self.hash);
         if self.surge() == 0 {
@@ -332,14 +335,12 @@ impl DaemonSetSync<'_> {
                 // started.
                 ([], _) if !self.should_run_on(node).0 => {}
                 ([], [pod]) => {
-                    let action =
-                        if surge > 0 { self.create_on(node) } else { Action::delete(pod.as_ref(), "") };
                     // Replace an unavailable pod immediately, since that cannot reduce availability.
                     if self.is_available(pod) {
-                        candidates.push(action);
+                        candidates.push((node, *pod));
                     } else {
                         in_progress += i32::from(surge == 0);
-                        immediate.push(action);
+                        immediate.push((node, *pod));
                     }
                 }
                 // Only nodes with two pods count against the surge budget.
@@ -349,8 +350,10 @@ impl DaemonSetSync<'_> {
             }
         }
         let capacity = usize::try_from(bound - in_progress).unwrap_or(0);
-        immediate.extend(candidates.into_iter().take(capacity));
-        immediate
+        let replaced = immediate.into_iter().chain(candidates.into_iter().take(capacity));
+        Burst::of(replaced.map(|(node, pod)| {
+            if surge > 0 { self.create_on(node) } else { Action::delete(pod.as_ref(), "") }
+        }))
     }
 
     fn create_on(&self, node: &Node) -> Action {

@@ -250,7 +250,7 @@ fn expected(view: &View<'_>) -> Result<(i32, usize), String> {
         };
         scales.insert(uid, replicas);
     }
-    Ok((scales.values().sum(), unmanaged))
+    Ok((crate::util::pod::saturating_sum(scales.into_values()), unmanaged))
 }
 
 /// Returns the admitted evictions that are still pending, and the time until the next one expires.

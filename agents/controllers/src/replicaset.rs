@@ -18,6 +18,7 @@ use crate::framework::action::{Action, ActionError, Response};
 use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{self, controller_of, is_controlled_by, selects};
 use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::burst::Burst;
 use crate::util::pod::{self, BURST_REPLICAS, Failure, count_i32, next_available, positive};
 
 /// A kind that maintains a number of identical pods. Both kinds are handled through the ReplicaSet types,
@@ -188,9 +189,9 @@ fn scale<S: ReplicaKind>(view: &View<'_, S>, active: &[Arc<Pod>]) -> Option<Acti
     match active.len().cmp(&wanted) {
         Ordering::Equal => None,
         Ordering::Less => {
-            let pod = pod::from_template(set, spec.template.as_ref()?);
-            let create = pod::create(set, pod);
-            Some(Action::Batch(vec![create; (wanted - active.len()).min(BURST_REPLICAS)]))
+            let template = spec.template.as_ref()?;
+            let creates = (active.len()..wanted).map(|_| pod::create(set, pod::from_template(set, template)));
+            Some(Action::Batch(Burst::of(creates)))
         }
         Ordering::Greater => {
             let surplus = (active.len() - wanted).min(BURST_REPLICAS);
@@ -327,6 +328,15 @@ mod tests {
         check_scale(1, vec![pod("a", "ready"), pod("b", "")], 0, &["b"]);
         check_scale(1, vec![pod("a", "ready")], 0, &[]);
         check_scale(1000, vec![], BURST_REPLICAS, &[]);
+    }
+
+    #[test]
+    fn large_template_is_not_copied_for_a_whole_burst() {
+        let mut set = json!(set(i32::MAX));
+        let env = vec![json!({"name": "a"}); 20_000];
+        set["spec"]["template"]["spec"]["containers"] = json!([{"name": "c", "env": env}]);
+        let actions = planned(&serde_json::from_value(set).expect("valid ReplicaSet"), vec![], None);
+        assert!(matches!(actions.last(), Some(Action::Batch(creates)) if creates.len() == 1));
     }
 
     #[test]

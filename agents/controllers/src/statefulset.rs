@@ -20,12 +20,15 @@ use crate::framework::controller_ref::{self, controller_reference};
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::enqueue_controller_on_change;
 use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::burst::Burst;
 use crate::util::history::{self, Current, REVISION_HASH, hash_of, template_of};
 use crate::util::int_or_percent::{Round, count};
 use crate::util::pod::{self, next_available, positive};
 
 /// The maximum length of a label value.
 const LABEL_MAX: usize = 63;
+/// The delay before the sync that continues a full burst. Writing a claim does not trigger one.
+const NEXT_BURST_DELAY: Duration = Duration::from_millis(100);
 
 /// The StatefulSet reconciler.
 pub struct StatefulSets {
@@ -190,7 +193,9 @@ pub fn plan(view: &View<'_>) -> Plan {
     let wanted = set.status.as_ref().and_then(|status| status.current_revision.clone());
     let found = older.iter().find(|revision| revision.metadata.name == wanted);
     let current = found.unwrap_or(&update).clone();
-    let sync = StatefulSetSync { view, pods: claimed.owned, current, update };
+    let numbered = claimed.owned.iter().rev().filter_map(|pod| Some((ordinal_of(set, pod)?, pod.clone())));
+    let by_ordinal = numbered.collect();
+    let sync = StatefulSetSync { view, pods: claimed.owned, by_ordinal, current, update };
     let status = sync.status();
     let mut actions = Vec::new();
     if Some(&status) != set.status.as_ref() {
@@ -200,19 +205,26 @@ pub fn plan(view: &View<'_>) -> Plan {
         // Do not re-adopt claims that the garbage collector has just orphaned.
         return actions.into();
     }
-    let claim_patches = sync.sync_claim_owners();
-    if !claim_patches.is_empty() {
-        // Update claim ownership before deleting pods, so that the claims are collected with them.
-        actions.extend(claim_patches);
+    // Update claim ownership before deleting pods, so that the claims are collected with them.
+    let mut burst = sync.sync_claim_owners();
+    if burst.is_empty() {
+        burst = sync.pod_actions();
+    }
+    let requeue_after = if burst.is_full() { Some(NEXT_BURST_DELAY) } else { sync.requeue_after() };
+    let writes = burst.into_actions();
+    // A claim must exist before its pod, so writes that include claims run one by one.
+    let is_claim = |action: &Action| matches!(action, Action::Create { .. });
+    if sync.is_ordered() || writes.is_empty() || writes.iter().any(is_claim) {
+        actions.extend(writes);
     } else {
-        actions.extend(sync.pod_actions());
+        actions.push(Action::Batch(writes));
     }
     let is_used = |revision: &ControllerRevision| {
         revision.metadata.name == sync.current.metadata.name
             || sync.pods.iter().any(|pod| has_revision(pod, revision))
     };
     actions.extend(history::truncate(&older, is_used, spec.revision_history_limit.unwrap_or(10)));
-    Plan { actions, requeue_after: sync.requeue_after() }
+    Plan { actions, requeue_after }
 }
 
 /// Returns a patch that sets the claim's owner references to the set and the pod, or `None` if they are up to
@@ -243,6 +255,7 @@ fn set_claim_owners(
 struct StatefulSetSync<'a> {
     view: &'a View<'a>,
     pods: Vec<Arc<Pod>>,
+    by_ordinal: BTreeMap<i32, Arc<Pod>>,
     /// The revision for ordinals below the partition.
     current: Arc<ControllerRevision>,
     /// The revision for all other ordinals.
@@ -287,25 +300,29 @@ impl StatefulSetSync<'_> {
     }
 
     fn at(&self, ordinal: i32) -> Option<&Arc<Pod>> {
-        self.pods.iter().find(|pod| ordinal_of(self.view.set, pod) == Some(ordinal))
+        self.by_ordinal.get(&ordinal)
     }
 
-    /// Creates and deletes pods: one at a time for `OrderedReady`, all at once for `Parallel`.
-    fn pod_actions(&self) -> Vec<Action> {
+    /// Creates and deletes pods: one at a time for `OrderedReady`, a burst for `Parallel`.
+    fn pod_actions(&self) -> Burst {
         let ordinals = self.start()..self.start().saturating_add(self.replicas());
         let is_ordered = self.is_ordered();
-        let mut pod_actions = Vec::new();
+        let mut pod_actions = Burst::default();
+        // Each ordinal has a pod, has a claim or adds to the burst, so `replicas` does not determine the cost.
         for ordinal in ordinals.clone() {
+            if pod_actions.is_full() {
+                return pod_actions;
+            }
             match self.at(ordinal) {
                 // Wait for the claim to be deleted; otherwise data written by the new pod would be lost with
                 // it.
                 None if self.has_terminating_claim(ordinal) => {}
                 None => {
                     pod_actions.extend(self.missing_claims(ordinal));
-                    pod_actions.push(self.create(ordinal));
+                    pod_actions.push(|| self.create(ordinal));
                 }
                 Some(pod) if pod::is_finished(pod) && !pod::is_terminating(pod) => {
-                    pod_actions.push(Action::delete(pod.as_ref(), ""));
+                    pod_actions.push(|| Action::delete(pod.as_ref(), ""));
                 }
                 Some(pod) => {
                     if pod::phase(pod) == "Pending" && !pod::is_terminating(pod) {
@@ -335,7 +352,7 @@ impl StatefulSetSync<'_> {
             // healthy.
             let waits = is_ordered && !self.is_healthy(pod) && lowest_unhealthy != Some(ordinal);
             if !pod::is_terminating(pod) && !waits {
-                pod_actions.push(Action::delete(pod.as_ref(), ""));
+                pod_actions.push(|| Action::delete(pod.as_ref(), ""));
             }
             if is_ordered {
                 return pod_actions;
@@ -345,9 +362,10 @@ impl StatefulSetSync<'_> {
             return pod_actions;
         }
         match self.max_unavailable() {
-            Some(max) => self.update_some(ordinals, max),
-            None => self.update_one(ordinals).into_iter().collect(),
+            Some(max) => pod_actions.extend(self.update_some(ordinals, max)),
+            None => pod_actions.extend(self.update_one(ordinals)),
         }
+        pod_actions
     }
 
     /// Returns `maxUnavailable`, if it is set.
@@ -400,8 +418,13 @@ impl StatefulSetSync<'_> {
         if ordinal < self.start().saturating_add(partition) { &self.current } else { &self.update }
     }
 
-    fn claim_templates(&self) -> Vec<PersistentVolumeClaim> {
-        self.view.set.spec.as_ref().and_then(|spec| spec.volume_claim_templates.clone()).unwrap_or_default()
+    fn claim_templates(&self) -> &[PersistentVolumeClaim] {
+        self.view
+            .set
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_claim_templates.as_deref())
+            .unwrap_or_default()
     }
 
     fn claim_name(&self, template: &PersistentVolumeClaim, ordinal: i32) -> String {
@@ -426,46 +449,49 @@ impl StatefulSetSync<'_> {
             claim.metadata.deletion_timestamp.is_some()
                 || (deletes_when_scaled && owners.any(controller_ref::is_kind::<Pod>))
         };
-        let names = self.claim_templates().into_iter().map(|template| self.claim_name(&template, ordinal));
+        let names = self.claim_templates().iter().map(|template| self.claim_name(template, ordinal));
         names.filter_map(|name| self.view.claims.get(&name)).any(|claim| will_be_deleted(claim))
     }
 
-    fn missing_claims(&self, ordinal: i32) -> Vec<Action> {
+    fn missing_claims(&self, ordinal: i32) -> impl Iterator<Item = Action> {
         let set = self.view.set;
         let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
         let labels =
             set.spec.as_ref().and_then(|spec| spec.selector.match_labels.clone()).unwrap_or_default();
-        let missing = self.claim_templates().into_iter().filter_map(|mut template| {
-            let name = self.claim_name(&template, ordinal);
+        self.claim_templates().iter().filter_map(move |template| {
+            let name = self.claim_name(template, ordinal);
             if self.view.claims.contains_key(&name) {
                 return None;
             }
+            let mut template = template.clone();
             template.metadata.name = Some(name);
             template.metadata.namespace = Some(namespace.to_owned());
             template.metadata.labels.get_or_insert_default().extend(labels.clone());
             template.status = None;
             let target = Target::new("v1", "persistentvolumeclaims", namespace, "");
             Some(Action::Create { target, object: json!(template) })
-        });
-        missing.collect()
+        })
     }
 
     /// Sets each claim's owner according to the retention policy: the set, a condemned pod, or none.
-    fn sync_claim_owners(&self) -> Vec<Action> {
+    fn sync_claim_owners(&self) -> Burst {
         let set = self.view.set;
         let (when_deleted, when_scaled) = self.retention();
         let ordinals = self.start()..self.start().saturating_add(self.replicas());
-        let mut actions = Vec::new();
+        let mut actions = Burst::default();
         for pod in &self.pods {
             let Some(ordinal) = ordinal_of(set, pod) else { continue };
             let is_surplus = when_scaled && !ordinals.contains(&ordinal);
             let with_set = (when_deleted && !is_surplus).then(|| controller_reference(set));
             let with_pod = is_surplus.then(|| controller_reference(pod.as_ref()));
             for template in self.claim_templates() {
-                let Some(claim) = self.view.claims.get(&self.claim_name(&template, ordinal)) else {
+                let Some(claim) = self.view.claims.get(&self.claim_name(template, ordinal)) else {
                     continue;
                 };
                 actions.extend(set_claim_owners(claim, set, pod, with_set.clone(), with_pod.clone()));
+                if actions.is_full() {
+                    return actions;
+                }
             }
         }
         actions
@@ -488,7 +514,9 @@ impl StatefulSetSync<'_> {
         let templates = self.claim_templates();
         if !templates.is_empty() {
             let mut volumes = pod["spec"]["volumes"].as_array().cloned().unwrap_or_default();
-            volumes.retain(|volume| !templates.iter().any(|t| json!(t.metadata.name) == volume["name"]));
+            let names: BTreeSet<_> =
+                templates.iter().map(|template| template.metadata.name.as_deref()).collect();
+            volumes.retain(|volume| !names.contains(&volume["name"].as_str()));
             volumes.extend(templates.iter().map(|template| {
                 let claim = self.claim_name(template, ordinal);
                 json!({"name": template.metadata.name, "persistentVolumeClaim": {"claimName": claim}})

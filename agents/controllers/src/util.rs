@@ -1,5 +1,6 @@
 //! Helpers for the API objects that several controllers manage.
 
+pub mod burst;
 pub mod history;
 pub mod int_or_percent;
 pub mod pod;

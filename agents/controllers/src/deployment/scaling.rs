@@ -7,6 +7,7 @@ use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
 use super::replica_sets::{DESIRED, MAX, ReplicaSets, annotated, available, replicas};
 use super::strategy::{desired, is_rolling, max_surge, max_unavailable};
+use crate::util::pod::saturating_sum;
 
 /// A ReplicaSet and its new size.
 pub type Resize = (Arc<ReplicaSet>, i32);
@@ -17,8 +18,8 @@ pub fn new_set_size(deployment: &Deployment, sets: &ReplicaSets, present: i32) -
     if !is_rolling(deployment) {
         return total;
     }
-    let pods: i32 = sets.all().map(|set| replicas(set)).sum();
-    let capacity = total + max_surge(deployment) - pods;
+    let pods = saturating_sum(sets.all().map(|set| replicas(set)));
+    let capacity = total.saturating_add(max_surge(deployment)) - pods;
     if capacity <= 0 { present } else { present + capacity.min(total - present) }
 }
 
@@ -28,9 +29,9 @@ pub fn scale_down_old(deployment: &Deployment, new: &ReplicaSet, sets: &ReplicaS
     // The status of a ReplicaSet that was just scaled down still counts the pods being deleted.
     let available = |set: &ReplicaSet| available(set).min(replicas(set));
     let min_available = desired(deployment) - max_unavailable(deployment);
-    let pods: i32 = sets.all().map(|set| replicas(set)).sum();
+    let pods = saturating_sum(sets.all().map(|set| replicas(set)));
     let new_unavailable = replicas(new) - available(new);
-    let removable = pods - min_available - new_unavailable;
+    let removable = (pods - min_available).saturating_sub(new_unavailable);
     if removable <= 0 {
         return Vec::new();
     }
@@ -84,17 +85,17 @@ pub fn scale_proportionally(deployment: &Deployment, sets: &ReplicaSets) -> Vec<
     if !is_rolling(deployment) {
         return Vec::new();
     }
-    let pods: i32 = active.iter().map(|set| replicas(set)).sum();
-    let allowed = if total > 0 { total + max_surge(deployment) } else { 0 };
+    let pods = saturating_sum(active.iter().map(|set| replicas(set)));
+    let allowed = if total > 0 { total.saturating_add(max_surge(deployment)) } else { 0 };
     let to_add = allowed - pods;
     active.sort_by(|a, b| {
         let age = a.metadata.creation_timestamp.cmp(&b.metadata.creation_timestamp);
         replicas(b).cmp(&replicas(a)).then(if to_add > 0 { age.reverse() } else { age })
     });
-    let mut added = 0;
+    let mut added: i32 = 0;
     let mut sizes = Vec::new();
     for set in &active {
-        let left = to_add - added;
+        let left = to_add.saturating_sub(added);
         let share = share(deployment, set);
         let share = if left == 0 {
             0
@@ -103,11 +104,11 @@ pub fn scale_proportionally(deployment: &Deployment, sets: &ReplicaSets) -> Vec<
         } else {
             share.max(left)
         };
-        added += share;
-        sizes.push(replicas(set) + share);
+        added = added.saturating_add(share);
+        sizes.push(replicas(set).saturating_add(share));
     }
     if let Some(first) = sizes.first_mut() {
-        *first = (*first + to_add - added).max(0);
+        *first = first.saturating_add(to_add.saturating_sub(added)).max(0);
     }
     active.into_iter().zip(sizes).collect()
 }
@@ -127,11 +128,11 @@ fn share(deployment: &Deployment, set: &ReplicaSet) -> i32 {
         replicas.map(i64::from).unwrap_or(0)
     };
     let before = annotated(set, MAX).unwrap_or_else(in_status);
-    if before == 0 {
+    if before <= 0 {
         return 0;
     }
-    let scaled = i64::from(size) * i64::from(total + max_surge(deployment));
+    let scaled = i64::from(size) * i64::from(total.saturating_add(max_surge(deployment)));
     // Round half up.
-    let target = (2 * scaled + before).div_euclid(2 * before);
+    let target = (scaled + before / 2) / before;
     i32::try_from(target).unwrap_or(i32::MAX) - size
 }

@@ -83,7 +83,7 @@ pub fn calculate(
         sets.all().filter_map(|set| set.status.as_ref()).map(count).sum()
     };
     let available = sum(&|status| status.available_replicas.unwrap_or(0));
-    let requested: i32 = sets.all().map(|set| replicas(set)).sum();
+    let requested = crate::util::pod::saturating_sum(sets.all().map(|set| replicas(set)));
     let new_status = sets.new.as_ref().and_then(|set| set.status.clone()).unwrap_or_default();
     let update = if available >= desired(deployment) - max_unavailable(deployment) {
         ConditionUpdate {

@@ -295,3 +295,10 @@ fn scale_down_ignores_stale_available_count() {
     let sets = replica_sets::ReplicaSets { new: Some(set(1, 0)), old: vec![set(4, 10)] };
     assert_eq!(scaling::scale_down_old(&deployment, &set(1, 0), &sets), [(set(4, 10), 3)]);
 }
+
+#[test]
+fn largest_replica_count_does_not_overflow() {
+    let deployment =
+        serde_json::from_value(deployment(i32::MAX, Value::Null, "one")).expect("valid Deployment");
+    assert_eq!(scaling::new_set_size(&deployment, &ReplicaSets::of(&deployment, Vec::new()), 0), i32::MAX);
+}

@@ -21,6 +21,8 @@ const WORKERS: usize = 4;
 const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay after a conflict. An immediate retry would read the same stale cache.
 const CONFLICT_DELAY: Duration = Duration::from_millis(20);
+/// The longest requeue delay. Delays come from specs, and the largest would overflow the clock.
+const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Creates a client whose writes carry the given term as their fence.
 pub type FencedClient = Arc<dyn Fn(HeldLease) -> Client + Send + Sync>;
@@ -119,7 +121,7 @@ impl Term {
             Ok(()) => {
                 self.queue.forget(key);
                 if let Some(delay) = plan.requeue_after {
-                    self.queue.add_after(key.clone(), delay);
+                    self.queue.add_after(key.clone(), delay.min(REQUEUE_DELAY_MAX));
                 }
             }
             Err(error) => self.requeue(key, &error),

@@ -40,6 +40,18 @@ impl Indexes {
         self.insert(index, index);
     }
 
+    /// Adds every index of `other`.
+    pub fn add_all(&mut self, other: &Indexes) {
+        other.0.iter().for_each(|&(first, last)| self.insert(first, last));
+    }
+
+    /// Returns the indexes below `end` that are not in the set, in order. Each interval is skipped in one step.
+    pub fn absent_below(&self, end: i32) -> impl Iterator<Item = i32> {
+        let starts = std::iter::once(0).chain(self.0.iter().map(|&(_, last)| last.saturating_add(1)));
+        let ends = self.0.iter().map(move |&(first, _)| first.min(end)).chain([end]);
+        starts.zip(ends).flat_map(|(start, end)| start..end)
+    }
+
     /// Returns whether the set contains `index`.
     pub fn contains(&self, index: i32) -> bool {
         let at = self.0.partition_point(|&(_, last)| last < index);
@@ -53,8 +65,12 @@ impl Indexes {
 
     /// Returns the size of the intersection with `other`.
     pub fn total_common(&self, other: &Indexes) -> i32 {
-        let overlaps = self.0.iter().flat_map(|a| other.0.iter().map(move |b| (a.0.max(b.0), a.1.min(b.1))));
-        overlaps.filter(|(first, last)| first <= last).map(|(first, last)| last - first + 1).sum()
+        let common = |&(first, last): &(i32, i32)| -> i32 {
+            let from = other.0.partition_point(|&(_, end)| end < first);
+            let overlapping = other.0[from..].iter().take_while(|&&(start, _)| start <= last);
+            overlapping.map(|&(start, end)| end.min(last) - start.max(first) + 1).sum()
+        };
+        self.0.iter().map(common).sum()
     }
 }
 
@@ -100,6 +116,7 @@ mod tests {
         let indexes = Indexes::parse("1,3-5,7", 10);
         let found: Vec<i32> = (0..10).filter(|&index| indexes.contains(index)).collect();
         assert_eq!(found, [1, 3, 4, 5, 7]);
+        assert_eq!(indexes.absent_below(10).collect::<Vec<_>>(), [0, 2, 6, 8, 9]);
         assert_eq!(indexes.total_common(&Indexes::parse("0-3,7-9", 10)), 3);
     }
 }

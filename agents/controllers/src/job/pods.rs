@@ -17,6 +17,7 @@ use super::pod_state::{
 use super::policy::{self, FailureEffect};
 use super::sync::JobSync;
 use crate::framework::action::Action;
+use crate::util::burst::Burst;
 use crate::util::pod::{
     self, BURST_REPLICAS, condition, count_i32, deletion_order, is_active, is_terminating, phase,
 };
@@ -38,6 +39,10 @@ fn index_failures(pod: &Pod) -> i32 {
 
 fn ignored_index_failures(pod: &Pod) -> i32 {
     annotation(pod, INDEX_IGNORED_FAILURES).and_then(|count| count.parse().ok()).unwrap_or(0)
+}
+
+fn all_index_failures(pod: &Pod) -> i32 {
+    index_failures(pod).saturating_add(ignored_index_failures(pod))
 }
 
 /// Returns the best estimate of when a pod terminated.
@@ -111,7 +116,7 @@ impl BackoffRecord {
 
 fn index_backoff(sync: &JobSync<'_>, index: i32) -> Option<Duration> {
     let last = sync.waiting.get(&index)?;
-    let failures = index_failures(last) + ignored_index_failures(last) + 1;
+    let failures = all_index_failures(last).saturating_add(1);
     backoff_left(u32::try_from(failures).unwrap_or(0), finished_at(last), sync.now)
 }
 
@@ -136,7 +141,7 @@ pub(super) fn failed_indexes(sync: &JobSync<'_>) -> Indexes {
 /// Returns the last failed pod of each index that will be retried.
 pub(super) fn waiting_indexes(sync: &JobSync<'_>) -> BTreeMap<i32, Arc<Pod>> {
     let busy: BTreeSet<i32> = sync.active.iter().filter_map(|pod| completion_index(pod)).collect();
-    let rank = |pod: &Pod| (index_failures(pod) + ignored_index_failures(pod), finished_at(pod));
+    let rank = |pod: &Pod| (all_index_failures(pod), finished_at(pod));
     let mut waiting: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
     for pod in sync.newly_terminated(|pod| is_failed(sync.spec, pod)) {
         let Some(index) = sync.index_of(pod) else { continue };
@@ -186,13 +191,13 @@ pub(super) fn manage_pods(
         return (Vec::new(), Some(left));
     }
     if !sync.is_indexed() {
-        return (vec![vec![create(sync, None); missing]], None);
+        return (vec![Burst::of((0..missing).map(|_| create(sync, None)))], None);
     }
     let pending = pending_indexes(sync, missing);
     let (ready, held): (Vec<_>, Vec<_>) =
         pending.into_iter().map(|index| (index, index_backoff(sync, index))).partition(|(_, w)| w.is_none());
     let wait = held.into_iter().filter_map(|(_, left)| left).min();
-    (vec![ready.into_iter().map(|(index, _)| create(sync, Some(index))).collect()], wait)
+    (vec![Burst::of(ready.into_iter().map(|(index, _)| create(sync, Some(index))))], wait)
 }
 
 /// Returns the lowest `count` indexes that are neither finished nor running.
@@ -204,13 +209,9 @@ fn pending_indexes(sync: &JobSync<'_>, count: usize) -> Vec<i32> {
         .filter(|pod| is_active(pod) || (waits_for_end && is_terminating(pod) && !pod::is_finished(pod)))
         .filter_map(|pod| completion_index(pod))
         .collect();
-    let has_failed = |index| sync.failed_indexes.as_ref().is_some_and(|failed| failed.contains(index));
-    (0..sync.completions())
-        .filter(|index| {
-            !busy.contains(index) && !sync.succeeded_indexes.contains(*index) && !has_failed(*index)
-        })
-        .take(count)
-        .collect()
+    let mut taken = sync.succeeded_indexes.clone();
+    taken.add_all(sync.failed_indexes.as_ref().unwrap_or(&Indexes::default()));
+    taken.absent_below(sync.completions()).filter(|index| !busy.contains(index)).take(count).collect()
 }
 
 /// Returns the active pods to delete: all with a duplicate or invalid index, and at least `count` in total.
@@ -276,8 +277,8 @@ fn annotate_index_failures(sync: &JobSync<'_>, index: i32, pod: &mut Value) {
     let (mut failures, mut ignored) = (0, 0);
     if let Some(last) = sync.waiting.get(&index) {
         let counted = policy::evaluate(sync.spec, last).is_counted();
-        failures = index_failures(last) + i32::from(counted);
-        ignored = ignored_index_failures(last) + i32::from(!counted);
+        failures = index_failures(last).saturating_add(i32::from(counted));
+        ignored = ignored_index_failures(last).saturating_add(i32::from(!counted));
     }
     pod["metadata"]["annotations"][INDEX_FAILURES] = json!(failures.to_string());
     if ignored > 0 {

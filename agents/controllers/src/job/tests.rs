@@ -396,3 +396,23 @@ fn pod_is_counted_even_if_next_creation_is_rejected() {
     }
     assert_eq!(cluster.status("succeeded"), 1);
 }
+
+#[test]
+fn plan_is_bounded_for_the_largest_counts() {
+    let created = |cluster: &mut Cluster| match cluster.plan().actions.pop() {
+        Some(Action::Batch(creates)) => creates.len(),
+        other => panic!("expected creations, got {other:?}"),
+    };
+    for mode in ["NonIndexed", "Indexed"] {
+        let mut cluster =
+            cluster(json!({"parallelism": i32::MAX, "completions": i32::MAX, "completionMode": mode}));
+        assert_eq!(created(&mut cluster), crate::util::pod::BURST_REPLICAS);
+        cluster.job["spec"]["template"]["spec"]["containers"][0]["env"] =
+            json!(vec![json!({"name": "a"}); 20_000]);
+        assert_eq!(created(&mut cluster), 1);
+    }
+    let mut cluster =
+        cluster(json!({"parallelism": 9, "completions": i32::MAX, "completionMode": "Indexed"}));
+    cluster.job["status"] = json!({"completedIndexes": format!("1-{}", i32::MAX - 2)});
+    assert_eq!(created(&mut cluster), 2);
+}

@@ -28,18 +28,22 @@ fn cluster(replicas: i32, policy: &str, strategy: Value) -> Cluster {
 }
 
 impl Cluster {
+    fn plan(&self) -> Plan {
+        let set: StatefulSet = serde_json::from_value(self.set.clone()).expect("valid StatefulSet");
+        plan(&View {
+            set: &set,
+            pods: self.pods.clone(),
+            claims: self.claims.clone(),
+            revisions: self.revisions.clone(),
+            collisions: None,
+            now: Timestamp::UNIX_EPOCH,
+        })
+    }
+
     /// Applies plans until there are no more actions, and returns the pod creations and deletions.
     fn converge(&mut self) -> Vec<String> {
         for _ in 0..60 {
-            let set: StatefulSet = serde_json::from_value(self.set.clone()).expect("valid StatefulSet");
-            let planned = plan(&View {
-                set: &set,
-                pods: self.pods.clone(),
-                claims: self.claims.clone(),
-                revisions: self.revisions.clone(),
-                collisions: None,
-                now: Timestamp::UNIX_EPOCH,
-            });
+            let planned = self.plan();
             if planned.actions.is_empty() {
                 return std::mem::take(&mut self.log);
             }
@@ -50,6 +54,7 @@ impl Cluster {
 
     fn apply(&mut self, action: Action) {
         match action {
+            Action::Batch(all) => all.into_iter().for_each(|action| self.apply(action)),
             Action::CreateNew { target, object } if target.plural == "controllerrevisions" => {
                 self.revisions.push(Arc::new(serde_json::from_value(object).expect("valid revision")));
             }
@@ -240,4 +245,34 @@ fn unhealthy_pod_does_not_block_an_update() {
     Arc::make_mut(&mut cluster.pods[0]).status = None;
     cluster.set["spec"]["template"]["spec"]["containers"][0]["image"] = json!("two");
     assert_eq!(cluster.converge(), ["-db-0", "+db-0 two", "-db-1", "+db-1 two"]);
+}
+
+#[test]
+fn largest_set_is_created_in_bursts() {
+    let mut cluster = cluster(0, "Parallel", json!({"rollingUpdate": {"maxUnavailable": "100%"}}));
+    cluster.converge();
+    cluster.set["spec"]["replicas"] = json!(i32::MAX);
+    let sync = |cluster: &mut Cluster| {
+        cluster.plan().actions.into_iter().for_each(|action| cluster.apply(action));
+        cluster.pods.len()
+    };
+    assert!(matches!(cluster.plan().actions.last(), Some(Action::Batch(_))), "creation starts slowly");
+    assert_eq!([sync(&mut cluster), sync(&mut cluster)], [pod::BURST_REPLICAS, 2 * pod::BURST_REPLICAS]);
+    cluster.pods.clear();
+    cluster.set["spec"]["ordinals"] = json!({"start": i32::MAX - 2});
+    assert_eq!(sync(&mut cluster), 2);
+}
+
+#[test]
+fn claims_that_exceed_a_burst_precede_their_pod() {
+    let mut cluster = cluster(0, "Parallel", Value::Null);
+    cluster.converge();
+    let templates = (0..=pod::BURST_REPLICAS).map(|n| json!({"metadata": {"name": format!("v{n}")}}));
+    cluster.set["spec"]["volumeClaimTemplates"] = templates.collect();
+    cluster.set["spec"]["replicas"] = json!(1);
+    let planned = cluster.plan();
+    assert!(planned.requeue_after.is_some());
+    planned.actions.into_iter().for_each(|action| cluster.apply(action));
+    assert_eq!((cluster.claims.len(), cluster.pods.len()), (pod::BURST_REPLICAS, 0));
+    assert_eq!(cluster.converge(), ["+db-0 one"]);
 }

@@ -17,6 +17,11 @@ use crate::framework::controller_ref::controller_reference;
 /// The maximum number of pods created or deleted for one owner in one sync.
 pub const BURST_REPLICAS: usize = 500;
 
+/// Adds replica counts, each of which may be as large as `i32::MAX`.
+pub fn saturating_sum(counts: impl Iterator<Item = i32>) -> i32 {
+    counts.fold(0, i32::saturating_add)
+}
+
 /// Returns `status.phase`, or an empty string if it is unset.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
