@@ -8,6 +8,7 @@
 //!   running containers without restarting them.
 //! - Each pod has one worker task. Apart from its probes, operations on a pod never run concurrently.
 //! - A Pod object is deleted only after all its containers have stopped, and only with a UID precondition.
+//! - Nothing recurses over a pod's files (`tree`) or expands its spec without a limit (`pod::budget`).
 //!
 //! # Out of scope
 //! Host ports and Services (see the proxy), device plugins and CSI volumes.
@@ -19,7 +20,8 @@
 //!   (node status, lease and routes).
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
 //! - Node reobjects: `eviction`, `images`, `volumes`, `stats`, `containerd`, `cgroups` and `admission`.
-//! - Foundations: `resize`, `qos`, `context`, `pod`, `cri`, `mounts`, `backoff`, `error` and [`config`].
+//! - Foundations: `resize`, `qos`, `context`, `pod`, `cri`, `mounts`, `tree`, `backoff`, `error` and
+//!   [`config`].
 
 mod admission;
 mod backoff;
@@ -49,6 +51,7 @@ mod stats;
 mod status;
 #[cfg(test)]
 mod test_support;
+mod tree;
 mod volumes;
 
 use std::sync::Arc;
@@ -76,6 +79,7 @@ use crate::volumes::manager::create_pods_dir;
 
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig};
 pub use error::KubeletError;
+pub use tree::remove_tree;
 
 /// Maximum number of concurrent API requests, not counting informers and node lease renewals.
 const REQUESTS_MAX: usize = 2;

@@ -19,3 +19,4 @@ mod routes;
 pub(crate) mod spdy;
 pub(crate) mod state;
 mod summary;
+mod unauthorized;

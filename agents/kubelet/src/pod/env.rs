@@ -5,9 +5,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client::k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secret, Service};
 
+use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::env_file;
 use crate::pod::object_cache::{config_map_entries, secret_entries};
+
+/// The limit on an environment and on a command line. Linux starts no program with more than 6 MiB of both.
+pub(crate) const EXEC_BYTES_MAX: usize = 8 << 20;
+/// The bytes counted for each variable besides its name and value, so that empty ones are not free.
+const VARIABLE_OVERHEAD: usize = 16;
+/// The limit on a path, which is Linux's `PATH_MAX`.
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
+
+/// Variables by name.
+pub(crate) type Variables<'a> = BTreeMap<&'a str, &'a str>;
+
+/// Indexes an environment by name.
+pub(crate) fn variables(environment: &[(String, String)]) -> Variables<'_> {
+    environment.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+}
 
 /// Prefetched inputs of an environment. A `None` entry is an object that does not exist.
 #[derive(Default)]
@@ -22,9 +38,9 @@ pub(crate) struct EnvSources<'a> {
 }
 
 /// Returns the names of the ConfigMaps and the Secrets that a container's environment references.
-pub(crate) fn references(container: &Container) -> (Vec<String>, Vec<String>) {
-    let mut config_maps = Vec::new();
-    let mut secrets = Vec::new();
+pub(crate) fn references(container: &Container) -> (BTreeSet<String>, BTreeSet<String>) {
+    let mut config_maps = BTreeSet::new();
+    let mut secrets = BTreeSet::new();
     for from in container.env_from.iter().flatten() {
         config_maps.extend(from.config_map_ref.iter().map(|reference| reference.name.clone()));
         secrets.extend(from.secret_ref.iter().map(|reference| reference.name.clone()));
@@ -44,6 +60,8 @@ pub(crate) fn environment(
 ) -> Result<Vec<(String, String)>, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut result: BTreeMap<String, String> = BTreeMap::new();
+    // Overwritten values count too, which bounds the time as well as the memory.
+    let mut budget = Budget::new("the environment", EXEC_BYTES_MAX);
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         let entries = if let Some(reference) = &from.config_map_ref {
@@ -62,6 +80,7 @@ pub(crate) fn environment(
             continue;
         };
         for (key, value) in entries {
+            budget.spend(VARIABLE_OVERHEAD + prefix.len() + key.len() + value.len())?;
             let name = format!("{prefix}{key}");
             if is_variable_name(&name) {
                 result.insert(name, String::from_utf8_lossy(&value).into_owned());
@@ -71,30 +90,27 @@ pub(crate) fn environment(
 
     let services = service_variables(pod, given.services);
     // Each variable may reference earlier variables and Service variables.
-    let mut order: Vec<String> = Vec::new();
-    for variable in container.env.iter().flatten() {
-        let resolved = match &variable.value_from {
-            Some(_) => resolve(pod, container, namespace, variable, given)?,
-            None => {
-                let known = |name: &str| result.get(name).or_else(|| services.get(name)).cloned();
-                Some(expand(variable.value.as_deref().unwrap_or_default(), known))
-            }
+    let declared = container.env.as_deref().unwrap_or_default();
+    let mut last_position: BTreeMap<&str, usize> = BTreeMap::new();
+    for (position, variable) in declared.iter().enumerate() {
+        let value = if variable.value_from.is_some() {
+            let Some(value) = resolve(pod, container, namespace, variable, given)? else { continue };
+            budget.spend(value.len())?;
+            value
+        } else {
+            let known = |name: &str| result.get(name).or_else(|| services.get(name)).map(String::as_str);
+            expand(variable.value.as_deref().unwrap_or_default(), known, &mut budget)?
         };
-        if let Some(value) = resolved {
-            order.retain(|name| *name != variable.name);
-            order.push(variable.name.clone());
-            result.insert(variable.name.clone(), value);
-        }
+        last_position.insert(&variable.name, position);
+        result.insert(variable.name.clone(), value);
     }
     for (name, value) in services {
         result.entry(name).or_insert(value);
     }
-    let mut list: Vec<(String, String)> = Vec::new();
-    for name in order {
-        if let Some(value) = result.remove(&name) {
-            list.push((name, value));
-        }
-    }
+    let mut order: Vec<(&str, usize)> = last_position.into_iter().collect();
+    order.sort_by_key(|(_, position)| *position);
+    let mut list: Vec<(String, String)> =
+        order.iter().filter_map(|(name, _)| result.remove_entry(*name)).collect();
     list.extend(result);
     Ok(list)
 }
@@ -174,40 +190,58 @@ fn found(
 }
 
 /// Expands `$(NAME)` references. Unknown names are left unchanged, and `$$` escapes a dollar sign.
-pub(crate) fn expand(text: &str, mut known: impl FnMut(&str) -> Option<String>) -> String {
-    let mut result = String::with_capacity(text.len());
+pub(crate) fn expand<'a>(
+    text: &str,
+    mut known: impl FnMut(&str) -> Option<&'a str>,
+    budget: &mut Budget,
+) -> Result<String, String> {
+    let mut result = String::new();
+    let mut push = |part: &str| budget.spend(part.len()).map(|()| result.push_str(part));
+    // Searching again for each unclosed reference would take quadratic time.
+    let unclosed_length = text.rfind(')').map_or(text.len(), |at| text.len() - at - 1);
     let mut rest = text;
     while let Some(at) = rest.find('$') {
-        result.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+        push(&rest[..at])?;
+        let reference = &rest[at..];
+        rest = &reference[1..];
         if let Some(after) = rest.strip_prefix('$') {
-            result.push('$');
+            push("$")?;
             rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
-            match known(name) {
-                Some(value) => result.push_str(&value),
-                None => result.push_str(&format!("$({name})")),
-            }
+        } else if rest.len() > unclosed_length
+            && let Some((name, after)) = rest.strip_prefix('(').and_then(|inner| inner.split_once(')'))
+        {
+            push(known(name).unwrap_or(&reference[..reference.len() - after.len()]))?;
             rest = after;
         } else {
-            result.push('$');
+            push("$")?;
         }
     }
-    result.push_str(rest);
-    result
+    push(rest)?;
+    Ok(result)
+}
+
+/// Expands each argument of a command line.
+pub(crate) fn expand_all(
+    arguments: Option<&[String]>,
+    variables: &Variables,
+    budget: &mut Budget,
+) -> Result<Vec<String>, String> {
+    let arguments = arguments.unwrap_or_default().iter();
+    arguments.map(|text| expand(text, |name| variables.get(name).copied(), budget)).collect()
 }
 
 /// Expands a mount's `subPathExpr`. A missing or empty variable is an error, because the path could otherwise
 /// resolve to the whole volume, which may be shared.
-pub(crate) fn expand_path(text: &str, environment: &[(String, String)]) -> Result<String, String> {
+pub(crate) fn expand_path(text: &str, variables: &Variables) -> Result<String, String> {
     let mut missing = BTreeSet::new();
-    let path = expand(text, |name| {
-        let value = environment.iter().find(|(key, value)| key == name && !value.is_empty());
+    let known = |name: &str| {
+        let value = variables.get(name).copied().filter(|value| !value.is_empty());
         if value.is_none() {
             missing.insert(name.to_owned());
         }
-        value.map(|(_, value)| value.clone())
-    });
+        value
+    };
+    let path = expand(text, known, &mut Budget::new("subPathExpr", PATH_BYTES_MAX))?;
     if missing.is_empty() {
         return Ok(path);
     }
@@ -350,7 +384,7 @@ mod tests {
     fn sub_path_expression_requires_all_variables() {
         let environment =
             [("A", "a"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let expand = |text: &str| expand_path(text, &environment);
+        let expand = |text: &str| expand_path(text, &variables(&environment));
         assert_eq!(expand("logs/$(A)/$$(B)"), Ok("logs/a/$(B)".to_owned()));
         assert_eq!(expand("$(EMPTY)"), Err("missing value for EMPTY".to_owned()));
         assert_eq!(expand("$(C)/$(A)/$(B)"), Err("missing value for B, C".to_owned()));
@@ -370,5 +404,38 @@ mod tests {
             environment(&pod, container, &EnvSources::default()),
             Err("secret \"s\" not found".to_owned())
         );
+    }
+
+    #[test]
+    fn references_cannot_grow_an_environment_without_bound() {
+        let large = json!({ "data": { "k": "x".repeat(1 << 20) } });
+        let large = std::sync::Arc::new(serde_json::from_value(large).expect("valid ConfigMap"));
+        let given = EnvSources {
+            config_maps: BTreeMap::from([("m".to_owned(), Some(large))]),
+            ..EnvSources::default()
+        };
+        let mut doubling = vec![json!({ "name": "A", "value": "x" })];
+        doubling.extend(vec![json!({ "name": "A", "value": "$(A)$(A)" }); 26]);
+        let by_key = json!({ "name": "A", "valueFrom": { "configMapKeyRef": { "name": "m", "key": "k" } } });
+        let whole = json!({ "configMapRef": { "name": "m" } });
+        for (field, list) in [("env", doubling), ("env", vec![by_key; 9]), ("envFrom", vec![whole; 9])] {
+            let container =
+                serde_json::from_value(json!({ "name": "c", field: list })).expect("valid container");
+            let error = environment(&Pod::default(), &container, &given).err().unwrap_or_default();
+            assert!(error.starts_with("the environment would exceed 8388608 bytes"), "{field}: {error}");
+        }
+    }
+
+    #[test]
+    fn arguments_share_one_budget_and_paths_are_limited() {
+        let value = "x".repeat(3000);
+        let variables = Variables::from([("A", value.as_str())]);
+        let expand = |arguments: &[&str]| {
+            let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
+            expand_all(Some(&arguments), &variables, &mut Budget::new("the command", 4000))
+        };
+        assert_eq!(expand(&["$(A)", "$(B)$($$$("]), Ok(vec![value.clone(), "$(B)$($$(".to_owned()]));
+        assert!(expand(&["$(A)", "$(A)"]).is_err());
+        assert!(expand_path("$(A)/$(A)", &variables).is_err());
     }
 }

@@ -123,6 +123,11 @@ pub(crate) fn container_ref(pod: &Pod, container: &str) -> ObjectReference {
     PodIdentity::of(pod).reference(Some(&format!("spec.{list}{{{container}}}")))
 }
 
+/// Returns the termination message file that the kubelet creates for a container in its pod's directory.
+pub(crate) fn message_file(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {
+    pod_dir.join("containers").join(container).join(format!("message-{attempt}"))
+}
+
 /// Lists the pods that have a directory on this node. Namespace and name come from the log directory and are
 /// empty if there is none.
 pub(crate) fn pods_on_disk(config: &KubeletConfig) -> Vec<PodIdentity> {

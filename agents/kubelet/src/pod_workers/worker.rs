@@ -209,7 +209,7 @@ impl Worker {
             }
             if plan.is_finished && !self.released {
                 // Otherwise an evicted pod's data would keep occupying the disk.
-                self.released = self.shared.runtime.release_volumes(&desired.pod).is_ok();
+                self.released = self.shared.runtime.release_volumes(&desired.pod).await.is_ok();
             }
             let has_volumes = desired.pod.spec.as_ref().is_some_and(|spec| spec.volumes.is_some());
             if has_volumes && termination.is_none() && !plan.is_finished {
@@ -502,7 +502,10 @@ impl Worker {
             }
             Op::RemoveContainer { id } => {
                 if let Some(container) = observed.by_id(id) {
-                    log_rotation::remove_files(container);
+                    log_rotation::remove_files(
+                        container,
+                        &self.node.config.pod_dir(&PodIdentity::of(pod).uid),
+                    );
                 }
                 self.step_result(self.node.cri.remove_container(id).await)
             }
@@ -835,7 +838,7 @@ impl Worker {
     async fn finish(&mut self, desired: &DesiredPod) -> StepResult {
         self.probes.retain(|_, _| false);
         let identity = PodIdentity::of(&desired.pod);
-        if let Err(error) = self.shared.runtime.clean_up(&desired.pod) {
+        if let Err(error) = self.shared.runtime.clean_up(&desired.pod).await {
             tracing::warn!(%error, pod = %identity.log_name(), "failed to remove pod directories");
             return StepResult::Failed;
         }

@@ -16,10 +16,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use crate::cri::Cri;
-use crate::pod::env::expand;
+use crate::pod::budget::Budget;
+use crate::pod::env::expand_all;
 
 /// Limit on the response body that is read and on the command output that is reported.
 const BODY_BYTES_MAX: usize = 10 * 1024;
+/// Limit on an expanded probe command, which is kept while its container runs. It is Linux's default `ARG_MAX`.
+const COMMAND_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of HTTP redirects, as upstream.
 const REDIRECTS_MAX: usize = 10;
 
@@ -38,13 +41,11 @@ impl Action {
     pub(crate) fn from_probe(probe: &Probe, container: &Container, ip: &str) -> Result<Action, String> {
         if let Some(exec) = &probe.exec {
             // As upstream, only literal values from the pod spec are expanded.
-            let known = |name: &str| {
-                let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
-                Some(variable.value.clone().unwrap_or_default())
-            };
-            Ok(Action::Exec {
-                command: exec.command.iter().flatten().map(|arg| expand(arg, known)).collect(),
-            })
+            let declared = container.env.iter().flatten();
+            let variables =
+                declared.map(|one| (one.name.as_str(), one.value.as_deref().unwrap_or_default())).collect();
+            let mut budget = Budget::new("the probe's command", COMMAND_BYTES_MAX);
+            Ok(Action::Exec { command: expand_all(exec.command.as_deref(), &variables, &mut budget)? })
         } else if let Some(get) = &probe.http_get {
             http(get, container, ip, "kube-probe/1.36")
         } else if let Some(tcp) = &probe.tcp_socket {

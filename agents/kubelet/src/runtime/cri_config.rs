@@ -11,7 +11,8 @@ use client::pod_resources::qos_class;
 use k8s_cri::v1 as cri;
 
 use crate::config::KubeletConfig;
-use crate::pod::env::expand;
+use crate::pod::budget::Budget;
+use crate::pod::env::{self, EXEC_BYTES_MAX, expand_all};
 use crate::pod::identity::{self, PodIdentity};
 use crate::pod::spec::all_containers;
 use crate::qos;
@@ -91,14 +92,19 @@ pub(crate) struct ContainerInputs<'a> {
     pub(crate) config: &'a KubeletConfig,
 }
 
-pub(crate) fn container(pod: &Pod, spec: &Spec, inputs: ContainerInputs) -> cri::ContainerConfig {
+/// Builds the configuration of a container. Fails if its expanded command line is too long.
+pub(crate) fn container(
+    pod: &Pod,
+    spec: &Spec,
+    inputs: ContainerInputs,
+) -> Result<cri::ContainerConfig, String> {
     let empty = PodSpec::default();
     let pod_spec = pod.spec.as_ref().unwrap_or(&empty);
     let identity = PodIdentity::of(pod);
-    let known: HashMap<String, String> = inputs.environment.iter().cloned().collect();
-    let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
-        list.iter().flatten().map(|text| expand(text, |name| known.get(name).cloned())).collect()
-    };
+    let variables = env::variables(&inputs.environment);
+    let mut budget = Budget::new("the command line", EXEC_BYTES_MAX);
+    let command = expand_all(spec.command.as_deref(), &variables, &mut budget)?;
+    let args = expand_all(spec.args.as_deref(), &variables, &mut budget)?;
     let mut labels: HashMap<String, String> = own_labels(&identity).into_iter().collect();
     labels.insert(identity::CONTAINER_NAME.to_owned(), spec.name.clone());
     let grace = pod_spec.termination_grace_period_seconds.unwrap_or(30);
@@ -113,11 +119,11 @@ pub(crate) fn container(pod: &Pod, spec: &Spec, inputs: ContainerInputs) -> cri:
         ),
         (identity::GRACE_PERIOD.to_owned(), grace.to_string()),
     ]);
-    cri::ContainerConfig {
+    Ok(cri::ContainerConfig {
         metadata: Some(cri::ContainerMetadata { name: spec.name.clone(), attempt: inputs.attempt }),
         image: Some(crate::cri::image_spec(&inputs.image.id)),
-        command: expanded(&spec.command),
-        args: expanded(&spec.args),
+        command,
+        args,
         working_dir: spec.working_dir.clone().unwrap_or_default(),
         envs: inputs.environment.into_iter().map(|(key, value)| cri::KeyValue { key, value }).collect(),
         mounts: inputs.mounts,
@@ -133,7 +139,7 @@ pub(crate) fn container(pod: &Pod, spec: &Spec, inputs: ContainerInputs) -> cri:
             security_context: Some(with_user(context, inputs.image)),
         }),
         ..Default::default()
-    }
+    })
 }
 
 /// Returns the path of the termination message file inside the container.

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 
 use crate::context::NodeContext;
+use crate::pod::identity;
 use crate::runtime::observed::Container;
 
 /// Upstream's defaults: 10 MiB per file and five files per container.
@@ -48,7 +49,7 @@ pub(crate) async fn run(node: Arc<NodeContext>) {
 
 /// Removes a container's log, rotated logs and termination message file. Errors are ignored, since the files
 /// are also removed with the pod.
-pub(crate) fn remove_files(container: &Container) {
+pub(crate) fn remove_files(container: &Container, pod_dir: &Path) {
     let log = &container.log_path;
     if let (Some(dir), Some(name)) = (log.parent(), log.file_name().and_then(|name| name.to_str())) {
         let rotated = format!("{name}.");
@@ -59,9 +60,8 @@ pub(crate) fn remove_files(container: &Container) {
             }
         }
     }
-    if let Some(path) = &container.message_file {
-        let _ = std::fs::remove_file(path);
-    }
+    // Not `container.message_file`: that is whatever is mounted at the path, which may be a volume.
+    let _ = std::fs::remove_file(identity::message_file(pod_dir, &container.name, container.attempt));
 }
 
 /// Renames a log larger than `bytes_max`, deletes the oldest rotated files and compresses the rest. The
@@ -144,6 +144,21 @@ mod tests {
         GzDecoder::new(std::fs::File::open(dir.path().join(older))?).read_to_string(&mut text)?;
         assert_eq!(text, "log 000004");
         assert_eq!(std::fs::read_dir(dir.path())?.count(), 2);
+        Ok(())
+    }
+
+    #[test]
+    fn volume_mounted_at_the_message_path_is_not_removed() -> io::Result<()> {
+        use crate::plan::tests::{container, exited};
+        let dir = tempfile::tempdir()?;
+        let (host_file, own) = (dir.path().join("host"), identity::message_file(dir.path(), "c", 0));
+        std::fs::create_dir_all(dir.path().join("containers/c"))?;
+        [&host_file, &own].into_iter().try_for_each(|file| std::fs::write(file, "x"))?;
+        let log_path = dir.path().join("0.log");
+        let ended =
+            Container { message_file: Some(host_file.clone()), log_path, ..container("c", 0, exited(0)) };
+        remove_files(&ended, dir.path());
+        assert!(host_file.exists() && !own.exists());
         Ok(())
     }
 }

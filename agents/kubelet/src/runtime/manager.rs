@@ -2,6 +2,7 @@
 //! counterpart is `kubeGenericRuntimeManager` in `pkg/kubelet/kuberuntime`.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs;
 use std::future::Future;
 use std::path::Path;
@@ -17,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 use crate::images::pull::ImagePuller;
+use crate::pod::budget::Budget;
 use crate::pod::env::{self, EnvSources};
 use crate::pod::identity::{self, PodIdentity, container_ref};
 use crate::pod::object_cache::FetchError;
@@ -310,14 +312,14 @@ impl RuntimeManager {
     }
 
     /// Removes the volumes of a terminal pod, keeping its logs.
-    pub(crate) fn release_volumes(&self, pod: &Pod) -> std::io::Result<()> {
-        self.volumes.release(&PodIdentity::of(pod).uid)
+    pub(crate) async fn release_volumes(&self, pod: &Pod) -> std::io::Result<()> {
+        self.volumes.release(&PodIdentity::of(pod).uid).await
     }
 
     /// Removes a pod's directories and cgroups.
-    pub(crate) fn clean_up(&self, pod: &Pod) -> std::io::Result<()> {
+    pub(crate) async fn clean_up(&self, pod: &Pod) -> std::io::Result<()> {
         let identity = PodIdentity::of(pod);
-        self.volumes.tear_down(&identity.uid)?;
+        self.volumes.tear_down(&identity.uid).await?;
         let logs = identity.log_dir(&self.node.config);
         if logs.exists() {
             fs::remove_dir_all(&logs)?;
@@ -360,12 +362,15 @@ impl RuntimeManager {
             given.secrets.insert(name, found);
         }
         let locations = self.volumes.locations(pod).await.map_err(|error| error.to_string())?;
+        let mut budget = Budget::new("the environment variable files", env::EXEC_BYTES_MAX);
         for wanted in env_file::references(spec) {
             let location = locations.get(&wanted.volume_name).ok_or_else(|| {
                 format!("cannot find the volume {:?} referenced by FileKeyRef", wanted.volume_name)
             })?;
             let file = (wanted.volume_name.clone(), wanted.path.clone());
-            given.files.insert(file, env_file::read(&location.path, &wanted.path)?);
+            if let Entry::Vacant(entry) = given.files.entry(file) {
+                budget.spend(entry.insert(env_file::read(&location.path, &wanted.path)?).len())?;
+            }
         }
         let environment = env::environment(pod, spec, &given)?;
         let (mounts, sub_paths) = self.mounts(pod, spec, ips, attempt, &environment, &locations)?;
@@ -380,7 +385,7 @@ impl RuntimeManager {
             node_memory_bytes: self.node.info.machine_memory_bytes,
             config: &self.node.config,
         };
-        Ok((cri_config::container(pod, spec, inputs), sub_paths))
+        Ok((cri_config::container(pod, spec, inputs)?, sub_paths))
     }
 
     /// Builds a container's mounts. The returned subPath bind mounts must be kept until the container has
@@ -395,6 +400,7 @@ impl RuntimeManager {
         locations: &BTreeMap<String, VolumeLocation>,
     ) -> Result<(Vec<cri::Mount>, SubPathMounts), String> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let variables = env::variables(environment);
         let (mut mounts, mut sub_paths) = (Vec::new(), SubPathMounts::default());
         for (index, wanted) in spec.volume_mounts.iter().flatten().enumerate() {
             let location = locations.get(&wanted.name).ok_or_else(|| {
@@ -415,7 +421,7 @@ impl RuntimeManager {
             }
             let sub_path = match (&wanted.sub_path_expr, &wanted.sub_path) {
                 (Some(expression), _) if !expression.is_empty() => {
-                    Some(env::expand_path(expression, environment)?)
+                    Some(env::expand_path(expression, &variables)?)
                 }
                 (_, Some(path)) if !path.is_empty() => Some(path.clone()),
                 _ => None,
@@ -451,8 +457,8 @@ impl RuntimeManager {
         }
         let dir = self.node.config.pod_dir(uid);
         let failed = |error: std::io::Error| format!("failed to prepare files of the container: {error}");
-        let own = dir.join("containers").join(&spec.name);
-        fs::create_dir_all(&own).map_err(failed)?;
+        let message_file = identity::message_file(&dir, &spec.name, attempt);
+        fs::create_dir_all(message_file.parent().unwrap_or(&dir)).map_err(failed)?;
         let taken = |path: &str| mounts.iter().any(|mount| mount.container_path == path);
         let mut extra = Vec::new();
         if !taken("/etc/hosts") {
@@ -468,7 +474,7 @@ impl RuntimeManager {
         }
         let message_path = cri_config::message_path(spec);
         if !message_path.is_empty() && !taken(message_path) {
-            let path = own.join(format!("message-{attempt}"));
+            let path = message_file;
             fs::write(&path, b"").map_err(failed)?;
             // The file must be writable by whichever user the container runs as.
             fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))

@@ -12,16 +12,22 @@ use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::config::ServerConfig;
 use crate::error::KubeletError;
+use crate::server::auth::{self, Caller};
+use crate::server::routes;
 use crate::server::state::Server;
-use crate::server::{auth, routes};
+use crate::server::unauthorized::Unauthorized;
 
-/// Maximum number of concurrent connections. Further connections wait in the accept queue.
+/// Maximum number of concurrent connections of authorized clients. Further ones wait, and count as
+/// [`Unauthorized`] until they are served.
 const CONNECTIONS_MAX: usize = 512;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,6 +36,7 @@ pub(crate) struct Listener {
     tcp: TcpListener,
     tls: TlsAcceptor,
     config: ServerConfig,
+    handshake_timeout: Duration,
 }
 
 impl Listener {
@@ -57,7 +64,12 @@ pub(crate) async fn listen(
     let tcp = TcpListener::bind(address)
         .await
         .map_err(|error| KubeletError::Server(format!("failed to listen on {address}: {error}")))?;
-    Ok(Listener { tcp, tls: TlsAcceptor::from(Arc::new(tls)), config: config.clone() })
+    Ok(Listener {
+        tcp,
+        tls: TlsAcceptor::from(Arc::new(tls)),
+        config: config.clone(),
+        handshake_timeout: HANDSHAKE_TIMEOUT,
+    })
 }
 
 fn tls(config: &ServerConfig) -> Result<rustls::ServerConfig, String> {
@@ -94,45 +106,56 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, S
 }
 
 /// Serves requests until `server.stop` is cancelled, then closes all connections.
-pub(crate) async fn serve(mut listener: Listener, server: Arc<Server>) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        // The semaphore is never closed.
-        let Ok(permit) = permits.clone().acquire_owned().await else { break };
-        let accepted = tokio::select! {
-            () = server.stop.cancelled() => break,
-            accepted = listener.tcp.accept() => accepted,
-        };
-        let Ok((stream, _)) = accepted else {
-            // Most likely out of file descriptors; wait for other connections to close.
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
-        };
-        let tls = listener.acceptor();
-        let server = server.clone();
-        let tasks = server.tasks.clone();
-        tasks.spawn(async move {
-            let stop = server.stop.clone();
-            stop.run_until_cancelled(connection(tls, stream, server)).await;
-            drop(permit);
-        });
-    }
+pub(crate) async fn serve(listener: Listener, server: Arc<Server>) {
+    let shared = server.clone();
+    let handle = move |stream, caller| serve_http(stream, caller, shared.clone());
+    accept(listener, &server.stop, &server.tasks, handle).await;
     server.tasks.close();
     server.tasks.wait().await;
 }
 
-async fn connection(tls: TlsAcceptor, stream: tokio::net::TcpStream, server: Arc<Server>) {
+/// Passes each connection to `handle` after its handshake, until `stop` is cancelled.
+async fn accept<F: Future<Output = ()> + Send>(
+    mut listener: Listener,
+    stop: &CancellationToken,
+    tasks: &TaskTracker,
+    handle: impl Fn(TlsStream<TcpStream>, Caller) -> F + Clone + Send + Sync + 'static,
+) {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut unauthorized = Unauthorized::default();
+    while let Some(accepted) = stop.run_until_cancelled(listener.tcp.accept()).await {
+        let Ok((stream, peer)) = accepted else {
+            // Most likely out of file descriptors; wait for other connections to close.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let place = unauthorized.admit(peer.ip());
+        let (tls, timeout) = (listener.acceptor(), listener.handshake_timeout);
+        let (permits, handle) = (permits.clone(), handle.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
+            let occupied = place.clone().drop_guard();
+            let Some(Some(stream)) = place.run_until_cancelled(handshake(tls, stream, timeout)).await else {
+                return;
+            };
+            let caller = auth::caller(stream.get_ref().1.peer_certificates());
+            if !caller.is_authorized() {
+                place.run_until_cancelled(handle(stream, caller)).await;
+            } else if let Some(Ok(_permit)) = place.run_until_cancelled(permits.acquire()).await {
+                drop(occupied);
+                handle(stream, caller).await;
+            }
+        }));
+    }
+}
+
+async fn handshake(tls: TlsAcceptor, stream: TcpStream, timeout: Duration) -> Option<TlsStream<TcpStream>> {
     // Disable Nagle's algorithm to keep exec sessions responsive.
     let _ = stream.set_nodelay(true);
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => {
-            tracing::debug!(%error, "TLS handshake failed");
-            return;
-        }
-        Err(_) => return,
-    };
-    let caller = auth::caller(stream.get_ref().1.peer_certificates());
+    let accepted = tokio::time::timeout(timeout, tls.accept(stream)).await.ok()?;
+    accepted.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok()
+}
+
+async fn serve_http(stream: TlsStream<TcpStream>, caller: Caller, server: Arc<Server>) {
     let service = service_fn(move |request| {
         let server = server.clone();
         let caller = caller.clone();
@@ -153,9 +176,11 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use rustls_pki_types::ServerName;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::sync::watch;
 
     use super::*;
+    use crate::server::unauthorized::UNAUTHORIZED_MAX;
 
     /// Returns whether the next connection is served with the `expected` certificate.
     async fn serves(listener: &mut Listener, expected: &str) -> Result<bool, Box<dyn Error>> {
@@ -192,5 +217,59 @@ mod tests {
         assert!(serves(&mut listener, &new.cert.pem()).await?);
         assert!(!serves(&mut listener, &old.cert.pem()).await?);
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn idle_connections_do_not_lock_out_the_api_server() -> Result<(), Box<dyn Error>> {
+        let key = rcgen::KeyPair::generate()?;
+        let mut params = rcgen::CertificateParams::new(["node".to_owned()])?;
+        params.distinguished_name.push(rcgen::DnType::CommonName, "system:kube-apiserver");
+        let certificate = params.self_signed(&key)?;
+        let (_renewed, certificate_pem) = watch::channel([certificate.pem(), key.serialize_pem()].concat());
+        let config = ServerConfig { port: 0, certificate_pem, client_ca_pem: certificate.pem() };
+        let mut listener = listen(&config, Ipv4Addr::LOCALHOST).await?;
+        listener.handshake_timeout = Duration::from_secs(3600);
+        let address = listener.tcp.local_addr()?;
+        let mut roots = RootCertStore::empty();
+        roots.add(certificate.der().clone())?;
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let client = rustls::ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(vec![certificate.der().clone()], key.serialize_der().try_into()?)?;
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
+        let connect = async || -> Result<_, Box<dyn Error>> {
+            let stream = TcpStream::connect(address).await?;
+            let mut stream = connector.connect(ServerName::try_from("node")?, stream).await?;
+            stream.write_u8(1).await?;
+            assert_eq!(stream.read_u8().await?, 1);
+            Ok(stream)
+        };
+        let clients = async {
+            let mut established = connect().await?;
+            let mut idle = std::collections::VecDeque::new();
+            for _ in 0..CONNECTIONS_MAX + 8 {
+                idle.push_back(TcpStream::connect(address).await?);
+                if idle.len() > UNAUTHORIZED_MAX
+                    && let Some(mut oldest) = idle.pop_front()
+                {
+                    assert!(oldest.read_u8().await.is_err(), "the oldest idle connection is closed");
+                }
+            }
+            connect().await?;
+            established.write_u8(2).await?;
+            assert_eq!(established.read_u8().await?, 2);
+            Ok::<_, Box<dyn Error>>(())
+        };
+        let echo = |mut stream: TlsStream<TcpStream>, _| async move {
+            while let Ok(byte) = stream.read_u8().await {
+                let _ = stream.write_u8(byte).await;
+            }
+        };
+        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        tokio::select! {
+            () = accept(listener, &stop, &tasks, echo) => Err("the listener stopped".into()),
+            done = tokio::time::timeout(Duration::from_secs(120), clients) => done?,
+        }
     }
 }

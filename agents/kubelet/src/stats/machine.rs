@@ -8,6 +8,8 @@ use std::path::Path;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 
+use crate::tree::{self, Visit};
+
 /// Length of a `USER_HZ` tick, in which `/proc/stat` reports CPU time.
 const NANOSECONDS_PER_TICK: u64 = 10_000_000;
 /// Maximum number of entries in a directory walk. Larger trees are undercounted.
@@ -123,20 +125,14 @@ impl FileSystem {
 pub(crate) fn disk_usage(dir: &Path) -> u64 {
     let mut bytes = 0;
     let mut seen = 0;
-    let mut dirs = vec![dir.to_owned()];
-    while let Some(next) = dirs.pop() {
-        for entry in fs::read_dir(next).into_iter().flatten().flatten() {
+    // A walk that ends early still yields a lower bound.
+    let _ = tree::walk(dir, |visit, path| {
+        if visit != Visit::Finished {
             seen += 1;
-            if seen > WALKED_MAX {
-                return bytes;
-            }
-            let Ok(metadata) = entry.metadata() else { continue };
-            bytes += metadata.blocks() * 512;
-            if metadata.is_dir() {
-                dirs.push(entry.path());
-            }
+            bytes += fs::symlink_metadata(path).map_or(0, |found| found.blocks() * 512);
         }
-    }
+        if seen < WALKED_MAX { Ok(()) } else { Err(std::io::Error::other("too many entries")) }
+    });
     bytes
 }
 
@@ -163,6 +159,19 @@ mod tests {
         fs::write(dir.path().join("d/f"), vec![1; 100_000])?;
         let used = disk_usage(dir.path());
         assert!((100_000..200_000).contains(&used), "{used}");
+        Ok(())
+    }
+
+    #[test]
+    fn disk_usage_includes_files_beyond_the_longest_path() -> std::io::Result<()> {
+        let dir = tempfile::tempdir()?.keep();
+        let deepest = tree::tests::nest(&dir, 2100)?;
+        let before = disk_usage(&dir);
+        fs::write(tree::fd_path(&deepest).join("f"), vec![1; 100_000])?;
+        drop(deepest);
+        let after = disk_usage(&dir);
+        tree::remove_tree(&dir)?;
+        assert!(after >= before + 100_000, "{before} {after}");
         Ok(())
     }
 }

@@ -3,7 +3,10 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+
+use nix::fcntl::OFlag;
 
 use crate::runtime::observed::Container;
 
@@ -45,7 +48,11 @@ pub(crate) fn termination_message(container: &Container, exit_code: i32) -> Opti
 
 /// Reads at most the last `bytes_max` bytes of a file.
 fn read_tail(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
-    let mut file = File::open(path)?;
+    // A volume can put anything at the message path, and opening a FIFO or a device may block or act on it.
+    if !std::fs::metadata(path)?.is_file() {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    let mut file = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
     let size = file.metadata()?.len();
     file.seek(SeekFrom::Start(size.saturating_sub(bytes_max)))?;
     let mut bytes = Vec::new();
@@ -76,6 +83,16 @@ mod tests {
         let message_file = Some(log_path);
         let message = termination_message(&Container { message_file, ..ended }, 0).unwrap_or_default();
         assert!(message.len() == 4096 && message.ends_with("xend"), "{message}");
+        Ok(())
+    }
+
+    #[test]
+    fn fifo_at_the_message_path_is_not_read() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let fifo = dir.path().join("fifo");
+        nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU)?;
+        let ended = Container { message_file: Some(fifo), ..container("c", 0, exited(0)) };
+        assert_eq!(termination_message(&ended, 0), None);
         Ok(())
     }
 }

@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use jiff::Timestamp;
+
+use crate::tree::{self, Visit, remove_tree};
 
 const DATA: &str = "..data";
 
@@ -43,7 +45,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>, now: Timestam
     fs::create_dir(&fresh)?;
     if let Err(error) = fill(&fresh, files, group) {
         // Otherwise every retry on a full disk would leak a directory.
-        let _ = fs::remove_dir_all(&fresh);
+        let _ = remove_tree(&fresh);
         return Err(error);
     }
     let temporary = dir.join("..data_tmp");
@@ -52,7 +54,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>, now: Timestam
     fs::rename(&temporary, dir.join(DATA))?;
     link_visible(dir, files)?;
     if let Some(old) = old {
-        fs::remove_dir_all(dir.join(old))?;
+        remove_tree(&dir.join(old))?;
     }
     Ok(true)
 }
@@ -78,24 +80,16 @@ fn fill(dir: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
 }
 
 fn is_same(data: &Path, files: &Files) -> bool {
-    let mut found = BTreeSet::new();
-    collect(data, data, &mut found);
-    found.len() == files.len()
-        && files.iter().all(|(path, content)| {
-            found.contains(Path::new(path))
-                && fs::read(data.join(path)).is_ok_and(|bytes| bytes == content.bytes)
-        })
-}
-
-fn collect(root: &Path, dir: &Path, found: &mut BTreeSet<PathBuf>) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path();
-        if path.is_dir() {
-            collect(root, &path, found);
-        } else if let Ok(relative) = path.strip_prefix(root) {
-            found.insert(relative.to_owned());
-        }
-    }
+    let mut found = 0;
+    let walked = tree::walk(data, |visit, _| {
+        found += usize::from(visit == Visit::File);
+        Ok(())
+    });
+    walked.is_ok()
+        && found == files.len()
+        && files
+            .iter()
+            .all(|(path, content)| fs::read(data.join(path)).is_ok_and(|bytes| bytes == content.bytes))
 }
 
 fn write_file(path: &Path, content: &FileContent, group: Option<u32>) -> io::Result<()> {

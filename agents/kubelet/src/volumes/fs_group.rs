@@ -5,11 +5,12 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::fcntl::OFlag;
+
+use crate::tree::{self, Visit, fd_path};
 
 /// Permission bits to add. The setgid bit makes new files inherit the directory's group.
 const FILE_BITS: u32 = 0o660;
@@ -18,48 +19,34 @@ const DIR_BITS: u32 = 0o770 | 0o2000;
 /// Recursively changes the group of `dir`. With `only_on_mismatch` (`OnRootMismatch`), does nothing if `dir`
 /// already has the right group and permissions.
 pub(crate) fn apply(dir: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
-    let top = open(&dir.canonicalize()?)?;
+    let dir = dir.canonicalize()?;
+    let top = open(&dir)?;
     let found = top.metadata()?;
     if only_on_mismatch && found.gid() == group && found.mode() & DIR_BITS == DIR_BITS {
         return Ok(());
     }
-    let entries = fs::read_dir(fd_path(&top))?;
-    let mut stack = vec![(top, entries)];
-    while let Some((dir, entries)) = stack.last_mut() {
-        let Some(entry) = entries.next() else {
-            // Change the directory last, so that an interrupted walk is repeated.
-            apply_one(dir, group, DIR_BITS)?;
-            stack.pop();
-            continue;
-        };
-        let path = entry?.path();
-        let opened = match open(&path) {
-            // The entry was removed concurrently.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            opened => opened?,
-        };
-        let kind = opened.metadata()?.file_type();
-        if kind.is_dir() {
-            let entries = fs::read_dir(fd_path(&opened))?;
-            stack.push((opened, entries));
-        } else if kind.is_symlink() {
-            lchown(&path, None, Some(group))?;
-        } else {
-            apply_one(&opened, group, FILE_BITS)?;
+    tree::walk(&dir, |visit, path| match visit {
+        Visit::Directory => Ok(()),
+        Visit::Skipped { .. } => {
+            Err(io::Error::other("the volume has too many nested or adjacent directories"))
         }
-    }
-    Ok(())
+        Visit::File | Visit::Finished => {
+            let opened = open(path)?;
+            let kind = opened.metadata()?.file_type();
+            if kind.is_symlink() {
+                return lchown(path, None, Some(group));
+            }
+            apply_one(&opened, group, if kind.is_dir() { DIR_BITS } else { FILE_BITS })
+        }
+    })?;
+    // Change the root last, so that an interrupted walk is repeated.
+    apply_one(&top, group, DIR_BITS)
 }
 
 /// Opens an `O_PATH` handle without following a final symlink.
 fn open(path: &Path) -> io::Result<File> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
     OpenOptions::new().read(true).custom_flags(flags.bits()).open(path)
-}
-
-/// Returns a path that refers to an open file, even if the file has been moved.
-fn fd_path(opened: &File) -> PathBuf {
-    PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()))
 }
 
 fn apply_one(opened: &File, group: u32, bits: u32) -> io::Result<()> {

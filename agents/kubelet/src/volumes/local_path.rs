@@ -4,7 +4,6 @@
 //! The volume controller lists the directories in a Node annotation; the kubelet removes each entry once
 //! done.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use crate::context::NodeContext;
+use crate::tree::remove_tree;
 
 /// Delay before retrying a failed removal or annotation update.
 const RETRY: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
 
 /// Removes the named directories and returns those that could not be removed.
 fn remove_all(root: &Path, mut dirs: Vec<String>) -> Vec<String> {
-    dirs.retain(|dir| match volume_path(root, dir).map(|path| remove(&path)) {
+    dirs.retain(|dir| match volume_path(root, dir).map(|path| remove_tree(&path)) {
         // An invalid name can never be removed, so drop the entry.
         None => false,
         Some(Ok(())) => {
@@ -75,13 +75,6 @@ fn remove_all(root: &Path, mut dirs: Vec<String>) -> Vec<String> {
 fn volume_path(root: &Path, dir: &str) -> Option<PathBuf> {
     let is_plain = dir.starts_with("pvc-") && !dir.contains(['/', '\0']);
     is_plain.then(|| root.join(dir))
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        outcome => outcome,
-    }
 }
 
 #[cfg(test)]

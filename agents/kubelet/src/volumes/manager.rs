@@ -20,10 +20,12 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use crate::mounts::unmount_below;
+use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::identity::PodIdentity;
 use crate::pod::object_cache::{FetchError, ObjectCache, config_map_entries, secret_entries};
 use crate::pod::spec::all_containers;
+use crate::tree::remove_tree;
 use crate::volumes::atomic_writer::{self, FileContent, Files};
 use crate::volumes::claim::{self, Backing};
 use crate::volumes::host_path::{DIR_MODE, host_path};
@@ -170,7 +172,9 @@ impl VolumeManager {
                 if let Some(group) = group(pod).filter(|_| path.is_dir() && read_only != Some(true)) {
                     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
                     let policy = security.and_then(|own| own.fs_group_change_policy.as_deref());
-                    fs_group::apply(&path, group, policy == Some("OnRootMismatch"))
+                    let (dir, only_on_mismatch) = (path.clone(), policy == Some("OnRootMismatch"));
+                    blocking(move || fs_group::apply(&dir, group, only_on_mismatch))
+                        .await
                         .map_err(|error| failed(format!("applyFSGroup failed for vol {name}: {error}")))?;
                 }
                 path
@@ -210,18 +214,18 @@ impl VolumeManager {
     }
 
     /// Unmounts and removes a pod's directory.
-    pub(crate) fn tear_down(&self, uid: &str) -> io::Result<()> {
-        self.release(uid)?;
-        unmount_and_remove(&self.pods_dir.join(uid))
+    pub(crate) async fn tear_down(&self, uid: &str) -> io::Result<()> {
+        self.release(uid).await?;
+        unmount_and_remove(self.pods_dir.join(uid)).await
     }
 
     /// Removes a pod's volumes but keeps its other files, such as termination messages.
-    pub(crate) fn release(&self, uid: &str) -> io::Result<()> {
+    pub(crate) async fn release(&self, uid: &str) -> io::Result<()> {
         self.tokens.forget(uid);
         self.claimed.lock().retain(|(of, _), _| of != uid);
         self.devices.lock().retain(|(of, _)| of != uid);
         sub_path::unmount_all(&self.sub_paths_dir(uid))?;
-        unmount_and_remove(&self.pods_dir.join(uid).join("volumes"))
+        unmount_and_remove(self.pods_dir.join(uid).join("volumes")).await
     }
 
     /// Returns the bind mount target for the subPath of a container's volume mount at index `mount`.
@@ -284,28 +288,28 @@ impl VolumeManager {
 
     /// Returns the files of an API-backed volume, and whether they must be stored on tmpfs.
     async fn files(&self, content: &VolumeContext<'_>, volume: &Volume) -> Result<(Files, bool), String> {
-        let mut files = Files::new();
+        let mut files = VolumeFiles::new();
         if let Some(source) = &volume.config_map {
             let mode = mode(source.default_mode);
             let optional = source.optional == Some(true);
             let entries = config_map(content, &source.name, optional).await?;
             select(&mut files, entries, source.items.as_deref(), mode, optional, "config")?;
-            Ok((files, false))
+            Ok((files.files, false))
         } else if let Some(source) = &volume.secret {
             let mode = mode(source.default_mode);
             let optional = source.optional == Some(true);
             let name = source.secret_name.as_deref().unwrap_or_default();
             let entries = secret(content, name, optional).await?;
             select(&mut files, entries, source.items.as_deref(), mode, optional, "secret")?;
-            Ok((files, true))
+            Ok((files.files, true))
         } else if let Some(source) = &volume.downward_api {
             downward(&mut files, content, source.items.as_deref(), mode(source.default_mode))?;
-            Ok((files, false))
+            Ok((files.files, false))
         } else if let Some(source) = &volume.projected {
             for projection in source.sources.iter().flatten() {
                 self.project(&mut files, content, projection, mode(source.default_mode)).await?;
             }
-            Ok((files, true))
+            Ok((files.files, true))
         } else {
             Err("volume type is not supported on this node".to_owned())
         }
@@ -313,7 +317,7 @@ impl VolumeManager {
 
     async fn project(
         &self,
-        files: &mut Files,
+        files: &mut VolumeFiles,
         content: &VolumeContext<'_>,
         projection: &VolumeProjection,
         mode: u32,
@@ -341,18 +345,42 @@ impl VolumeManager {
             let user = sole_user(content.pod);
             // Restrict the token to its owner if the pod's user or group is known.
             let mode = if user.is_some() || group(content.pod).is_some() { 0o600 } else { mode };
-            files.insert(source.path.clone(), FileContent { bytes: token.into_bytes(), mode, user });
+            files.insert(source.path.clone(), FileContent { bytes: token.into_bytes(), mode, user })?;
         }
         Ok(())
     }
 }
 
 /// Unmounts everything below a directory, then removes it.
-fn unmount_and_remove(dir: &Path) -> io::Result<()> {
-    unmount_below(dir)?;
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+async fn unmount_and_remove(dir: PathBuf) -> io::Result<()> {
+    blocking(move || unmount_below(&dir).and_then(|()| remove_tree(&dir))).await
+}
+
+/// Runs work whose duration depends on a volume's contents, so that it cannot delay the node's heartbeat.
+async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+/// The files of an API-backed volume while they are collected.
+struct VolumeFiles {
+    files: Files,
+    budget: Budget,
+}
+
+impl VolumeFiles {
+    /// The limit on a volume's contents. A source holds at most 1 MiB, but any number of items can repeat it.
+    const BYTES_MAX: usize = 64 << 20;
+    /// The bytes counted for each file besides its path and contents, so that empty ones are not free.
+    const FILE_OVERHEAD: usize = 256;
+
+    fn new() -> VolumeFiles {
+        VolumeFiles { files: Files::new(), budget: Budget::new("the volume's files", Self::BYTES_MAX) }
+    }
+
+    fn insert(&mut self, path: String, content: FileContent) -> Result<(), String> {
+        self.budget.spend(Self::FILE_OVERHEAD + path.len() + content.bytes.len())?;
+        self.files.insert(path, content);
+        Ok(())
     }
 }
 
@@ -419,7 +447,7 @@ async fn secret(
 
 /// Adds the entries that `items` selects to `files`, or all entries if there are no items.
 fn select(
-    files: &mut Files,
+    files: &mut VolumeFiles,
     entries: BTreeMap<String, Vec<u8>>,
     items: Option<&[KeyToPath]>,
     default_mode: u32,
@@ -427,15 +455,16 @@ fn select(
     kind: &str,
 ) -> Result<(), String> {
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        let all = entries.into_iter();
-        files.extend(all.map(|(key, bytes)| (key, FileContent { bytes, mode: default_mode, user: None })));
-        return Ok(());
+        let mut all = entries.into_iter();
+        return all.try_for_each(|(key, bytes)| {
+            files.insert(key, FileContent { bytes, mode: default_mode, user: None })
+        });
     };
     for item in items {
         match entries.get(&item.key).cloned() {
             Some(bytes) => {
                 let mode = item.mode.map_or(default_mode, |own| mode(Some(own)));
-                files.insert(item.path.clone(), FileContent { bytes, mode, user: None });
+                files.insert(item.path.clone(), FileContent { bytes, mode, user: None })?;
             }
             None if optional => {}
             None => return Err(format!("references non-existent {kind} key: {}", item.key)),
@@ -445,7 +474,7 @@ fn select(
 }
 
 fn downward(
-    files: &mut Files,
+    files: &mut VolumeFiles,
     content: &VolumeContext<'_>,
     items: Option<&[DownwardAPIVolumeFile]>,
     default_mode: u32,
@@ -465,7 +494,7 @@ fn downward(
             continue;
         };
         let mode = item.mode.map_or(default_mode, |own| mode(Some(own)));
-        files.insert(item.path.clone(), FileContent { bytes: text.into_bytes(), mode, user: None });
+        files.insert(item.path.clone(), FileContent { bytes: text.into_bytes(), mode, user: None })?;
     }
     Ok(())
 }
@@ -487,8 +516,16 @@ mod tests {
         let item = |path: &str| KeyToPath { key: "k".to_owned(), path: path.to_owned(), mode: None };
         let items = ["a", "b/c"].map(item);
         let entries = BTreeMap::from([("k".to_owned(), b"v".to_vec())]);
-        let mut files = Files::new();
+        let mut files = VolumeFiles::new();
         assert_eq!(select(&mut files, entries, Some(&items[..]), 0o644, false, "config"), Ok(()));
-        assert_eq!(files.len(), 2);
+        assert_eq!(files.files.len(), 2);
+    }
+
+    #[test]
+    fn items_cannot_repeat_a_key_without_bound() {
+        let items = vec![KeyToPath { key: "k".to_owned(), path: "a".to_owned(), mode: None }; 65];
+        let entries = BTreeMap::from([("k".to_owned(), vec![0; 1 << 20])]);
+        let selected = select(&mut VolumeFiles::new(), entries, Some(&items), 0o644, false, "config");
+        assert!(selected.is_err_and(|error| error.contains("would exceed")));
     }
 }

@@ -16,8 +16,13 @@ use nix::fcntl::{OFlag, open, openat};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
+use crate::pod::env::PATH_BYTES_MAX;
+
 /// Rejects absolute paths and `..` components, as upstream.
 pub(crate) fn check_sub_path(sub_path: &str) -> Result<(), String> {
+    if sub_path.len() > PATH_BYTES_MAX {
+        return Err(format!("SubPath must not be longer than {PATH_BYTES_MAX} bytes"));
+    }
     let path = Path::new(sub_path);
     if path.is_absolute() {
         return Err(format!("error SubPath `{sub_path}` must not be an absolute path"));
@@ -96,8 +101,8 @@ fn open_sub_path(volume: &Path, part: &Path) -> io::Result<File> {
     let root = volume.canonicalize()?;
     let wanted = root.join(part);
     // Resolve symlinks once. The result has none, so any symlink met while opening it is an attack.
-    let present = wanted.ancestors().find_map(|path| Some((path, path.canonicalize().ok()?)));
-    let (present, real) = present.ok_or_else(outside)?;
+    let present = wanted.ancestors().find(|path| path.exists()).ok_or_else(outside)?;
+    let real = present.canonicalize()?;
     let inside = real.strip_prefix(&root).map_err(|_| outside())?;
     let missing = wanted.strip_prefix(present).map_err(|_| outside())?;
 

@@ -1,6 +1,5 @@
 //! `xebec down`: stops a local cluster and optionally deletes its directory.
 
-use std::fs;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
@@ -39,7 +38,8 @@ pub(crate) fn run(down: &Down) -> Result<()> {
     let runtime = current_thread_runtime()?;
     runtime.block_on(cleanup::clean(&cluster_dir))?;
     if down.purge {
-        fs::remove_dir_all(cluster_dir.path())
+        // The directory holds volumes and container filesystems, which can be of any depth.
+        kubelet::remove_tree(cluster_dir.path())
             .with_context(|| format!("failed to remove {}", cluster_dir.path().display()))?;
     }
     Ok(())
