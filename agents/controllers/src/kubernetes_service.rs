@@ -1,8 +1,8 @@
-//! Maintains the Endpoints and EndpointSlice of the `default/kubernetes` Service, which list the reachable
+//! Maintains the Endpoints and EndpointSlice of the `default/kubernetes` Service, which list the ready
 //! masters. The upstream counterpart is `pkg/controlplane/reconcilers`.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Endpoints;
@@ -11,7 +11,6 @@ use client::{Informer, Informers, ObjectKey};
 use futures::future::join_all;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::framework::action::{Action, Target};
@@ -19,20 +18,24 @@ use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Long enough for a TLS handshake and a quorum read across regions. With the two intervals, it bounds the time
+/// for which a master that cannot serve stays an endpoint.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 const NAME: &str = "kubernetes";
 
-/// Probes `masters` over TCP once a second and publishes the reachable ones to `live`. Returns when all
+/// Asks `is_ready` about each of `masters` once a second and publishes the ready ones to `live`. Returns when all
 /// receivers have been dropped.
-pub async fn probe_masters(
-    masters: impl Fn() -> Vec<SocketAddrV4> + Send,
+pub async fn probe_masters<F: Future<Output = bool>>(
+    masters: impl Fn() -> Vec<SocketAddrV4>,
+    is_ready: impl Fn(SocketAddrV4) -> F,
     live: watch::Sender<BTreeSet<Ipv4Addr>>,
 ) {
     while !live.is_closed() {
-        let probes = masters().into_iter().map(|master| async move {
-            let connected = TcpStream::connect(SocketAddr::V4(master));
-            let reachable = matches!(tokio::time::timeout(PROBE_TIMEOUT, connected).await, Ok(Ok(_)));
-            reachable.then(|| *master.ip())
+        let next_round = tokio::time::Instant::now() + PROBE_INTERVAL;
+        let probes = masters().into_iter().map(|master| {
+            let probe = tokio::time::timeout(PROBE_TIMEOUT, is_ready(master));
+            async move { (probe.await == Ok(true)).then(|| *master.ip()) }
         });
         let found: BTreeSet<Ipv4Addr> = join_all(probes).await.into_iter().flatten().collect();
         live.send_if_modified(|known| {
@@ -40,7 +43,7 @@ pub async fn probe_masters(
             *known = found;
             differs
         });
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        tokio::time::sleep_until(next_round).await;
     }
 }
 
@@ -86,7 +89,7 @@ impl Controller for KubernetesServiceController {
         let slice = self.slices.get(&key()).and_then(|found| serde_json::to_value(found.as_ref()).ok());
         Plan {
             actions: plan(&live, self.port, &json(endpoints), &json(slice)),
-            requeue_after: Some(PROBE_INTERVAL),
+            requeue_after: Some(SYNC_INTERVAL),
         }
     }
 }
@@ -152,5 +155,27 @@ mod tests {
         let one = BTreeSet::from([Ipv4Addr::new(10, 89, 0, 1)]);
         assert_eq!(plan(&one, 6443, &objects[0], &objects[1]).len(), 2);
         assert_eq!(plan(&BTreeSet::new(), 6443, &objects[0], &objects[1]), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn master_that_is_unready_or_silent_leaves_within_five_seconds() {
+        let address = |host| Ipv4Addr::new(10, 89, 0, host);
+        let masters = move || [1, 2, 3].map(|host| SocketAddrV4::new(address(host), 6443)).to_vec();
+        let fault = tokio::time::Instant::now() + Duration::from_millis(1);
+        let is_ready = move |master: SocketAddrV4| async move {
+            match master.ip().octets()[3] {
+                _ if tokio::time::Instant::now() < fault => true,
+                2 => false,
+                3 => std::future::pending().await,
+                _ => true,
+            }
+        };
+        let (found, mut live) = watch::channel(BTreeSet::new());
+        let observe = async move {
+            live.wait_for(|live| live.len() == 3).await.expect("the prober runs");
+            tokio::time::sleep(Duration::from_secs(5) - SYNC_INTERVAL).await;
+            assert_eq!(*live.borrow(), BTreeSet::from([address(1)]));
+        };
+        tokio::join!(probe_masters(masters, is_ready, found), observe);
     }
 }

@@ -6,5 +6,6 @@ pub(crate) mod audit_log;
 pub(crate) mod etcd_api;
 pub(crate) mod join_endpoint;
 pub(crate) mod kubelet_dialer;
+pub(crate) mod readiness;
 pub(crate) mod runtimes;
 pub(crate) mod snapshot_endpoint;

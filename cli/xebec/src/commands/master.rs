@@ -25,6 +25,7 @@ use crate::master::agents::Agents;
 use crate::master::api_server::start_api_server;
 use crate::master::audit_log::{AuditLog, Limits};
 use crate::master::etcd_api;
+use crate::master::readiness;
 use crate::master::runtimes::{Runtimes, tune_process};
 use crate::{files, process};
 
@@ -158,11 +159,11 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         let _guard = runtimes.agents.enter();
         Agents::start(config, &server, store.handle(), grace)?
     };
-    tracing::info!(member = config.member.name, url = config.member.client_url, "master is serving");
     let exit = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
         exit = store.wait() => Some(exit),
+        never = readiness::announce(store.handle(), &config.member) => match never {},
     };
     agents.stop().await;
     if let Some(etcd) = etcd {

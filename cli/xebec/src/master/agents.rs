@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::files;
+use crate::master::readiness;
 use crate::networking::{API_PORT, NODE_CIDR_PREFIX};
 use crate::pki::csr_signer::CsrSigner;
 use crate::pki::x509::{self, CertificateAuthority};
@@ -74,8 +75,14 @@ impl Agents {
         let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
         all.push(Arc::new(CertificateController::new(&informers, signer)));
         let (found, live) = watch::channel(BTreeSet::new());
-        let masters = move || endpoints(store.status().members.iter().map(|(member, _)| member));
-        tasks.spawn(kubernetes_service::probe_masters(masters, found));
+        // Only the lease holder publishes the endpoints, so the other masters probe nobody.
+        let masters = move || match held_lease(&store) {
+            Some(_) => endpoints(store.status().members.iter().map(|(member, _)| member)),
+            None => Vec::new(),
+        };
+        let ca_pem = files::read_to_string(&config.pki.join("ca.crt"))?;
+        let is_ready = move |master| readiness::is_ready(master, ca_pem.clone());
+        tasks.spawn(kubernetes_service::probe_masters(masters, is_ready, found));
         all.push(Arc::new(KubernetesServiceController::new(&informers, live, API_PORT)));
         tasks.spawn(controllers::run(all, fenced(auth::CONTROLLER_MANAGER), lease));
         Ok(Agents { tasks, informers })
