@@ -66,7 +66,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Up(up) => up::run(&up)?,
         Command::Down(down) => down::run(&down)?,
-        Command::Status(status) => status::run(&status)?,
+        Command::Status(status) => return status::run(&status),
         Command::Master(master) => master::run(&master)?,
         Command::Member(command) => member::run(&command)?,
         Command::Worker(worker) => worker::run(&worker)?,

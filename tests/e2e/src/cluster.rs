@@ -129,10 +129,13 @@ impl Cluster {
         Kubectl::new(version, &self.dir.join("admin.kubeconfig"))
     }
 
-    /// Returns the output of `xebec status -o json`.
+    /// Returns the output of `xebec status -o json`, after checking that the exit code matches its verdict.
     pub fn status(&self) -> Result<Value> {
-        let text = xebec(&["status", "--dir", &self.dir.display().to_string(), "-o", "json"])?.ok()?;
-        Ok(serde_json::from_str(&text)?)
+        let output = xebec(&["status", "--dir", &self.dir.display().to_string(), "-o", "json"])?;
+        let status: Value = serde_json::from_str(&output.out).with_context(|| output.err.clone())?;
+        let is_healthy = status["verdict"] == "healthy";
+        ensure!(is_healthy == (output.code == 0), "exit code {} for {status}", output.code);
+        Ok(status)
     }
 
     /// Waits for a leader lease holder and returns its name.

@@ -139,6 +139,15 @@ impl Admin {
         }
     }
 
+    /// Asks the master at `url` whether it is ready, and returns its failed checks if it is not.
+    pub(crate) async fn failed_checks(&self, url: &str) -> Result<Option<String>> {
+        let (status, body) = self.send(get(&url.parse()?, "/readyz")?).await?;
+        let body = String::from_utf8_lossy(&body);
+        let failed: Vec<&str> = body.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
+        let reason = if failed.is_empty() { status.to_string() } else { failed.join("; ") };
+        Ok((!status.is_success()).then_some(reason))
+    }
+
     /// Returns the leader lease as seen by the master at `url`.
     pub(crate) async fn leader(&self, url: &str) -> Result<Leader> {
         let (status, body) = self.send(get(&url.parse()?, LEADER_PATH)?).await?;
@@ -163,9 +172,10 @@ impl Admin {
         response["covers"].as_u64().context("the snapshot response has no log index")
     }
 
-    /// Lists all Nodes.
-    pub(crate) async fn nodes(&self) -> Result<Vec<Value>> {
-        let (status, body) = self.request_any(Method::GET, "/api/v1/nodes", None).await?;
+    /// Lists all Nodes through the master at `url`.
+    pub(crate) async fn nodes(&self, url: &str) -> Result<Vec<Value>> {
+        let (status, body) = self.send(get(&url.parse()?, "/api/v1/nodes")?).await?;
+        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         ensure!(status.is_success(), "failed to list nodes: {}", body["message"]);
         Ok(body["items"].as_array().cloned().unwrap_or_default())
     }

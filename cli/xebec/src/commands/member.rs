@@ -7,16 +7,22 @@
 use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use futures::future::join_all;
 use store::remote::RemoteCluster;
 use store::{ANONYMOUS, Member};
 
 use crate::bootstrap::multi_host::{SharedConfig, shared_dir};
+use crate::clients::admin::{Admin, Masters};
 use crate::output::table;
 use crate::pki::peer_tls;
 use crate::process::current_thread_runtime;
+
+/// The time after which a master that has not answered is shown as unreachable.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// List and remove standalone masters.
 ///
@@ -50,8 +56,7 @@ pub(crate) struct Remove {
 pub(crate) fn run(command: &MemberCommand) -> Result<()> {
     let output = match command {
         MemberCommand::List(List { dir }) => {
-            let cluster = current_thread_runtime()?.block_on(connect(dir))?;
-            table::lines(&rows(cluster.members())).join("\n")
+            table::lines(&current_thread_runtime()?.block_on(rows(dir))?).join("\n")
         }
         MemberCommand::Remove(Remove { name, dir }) => {
             current_thread_runtime()?.block_on(remove(name, dir))?;
@@ -73,13 +78,26 @@ async fn connect(dir: &Path) -> Result<RemoteCluster> {
     Ok(RemoteCluster::connect(tls, &shared_config.peer_addresses()).await?)
 }
 
-fn rows(members: &[Member]) -> Vec<Vec<String>> {
+async fn rows(dir: &Path) -> Result<Vec<Vec<String>>> {
+    let cluster = connect(dir).await?;
+    let admin = Masters::load(dir)?.admin()?;
     let header = ["NAME", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
-    let members = members.iter().map(|member| {
-        let state = if member.client_url.is_empty() { "joining" } else { "started" };
-        vec![member.name.clone(), member.peer_address.clone(), state.to_owned()]
+    let members = cluster.members().iter().map(async |member| {
+        vec![member.name.clone(), member.peer_address.clone(), state(&admin, member).await.to_owned()]
     });
-    std::iter::once(header).chain(members).collect()
+    Ok(std::iter::once(header).chain(join_all(members).await).collect())
+}
+
+/// Asks a master for its state. The membership records only that it has started at some time.
+async fn state(admin: &Admin, member: &Member) -> &'static str {
+    if member.client_url.is_empty() {
+        return "joining";
+    }
+    match tokio::time::timeout(PROBE_TIMEOUT, admin.failed_checks(&member.client_url)).await {
+        Ok(Ok(None)) => "started",
+        Ok(Ok(Some(_))) => "not ready",
+        Ok(Err(_)) | Err(_) => "unreachable",
+    }
 }
 
 async fn remove(name: &str, dir: &Path) -> Result<()> {

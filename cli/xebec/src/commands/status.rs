@@ -1,14 +1,19 @@
-//! `xebec status`: reports the state of the masters, the leader lease and the nodes.
+//! `xebec status`: reports the state of the masters, the leader lease and the nodes, with a verdict.
+
+mod verdict;
 
 use std::io::Write;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use futures::future::join_all;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout_at};
 
 use crate::bootstrap::local_cluster::{self, Cluster, ClusterDir};
 use crate::bootstrap::worker_join::is_ready;
@@ -17,6 +22,9 @@ use crate::files;
 use crate::output::table;
 use crate::process::current_thread_runtime;
 use crate::supervisor::host_network;
+
+/// The time allowed for all queries together. A host that is powered off never answers.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The fields of a master's status that are copied into the report.
 const FIELDS: [&str; 14] = [
@@ -37,6 +45,8 @@ const FIELDS: [&str; 14] = [
 ];
 
 /// Show the status of a cluster's masters, leader lease and nodes.
+///
+/// Exits with 0 if the cluster is healthy, 1 if it is degraded, and 2 if it has no quorum.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Status {
     /// Directory of an `xebec up` cluster or of a master on this host.
@@ -57,27 +67,39 @@ enum Output {
 }
 
 /// Runs `xebec status`.
-pub(crate) fn run(status: &Status) -> Result<()> {
+pub(crate) fn run(status: &Status) -> Result<ExitCode> {
     let cluster_dir = ClusterDir::new(&status.dir)?;
     let mut out = std::io::stdout();
     if status.registry_address {
         writeln!(out, "{}", host_network::registry_address(&Cluster::read(&cluster_dir)?))?;
-        return Ok(());
+        return Ok(ExitCode::SUCCESS);
     }
     let masters = Masters::load(&status.dir)?;
     let runtime = current_thread_runtime()?;
-    let report = runtime.block_on(report(&cluster_dir, &masters))?;
+    let mut report = runtime.block_on(report(&cluster_dir, &masters))?;
+    let (verdict, reasons) = verdict::judge(&report);
+    report["verdict"] = json!(verdict.name());
+    report["reasons"] = json!(reasons);
     match status.output {
         Some(Output::Json) => writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?,
         output => out.write_all(render(&report, output == Some(Output::Wide)).as_bytes())?,
     }
-    Ok(())
+    Ok(ExitCode::from(verdict as u8))
 }
 
 async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
     let admin = masters.admin()?;
     let queried_at = Timestamp::now();
-    let queries = masters.urls.iter().map(|(name, url)| query_master(cluster_dir, &admin, name, url));
+    let deadline = Instant::now() + QUERY_TIMEOUT;
+    let nodes = OnceCell::new();
+    let queries = masters.urls.iter().map(async |(name, url)| {
+        let (member, lease) = query_master(cluster_dir, &admin, name, url, deadline).await;
+        if member["ready"] == true {
+            // The verdict reports it if no master lists the nodes.
+            let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
+        }
+        (member, lease)
+    });
     let responses: Vec<(Value, Value)> = join_all(queries).await;
     let newest = responses.iter().filter_map(|(member, _)| member["revision"].as_u64()).max().unwrap_or(0);
     let members: Vec<Value> = responses
@@ -90,19 +112,14 @@ async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
             member
         })
         .collect();
-    // Prefer the highest term, and within it the holder's own report.
+    // Only the holder's own word counts: other masters keep naming a leader after it has died.
     let lease = responses
         .into_iter()
         .map(|(_, lease)| lease)
-        .filter(|lease| !lease.is_null())
-        .max_by_key(|lease| (lease["term"].as_u64(), lease["self"].as_bool()));
-    let nodes: Vec<Value> = admin
-        .nodes()
-        .await
-        .unwrap_or_default()
-        .iter()
-        .map(|node| json!({"name": node["metadata"]["name"], "ready": is_ready(node)}))
-        .collect();
+        .filter(|lease| lease["self"] == true)
+        .max_by_key(|lease| lease["term"].as_u64());
+    let summary = |node: &Value| json!({"name": node["metadata"]["name"], "ready": is_ready(node)});
+    let nodes: Option<Vec<Value>> = nodes.get().map(|nodes| nodes.iter().map(summary).collect());
     Ok(json!({
         "cluster": masters.cluster,
         "members": members,
@@ -122,13 +139,31 @@ fn expiry(lease: &Value, queried_at: Timestamp) -> Option<Timestamp> {
     queried_at.checked_add(remaining).ok()
 }
 
-async fn query_master(cluster_dir: &ClusterDir, admin: &Admin, name: &str, url: &str) -> (Value, Value) {
+async fn query_master(
+    cluster_dir: &ClusterDir,
+    admin: &Admin,
+    name: &str,
+    url: &str,
+    deadline: Instant,
+) -> (Value, Value) {
     // `xebec up` writes a PID file; standalone masters report their PID in the status.
     let pid = files::read_to_string(&cluster_dir.master(name).join("pid")).ok();
     let pid = pid.and_then(|pid| pid.trim().parse::<u32>().ok());
-    let mut member = json!({"name": name, "address": url, "pid": pid});
-    match admin.status(url).await {
-        Ok(status) => {
+    let mut member = json!({"name": name, "address": url, "pid": pid, "ready": false});
+    let query = async {
+        // Readiness comes first because it waits for an election in progress.
+        let failed_checks = admin.failed_checks(url).await?;
+        let (status, leader) = tokio::join!(admin.status(url), admin.leader(url));
+        anyhow::Ok((failed_checks, status?, leader.ok()))
+    };
+    let mut lease = Value::Null;
+    match timeout_at(deadline, query).await.context("no response in time").flatten() {
+        Ok((failed_checks, status, leader)) => {
+            lease = json!(leader);
+            member["ready"] = json!(failed_checks.is_none());
+            if let Some(failed) = failed_checks {
+                member["error"] = json!(failed);
+            }
             if pid.is_none() {
                 member["pid"] = status["pid"].clone();
             }
@@ -142,8 +177,7 @@ async fn query_master(cluster_dir: &ClusterDir, admin: &Admin, name: &str, url: 
             member["error"] = json!(format!("{error:#}"));
         }
     }
-    let lease = admin.leader(url).await.ok().and_then(|leader| serde_json::to_value(leader).ok());
-    (member, lease.unwrap_or_default())
+    (member, lease)
 }
 
 /// Renders the report as text. `wide` adds diagnostic columns.
@@ -209,6 +243,9 @@ fn render(report: &Value, wide: bool) -> String {
             "no master is reachable; restart the masters to resume with their existing data".to_owned(),
         );
     }
+    lines.extend([String::new(), format!("verdict: {}", text(&report["verdict"]))]);
+    let reasons = report["reasons"].as_array().into_iter().flatten();
+    lines.extend(reasons.map(|reason| format!("  {}", text(reason))));
     lines.join("\n") + "\n"
 }
 

@@ -27,6 +27,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "api::concurrent_kubectl_replaces_conflict", run: concurrent_kubectl_replaces_conflict },
     Scenario { name: "api::killed_lease_holder_is_replaced", run: killed_lease_holder_is_replaced },
     Scenario { name: "api::writes_fail_without_quorum", run: writes_fail_without_quorum },
+    Scenario { name: "api::status_gives_a_verdict", run: status_gives_a_verdict },
     Scenario { name: "api::writes_survive_killing_all_masters", run: writes_survive_killing_all_masters },
     Scenario { name: "api::data_survives_down_and_up", run: data_survives_down_and_up },
 ];
@@ -280,6 +281,37 @@ fn writes_fail_without_quorum() -> Result<()> {
     for master in MASTERS {
         cluster.wait_ready(master, Duration::from_secs(20))?;
     }
+    outcome
+}
+
+/// Paused masters never answer, like hosts that are powered off.
+fn status_gives_a_verdict() -> Result<()> {
+    let cluster = shared()?;
+    let wait = Duration::from_secs(60);
+    let wait_for = |verdict: &str| {
+        eventually(&format!("the verdict is {verdict:?}"), wait, || {
+            let status = cluster.status()?;
+            ensure!(status["verdict"] == verdict, "{status}");
+            Ok(status)
+        })
+    };
+    let healthy = wait_for("healthy")?;
+    let holder = healthy["leaderLease"]["holder"].as_str().context("a healthy cluster has a lease holder")?;
+    let other = MASTERS.into_iter().find(|master| *master != holder).context("another master")?;
+    let outcome = (|| {
+        cluster.pause(holder)?;
+        let status = wait_for("degraded")?;
+        ensure!(status["leaderLease"]["holder"] != holder, "{status}");
+        ensure!(status["reasons"].to_string().contains(&format!("{holder} is unreachable")), "{status}");
+        cluster.pause(other)?;
+        let status = wait_for("no quorum")?;
+        ensure!(status["leaderLease"].is_null(), "{status}");
+        Ok(())
+    })();
+    for master in [holder, other] {
+        cluster.signal(master, "CONT")?;
+    }
+    wait_for("healthy")?;
     outcome
 }
 
