@@ -151,7 +151,7 @@ impl FilterChain {
         let user = authentication::impersonate(&self.server, caller, request.headers())?;
         audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
         let query = Query::parse(request.uri().query().unwrap_or_default());
-        authorization::authorize(&self.server, info, &user, &query, audit_context)?;
+        authorization::authorize(&self.server, info, &user, &query, request.headers(), audit_context)?;
         let fence = fence::fencing_token(info, &user, request.headers())?;
         let call = ApiCall {
             info: info.clone(),

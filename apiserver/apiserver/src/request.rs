@@ -4,6 +4,7 @@
 pub(crate) mod body;
 pub(crate) mod call;
 pub(crate) mod info;
+pub(crate) mod methods;
 pub(crate) mod negotiate;
 pub(crate) mod query;
 mod yaml;

@@ -34,30 +34,74 @@ async fn route(server: &Arc<Server>, request: Request<Incoming>) -> Result<Respo
     let path = request.uri().path().to_owned();
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let is_get = request.method() == Method::GET;
-    match parts.as_slice() {
-        ["healthz"] => Ok(text(StatusCode::OK, "ok".to_owned())),
-        ["pods"] if is_get => Ok(pods(server)),
-        ["metrics"] if is_get => Ok(text(StatusCode::OK, metrics::render(server).await?)),
-        ["metrics", "resource"] if is_get => Ok(text(StatusCode::OK, resource_metrics(server))),
-        ["stats", "summary"] if is_get => Ok(json_body(&summary::summary(server))),
-        ["containerLogs", namespace, name, container] if is_get => {
+    let endpoint = Endpoint::parse(&parts).ok_or_else(|| HttpError::not_found("404 page not found"))?;
+    if !endpoint.methods().contains(request.method()) {
+        return Ok(text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned()));
+    }
+    match endpoint {
+        Endpoint::Health => Ok(text(StatusCode::OK, "ok".to_owned())),
+        Endpoint::Pods => Ok(pods(server)),
+        Endpoint::Metrics => Ok(text(StatusCode::OK, metrics::render(server).await?)),
+        Endpoint::ResourceMetrics => Ok(text(StatusCode::OK, resource_metrics(server))),
+        Endpoint::Summary => Ok(json_body(&summary::summary(server))),
+        Endpoint::Logs { namespace, name, container } => {
             let pod = pod(server, namespace, name)?;
             logs::handle(server, &pod, container, &query, request).await
         }
-        ["exec", namespace, name, container] => {
+        Endpoint::Exec { namespace, name, container } => {
             let pod = pod(server, namespace, name)?;
             exec::handle(server, &pod, container, &query, request).await
         }
-        ["attach", namespace, name, container] => {
+        Endpoint::Attach { namespace, name, container } => {
             let pod = pod(server, namespace, name)?;
             attach::handle(server, &pod, container, &query, request).await
         }
-        ["portForward", namespace, name] => {
+        Endpoint::PortForward { namespace, name } => {
             let pod = pod(server, namespace, name)?;
             port_forward::handle(server, &pod, request).await
         }
-        _ => Err(HttpError::not_found("404 page not found")),
+    }
+}
+
+/// An endpoint of the kubelet API.
+enum Endpoint<'a> {
+    Health,
+    Pods,
+    Metrics,
+    ResourceMetrics,
+    Summary,
+    Logs { namespace: &'a str, name: &'a str, container: &'a str },
+    Exec { namespace: &'a str, name: &'a str, container: &'a str },
+    Attach { namespace: &'a str, name: &'a str, container: &'a str },
+    PortForward { namespace: &'a str, name: &'a str },
+}
+
+impl<'a> Endpoint<'a> {
+    fn parse(segments: &[&'a str]) -> Option<Endpoint<'a>> {
+        Some(match *segments {
+            ["healthz"] => Endpoint::Health,
+            ["pods"] => Endpoint::Pods,
+            ["metrics"] => Endpoint::Metrics,
+            ["metrics", "resource"] => Endpoint::ResourceMetrics,
+            ["stats", "summary"] => Endpoint::Summary,
+            ["containerLogs", namespace, name, container] => Endpoint::Logs { namespace, name, container },
+            ["exec", namespace, name, container] => Endpoint::Exec { namespace, name, container },
+            ["attach", namespace, name, container] => Endpoint::Attach { namespace, name, container },
+            ["portForward", namespace, name] => Endpoint::PortForward { namespace, name },
+            _ => return None,
+        })
+    }
+
+    /// Returns the accepted methods. For logs and streams they are those that the API server accepts for the
+    /// pod's subresource, because it authorizes a request by its method.
+    fn methods(&self) -> &'static [Method] {
+        match self {
+            Endpoint::Exec { .. } | Endpoint::Attach { .. } | Endpoint::PortForward { .. } => {
+                &[Method::GET, Method::POST]
+            }
+            Endpoint::Health => &[Method::GET, Method::HEAD],
+            _ => &[Method::GET],
+        }
     }
 }
 
@@ -72,4 +116,21 @@ fn pods(server: &Server) -> Response<Body> {
     let items: Vec<Arc<Pod>> = server.pods.list();
     let items: Vec<&Pod> = items.iter().map(Arc::as_ref).collect();
     json_body(&json!({ "kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_accept_only_get_and_post() {
+        let methods = |path: &str| {
+            let segments: Vec<&str> = path.split('/').collect();
+            Endpoint::parse(&segments).expect("an endpoint").methods()
+        };
+        for stream in ["exec/n/p/c", "attach/n/p/c", "portForward/n/p"] {
+            assert_eq!(methods(stream), [Method::GET, Method::POST], "{stream}");
+        }
+        assert_eq!(methods("containerLogs/n/p/c"), [Method::GET]);
+    }
 }

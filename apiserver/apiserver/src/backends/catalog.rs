@@ -4,7 +4,7 @@
 use apimachinery::{ApiError, GroupVersion};
 use async_trait::async_trait;
 use axum::body::Body;
-use http::{Method, Request};
+use http::Request;
 use kinds::{Catalog, Kind};
 use registry::UpdatePart;
 
@@ -13,6 +13,7 @@ use crate::handlers::scope::ResourceRequest;
 use crate::handlers::{create, delete, get, patch, scale, update, watch};
 use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
+use crate::request::methods::{Methods, verb_of};
 use crate::resources::{Overrides, ResourceTable};
 use crate::response::HandlerResult;
 use crate::state::ServerState;
@@ -92,7 +93,8 @@ async fn serve_resource(
     let verb = info.verb.as_str();
     // Only reads may span all namespaces, so that omitting the namespace cannot delete everything.
     let all_namespaces = kind.namespaced() && info.namespace.is_empty();
-    if !kind.has_verb(verb) || (all_namespaces && !matches!(verb, "list" | "watch")) {
+    let is_served = Methods::of("").accepts(request.method()) && kind.has_verb(verb);
+    if !is_served || (all_namespaces && !matches!(verb, "list" | "watch")) {
         return Err(ApiError::method_not_allowed());
     }
     match (verb, overrides.create) {
@@ -117,9 +119,10 @@ async fn serve_subresource(
     let info = &resource.call.info;
     let (name, verb) = (info.subresource.as_str(), info.verb.as_str());
     let subresource = resource.kind.subresource(name).ok_or_else(ApiError::no_such_path)?;
-    // Proxies also forward OPTIONS, which has no API verb.
-    let is_proxied_options = name == "proxy" && request.method() == Method::OPTIONS;
-    if !is_proxied_options && !subresource.verbs.contains(&verb) {
+    // A method without a verb, such as OPTIONS through a proxy, is not listed in discovery.
+    let method = request.method();
+    let has_verb = verb_of(method).is_empty() || subresource.verbs.contains(&verb);
+    if !Methods::of(name).accepts(method) || !has_verb {
         return Err(ApiError::method_not_allowed());
     }
     if let Some(handler) = overrides.subresources.get(name) {

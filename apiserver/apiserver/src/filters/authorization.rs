@@ -2,18 +2,22 @@
 
 use apimachinery::ApiError;
 use auth::{Attributes, ResourceTarget, Target, UserInfo};
+use http::HeaderMap;
+use http::header::UPGRADE;
 
 use crate::audit::AuditContext;
 use crate::request::info::RequestInfo;
+use crate::request::methods::Methods;
 use crate::request::query::Query;
 use crate::state::ServerState;
 
-/// Authorizes the request and records the decision for the audit log.
+/// Authorizes every verb that the request requires and records the decision for the audit log.
 pub(super) fn authorize(
     server: &ServerState,
     info: &RequestInfo,
     user: &UserInfo,
     query: &Query,
+    headers: &HeaderMap,
     audit_context: &mut AuditContext,
 ) -> Result<(), ApiError> {
     let target = if info.is_resource {
@@ -32,8 +36,14 @@ pub(super) fn authorize(
         }
         Target::Path(&info.path)
     };
-    let attributes = Attributes { user, verb: &info.verb, target };
-    let decision = server.authorizer.read().authorize(&attributes);
-    audit_context.decision = Some((decision.allowed(), decision.reason().to_owned()));
-    if decision.allowed() { Ok(()) } else { Err(auth::forbidden(&attributes, decision.reason())) }
+    let additional = Methods::of(&info.subresource).additional_verb(headers.contains_key(UPGRADE));
+    for verb in std::iter::once(info.verb.as_str()).chain(additional) {
+        let attributes = Attributes { user, verb, target };
+        let decision = server.authorizer.read().authorize(&attributes);
+        audit_context.decision = Some((decision.allowed(), decision.reason().to_owned()));
+        if !decision.allowed() {
+            return Err(auth::forbidden(&attributes, decision.reason()));
+        }
+    }
+    Ok(())
 }

@@ -4,6 +4,7 @@
 use apimachinery::selector::FieldSelector;
 use http::Method;
 
+use crate::request::methods::{Methods, verb_of};
 use crate::request::query::Query;
 
 /// Subresources of a Namespace. Any other segment after `namespaces/<name>/` is a namespaced resource.
@@ -61,15 +62,7 @@ impl RequestInfo {
         info.is_resource = true;
         info.version.clone_from(&parts[0]);
         parts = &parts[1..];
-        info.verb = match *method {
-            Method::POST => "create",
-            Method::GET | Method::HEAD => "get",
-            Method::PUT => "update",
-            Method::PATCH => "patch",
-            Method::DELETE => "delete",
-            _ => "",
-        }
-        .to_owned();
+        info.verb = verb_of(method).to_owned();
         let mut watch_prefix = false;
         if parts[0] == "watch" && parts.len() >= 2 {
             watch_prefix = true;
@@ -95,11 +88,14 @@ impl RequestInfo {
             let raw: Vec<&str> = path.trim_start_matches('/').split('/').skip(skipped).collect();
             info.rest = raw.join("/");
         }
-        if watch_prefix {
+        // The `watch` prefix replaces the verb, so it must not apply to a method that is not a read.
+        if watch_prefix && info.verb == "get" {
             info.verb = "watch".to_owned();
             if info.name_in_path {
                 info.name_in_path = false;
             }
+        } else if watch_prefix {
+            info.verb.clear();
         } else if info.name.is_empty() {
             match info.verb.as_str() {
                 "get" => {
@@ -121,9 +117,7 @@ impl RequestInfo {
 
     /// Returns whether the request is long-running, and so exempt from the timeout and the in-flight limits.
     pub fn is_long_running(&self) -> bool {
-        self.verb == "watch"
-            || (self.is_resource
-                && matches!(self.subresource.as_str(), "attach" | "exec" | "proxy" | "log" | "portforward"))
+        self.verb == "watch" || Methods::of(&self.subresource).is_long_running
     }
 
     /// Returns `<plural>` or `<plural>/<subresource>`.

@@ -4,7 +4,7 @@
 use apimachinery::{ApiError, StatusReason, object};
 use axum::body::Body;
 
-use http::{Method, Request, Response, StatusCode};
+use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -21,10 +21,6 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 
 /// Serves `log`, `exec`, `attach` and `portforward`.
 pub(super) async fn connect(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
-    // A WebSocket upgrade uses GET. Require `create` too, so that read-only users cannot run commands.
-    if request.method() == Method::GET && resource.call.info.subresource != "log" {
-        resource.authorize_create()?;
-    }
     let pod = resource.read(resource.kind, resource.name()).await?;
     let subresource = resource.call.info.subresource.as_str();
     let query = &resource.call.query;

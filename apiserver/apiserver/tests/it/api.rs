@@ -195,6 +195,17 @@ pub(crate) async fn send_as(
     Reply { code: parts.status.as_u16(), headers: parts.headers, bytes }
 }
 
+/// Waits for a condition that depends on a background task, such as the authorizer seeing a new role.
+pub(crate) async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
+    for _ in 0..3000 {
+        if holds().await {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("timed out waiting for {what}");
+}
+
 pub(crate) async fn call(
     client: &InProcess,
     method: Method,

@@ -4,7 +4,7 @@ use apiserver::InProcess;
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::api::{Api, send_as};
+use crate::api::{Api, eventually, send_as};
 
 const OWN: &str = "/api/v1/namespaces/default";
 
@@ -83,6 +83,52 @@ async fn get_permission_does_not_allow_exec() {
         let expected = if subresource == "log" { 404 } else { 403 };
         send_as(&reader, Method::GET, &path, &[], "").await.expect(expected);
         api.get(&path).await.expect(404);
+    }
+}
+
+const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "get"];
+const UPGRADE: &[(&str, &str)] = &[("connection", "Upgrade"), ("upgrade", "websocket")];
+
+/// The targets do not exist, so 404 means that a request has reached its handler.
+#[tokio::test]
+async fn read_only_role_opens_no_stream_with_any_method() {
+    let api = Api::start().await;
+    let rule = json!({"apiGroups": [""], "resources": ["*"], "verbs": ["get", "list", "watch"]});
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let role = json!({"metadata": {"name": "reader"}, "rules": [rule]});
+    let binding = json!({
+        "metadata": {"name": "reader"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "reader"},
+        "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "reader"}],
+    });
+    api.post(&format!("{rbac}/clusterroles"), &role).await.expect(201);
+    api.post(&format!("{rbac}/clusterrolebindings"), &binding).await.expect(201);
+    let reader = api.user("reader");
+    let can_list = async || send_as(&reader, Method::GET, "/api/v1/nodes", &[], "").await.code == 200;
+    eventually("the role to take effect", can_list).await;
+    let streams =
+        ["exec", "attach", "portforward"].map(|name| format!("namespaces/default/pods/none/{name}"));
+    let proxies = ["namespaces/default/pods", "namespaces/default/services", "nodes"]
+        .map(|collection| format!("{collection}/none/proxy/exec/default/p/c"));
+    for name in METHODS {
+        let method = Method::from_bytes(name.as_bytes()).expect("a method");
+        for target in streams.iter().chain(&proxies) {
+            for path in [format!("/api/v1/{target}"), format!("/api/v1/watch/{target}")] {
+                let reply = send_as(&reader, method.clone(), &path, UPGRADE, "").await;
+                assert_eq!(reply.code, 403, "{name} {path}");
+            }
+        }
+        for target in &streams {
+            let reply = api.send(method.clone(), &format!("/api/v1/{target}"), UPGRADE, "").await;
+            assert_eq!(reply.code, if matches!(name, "GET" | "POST") { 404 } else { 405 }, "{name} {target}");
+        }
+        // Without an upgrade, a read through a proxy needs only `get`.
+        for target in &proxies {
+            let reply = send_as(&reader, method.clone(), &format!("/api/v1/{target}"), &[], "").await;
+            assert_eq!(reply.code, if matches!(name, "GET" | "HEAD") { 404 } else { 403 }, "{name} {target}");
+            let reply = send_as(&reader, method.clone(), &format!("/api/v1/watch/{target}"), &[], "").await;
+            assert!(matches!(reply.code, 403 | 405), "{name} watch/{target}: {}", reply.code);
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use http::Method;
 use serde_json::{Value, json};
 use store_api::{Command, Revision, WriteContext};
 
-use crate::api::{Api, send_as};
+use crate::api::{Api, eventually, send_as};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/one/configmaps";
 const OBJECT: &str = "/api/v1/namespaces/one/configmaps/a";
@@ -110,14 +110,4 @@ async fn history_requires_the_current_get_permission() {
     let got = async || send_as(&bob, Method::GET, &paths[0], &[], "").await.code == 200;
     eventually("the new rule to take effect", got).await;
     assert_status(200).await;
-}
-
-async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
-    for _ in 0..1000 {
-        if holds().await {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    panic!("timed out waiting for {what}");
 }
