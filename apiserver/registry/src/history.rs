@@ -1,5 +1,8 @@
 //! Point-in-time reads and the change history of an object. This is a Xebec extension with no upstream
 //! counterpart.
+//!
+//! A namespace that is deleted and created again may belong to someone else, so no read within a namespace
+//! returns anything from an earlier namespace of the same name.
 
 use std::time::SystemTime;
 
@@ -7,12 +10,12 @@ use apimachinery::ApiError;
 use bytes::Bytes;
 use jiff::Timestamp;
 use kinds::Kind;
-use store_api::{KeyHistory, KeyRange, Range, ReadError, Revision, TimeError};
+use store_api::{EventKind, KeyHistory, KeyRange, Range, ReadError, Revision, TimeError};
 
 use crate::codec::StoredObject;
 use crate::options::ReadAt;
 use crate::registry::{READ_TIMEOUT, Registry, key_of, namespace_of};
-use crate::store_errors;
+use crate::{keys, store_errors};
 
 /// A point in the store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +40,8 @@ impl AsOf {
 }
 
 impl Registry {
-    /// Returns an object as it was at `as_of`.
+    /// Returns an object as it was at `as_of`. `namespace` is the one in which the request was authorized,
+    /// which for a Namespace is its own name.
     pub async fn get_as_of(
         &self,
         kind: &Kind,
@@ -60,14 +64,15 @@ impl Registry {
             )),
             error => store_errors::read_error(&error),
         })?;
-        match read.kvs.first() {
+        let since = self.namespace_created(namespace).await?;
+        match read.kvs.first().filter(|kv| kv.mod_revision >= since) {
             Some(kv) => Ok(StoredObject::from_kv(kv)),
             None => Err(ApiError::not_found(&kind.group_resource(), name)),
         }
     }
 
     /// Returns the latest `limit` uncompacted changes of an object (all of them if `limit` is 0). Fails with
-    /// 404 if there are none.
+    /// 404 if there are none. `namespace` is as for [`Registry::get_as_of`].
     pub async fn object_history(
         &self,
         kind: &Kind,
@@ -77,12 +82,51 @@ impl Registry {
     ) -> Result<KeyHistory, ApiError> {
         self.barrier(ReadAt::Newest).await?;
         let key = Bytes::from(key_of(kind, namespace_of(kind, namespace), name));
-        let history =
-            self.store.key_history(&key, limit).map_err(|error| store_errors::read_error(&error))?;
+        // One more change shows whether those beyond the limit belong to this namespace.
+        let mut history = self.key_history(&key, if limit == 0 { 0 } else { limit.saturating_add(1) })?;
+        let since = self.namespace_created(namespace).await?;
+        history.versions.retain(|version| version.revision >= since);
+        history.more = limit != 0 && history.versions.len() > limit;
+        if history.more {
+            history.versions.remove(0);
+        }
         if history.versions.is_empty() {
             return Err(ApiError::not_found(&kind.group_resource(), name));
         }
         Ok(history)
+    }
+
+    /// Fails with 410 if `revision` predates the deletion of an earlier namespace named `namespace`. A list or
+    /// watch from there would show that namespace's objects; the error makes the client list again.
+    pub(crate) fn check_same_namespace(&self, namespace: &str, revision: Revision) -> Result<(), ApiError> {
+        let key = keys::namespace_key(namespace);
+        let Some(current) = self.read_local(&key)?.filter(|kv| kv.create_revision > revision) else {
+            return Ok(());
+        };
+        let changes = self.key_history(&key.into(), 0)?.versions;
+        if changes.iter().any(|change| change.kind == EventKind::Delete && change.revision > revision) {
+            return Err(ApiError::expired_watch(revision.0, current.create_revision.0));
+        }
+        Ok(())
+    }
+
+    /// Returns the revision that created the latest namespace named `namespace`, even if it has since been
+    /// deleted, or 0 if the history has none. Call it after the read that it limits, so that a concurrent
+    /// re-creation hides more and not less.
+    async fn namespace_created(&self, namespace: &str) -> Result<Revision, ApiError> {
+        let key = Bytes::from(keys::namespace_key(namespace));
+        let Some(last) = self.key_history(&key, 1)?.versions.pop() else { return Ok(Revision(0)) };
+        let revision = (last.kind == EventKind::Delete).then(|| Revision(last.revision.0.saturating_sub(1)));
+        let range = Range { revision, limit: 1, ..Range::now(KeyRange::key(key)) };
+        match self.store.read(&range, READ_TIMEOUT).await {
+            Ok(read) => Ok(read.kvs.first().map_or(last.revision, |kv| kv.create_revision)),
+            Err(ReadError::Compacted { .. }) => Ok(last.revision),
+            Err(error) => Err(store_errors::read_error(&error)),
+        }
+    }
+
+    fn key_history(&self, key: &Bytes, limit: usize) -> Result<KeyHistory, ApiError> {
+        self.store.key_history(key, limit).map_err(|error| store_errors::read_error(&error))
     }
 }
 

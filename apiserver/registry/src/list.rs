@@ -90,6 +90,9 @@ impl Registry {
                 }
             }
         }
+        if let Some(revision) = pinned {
+            self.check_same_namespace(namespace_of(kind, namespace), revision)?;
+        }
         let page = self.scan(&selection, range, pinned, options.limit, token.as_ref()).await?;
         let until = token.and_then(|token| token.until).unwrap_or_else(|| list_expiry(now));
         let next = page.next.map(|key| ContinueToken {
@@ -180,6 +183,9 @@ impl Registry {
                 (result.kvs, result.revision)
             }
         };
+        if let Err(error) = self.check_same_namespace(namespace_of(kind, namespace), revision) {
+            return Ok(ApiWatch::failed(error, selection));
+        }
         let start = WatchStart {
             initial,
             revision,

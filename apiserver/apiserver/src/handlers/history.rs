@@ -1,5 +1,5 @@
 //! Point-in-time reads (`?asOf=`) and object history (`?history=true`), both Xebec extensions. They are GETs
-//! of the object, so the current `get` permission also grants access to its history.
+//! of the object, and require the verb `history` in addition to `get`.
 
 use apimachinery::ApiError;
 use http::StatusCode;
@@ -11,6 +11,8 @@ use crate::handlers::scope::ResourceRequest;
 use crate::response::encode::Encoder;
 use crate::response::{self, HandlerResult};
 
+/// The verb that grants access to earlier versions and to their authors.
+const VERB: &str = "history";
 /// Default number of changes in a history response.
 const CHANGES_DEFAULT: u64 = 500;
 /// Maximum number of changes in a history response.
@@ -27,22 +29,25 @@ pub(crate) async fn serve(resource: &ResourceRequest<'_>) -> Option<HandlerResul
 }
 
 async fn get(resource: &ResourceRequest<'_>, as_of: &str) -> HandlerResult {
+    resource.authorize(VERB)?;
     let encoder = Encoder::new(resource.call, resource.kind)?;
     if resource.call.query.get("resourceVersion").is_some_and(|version| !version.is_empty()) {
         return Err(ApiError::bad_request("asOf: Forbidden: may not be combined with resourceVersion"));
     }
     let as_of = AsOf::parse(as_of)?;
     let registry = &resource.server.registry;
-    let stored = registry.get_as_of(resource.kind, resource.namespace(), resource.name(), as_of).await?;
+    let stored =
+        registry.get_as_of(resource.kind, &resource.call.info.namespace, resource.name(), as_of).await?;
     encoder.object(StatusCode::OK, &stored).await
 }
 
 async fn history(resource: &ResourceRequest<'_>) -> HandlerResult {
+    resource.authorize(VERB)?;
     let format = resource.call.format()?;
     let limit = resource.call.query.number("limit")?.filter(|limit| *limit > 0);
     let limit = limit.unwrap_or(CHANGES_DEFAULT).min(CHANGES_MAX);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let (namespace, name) = (resource.namespace(), resource.name());
+    let (namespace, name) = (&resource.call.info.namespace, resource.name());
     let history = resource.server.registry.object_history(resource.kind, namespace, name, limit).await?;
     Ok(response::value(StatusCode::OK, &to_value(resource, &history), format.encoding))
 }

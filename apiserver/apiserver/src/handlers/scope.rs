@@ -73,9 +73,8 @@ impl ResourceRequest<'_> {
         registry::decode(kind, &stored).await
     }
 
-    /// Checks that the user also has the `create` verb, for requests of another verb that have the same
-    /// effect.
-    pub(crate) fn authorize_create(&self) -> Result<(), ApiError> {
+    /// Checks that the user also has `verb` on the target of this request.
+    pub(crate) fn authorize(&self, verb: &str) -> Result<(), ApiError> {
         let info = &self.call.info;
         let target = Target::Resource(ResourceTarget {
             group: &info.group,
@@ -86,7 +85,7 @@ impl ResourceRequest<'_> {
             name: &info.name,
             field_selector: "",
         });
-        let attributes = Attributes { user: &self.call.user, verb: "create", target };
+        let attributes = Attributes { user: &self.call.user, verb, target };
         let decision = self.server.authorizer.read().authorize(&attributes);
         if decision.allowed() { Ok(()) } else { Err(auth::forbidden(&attributes, decision.reason())) }
     }
@@ -98,7 +97,7 @@ impl ResourceRequest<'_> {
         if !uid.is_empty() {
             return Err(ApiError::uid_mismatch(&self.kind.group_resource(), self.name(), uid, ""));
         }
-        self.authorize_create()?;
+        self.authorize("create")?;
         object::set_resource_version(&mut object, "");
         Ok(object)
     }

@@ -80,7 +80,7 @@ async fn compacted_reads_report_the_oldest_revision() {
 }
 
 #[tokio::test]
-async fn history_requires_the_current_get_permission() {
+async fn history_requires_the_current_get_and_history_permissions() {
     let (api, [created, _]) = with_history().await;
     let bob = api.user("bob");
     let paths = [format!("{OBJECT}?asOf={created}"), format!("{OBJECT}?history=true")];
@@ -92,8 +92,8 @@ async fn history_requires_the_current_get_permission() {
     };
     assert_status(403).await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/one";
-    let role = |verb: &str| {
-        let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "verbs": [verb]});
+    let role = |verbs: &[&str]| {
+        let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "verbs": verbs});
         json!({"metadata": {"name": "reader"}, "rules": [rule]})
     };
     let binding = json!({
@@ -101,13 +101,78 @@ async fn history_requires_the_current_get_permission() {
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "reader"},
         "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "bob"}],
     });
-    api.post(&format!("{rbac}/roles"), &role("list")).await.expect(201);
+    api.post(&format!("{rbac}/roles"), &role(&["list", "history"])).await.expect(201);
     api.post(&format!("{rbac}/rolebindings"), &binding).await.expect(201);
     let listed = async || send_as(&bob, Method::GET, CONFIG_MAPS, &[], "").await.code == 200;
     eventually("the role to take effect", listed).await;
     assert_status(403).await;
-    api.put(&format!("{rbac}/roles/reader"), &role("get")).await.expect(200);
+    api.put(&format!("{rbac}/roles/reader"), &role(&["get"])).await.expect(200);
+    let reads_now = async || send_as(&bob, Method::GET, OBJECT, &[], "").await.code == 404;
+    eventually("the get rule to take effect", reads_now).await;
+    assert_status(403).await;
+    api.put(&format!("{rbac}/roles/reader"), &role(&["get", "history"])).await.expect(200);
     let got = async || send_as(&bob, Method::GET, &paths[0], &[], "").await.code == 200;
     eventually("the new rule to take effect", got).await;
     assert_status(200).await;
+}
+
+#[tokio::test]
+async fn only_the_admin_role_reads_history_by_default() {
+    let (api, [created, _]) = with_history().await;
+    for (role, expected) in [("view", 403), ("edit", 403), ("admin", 200)] {
+        let binding = json!({
+            "metadata": {"name": role},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+            "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": role}],
+        });
+        api.post("/apis/rbac.authorization.k8s.io/v1/namespaces/one/rolebindings", &binding)
+            .await
+            .expect(201);
+        let user = api.user(role);
+        let listed = async || send_as(&user, Method::GET, CONFIG_MAPS, &[], "").await.code == 200;
+        eventually("the role to take effect", listed).await;
+        for path in [
+            format!("{OBJECT}?asOf={created}"),
+            format!("{OBJECT}?history=true"),
+            format!("/api/v1/namespaces/one/status?asOf={created}"),
+        ] {
+            assert_eq!(send_as(&user, Method::GET, &path, &[], "").await.code, expected, "{role}: {path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn reads_do_not_reach_an_earlier_namespace_of_the_same_name() {
+    const NAMESPACE: &str = "/api/v1/namespaces/one";
+    let (api, [created, _]) = with_history().await;
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "b"}})).await.expect(201);
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "c"}})).await.expect(201);
+    let page = api.get(&format!("{CONFIG_MAPS}?limit=1")).await.expect(200);
+    let token = page["metadata"]["continue"].as_str().expect("a continue token");
+    api.delete(CONFIG_MAPS).await.expect(200);
+    let mut namespace = api.delete(NAMESPACE).await.expect(200);
+    namespace["spec"]["finalizers"] = json!([]);
+    api.put(&format!("{NAMESPACE}/finalize"), &namespace).await.expect(200);
+    api.get(NAMESPACE).await.expect(404);
+    // Until the name is reused, a cluster administrator can still see what was deleted.
+    api.get(&format!("{OBJECT}?asOf={created}")).await.expect(200);
+
+    api.post("/api/v1/namespaces", &json!({"metadata": {"name": "one"}})).await.expect(201);
+    api.get(&format!("{OBJECT}?history=true")).await.expect(404);
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await.expect(201);
+    for path in [OBJECT, NAMESPACE] {
+        api.get(&format!("{path}?asOf={created}")).await.expect(404);
+        for query in ["history=true", "history=true&limit=1"] {
+            let history = api.get(&format!("{path}?{query}")).await.expect(200);
+            let count = history["changes"].as_array().map(Vec::len);
+            assert_eq!((count, &history["truncated"]), (Some(1), &json!(false)), "{history}");
+        }
+    }
+    let exact = format!("resourceVersion={created}&resourceVersionMatch=Exact");
+    api.get(&format!("{CONFIG_MAPS}?{exact}")).await.expect(410);
+    api.get(&format!("{CONFIG_MAPS}?continue={token}")).await.expect(410);
+    let mut watch = api.watch(&format!("{CONFIG_MAPS}?watch=true&resourceVersion={created}")).await;
+    assert_eq!(watch.next().await.expect("an event")["object"]["code"], 410);
+    // Controllers that watch all namespaces must not miss events.
+    api.get(&format!("/api/v1/configmaps?{exact}")).await.expect(200);
 }

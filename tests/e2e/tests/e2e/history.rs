@@ -75,7 +75,7 @@ fn objects() -> Result<()> {
     check_authorization(&cluster, &admin)
 }
 
-/// Reading an object's history requires permission to read the object now.
+/// Reading an object's history requires the verb `history` as well as permission to read the object now.
 fn check_authorization(cluster: &Cluster, admin: &Cli) -> Result<()> {
     let kubectl = cluster.kubectl()?;
     let reader = Cli { kubeconfig: cluster.dir().join("reader.kubeconfig").display().to_string() };
@@ -91,6 +91,13 @@ fn check_authorization(cluster: &Cluster, admin: &Cli) -> Result<()> {
     ensure!(rejected.code == 1 && rejected.err.contains("(Forbidden)"), "{} {}", rejected.code, rejected.err);
     let view = "--clusterrole=view";
     kubectl.ok(&["create", "rolebinding", "reader", view, "--serviceaccount=default:reader"])?;
+    eventually("the view role takes effect", TIMEOUT, || {
+        let rejected = reader.run(&["history", "configmap", "a"])?.rejected()?;
+        ensure!(rejected.contains("cannot history resource \"configmaps\""), "{rejected}");
+        Ok(())
+    })?;
+    let history = "--clusterrole=xebec:history-viewer";
+    kubectl.ok(&["create", "rolebinding", "history", history, "--serviceaccount=default:reader"])?;
     eventually("the RoleBinding takes effect", TIMEOUT, || reader.run(&["history", "configmap", "a"])?.ok())?;
     for args in [["history", "secret", "s"], ["get", "secret", "s"]] {
         let rejected =

@@ -221,6 +221,8 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "create,get,list,patch,update,watch | coordination.k8s.io | leases",
         ],
     ),
+    // Reading history also requires `get`, so this role covers only objects that its subject can read.
+    ("xebec:history-viewer", &["history | * | *"]),
     ("xebec:join", &["post | /xebec/v1/join"]),
     ("xebec:leader-viewer", &["get | /xebec/v1/leader"]),
 ];
@@ -230,6 +232,7 @@ pub(super) const AGGREGATION_LABELS: &[(&str, &str)] = &[
     ("system:aggregate-to-admin", "admin"),
     ("system:aggregate-to-edit", "edit"),
     ("system:aggregate-to-view", "view"),
+    ("xebec:history-viewer", "admin"),
 ];
 
 /// Aggregated roles and the aggregated role that each contributes to in turn.
