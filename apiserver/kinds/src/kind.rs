@@ -69,6 +69,8 @@ pub struct Kind {
     pub ttl: Option<Duration>,
     /// Whether the kind has a protobuf encoding.
     pub protobuf: bool,
+    /// What does not happen, although objects of this kind ask for it. `None` if the kind has its full effect.
+    pub not_enforced: Option<&'static str>,
     pub(crate) schema: OwnedSchema,
     pub(crate) openapi: OpenApiSource,
     pub(crate) strategy: Arc<dyn Strategy>,

@@ -361,3 +361,33 @@ async fn pod_subresources_cannot_set_labels_or_the_mirror_annotation() {
         api.patch(&format!("{pods}/{path}"), "application/merge-patch+json", &mirror).await.expect(422);
     }
 }
+
+#[tokio::test]
+async fn every_write_of_a_kind_that_is_not_enforced_gets_a_warning() {
+    let api = Api::start().await;
+    let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+    let path = format!("{policies}/deny");
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": "deny"}, "spec": {"podSelector": {}},
+    });
+    let writes = [
+        api.post(&format!("{policies}?dryRun=All"), &policy).await,
+        api.post(policies, &policy).await,
+        api.put(&path, &policy).await,
+        api.patch(&path, "application/merge-patch+json", &json!({})).await,
+        api.patch(&format!("{path}?fieldManager=t"), "application/apply-patch+yaml", &policy).await,
+    ];
+    let expected =
+        "299 - \"NetworkPolicy is stored but not enforced by this cluster: traffic is not restricted\"";
+    for reply in writes {
+        assert_eq!(
+            reply.headers.get_all("warning").iter().collect::<Vec<_>>(),
+            [expected],
+            "{}",
+            reply.json()
+        );
+    }
+    assert_eq!(api.get(&path).await.headers.get("warning"), None);
+    assert_eq!(api.delete(&path).await.headers.get("warning"), None);
+}

@@ -13,11 +13,17 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingAdmissionPolicy>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(ValidatingPolicyStrategy)
+    kind.not_enforced("admission policies are not evaluated")
+        .generation(true)
+        .unconditional_update(false)
+        .strategy(ValidatingPolicyStrategy)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPolicy>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(MutatingPolicyStrategy)
+    kind.not_enforced("admission policies are not evaluated")
+        .generation(true)
+        .unconditional_update(false)
+        .strategy(MutatingPolicyStrategy)
 });
 
 struct ValidatingPolicyStrategy;

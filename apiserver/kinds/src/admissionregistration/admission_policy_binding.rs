@@ -15,11 +15,17 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingAdmissionPolicyBinding>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Validating)
+    kind.not_enforced("admission policies are not evaluated")
+        .generation(true)
+        .unconditional_update(false)
+        .strategy(BindingStrategy::Validating)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPolicyBinding>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Mutating)
+    kind.not_enforced("admission policies are not evaluated")
+        .generation(true)
+        .unconditional_update(false)
+        .strategy(BindingStrategy::Mutating)
 });
 
 enum BindingStrategy {

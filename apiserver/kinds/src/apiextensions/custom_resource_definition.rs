@@ -16,7 +16,8 @@ use crate::name_rule::NameRule;
 use crate::strategy::Strategy;
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CustomResourceDefinition>(|kind| {
-    kind.generation(true)
+    kind.not_enforced("its resources are not served")
+        .generation(true)
         .unconditional_update(false)
         .name_rule(NameRule::FromSpec)
         .strategy(CustomResourceDefinitionStrategy)

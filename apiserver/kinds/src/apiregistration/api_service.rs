@@ -14,7 +14,10 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<APIService>(|kind| {
-    kind.unconditional_update(false).name_rule(NameRule::FromSpec).strategy(APIServiceStrategy)
+    kind.not_enforced("requests are not forwarded to its service")
+        .unconditional_update(false)
+        .name_rule(NameRule::FromSpec)
+        .strategy(APIServiceStrategy)
 });
 
 struct APIServiceStrategy;

@@ -14,8 +14,9 @@ use crate::table::{Column, Row};
 
 const PRECEDENCE_MAX: i64 = 10_000;
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<FlowSchema>(|kind| kind.generation(true).strategy(FlowSchemaStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<FlowSchema>(|kind| {
+    kind.not_enforced("only the in-flight limits apply").generation(true).strategy(FlowSchemaStrategy)
+});
 
 struct FlowSchemaStrategy;
 

@@ -13,7 +13,9 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<PriorityLevelConfiguration>(|kind| {
-    kind.generation(true).strategy(PriorityLevelConfigurationStrategy)
+    kind.not_enforced("only the in-flight limits apply")
+        .generation(true)
+        .strategy(PriorityLevelConfigurationStrategy)
 });
 
 struct PriorityLevelConfigurationStrategy;

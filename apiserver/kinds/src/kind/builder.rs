@@ -47,6 +47,7 @@ impl Kind {
             garbage_collection: GarbageCollectionPolicy::DeleteDependents,
             ttl: None,
             protobuf: false,
+            not_enforced: None,
             schema: schema::schemaless(),
             openapi: custom_openapi(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})),
             strategy: Arc::new(PlainStrategy),
@@ -175,6 +176,12 @@ impl KindBuilder {
     /// Makes objects expire `ttl` after their last write.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.0.ttl = Some(ttl);
+        self
+    }
+
+    /// Marks the kind as accepted but not enforced, so that writes return a warning with `consequence`.
+    pub fn not_enforced(mut self, consequence: &'static str) -> Self {
+        self.0.not_enforced = Some(consequence);
         self
     }
 

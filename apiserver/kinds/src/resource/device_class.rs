@@ -10,8 +10,11 @@ use crate::field_ref::FieldRef;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<DeviceClass>(|kind| kind.generation(true).strategy(DeviceClassStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<DeviceClass>(|kind| {
+    kind.not_enforced("dynamic resource allocation is not implemented")
+        .generation(true)
+        .strategy(DeviceClassStrategy)
+});
 
 struct DeviceClassStrategy;
 

@@ -15,8 +15,9 @@ use crate::resource::device_class::validate_device_selectors;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<ResourceClaim>(|kind| kind.strategy(ResourceClaimStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceClaim>(|kind| {
+    kind.not_enforced("dynamic resource allocation is not implemented").strategy(ResourceClaimStrategy)
+});
 
 struct ResourceClaimStrategy;
 

@@ -13,8 +13,10 @@ use crate::resource::resource_claim::{set_device_request_defaults, validate_devi
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<ResourceClaimTemplate>(|kind| kind.strategy(ResourceClaimTemplateStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceClaimTemplate>(|kind| {
+    kind.not_enforced("dynamic resource allocation is not implemented")
+        .strategy(ResourceClaimTemplateStrategy)
+});
 
 struct ResourceClaimTemplateStrategy;
 

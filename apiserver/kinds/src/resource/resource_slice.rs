@@ -14,7 +14,8 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceSlice>(|kind| {
-    kind.generation(true)
+    kind.not_enforced("dynamic resource allocation is not implemented")
+        .generation(true)
         .selectable_fields([SelectableField::new("spec.nodeName"), SelectableField::new("spec.driver")])
         .strategy(ResourceSliceStrategy)
 });

@@ -14,7 +14,10 @@ use crate::table::format::join_strings;
 use crate::table::{Column, Row, format};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSIDriver>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(CSIDriverStrategy)
+    kind.not_enforced("only attachRequired has an effect, and CSI volumes are not mounted")
+        .generation(true)
+        .unconditional_update(false)
+        .strategy(CSIDriverStrategy)
 });
 
 struct CSIDriverStrategy;

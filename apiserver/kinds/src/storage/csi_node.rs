@@ -13,8 +13,11 @@ use crate::storage::names::validate_driver_name;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<CSINode>(|kind| kind.unconditional_update(false).strategy(CSINodeStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSINode>(|kind| {
+    kind.not_enforced("attach limits and CSI topology are ignored")
+        .unconditional_update(false)
+        .strategy(CSINodeStrategy)
+});
 
 struct CSINodeStrategy;
 

@@ -14,7 +14,9 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSIStorageCapacity>(|kind| {
-    kind.unconditional_update(false).strategy(CSIStorageCapacityStrategy)
+    kind.not_enforced("the scheduler ignores storage capacity")
+        .unconditional_update(false)
+        .strategy(CSIStorageCapacityStrategy)
 });
 
 struct CSIStorageCapacityStrategy;

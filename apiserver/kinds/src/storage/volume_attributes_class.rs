@@ -13,8 +13,9 @@ use crate::storage::names::validate_provisioner;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<VolumeAttributesClass>(|kind| kind.strategy(VolumeAttributesClassStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<VolumeAttributesClass>(|kind| {
+    kind.not_enforced("volumes are not modified").strategy(VolumeAttributesClassStrategy)
+});
 
 struct VolumeAttributesClassStrategy;
 
