@@ -2,9 +2,9 @@
 //! old ones. The upstream counterparts are `approver`, `signer` and `cleaner` in
 //! `pkg/controller/certificates`.
 //!
-//! Kubelet client certificates are auto-approved for bootstrap token holders and for nodes that renew their
-//! own. A node's serving certificate is auto-approved if it names only that node. [`signers`] holds these
-//! rules.
+//! Kubelet client certificates are auto-approved for bootstrap token holders that name a new node, and for
+//! nodes that renew their own. A node's serving certificate is auto-approved if it names only that node.
+//! [`signers`] holds these rules.
 
 pub mod signers;
 
@@ -15,6 +15,7 @@ use client::k8s_openapi::ByteString;
 use client::k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
+use client::k8s_openapi::api::core::v1::Node;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -25,7 +26,7 @@ use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::{enqueue_on_change, keys_of};
 pub use signers::CsrSubject;
-use signers::Signer;
+use signers::{NamesInUse, Signer};
 
 const HOUR: i64 = 3600;
 /// The retention of a pending CSR, in seconds. Approved, denied and failed CSRs are kept for an hour.
@@ -51,13 +52,25 @@ pub trait CertificateSigner: Send + Sync {
 /// The CSR approver, signer and cleaner.
 pub struct CertificateController {
     requests: Informer<CertificateSigningRequest>,
+    nodes: Informer<Node>,
     signer: Arc<dyn CertificateSigner>,
+    masters: Box<dyn Fn() -> Vec<String> + Send + Sync>,
 }
 
 impl CertificateController {
-    /// Creates a controller that signs with `signer`.
-    pub fn new(informers: &Informers, signer: Arc<dyn CertificateSigner>) -> CertificateController {
-        CertificateController { requests: informers.of(), signer }
+    /// Creates a controller that signs with `signer`. `masters` returns the masters' current names and host
+    /// names, which no node may use.
+    pub fn new(
+        informers: &Informers,
+        signer: Arc<dyn CertificateSigner>,
+        masters: impl Fn() -> Vec<String> + Send + Sync + 'static,
+    ) -> CertificateController {
+        CertificateController {
+            requests: informers.of(),
+            nodes: informers.of(),
+            signer,
+            masters: Box::new(masters),
+        }
     }
 }
 
@@ -67,7 +80,7 @@ impl Controller for CertificateController {
     }
 
     fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.requests)]
+        vec![CacheRef::new(&self.requests), CacheRef::new(&self.nodes)]
     }
 
     fn watch(&self, queue: &Queue) {
@@ -79,7 +92,10 @@ impl Controller for CertificateController {
     }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        self.requests.get(key).map(|request| plan(&request, self.signer.as_ref(), now)).unwrap_or_default()
+        let Some(request) = self.requests.get(key) else { return Plan::default() };
+        let has_node = |name: &str| self.nodes.get(&ObjectKey::new("", name)).is_some();
+        let in_use = NamesInUse { masters: &(self.masters)(), has_node: &has_node };
+        plan(&request, self.signer.as_ref(), &in_use, now)
     }
 }
 
@@ -92,7 +108,12 @@ fn condition<'a>(
 }
 
 /// Returns the actions that sync a request.
-pub fn plan(request: &CertificateSigningRequest, signer: &dyn CertificateSigner, now: Timestamp) -> Plan {
+pub fn plan(
+    request: &CertificateSigningRequest,
+    signer: &dyn CertificateSigner,
+    in_use: &NamesInUse<'_>,
+    now: Timestamp,
+) -> Plan {
     let decided = ["Approved", "Denied", "Failed"].into_iter().find_map(|type_| condition(request, type_));
     let since = |time: Option<&Time>| time.map_or(now.as_second(), |Time(at)| at.as_second());
     let left = match decided {
@@ -107,7 +128,7 @@ pub fn plan(request: &CertificateSigningRequest, signer: &dyn CertificateSigner,
     let is_actionable = condition(request, "Denied").is_none() && condition(request, "Failed").is_none();
     let signer_known = Signer::of(&request.spec.signer_name);
     let actions = match signer_known {
-        Some(known) if is_actionable && !is_signed => decide(request, known, signer, now),
+        Some(known) if is_actionable && !is_signed => decide(request, known, signer, in_use, now),
         _ => Vec::new(),
     };
     Plan { actions, requeue_after }
@@ -117,6 +138,7 @@ fn decide(
     request: &CertificateSigningRequest,
     known: Signer,
     signer: &dyn CertificateSigner,
+    in_use: &NamesInUse<'_>,
     now: Timestamp,
 ) -> Vec<Action> {
     let ByteString(pem) = &request.spec.request;
@@ -124,7 +146,7 @@ fn decide(
     let subject = signer.read(&pem);
     if condition(request, "Approved").is_none() {
         let Ok(subject) = &subject else { return Vec::new() };
-        let message = signers::approval(known, request, subject);
+        let message = signers::approval(known, request, subject, in_use);
         return message.map(|message| approve(request, message, now)).into_iter().collect();
     }
     let usages = request.spec.usages.clone().unwrap_or_default();
@@ -215,7 +237,8 @@ mod tests {
 
     fn outcome(request: &CertificateSigningRequest, second: i64) -> String {
         let now = Timestamp::from_second(second).expect("valid timestamp");
-        let planned = plan(request, &FakeSigner, now);
+        let in_use = NamesInUse { masters: &["Master-1".to_owned()], has_node: &|name| name == "existing" };
+        let planned = plan(request, &FakeSigner, &in_use, now);
         match &planned.actions[..] {
             [] => format!("waits {}", planned.requeue_after.expect("valid timestamp").as_secs()),
             [Action::Delete { .. }] => "deleted".to_owned(),
@@ -270,6 +293,23 @@ mod tests {
         let as_api = ("system:node:kubernetes.default.svc", "system:nodes");
         check(serving, api, SERVER, as_api, "waits 86400");
         check("kube-apiserver-client", "ann|dev|", CLIENT, USER, "waits 86400");
+    }
+
+    #[test]
+    fn names_of_masters_and_existing_nodes_are_not_auto_approved() {
+        let client = |name: &str, by| {
+            let text = format!("system:node:{name}|system:nodes|");
+            outcome(&request("kube-apiserver-client-kubelet", &text, CLIENT, by, json!({})), 0)
+        };
+        assert_eq!(client("existing", BOOTSTRAPPER), "waits 86400");
+        assert_eq!(client("existing", ("system:node:existing", "system:nodes")), "Approved");
+        for name in ["master-1", "10.0.0.1", "kubernetes", "KUBERNETES", "kubernetes.", "*.default.svc"] {
+            assert_eq!(client(name, BOOTSTRAPPER), "waits 86400", "{name}");
+            let user = format!("system:node:{name}");
+            let text = format!("{user}|system:nodes|{name}");
+            let serving = request("kubelet-serving", &text, SERVER, (&user, "system:nodes"), json!({}));
+            assert_eq!(outcome(&serving, 0), "waits 86400", "{name}");
+        }
     }
 
     #[test]

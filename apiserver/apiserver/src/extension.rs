@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
+
 /// An additional non-resource endpoint. Requests pass through the filter chain and are authorized by path.
 pub struct Extension {
     /// Full URL path. Only POST is served.
@@ -11,7 +13,8 @@ pub struct Extension {
 }
 
 /// The handler of an [`Extension`].
+#[async_trait]
 pub trait ExtensionHandler: Send + Sync + 'static {
     /// Returns the JSON response for a request body. Must not block.
-    fn handle(&self, body: &[u8]) -> Result<serde_json::Value, apimachinery::ApiError>;
+    async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, apimachinery::ApiError>;
 }

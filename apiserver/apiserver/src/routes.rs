@@ -96,7 +96,7 @@ pub(crate) fn router(
 
 async fn extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap, body: Body) -> Response<Body> {
     let reply = match read_body(body).await {
-        Ok(body) => handler.handle(&body),
+        Ok(body) => handler.handle(&body).await,
         Err(error) => Err(error),
     };
     match reply {

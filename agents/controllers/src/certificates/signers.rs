@@ -2,6 +2,7 @@
 //! counterparts are `signer` and `approver` in `pkg/controller/certificates`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use client::k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 
@@ -50,11 +51,34 @@ impl Signer {
     }
 }
 
-/// Returns whether clients use `name` to reach the API server. A node with a serving certificate for such a
-/// name could impersonate the API server and capture credentials.
-pub fn is_api_server_name(name: &str) -> bool {
-    matches!(name, "localhost" | "kubernetes" | "kubernetes.default")
+/// The names that are in use in the cluster.
+pub struct NamesInUse<'a> {
+    /// The names and host names of the masters.
+    pub masters: &'a [String],
+    /// Returns whether a Node with this name exists.
+    pub has_node: &'a dyn Fn(&str) -> bool,
+}
+
+/// Checks that a node may have a serving certificate for `name`. With a name that clients use to reach the
+/// API server, it could impersonate the API server and capture credentials.
+pub fn check_node_name(name: &str, masters: &[String]) -> Result<(), &'static str> {
+    // TLS clients ignore case and a trailing dot, and expand wildcards.
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if !name.split('.').all(|label| !label.is_empty() && label.bytes().all(is_plain)) {
+        return Err("is not a lowercase DNS name");
+    }
+    if name.parse::<IpAddr>().is_ok() {
+        return Err("is an IP address");
+    }
+    if matches!(name, "localhost" | "kubernetes" | "kubernetes.default")
         || name.starts_with("kubernetes.default.")
+    {
+        return Err("is reserved for the API server");
+    }
+    if masters.iter().any(|master| master.trim_end_matches('.').eq_ignore_ascii_case(name)) {
+        return Err("is the name of a master");
+    }
+    Ok(())
 }
 
 /// Returns the approval message if the request qualifies for auto-approval.
@@ -62,6 +86,7 @@ pub fn approval(
     signer: Signer,
     request: &CertificateSigningRequest,
     subject: &CsrSubject,
+    in_use: &NamesInUse<'_>,
 ) -> Option<&'static str> {
     let usages = request.spec.usages.clone().unwrap_or_default();
     check(signer, subject, &usages).ok()?;
@@ -71,18 +96,20 @@ pub fn approval(
     };
     let is_self_request =
         is_in(NODES) && request.spec.username.as_deref() == Some(subject.common_name.as_str());
+    let name = subject.common_name.strip_prefix(NODE_USER)?;
+    let is_node_name = check_node_name(name, in_use.masters).is_ok();
     match signer {
         Signer::KubeletClient if is_self_request => {
             Some("Auto approving self kubelet client certificate after SubjectAccessReview.")
         }
-        Signer::KubeletClient => is_in(BOOTSTRAPPERS)
+        // An existing node's identity would give access to the Secrets of its pods.
+        Signer::KubeletClient => (is_in(BOOTSTRAPPERS) && is_node_name && !(in_use.has_node)(name))
             .then_some("Auto approving kubelet client certificate after SubjectAccessReview."),
         // Upstream does not auto-approve serving certificates because it cannot verify who owns an address.
         // Masters need only the node name, which can be verified.
         Signer::KubeletServing => {
-            let name = subject.common_name.strip_prefix(NODE_USER)?;
             let names_itself = subject.dns_names == [name] && subject.addresses.is_empty();
-            (is_self_request && names_itself && !is_api_server_name(name))
+            (is_self_request && names_itself && is_node_name)
                 .then_some("Auto approving kubelet serving certificate for its own name.")
         }
         Signer::Client | Signer::LegacyUnknown => None,

@@ -2,9 +2,9 @@
 //! cluster's settings. The upstream counterparts are `kubeadm join` and kubelet TLS bootstrapping.
 //!
 //! The request is `POST /xebec/v1/join` with the join token as bearer token. The master signs for
-//! `system:node:NAME` and ignores the subject of the CSR. It also signs for an existing Node name, because a
-//! worker that lost its disk rejoins under the same name. The worker itself checks that no other host is
-//! using the name.
+//! `system:node:NAME` and ignores the subject of the CSR. It refuses the name of a master or of an existing
+//! Node. A worker registers its Node only after it has saved its certificate, so an interrupted join can be
+//! repeated.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -86,6 +86,9 @@ pub(crate) async fn join(
                     error_message(&response)
                 );
             }
+            Ok(Ok((StatusCode::CONFLICT, response))) => {
+                bail!("{server} rejected the node name: {}", error_message(&response));
+            }
             Ok(Ok((status, response))) => {
                 last_error = anyhow!("{server} returned {status}: {}", error_message(&response))
             }
@@ -96,7 +99,8 @@ pub(crate) async fn join(
     Err(last_error.context("failed to join the cluster"))
 }
 
-/// Fails if another live host is using the node name, since both would run that node's pods.
+/// Fails if another live host is using the node name, since both would run that node's pods. Masters of
+/// earlier releases sign for an existing Node.
 pub(crate) async fn ensure_name_available(
     servers: &[Uri],
     (response, pair): &(JoinResponse, CertKeyPair),

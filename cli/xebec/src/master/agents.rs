@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::files;
+use crate::master::join_endpoint::master_names;
 use crate::master::readiness;
 use crate::networking::{API_PORT, NODE_CIDR_PREFIX};
 use crate::pki::csr_signer::CsrSigner;
@@ -73,7 +74,8 @@ impl Agents {
         let mut all = controllers::all(&informers, controllers_config);
         let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
         let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
-        all.push(Arc::new(CertificateController::new(&informers, signer)));
+        let members = store.clone();
+        all.push(Arc::new(CertificateController::new(&informers, signer, move || master_names(&members))));
         let (found, live) = watch::channel(BTreeSet::new());
         // Only the lease holder publishes the endpoints, so the other masters probe nobody.
         let masters = move || match held_lease(&store) {

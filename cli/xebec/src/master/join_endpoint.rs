@@ -1,17 +1,23 @@
 //! The master's side of a worker join: signs the node certificate. See [`crate::bootstrap::worker_join`] for
 //! the protocol.
 
+use std::time::Duration;
+
 use anyhow::Result;
-use apimachinery::{ApiError, names};
+use apimachinery::{ApiError, GroupResource, StatusReason, names};
 use apiserver::ExtensionHandler;
-use controllers::certificates::signers::is_api_server_name;
-use registry::DNS_ADDRESS_NUMBER;
-use store::StoreHandle;
+use async_trait::async_trait;
+use controllers::certificates::signers::check_node_name;
+use registry::{DNS_ADDRESS_NUMBER, keys, store_errors};
+use store::{Consistency, KeyRange, Range, StoreHandle};
 
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::worker_join::{JoinRequest, JoinResponse};
 use crate::networking::Networking;
 use crate::pki::x509::{self, CertificateAuthority, Subject};
+
+/// The time to wait for a quorum. It is shorter than the worker's timeout, so that the worker sees the reason.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The join endpoint on a master. Requests have already been authenticated and authorized by the API server.
 pub(crate) struct JoinHandler {
@@ -31,11 +37,21 @@ impl JoinHandler {
         })
     }
 
-    fn response(&self, body: &[u8]) -> Result<JoinResponse, ApiError> {
+    async fn response(&self, body: &[u8]) -> Result<JoinResponse, ApiError> {
         let bad = |reason: String| ApiError::bad_request(format!("invalid join request: {reason}"));
         let request: JoinRequest = serde_json::from_slice(body).map_err(|error| bad(error.to_string()))?;
-        check_name(&request.node_name)
+        // This read comes first because it also brings the list of masters up to date.
+        let exists = self.node_exists(&request.node_name).await?;
+        check_name(&request.node_name, &master_names(&self.store))
             .map_err(|reason| bad(format!("nodeName {:?}: {reason}", request.node_name)))?;
+        if exists {
+            let name = &request.node_name;
+            let message = format!(
+                "node {name} already exists, and a join token cannot take over its identity; choose another name \
+                 with --name NAME, or delete the node first if this host replaces it (kubectl delete node {name})"
+            );
+            return Err(ApiError::new(409, StatusReason::AlreadyExists, message));
+        }
         let subject = Subject {
             common_name: format!("{}{}", auth::NODE_USER_PREFIX, request.node_name),
             organization: Some(auth::NODES.to_owned()),
@@ -62,23 +78,41 @@ impl JoinHandler {
             pod_cidr: self.networking.pod_cidr.clone(),
         })
     }
+
+    /// Returns whether the Node exists. The read is linearizable, so a master that is cut off signs nothing.
+    async fn node_exists(&self, name: &str) -> Result<bool, ApiError> {
+        let key = keys::object_key(&GroupResource::new("", "nodes"), "", name);
+        let range = Range { count_only: true, ..Range::now(KeyRange::key(key)) };
+        let read = self.store.range(&range, Consistency::Linearizable, READ_TIMEOUT).await;
+        Ok(read.map_err(|error| store_errors::read_error(&error))?.count > 0)
+    }
 }
 
-/// Validates a node name. The name becomes a DNS SAN, so the API server's names are rejected.
-fn check_name(node_name: &str) -> Result<(), String> {
+/// Returns the names of the current masters and the hosts in their client URLs.
+pub(crate) fn master_names(store: &StoreHandle) -> Vec<String> {
+    let mut found = Vec::new();
+    for (member, _) in store.status().members {
+        let url = member.client_url.parse::<http::Uri>().unwrap_or_default();
+        found.extend(url.host().map(str::to_owned));
+        found.push(member.name);
+    }
+    found
+}
+
+/// Validates a node name. The name becomes a DNS SAN, so those of the API server and the masters are rejected.
+fn check_name(node_name: &str, masters: &[String]) -> Result<(), String> {
     let errors = names::dns1123_subdomain(node_name);
     if !errors.is_empty() {
         return Err(errors.join(", "));
     }
-    if is_api_server_name(node_name) {
-        return Err("is reserved for the API server".to_owned());
-    }
-    Ok(())
+    check_node_name(node_name, masters)
+        .map_err(|reason| format!("{reason}; choose another name with --name NAME"))
 }
 
+#[async_trait]
 impl ExtensionHandler for JoinHandler {
-    fn handle(&self, body: &[u8]) -> Result<serde_json::Value, ApiError> {
-        let response = self.response(body)?;
+    async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, ApiError> {
+        let response = self.response(body).await?;
         serde_json::to_value(response).map_err(|error| ApiError::internal(error.to_string()))
     }
 }
@@ -89,6 +123,8 @@ mod tests {
 
     #[test]
     fn api_server_names_are_rejected_as_node_names() {
+        let check_name = |name: &str| check_name(name, &["a".to_owned()]);
+        assert!(check_name("a").is_err() && check_name("10.0.0.1").is_err());
         for name in ["worker-1", "kubernetes.example.com", "master-1"] {
             assert_eq!(check_name(name), Ok(()), "{name}");
         }

@@ -3,6 +3,7 @@
 
 use apimachinery::ApiError;
 use apiserver::ExtensionHandler;
+use async_trait::async_trait;
 use serde_json::{Value, json};
 use store::LogIndex;
 
@@ -12,8 +13,9 @@ pub(crate) const SNAPSHOT_PATH: &str = "/xebec/v1/snapshot";
 /// The handler of [`SNAPSHOT_PATH`]. Wraps the store's snapshot trigger.
 pub(crate) struct SnapshotHandler(pub(crate) Box<dyn Fn() -> LogIndex + Send + Sync>);
 
+#[async_trait]
 impl ExtensionHandler for SnapshotHandler {
-    fn handle(&self, _body: &[u8]) -> Result<Value, ApiError> {
+    async fn handle(&self, _body: &[u8]) -> Result<Value, ApiError> {
         Ok(json!({"covers": (self.0)().0}))
     }
 }

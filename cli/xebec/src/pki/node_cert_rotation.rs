@@ -104,7 +104,7 @@ impl CertificateRotator<'_> {
                 Err(error) => return error,
                 Ok(validity) if validity.end <= now => {
                     return anyhow!(
-                        "the node certificate has expired; restart the worker with a join token to rejoin"
+                        "the node certificate has expired; delete the Node and restart the worker with a join token"
                     );
                 }
                 Ok(validity) if is_due(&validity, percent, now) => {

@@ -1,9 +1,10 @@
 //! Invalid input produces an actionable error and has no side effects.
 
 use anyhow::{Result, ensure};
-use e2e::Scenario;
 use e2e::binary::xebec;
+use e2e::{Cluster, Scenario};
 use http::{Method, StatusCode};
+use rcgen::{CertificateParams, KeyPair};
 use serde_json::json;
 
 use crate::fixtures::shared;
@@ -13,6 +14,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "bad_input::oversized_request_body", run: oversized_request_body },
     Scenario { name: "bad_input::second_cluster_in_same_directory", run: second_cluster_in_same_directory },
     Scenario { name: "bad_input::invalid_join_token", run: invalid_join_token },
+    Scenario { name: "bad_input::join_with_a_name_in_use", run: join_with_a_name_in_use },
 ];
 
 fn manifests() -> Result<()> {
@@ -104,5 +106,37 @@ fn invalid_join_token() -> Result<()> {
     parts[1] = &zeros;
     let elsewhere = join(&parts.join("."))?.rejected()?;
     ensure!(elsewhere.contains("does not match the hash in the token"), "{elsewhere}");
+    Ok(())
+}
+
+/// A join token obtains a certificate only for a name that no master and no Node has.
+fn join_with_a_name_in_use() -> Result<()> {
+    let cluster = Cluster::up(&["--masters", "1", "--workers", "0"])?;
+    let kubectl = cluster.kubectl()?;
+    let join = |name: &str| {
+        let request = CertificateParams::default().serialize_request(&KeyPair::generate()?)?.pem()?;
+        let body = json!({"nodeName": name, "certificateRequest": request});
+        let as_token = ["--as=system:bootstrap:abcdef", "--as-group=system:bootstrappers"];
+        let post = ["create", "--raw", "/xebec/v1/join", "-f", "-"];
+        kubectl.run_with_input(&[&post[..], &as_token].concat(), &body.to_string())
+    };
+    let url = cluster.url("master-1")?;
+    let address = url.trim_start_matches("https://").trim_end_matches(":6443");
+    for (name, reason) in [("master-1", "is the name of a master"), (address, "is an IP address")] {
+        let rejected = join(name)?.rejected()?;
+        ensure!(rejected.contains(reason), "{rejected}");
+    }
+    // The second attempt is that of a worker that was interrupted before it saved its certificate.
+    for _ in 0..2 {
+        ensure!(join("new")?.ok()?.contains("BEGIN CERTIFICATE"));
+    }
+    kubectl.apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "new"}}).to_string())?;
+    let rejected = join("new")?.rejected()?;
+    ensure!(
+        rejected.contains("already exists") && rejected.contains("kubectl delete node new"),
+        "{rejected}"
+    );
+    kubectl.ok(&["delete", "node", "new"])?;
+    ensure!(join("new")?.ok()?.contains("BEGIN CERTIFICATE"));
     Ok(())
 }
