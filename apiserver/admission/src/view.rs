@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use apimachinery::ApiError;
 use async_trait::async_trait;
+use auth::Attributes;
 use serde_json::Value;
 
 /// Read access to stored objects, in their storage version. The API server implements it over its registry.
@@ -32,4 +33,10 @@ pub trait View: Send + Sync {
 
     /// Lists the objects of a resource in one namespace, or in all namespaces if `namespace` is empty.
     async fn list(&self, group: &str, resource: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError>;
+
+    /// Returns whether the authorizer allows a request, for checks that also depend on stored objects. A view
+    /// without an authorizer allows nothing.
+    fn allows(&self, _attributes: &Attributes<'_>) -> bool {
+        false
+    }
 }

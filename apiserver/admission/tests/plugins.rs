@@ -56,7 +56,17 @@ fn cluster() -> Cluster {
                 "imagePullSecrets": [{"name": "pull"}],
             }),
         )
-        .with("pods", json!({"metadata": {"namespace": "dev", "name": "mine", "uid": "u"}, "spec": {"nodeName": "n1"}}))
+        .with("nodes", json!({"metadata": {"name": "n1", "uid": "u"}}))
+        .with(
+            "pods",
+            json!({
+                "metadata": {"namespace": "dev", "name": "mine", "uid": "u"},
+                "spec": {"nodeName": "n1", "volumes": [
+                    {"projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}},
+                    {"persistentVolumeClaim": {"claimName": "disk"}},
+                ]},
+            }),
+        )
         .with("pods", json!({"metadata": {"namespace": "dev", "name": "other", "uid": "u"}, "spec": {"nodeName": "n2"}}))
 }
 
@@ -276,7 +286,7 @@ async fn kubelet_can_only_modify_its_own_pods() {
                 "namespace": "dev",
                 "name": "static",
                 "annotations": {"kubernetes.io/config.mirror": "hash"},
-                "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": node, "uid": "u"}],
+                "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": node, "uid": "u", "controller": true}],
             },
             "spec": {"nodeName": node},
         })
@@ -363,11 +373,11 @@ async fn kubelet_can_only_modify_its_own_node_lease_and_tokens() {
             json!({"metadata": {"namespace": "dev", "name": "default"}, "spec": {"boundObjectRef": bound}});
         as_node(request(Operation::Create, "", "serviceaccounts/token", object), None)
     };
-    check(token(json!({"kind": "Pod", "name": "mine", "uid": "u"})), Ok(())).await;
-    let mut wrong_audience = token(json!({"kind": "Pod", "name": "mine", "uid": "u"}));
+    check(token(json!({"apiVersion": "v1", "kind": "Pod", "name": "mine", "uid": "u"})), Ok(())).await;
+    let mut wrong_audience = token(json!({"apiVersion": "v1", "kind": "Pod", "name": "mine", "uid": "u"}));
     wrong_audience.object.get_or_insert_default()["spec"]["audiences"] = json!(["vault"]);
-    let rejected =
-        "403 serviceaccounts \"default\" is forbidden: audience \"vault\" not found in pod spec volume";
+    let rejected = "403 serviceaccounts \"default\" is forbidden: audience \"vault\" not found in pod spec volume, \
+         system:node:n1 is not authorized to request tokens for this audience";
     check(wrong_audience, Err(rejected)).await;
     check(
         token(Value::Null),
@@ -375,7 +385,7 @@ async fn kubelet_can_only_modify_its_own_node_lease_and_tokens() {
     )
     .await;
     check(
-        token(json!({"kind": "Pod", "name": "other", "uid": "u"})),
+        token(json!({"apiVersion": "v1", "kind": "Pod", "name": "other", "uid": "u"})),
         Err("403 serviceaccounts \"default\" is forbidden: node requested token bound to a pod scheduled on a different \
              node"),
     )
@@ -387,6 +397,107 @@ async fn kubelet_can_only_modify_its_own_node_lease_and_tokens() {
              requesting node"),
     )
     .await;
+}
+
+/// Asserts that a request is forbidden for `reason`, or admitted if `reason` is empty.
+async fn check_reason(request: AdmissionRequest, view: &Cluster, reason: &str) {
+    match run(request, view).await {
+        Ok(object) => assert_eq!(reason, "", "admitted {object}"),
+        Err(error) => {
+            assert!(!reason.is_empty() && error.starts_with("403") && error.contains(reason), "{error}")
+        }
+    }
+}
+
+/// Returns `object` with the JSON merge patch `change`.
+fn patched(object: &Value, change: &Value) -> Value {
+    apimachinery::patch::merge_patch::apply(object, change)
+}
+
+#[tokio::test]
+async fn mirror_pod_is_controlled_by_its_node_and_refers_to_nothing() {
+    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": "u", "controller": true});
+    let owned = |change: Value| json!({"metadata": {"ownerReferences": [patched(&owner, &change)]}});
+    let volume = |volume: Value| json!({"spec": {"volumes": [volume]}});
+    let mut mirror = patched(&pod("static", json!({"nodeName": "n1"})), &owned(json!({})));
+    mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash"});
+    for (change, reason) in [
+        (volume(json!({"hostPath": {"path": "/a"}})), ""),
+        (json!({"metadata": {"ownerReferences": null}}), "with an owner reference"),
+        (json!({"metadata": {"ownerReferences": [owner, owner]}}), "with a single owner reference"),
+        (owned(json!({"controller": false})), "with a controller owner reference"),
+        (owned(json!({"blockOwnerDeletion": true})), "must not set blockOwnerDeletion"),
+        (owned(json!({"uid": "old"})), "UID mismatch"),
+        (json!({"spec": {"resourceClaims": [{"resourceClaimTemplateName": "t"}]}}), "resourceclaims"),
+        (volume(json!({"csi": {"driver": "d"}})), "csidrivers"),
+        (volume(json!({"glusterfs": {"endpoints": "e"}})), "endpoints"),
+        (volume(json!({"projected": {"sources": [{"clusterTrustBundle": {}}]}})), "clustertrustbundles"),
+    ] {
+        let create = request(Operation::Create, "", "pods", patched(&mirror, &change));
+        check_reason(as_node(create, None), &cluster(), reason).await;
+    }
+}
+
+#[tokio::test]
+async fn kubelet_cannot_change_the_fields_of_other_components() {
+    let claims = "persistentvolumeclaims/status";
+    let old = pod("n1", json!({"nodeName": "n1"}));
+    for (resource, change, reason) in [
+        ("pods/status", json!({"metadata": {"labels": {}}}), ""),
+        (
+            "pods/status",
+            json!({"status": {"extendedResourceClaimStatus": {"resourceClaimName": "c"}}}),
+            "extended",
+        ),
+        ("nodes", json!({"spec": {"configSource": {"configMap": {"name": "c"}}}}), "configSource"),
+        (
+            claims,
+            json!({"status": {"capacity": {"storage": "2Gi"}, "conditions": [{"type": "Resizing"}]}}),
+            "",
+        ),
+        (claims, json!({"status": {"phase": "Lost"}}), "status.phase"),
+        (claims, json!({"metadata": {"finalizers": ["a/b"]}}), "metadata.finalizers"),
+        ("persistentvolumeclaims", json!({}), "may only update PVC status"),
+    ] {
+        let update = request(Operation::Update, "", resource, patched(&old, &change));
+        check_reason(as_node(update, Some(old.clone())), &cluster(), reason).await;
+    }
+    for operation in [Operation::Create, Operation::Update, Operation::Delete] {
+        for (node, reason) in
+            [(json!("n1"), ""), (json!("n2"), "same NodeName"), (Value::Null, "same NodeName")]
+        {
+            let slice = json!({"metadata": {"name": "s"}, "spec": {"nodeName": node}});
+            let old = (operation != Operation::Create).then(|| slice.clone());
+            let write = request(operation, "resource.k8s.io", "resourceslices", slice);
+            check_reason(as_node(write, old), &cluster(), reason).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn kubelet_gets_tokens_only_for_audiences_that_its_pod_uses() {
+    let view = cluster()
+        .with(
+            "pods",
+            json!({"metadata": {"namespace": "dev", "name": "bare", "uid": "u"}, "spec": {"nodeName": "n1"}}),
+        )
+        .with("persistentvolumeclaims", pod("disk", json!({"volumeName": "pv"})))
+        .with("persistentvolumes", json!({"metadata": {"name": "pv"}, "spec": {"csi": {"driver": "d"}}}))
+        .with(
+            "csidrivers",
+            json!({"metadata": {"name": "d"}, "spec": {"tokenRequests": [{"audience": "csi"}]}}),
+        );
+    for (name, audiences, reason) in [
+        ("mine", json!(["csi"]), ""),
+        ("mine", json!(["csi", "csi"]), "0 or 1 audiences"),
+        ("bare", json!(["csi"]), "not found in pod spec volume"),
+        ("bare", json!([]), "not found in pod spec volume"),
+    ] {
+        let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": "u"});
+        let token = pod("default", json!({"boundObjectRef": bound, "audiences": audiences}));
+        let create = request(Operation::Create, "", "serviceaccounts/token", token);
+        check_reason(as_node(create, None), &view, reason).await;
+    }
 }
 
 #[tokio::test]

@@ -21,7 +21,9 @@ pub use authn::authenticator::{
     Authenticated, Authenticator, AuthnError, Credentials, bearer_token, is_open_to_anonymous,
 };
 pub use authn::bootstrap_token::{BootstrapToken, BootstrapTokenError};
-pub use authn::certificate::{CertificateError, ClientCertificate, organizations_of_request};
+pub use authn::certificate::{
+    CertificateError, ClientCertificate, common_name_of_request, organizations_of_request,
+};
 pub use authn::impersonation::Impersonation;
 pub use authn::join_token::{JoinToken, JoinTokenError};
 pub use authn::lookup::{LookupError, ObjectLookup};

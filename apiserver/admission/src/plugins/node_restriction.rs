@@ -1,13 +1,17 @@
-//! NodeRestriction: limits a kubelet to modifying its own Node, pods, Lease and CSINode, and to requesting
-//! tokens for its own pods. The upstream counterpart is `plugin/pkg/admission/noderestriction`.
+//! NodeRestriction: limits a kubelet to modifying its own Node, pods, Lease, CSINode and ResourceSlices and
+//! the size of its claims, and to requesting certificates for itself and tokens for its own pods. The upstream
+//! counterpart is `plugin/pkg/admission/noderestriction`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use apimachinery::status::quote;
 use apimachinery::{ApiError, GroupResource, object};
 use async_trait::async_trait;
+use auth::{Attributes, ResourceTarget, Target};
 use serde_json::Value;
 
+use crate::csr;
 use crate::diagnostics::Diagnostics;
 use crate::json::{MIRROR, is_mirror, items, text};
 use crate::plugin::Plugin;
@@ -30,6 +34,36 @@ const KUBELET_LABELS: [&str; 11] = [
 ];
 /// Prefixes under which a kubelet may set any label.
 const KUBELET_PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+
+/// The signers whose certificates identify a node.
+const NODE_SIGNERS: [&str; 2] =
+    ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
+/// The fields that a pod status update may not change, with upstream's description (and spelling) of each.
+const FIXED_POD_FIELDS: [(&str, &str, &str); 4] = [
+    ("metadata", "labels", "labels through pod status"),
+    ("status", "resourceClaimStatuses", "resource claim statues"),
+    ("status", "extendedResourceClaimStatus", "extended resource claim status"),
+    ("status", "nodeAllocatableResourceClaimStatuses", "node allocatable resource claim statuses"),
+];
+/// The fields of a PersistentVolumeClaim that change when a kubelet expands its volume.
+const RESIZE_FIELDS: [(&str, &str); 6] = [
+    ("metadata", "managedFields"),
+    ("metadata", "resourceVersion"),
+    ("status", "allocatedResourceStatuses"),
+    ("status", "allocatedResources"),
+    ("status", "capacity"),
+    ("status", "conditions"),
+];
+/// Volume sources and projections that depend on an API object, with the resource that each depends on.
+const REFERRING_SOURCES: [(&str, &str); 5] = [
+    ("csi", "csidrivers (via CSI volumes)"),
+    ("glusterfs", "endpoints (via glusterFS volumes)"),
+    ("serviceAccountToken", "serviceaccounts (via projected volumes)"),
+    ("clusterTrustBundle", "clustertrustbundles"),
+    ("podCertificate", "podcertificates"),
+];
+/// The verb that lets a node request tokens for an audience that its pod does not name.
+const AUDIENCE_VERB: &str = "request-serviceaccounts-token-audience";
 
 pub(super) struct NodeRestriction;
 
@@ -62,9 +96,13 @@ impl Plugin for NodeRestriction {
                 quote(other)
             ))),
             ("", "nodes", _) => check_own_node(request, node),
+            ("", "persistentvolumeclaims", "status") => claim_status(request, node),
+            ("", "persistentvolumeclaims", _) => Err(request.forbidden("may only update PVC status")),
             ("", "serviceaccounts", "token") => token(request, node, view).await,
             ("coordination.k8s.io", "leases", _) => lease(request, node),
             ("storage.k8s.io", "csinodes", _) => csi_node(request, node),
+            ("resource.k8s.io", "resourceslices", _) => resource_slice(request, node),
+            (csr::GROUP, csr::RESOURCE, "") => signing_request(request, node),
             _ => Ok(()),
         }
     }
@@ -73,13 +111,9 @@ impl Plugin for NodeRestriction {
 async fn pod(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<(), ApiError> {
     let node_text = quote(node);
     match request.operation {
-        Operation::Create => mirror_pod(request, node),
+        Operation::Create => mirror_pod(request, node, view).await,
         Operation::Delete => {
-            let stored = match &request.old_object {
-                Some(stored) => Some(stored.clone()),
-                None => view.get("", "pods", &request.namespace, &request.name).await?,
-            };
-            let Some(stored) = stored else {
+            let Some(stored) = stored_pod(request, &request.name, view).await? else {
                 return Err(ApiError::not_found(&GroupResource::new("", "pods"), &request.name));
             };
             check_own_pod(request, node, &stored, "delete pods")
@@ -91,7 +125,7 @@ async fn pod(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<
     }
 }
 
-fn mirror_pod(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
+async fn mirror_pod(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<(), ApiError> {
     let node_text = quote(node);
     let Some(pod) = &request.object else { return Ok(()) };
     if !is_mirror(pod) {
@@ -104,24 +138,68 @@ fn mirror_pod(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
         let message = format!("node {node_text} can only create pods with spec.nodeName set to itself");
         return Err(request.forbidden(message));
     }
-    let owners: Vec<_> = object::owner_references(pod).collect();
-    let is_owned_by_node = match &owners[..] {
-        [owner] => owner.kind == "Node" && owner.api_version == "v1" && owner.name == node,
-        _ => false,
+    let owner = match items(&pod["metadata"]["ownerReferences"]) {
+        [] => &Value::Null,
+        [owner] => owner,
+        _ => {
+            let message =
+                format!("node {node_text} can only create pods with a single owner reference set to itself");
+            return Err(request.forbidden(message));
+        }
     };
-    if !is_owned_by_node {
+    if owner["apiVersion"] != "v1" || owner["kind"] != "Node" || owner["name"] != node {
         let message = format!("node {node_text} can only create pods with an owner reference set to itself");
         return Err(request.forbidden(message));
     }
-    if !text(&pod["spec"]["serviceAccountName"]).is_empty() {
-        let message = format!("node {node_text} can not create pods that reference a service account");
+    // Without a controller, a workload with a matching selector could adopt the pod.
+    if owner["controller"] != true {
+        let message =
+            format!("node {node_text} can only create pods with a controller owner reference set to itself");
         return Err(request.forbidden(message));
     }
-    if let Some(what) = auth::referenced_resources(pod).first() {
+    if owner["blockOwnerDeletion"] == true {
+        let message = format!("node {node_text} must not set blockOwnerDeletion on an owner reference");
+        return Err(request.forbidden(message));
+    }
+    let Some(stored) = view.get("", "nodes", "", node).await? else {
+        return Err(ApiError::not_found(&GroupResource::new("", "nodes"), node));
+    };
+    let (given, actual) = (text(&owner["uid"]), object::uid(&stored));
+    if given != actual {
+        return Err(
+            request.forbidden(format_args!("node {node} UID mismatch: expected {given} got {actual}"))
+        );
+    }
+    if let Some(what) = referenced_resource(pod) {
         let message = format!("node {node_text} can not create pods that reference {what}");
         return Err(request.forbidden(message));
     }
     Ok(())
+}
+
+/// Returns the resource of an API object that a pod depends on, if there is one.
+fn referenced_resource(pod: &Value) -> Option<&'static str> {
+    if let Some(resource) = auth::referenced_resources(pod).pop_first() {
+        return Some(resource);
+    }
+    if !items(&pod["spec"]["resourceClaims"]).is_empty() {
+        return Some("resourceclaims");
+    }
+    let volumes = items(&pod["spec"]["volumes"]);
+    let projections = volumes.iter().flat_map(|volume| items(&volume["projected"]["sources"]));
+    volumes.iter().chain(projections).find_map(|source| {
+        REFERRING_SOURCES.iter().find(|(field, _)| source[field].is_object()).map(|(_, resource)| *resource)
+    })
+}
+
+/// Compares two optional fields. An empty list or map equals an absent one.
+fn is_same(a: &Value, b: &Value) -> bool {
+    let is_empty = |value: &Value| match value {
+        Value::Array(list) => list.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        other => other.is_null(),
+    };
+    a == b || (is_empty(a) && is_empty(b))
 }
 
 fn pod_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
@@ -134,25 +212,83 @@ fn pod_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
     }
     let Some(stored) = &request.old_object else { return Ok(()) };
     check_own_pod(request, node, stored, "update pod status for pods")?;
-    for (part, field, what) in
-        [("metadata", "labels", "labels"), ("status", "resourceClaimStatuses", "resource claim statuses")]
-    {
-        if request.object.as_ref().is_some_and(|new| new[part][field] != stored[part][field]) {
-            return Err(
-                request.forbidden(format!("node {node_text} cannot update {what} through pod status"))
-            );
+    for (part, field, what) in FIXED_POD_FIELDS {
+        if request.object.as_ref().is_some_and(|new| !is_same(&new[part][field], &stored[part][field])) {
+            return Err(request.forbidden(format_args!("node {node_text} cannot update {what}")));
         }
     }
     Ok(())
 }
 
+fn claim_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
+    let (Some(new), Some(old)) = (&request.object, request.old_object.as_deref()) else {
+        let operation = format!("{:?}", request.operation).to_ascii_uppercase();
+        return Err(request.forbidden(format_args!("unexpected operation {}", quote(&operation))));
+    };
+    for part in ["metadata", "spec", "status"] {
+        let fields = [new, old].into_iter().filter_map(|claim| claim[part].as_object());
+        let mut fixed = fields
+            .flat_map(|fields| fields.keys())
+            .filter(|field| !RESIZE_FIELDS.contains(&(part, field.as_str())));
+        if let Some(field) = fixed.find(|field| !is_same(&new[part][field], &old[part][field])) {
+            return Err(request.forbidden(format_args!(
+                "node {} is not allowed to update fields other than status.quantity and status.conditions: \
+                 {part}.{field}",
+                quote(node)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Upstream leaves updates to the node authorizer, which here does not track ResourceSlices.
+fn resource_slice(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
+    let mut versions = request.object.iter().chain(request.old_object.as_deref());
+    if versions.all(|slice| slice["spec"]["nodeName"] == node) {
+        return Ok(());
+    }
+    let verb = format!("{:?}", request.operation).to_ascii_lowercase();
+    Err(request.forbidden(format_args!(
+        "can only {verb} ResourceSlice with the same NodeName as the requesting node"
+    )))
+}
+
+fn signing_request(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
+    let Some(new) = request.object.as_ref().filter(|_| request.operation == Operation::Create) else {
+        return Ok(());
+    };
+    if !NODE_SIGNERS.contains(&text(&new["spec"]["signerName"])) {
+        return Ok(());
+    }
+    let name = auth::common_name_of_request(text(&new["spec"]["request"]))
+        .map_err(|error| request.forbidden(format_args!("unable to parse csr: {error}")))?;
+    let own = format!("{}{node}", auth::NODE_USER_PREFIX);
+    if name == own {
+        Ok(())
+    } else {
+        Err(request.forbidden(format_args!("can only create a node CSR with CN={own}")))
+    }
+}
+
 async fn eviction(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<(), ApiError> {
     let named = request.object.as_ref().map(object::name).unwrap_or_default();
     let name = if request.name.is_empty() { named } else { &request.name };
-    let Some(stored) = view.get("", "pods", &request.namespace, name).await? else {
+    let Some(stored) = stored_pod(request, name, view).await? else {
         return Err(ApiError::not_found(&GroupResource::new("", "pods"), name));
     };
     check_own_pod(request, node, &stored, "evict pods")
+}
+
+/// Returns the pod that a deletion applies to. The request's own copy is the one that its transaction compares.
+async fn stored_pod(
+    request: &AdmissionRequest,
+    name: &str,
+    view: &dyn View,
+) -> Result<Option<Arc<Value>>, ApiError> {
+    match &request.old_object {
+        Some(stored) => Ok(Some(Arc::clone(stored))),
+        None => view.get("", "pods", &request.namespace, name).await,
+    }
 }
 
 fn check_own_pod(
@@ -176,8 +312,14 @@ fn check_own_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError
         return Err(request.forbidden(message));
     }
     let Some(new) = &request.object else { return Ok(()) };
+    let source = &new["spec"]["configSource"];
     match (request.operation, request.old_object.as_deref()) {
         (Operation::Create, _) => {
+            if !source.is_null() {
+                let message =
+                    format!("node {} is not allowed to create pods with a non-nil configSource", quote(node));
+                return Err(request.forbidden(message));
+            }
             let forbidden = forbidden_labels(new, &Value::Null);
             if !forbidden.is_empty() {
                 return Err(request.forbidden(format_args!(
@@ -187,6 +329,12 @@ fn check_own_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError
             }
         }
         (Operation::Update, Some(old)) => {
+            if !source.is_null() && *source != old["spec"]["configSource"] {
+                return Err(request.forbidden(format_args!(
+                    "node {} is not allowed to update configSource to a new non-nil configSource",
+                    quote(node)
+                )));
+            }
             if items(&new["spec"]["taints"]) != items(&old["spec"]["taints"]) {
                 let message = format!("node {} is not allowed to modify taints", quote(node));
                 return Err(request.forbidden(message));
@@ -231,7 +379,7 @@ fn may_set(key: &str) -> bool {
 async fn token(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<(), ApiError> {
     let Some(requested) = &request.object else { return Ok(()) };
     let bound = &requested["spec"]["boundObjectRef"];
-    if text(&bound["kind"]) != "Pod" || text(&bound["name"]).is_empty() {
+    if bound["apiVersion"] != "v1" || bound["kind"] != "Pod" || text(&bound["name"]).is_empty() {
         return Err(request.forbidden("node requested token not bound to a pod"));
     }
     let uid = text(&bound["uid"]);
@@ -251,14 +399,63 @@ async fn token(request: &AdmissionRequest, node: &str, view: &dyn View) -> Resul
     if text(&pod["spec"]["nodeName"]) != node {
         return Err(request.forbidden("node requested token bound to a pod scheduled on a different node"));
     }
-    let sources =
-        items(&pod["spec"]["volumes"]).iter().flat_map(|volume| items(&volume["projected"]["sources"]));
-    for audience in items(&requested["spec"]["audiences"]) {
-        if !sources.clone().any(|source| source["serviceAccountToken"]["audience"] == *audience) {
-            return Err(request.forbidden(format_args!("audience {audience} not found in pod spec volume")));
+    let audience = match items(&requested["spec"]["audiences"]) {
+        [] => "",
+        [audience] => text(audience),
+        _ => return Err(request.forbidden("node may only request 0 or 1 audiences")),
+    };
+    if uses_audience(&pod, audience, view).await? {
+        return Ok(());
+    }
+    let target = ResourceTarget {
+        version: "v1",
+        resource: audience,
+        namespace: &request.namespace,
+        name: &request.name,
+        ..ResourceTarget::default()
+    };
+    if view.allows(&Attributes { user: &request.user, verb: AUDIENCE_VERB, target: Target::Resource(target) })
+    {
+        return Ok(());
+    }
+    Err(request.forbidden(format_args!(
+        "audience {} not found in pod spec volume, {} is not authorized to request tokens for this audience",
+        quote(audience),
+        request.user.name
+    )))
+}
+
+/// Returns whether a pod projects a token for `audience`, or has a volume whose CSI driver requests one.
+async fn uses_audience(pod: &Value, audience: &str, view: &dyn View) -> Result<bool, ApiError> {
+    let is_for_audience = |token: &Value| token.is_object() && text(&token["audience"]) == audience;
+    let volumes = items(&pod["spec"]["volumes"]);
+    let mut projections = volumes.iter().flat_map(|volume| items(&volume["projected"]["sources"]));
+    if projections.any(|source| is_for_audience(&source["serviceAccountToken"])) {
+        return Ok(true);
+    }
+    for volume in volumes {
+        let Some(name) = csi_driver(pod, volume, view).await? else { continue };
+        let driver = view.get("storage.k8s.io", "csidrivers", "", &name).await?;
+        if driver.is_some_and(|driver| items(&driver["spec"]["tokenRequests"]).iter().any(is_for_audience)) {
+            return Ok(true);
         }
     }
-    Ok(())
+    Ok(false)
+}
+
+/// Returns the name of the CSI driver of an inline volume, or of the PersistentVolume behind a claim.
+async fn csi_driver(pod: &Value, volume: &Value, view: &dyn View) -> Result<Option<String>, ApiError> {
+    let driver_of = |source: &Value| source["csi"]["driver"].as_str().map(str::to_owned);
+    let claim = match volume["persistentVolumeClaim"]["claimName"].as_str() {
+        Some(name) => name.to_owned(),
+        None if volume["ephemeral"].is_object() => format!("{}-{}", object::name(pod), text(&volume["name"])),
+        None => return Ok(driver_of(volume)),
+    };
+    let Some(claim) = view.get("", "persistentvolumeclaims", object::namespace(pod), &claim).await? else {
+        return Ok(None);
+    };
+    let bound = view.get("", "persistentvolumes", "", text(&claim["spec"]["volumeName"])).await?;
+    Ok(bound.and_then(|bound| driver_of(&bound["spec"])))
 }
 
 fn lease(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {

@@ -1,12 +1,15 @@
 //! Adapter between the registry's [`AdmissionHook`] and the admission plugin chain, including quota charging.
 
-use admission::{AdmissionRequest, Diagnostics, Operation};
+use std::sync::Arc;
+
+use admission::{AdmissionRequest, Diagnostics, Operation, View};
 use apimachinery::{ApiError, GroupResource, object};
 use async_trait::async_trait;
 use registry::{AdmissionHook, Change, Companion, ReadAt};
 use serde_json::Value;
 
 use crate::handlers::scope::ResourceRequest;
+use crate::state::ServerState;
 
 /// Admission control for one request.
 pub(crate) struct RequestAdmission<'a> {
@@ -120,7 +123,7 @@ impl AdmissionHook for RequestAdmission<'_> {
         let object = change.object.take();
         let mut request = self.request(change, object);
         let server = self.resource.server;
-        server.admission.mutate(&mut request, server.lookup.as_ref()).await?;
+        server.admission.mutate(&mut request, &ServerView(server)).await?;
         change.object = request.object.take();
         if let (Some(hook), Some(object)) = (self.resource.policy.mutate, &mut change.object) {
             hook(self.resource.call, self.operation, object, change.old.as_deref());
@@ -133,7 +136,7 @@ impl AdmissionHook for RequestAdmission<'_> {
         let mut request = self.request(change, object);
         let server = self.resource.server;
         let mut diagnostics = Diagnostics::default();
-        let validated = server.admission.validate(&request, server.lookup.as_ref(), &mut diagnostics).await;
+        let validated = server.admission.validate(&request, &ServerView(server), &mut diagnostics).await;
         let call = self.resource.call;
         call.annotations.lock().extend(diagnostics.audit);
         validated?;
@@ -148,5 +151,39 @@ impl AdmissionHook for RequestAdmission<'_> {
         self.charge_quotas(change, &request).await?;
         change.object = request.object.take();
         Ok(())
+    }
+}
+
+/// The stored objects and the authorizer, as plugins see them.
+struct ServerView<'a>(&'a ServerState);
+
+#[async_trait]
+impl View for ServerView<'_> {
+    async fn get(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Arc<Value>>, ApiError> {
+        self.0.lookup.get(group, resource, namespace, name).await
+    }
+
+    async fn get_or_wait(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Arc<Value>>, ApiError> {
+        self.0.lookup.get_or_wait(group, resource, namespace, name).await
+    }
+
+    async fn list(&self, group: &str, resource: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {
+        self.0.lookup.list(group, resource, namespace).await
+    }
+
+    fn allows(&self, attributes: &auth::Attributes<'_>) -> bool {
+        self.0.authorizer.read().authorize(attributes).allowed()
     }
 }

@@ -1,7 +1,10 @@
 //! Authorization of requests that could bypass a check through another path or verb.
 
 use apiserver::InProcess;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::Method;
+use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::{Value, json};
 
 use crate::api::{Api, eventually, send_as};
@@ -165,4 +168,69 @@ async fn node_gets_tokens_only_for_its_own_pods() {
         let expected = format!("serviceaccounts \"default\" is forbidden: {reason}");
         assert_eq!(rejected["message"], expected);
     }
+
+    // An audience that the pod does not name needs a permission of its own.
+    let mut for_vault = bound("n1", &uids[0]);
+    for_vault["audiences"] = json!(["vault"]);
+    request_token(for_vault.clone()).await.expect(403);
+    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/app";
+    let verbs = ["request-serviceaccounts-token-audience"];
+    let rule = json!({"apiGroups": [""], "resources": ["vault"], "verbs": verbs});
+    let binding = json!({
+        "metadata": {"name": "vault"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "vault"},
+        "subjects": [{"kind": "Group", "apiGroup": "rbac.authorization.k8s.io", "name": auth::NODES}],
+    });
+    api.post(&format!("{rbac}/roles"), &json!({"metadata": {"name": "vault"}, "rules": [rule]}))
+        .await
+        .expect(201);
+    api.post(&format!("{rbac}/rolebindings"), &binding).await.expect(201);
+    eventually("the role to take effect", async || request_token(for_vault.clone()).await.code == 201).await;
+}
+
+#[tokio::test]
+async fn node_requests_certificates_only_for_itself() {
+    let api = Api::start().await;
+    let kubelet = api.server.in_process(auth::UserInfo::new("system:node:n1", [auth::NODES]));
+    for (signer, usage) in
+        [("kubelet-serving", "server auth"), ("kube-apiserver-client-kubelet", "client auth")]
+    {
+        for (node, expected) in [("n1", 201), ("n2", 403)] {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
+            let request = params.serialize_request(&KeyPair::generate().expect("a key")).expect("a CSR");
+            let spec = json!({
+                "signerName": format!("kubernetes.io/{signer}"), "usages": ["digital signature", usage],
+                "request": STANDARD.encode(request.pem().expect("PEM")),
+            });
+            let body = json!({"metadata": {"generateName": "csr-"}, "spec": spec}).to_string();
+            let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+            send_as(&kubelet, Method::POST, path, &[], &body).await.expect(expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn node_updates_only_the_size_of_a_claim() {
+    let api = Api::start().await;
+    api.with_namespace("app").await;
+    let app = "/api/v1/namespaces/app";
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = json!({"metadata": {"name": "disk"}, "spec": spec});
+    api.post(&format!("{app}/persistentvolumeclaims"), &claim).await.expect(201);
+    let spec = json!({
+        "nodeName": "n1", "containers": [{"name": "c", "image": "busybox:1"}],
+        "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "disk"}}],
+    });
+    api.post(&format!("{app}/pods"), &json!({"metadata": {"name": "p"}, "spec": spec})).await.expect(201);
+    let kubelet = api.server.in_process(auth::UserInfo::new("system:node:n1", [auth::NODES]));
+    let patch = async |change: Value| {
+        let path = format!("{app}/persistentvolumeclaims/disk/status");
+        let merge = [("content-type", "application/merge-patch+json")];
+        send_as(&kubelet, Method::PATCH, &path, &merge, &change.to_string()).await
+    };
+    let resized = async || patch(json!({"status": {"capacity": {"storage": "2Gi"}}})).await.code == 200;
+    eventually("the node authorizer to see the pod", resized).await;
+    patch(json!({"status": {"phase": "Lost"}})).await.expect(403);
+    patch(json!({"metadata": {"labels": {"a": "b"}}})).await.expect(403);
 }

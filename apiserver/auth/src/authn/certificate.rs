@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::pem::parse_x509_pem;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use crate::user::UserInfo;
 
@@ -77,11 +77,23 @@ fn user_of(certificate: &X509Certificate<'_>) -> Result<UserInfo, CertificateErr
 
 /// Returns the organizations in a CSR's subject. `request` is the base64-encoded PEM from `spec.request`.
 pub fn organizations_of_request(request: &str) -> Result<Vec<String>, CertificateError> {
+    read_subject(request, |subject| {
+        subject.iter_organization().filter_map(|name| name.as_str().ok()).map(str::to_owned).collect()
+    })
+}
+
+/// Returns the common name in a CSR's subject: the last if there are several, as in authentication, or `""`.
+pub fn common_name_of_request(request: &str) -> Result<String, CertificateError> {
+    read_subject(request, |subject| {
+        subject.iter_common_name().last().and_then(|name| name.as_str().ok()).unwrap_or_default().to_owned()
+    })
+}
+
+fn read_subject<T>(request: &str, read: impl FnOnce(&X509Name<'_>) -> T) -> Result<T, CertificateError> {
     let malformed = |error: &dyn std::fmt::Display| CertificateError::MalformedRequest(error.to_string());
     let pem = STANDARD.decode(request).map_err(|error| malformed(&error))?;
     let (_, pem) = parse_x509_pem(&pem).map_err(|error| malformed(&error))?;
     let (_, request) =
         X509CertificationRequest::from_der(&pem.contents).map_err(|error| malformed(&error))?;
-    let names = request.certification_request_info.subject.iter_organization();
-    Ok(names.filter_map(|name| name.as_str().ok()).map(str::to_owned).collect())
+    Ok(read(&request.certification_request_info.subject))
 }
