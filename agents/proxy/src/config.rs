@@ -26,3 +26,11 @@ pub struct ProxyConfig {
     /// used.
     pub upstream_dns: Vec<SocketAddr>,
 }
+
+impl ProxyConfig {
+    /// Returns whether the cluster assigns `address` to Services or pods. An object that names such an address
+    /// as its own external address would capture another object's traffic.
+    pub(crate) fn is_cluster_address(&self, address: Ipv4Addr) -> bool {
+        self.service_cidr.contains(address) || self.pod_cidr.contains(address)
+    }
+}

@@ -29,7 +29,7 @@ pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
         };
         let host = match port.host_ip.as_deref() {
             None | Some("" | "0.0.0.0") => Some(context.config.node_ip),
-            Some(text) => text.parse().ok(),
+            Some(text) => text.parse().ok().filter(|host| !context.config.is_cluster_address(*host)),
         };
         let Some(host) = host else { continue };
         let own = Match::Source(single(context.config.node_ip));

@@ -178,6 +178,7 @@ impl ServicePortPlan<'_> {
                 found.push((at(address, self.number), true));
             }
         }
+        found.retain(|(frontend, _)| !self.context.config.is_cluster_address(frontend.address));
         let node_port = self.port.node_port.and_then(|port| u16::try_from(port).ok());
         if let Some(port) = node_port.filter(|port| *port != 0) {
             found.push((at(self.context.config.node_ip, port), false));

@@ -287,3 +287,24 @@ fn affinity_set_is_recreated_when_its_timeout_changes() {
     assert!(delete.is_some() && delete < add, "{changes:#?}");
     assert_eq!(flushed, 2, "{changes:#?}");
 }
+
+#[test]
+fn external_addresses_cannot_capture_cluster_ips_or_pod_ips() {
+    for victim in [Ipv4Addr::new(10, 96, 2, 2), Ipv4Addr::new(10, 244, 2, 2)] {
+        let mut balanced = service(json!({ "type": "LoadBalancer" }));
+        balanced["status"] = json!({ "loadBalancer": { "ingress": [{ "ip": victim }] } });
+        for thief in [service(json!({ "externalIPs": [victim] })), balanced] {
+            check(&ruleset(thief.clone(), &[("10.244.1.2", "n1", json!({}))]), at(victim, 80), &[]);
+            // Without endpoints, the Service would reject the victim's traffic.
+            check(&ruleset(thief, &[]), at(victim, 80), &[]);
+        }
+        let port = json!({ "containerPort": 8080, "hostPort": 80, "hostIP": victim });
+        let pod: Pod = serde_json::from_value(json!({
+            "metadata": { "namespace": "d", "name": "p" },
+            "spec": { "nodeName": "n1", "containers": [{ "name": "c", "ports": [port] }] },
+            "status": { "phase": "Running", "podIP": "10.244.1.9" },
+        }))
+        .expect("a Pod");
+        check(&plan([], &[], [&pod], &context()), at(victim, 80), &[]);
+    }
+}

@@ -212,3 +212,22 @@ async fn two_masters_never_allocate_the_same_ip_or_port() {
     }
     assert_eq!(addresses.len(), 12);
 }
+
+#[tokio::test]
+async fn external_ip_may_not_be_in_the_service_range() {
+    let api = Api::start().await;
+    let external = |address: &str| json!({"externalIPs": ["192.0.2.1", address]});
+    api.post(SERVICES, &service("web", external("192.0.2.2"))).await.expect(201);
+    let (path, merge) = (format!("{SERVICES}/web"), "application/merge-patch+json");
+    // One address is allocated, and the other may be in the future.
+    for address in ["10.96.0.1", "10.96.0.5"] {
+        let rejected = api.post(SERVICES, &service("thief", external(address))).await.expect(422);
+        assert_eq!(rejected["details"]["causes"][0]["field"], "spec.externalIPs[1]");
+        api.patch(&path, merge, &json!({"spec": external(address)})).await.expect(422);
+    }
+    // A Service stored by an earlier release can still be updated.
+    let mut stored = api.get(&path).await.expect(200);
+    stored["spec"]["externalIPs"] = json!(["10.96.0.1"]);
+    api.write_stored("/registry/core/services/default/web", &stored).await;
+    api.merge(&path, &json!({"metadata": {"labels": {"a": "b"}}})).await;
+}

@@ -6,7 +6,7 @@
 //! object (KEP-1880). An IPAddress created by a user reserves that address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupResource, Path, object, time};
@@ -86,6 +86,7 @@ impl StorageHook for ServiceAllocator {
                 name: object::name(new).to_owned(),
                 is_new: old.is_none(),
             };
+            allocator.check_external_ips(new, old)?;
             allocator.allocate(new)?;
             wanted = Allocations::of(new);
             for key in wanted.keys().difference(&held.keys()) {
@@ -190,6 +191,26 @@ struct Allocator<'a> {
 }
 
 impl Allocator<'_> {
+    /// Rejects external IPs in the Service CIDR, which would capture the traffic of a present or future
+    /// Service. Those that `old` already has are kept, so that it can still be updated; the proxy ignores them.
+    fn check_external_ips(&self, service: &Value, old: Option<&Value>) -> Result<(), ApiError> {
+        fn external_ips(service: &Value) -> impl Iterator<Item = &str> {
+            service["spec"]["externalIPs"].as_array().into_iter().flatten().filter_map(Value::as_str)
+        }
+        let cidr = self.ranges.cidr;
+        let kept: BTreeSet<&str> = old.into_iter().flat_map(external_ips).collect();
+        for (index, text) in external_ips(service).enumerate().filter(|(_, text)| !kept.contains(text)) {
+            if let Ok(IpAddr::V4(address)) = text.parse().map(|address: IpAddr| address.to_canonical())
+                && cidr.contains(&address)
+            {
+                let path = Path::new("spec").child("externalIPs").index(index);
+                let reason = format!("may not be in the range of cluster IPs ({cidr})");
+                return Err(self.invalid(FieldError::invalid(&path, text, reason)));
+            }
+        }
+        Ok(())
+    }
+
     fn allocate(&self, service: &mut Value) -> Result<(), ApiError> {
         if !service["spec"].is_object() {
             return Ok(());
