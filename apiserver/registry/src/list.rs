@@ -50,6 +50,12 @@ impl Registry {
         }
     }
 
+    /// Returns the size of this member's copy of an object, or 0 if it has none.
+    pub fn stored_bytes(&self, kind: &Kind, namespace: &str, name: &str) -> usize {
+        let stored = self.read_local(&key_of(kind, namespace_of(kind, namespace), name));
+        stored.ok().flatten().map_or(0, |kv| kv.value.len())
+    }
+
     /// Returns one page of a collection. An empty `namespace` lists all namespaces.
     pub async fn list(
         &self,
@@ -83,6 +89,9 @@ impl Registry {
                     pinned = Some(revision);
                 }
             }
+        }
+        if let Some(revision) = pinned {
+            self.check_same_namespace(namespace_of(kind, namespace), revision)?;
         }
         let page = self.scan(&selection, range, pinned, options.limit, token.as_ref()).await?;
         let until = token.and_then(|token| token.until).unwrap_or_else(|| list_expiry(now));
@@ -174,6 +183,9 @@ impl Registry {
                 (result.kvs, result.revision)
             }
         };
+        if let Err(error) = self.check_same_namespace(namespace_of(kind, namespace), revision) {
+            return Ok(ApiWatch::failed(error, selection));
+        }
         let start = WatchStart {
             initial,
             revision,

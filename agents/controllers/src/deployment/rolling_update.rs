@@ -8,6 +8,7 @@ use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use super::replica_sets::{ReplicaSets, available, replicas};
 use super::scaling::Resize;
 use super::strategy::{desired, is_rolling, max_surge, max_unavailable};
+use crate::util::pod::saturating_sum;
 
 /// Returns the size that the new ReplicaSet may be scaled to from its current size.
 pub fn new_set_size(deployment: &Deployment, sets: &ReplicaSets, present: i32) -> i32 {
@@ -15,8 +16,8 @@ pub fn new_set_size(deployment: &Deployment, sets: &ReplicaSets, present: i32) -
     if !is_rolling(deployment) {
         return total;
     }
-    let pods: i32 = sets.all().map(|set| replicas(set)).sum();
-    let capacity = total + max_surge(deployment) - pods;
+    let pods = saturating_sum(sets.all().map(|set| replicas(set)));
+    let capacity = total.saturating_add(max_surge(deployment)) - pods;
     if capacity <= 0 { present } else { present + capacity.min(total - present) }
 }
 
@@ -26,9 +27,9 @@ pub fn scale_down_old(deployment: &Deployment, new: &ReplicaSet, sets: &ReplicaS
     // The status of a ReplicaSet that was just scaled down still counts the pods being deleted.
     let available = |set: &ReplicaSet| available(set).min(replicas(set));
     let min_available = desired(deployment) - max_unavailable(deployment);
-    let pods: i32 = sets.all().map(|set| replicas(set)).sum();
+    let pods = saturating_sum(sets.all().map(|set| replicas(set)));
     let new_unavailable = replicas(new) - available(new);
-    let removable = pods - min_available - new_unavailable;
+    let removable = (pods - min_available).saturating_sub(new_unavailable);
     if removable <= 0 {
         return Vec::new();
     }

@@ -70,7 +70,7 @@ impl Api {
         Api::start_on(self.store.clone(), None, None).await
     }
 
-    async fn start_on(
+    pub(crate) async fn start_on(
         store: StoreHandle,
         nodes: Option<Arc<dyn NodeDialer>>,
         audit: Option<Arc<dyn AuditSink>>,
@@ -195,7 +195,18 @@ pub(crate) async fn send_as(
     Reply { code: parts.status.as_u16(), headers: parts.headers, bytes }
 }
 
-async fn call(
+/// Waits for a condition that depends on a background task, such as the authorizer seeing a new role.
+pub(crate) async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
+    for _ in 0..3000 {
+        if holds().await {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("timed out waiting for {what}");
+}
+
+pub(crate) async fn call(
     client: &InProcess,
     method: Method,
     path: &str,

@@ -1,5 +1,7 @@
 //! ValidatingWebhookConfiguration and MutatingWebhookConfiguration: defaults, validation and printer columns.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingWebhookConfiguration, ValidatingWebhookConfiguration,
@@ -14,11 +16,17 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingWebhookConfiguration>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
+    kind.not_enforced("webhooks are not called")
+        .generation(true)
+        .unconditional_update(false)
+        .strategy(WebhookConfigurationStrategy)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingWebhookConfiguration>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
+    kind.not_enforced("webhooks are not called")
+        .generation(true)
+        .unconditional_update(false)
+        .strategy(WebhookConfigurationStrategy)
 });
 
 struct WebhookConfigurationStrategy;
@@ -37,7 +45,7 @@ impl Strategy for WebhookConfigurationStrategy {
     }
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        let mut seen = Vec::new();
+        let mut seen = BTreeSet::new();
         for hook in object.get("webhooks").items() {
             let name = hook.get("name");
             name.require_name(errors, names::dns1123_subdomain);
@@ -47,7 +55,7 @@ impl Strategy for WebhookConfigurationStrategy {
             if !name.is_zero() && seen.contains(&name.text()) {
                 errors.push(FieldError::duplicate(&name.path, name.text()));
             }
-            seen.push(name.text());
+            seen.insert(name.text());
             validate_resource_rules(&hook.get("rules"), errors);
             hook.get("failurePolicy").one_of(errors, &["Fail", "Ignore"]);
             hook.get("matchPolicy").one_of(errors, &["Equivalent", "Exact"]);

@@ -5,8 +5,8 @@
 //! does not exist, so two Services can never receive the same one. Each allocated IP also gets an IPAddress
 //! object (KEP-1880). An IPAddress created by a user reserves that address.
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupResource, Path, object, time};
@@ -86,6 +86,7 @@ impl StorageHook for ServiceAllocator {
                 name: object::name(new).to_owned(),
                 is_new: old.is_none(),
             };
+            allocator.check_external_ips(new, old)?;
             allocator.allocate(new)?;
             wanted = Allocations::of(new);
             for key in wanted.keys().difference(&held.keys()) {
@@ -190,6 +191,26 @@ struct Allocator<'a> {
 }
 
 impl Allocator<'_> {
+    /// Rejects external IPs in the Service CIDR, which would capture the traffic of a present or future
+    /// Service. Those that `old` already has are kept, so that it can still be updated; the proxy ignores them.
+    fn check_external_ips(&self, service: &Value, old: Option<&Value>) -> Result<(), ApiError> {
+        fn external_ips(service: &Value) -> impl Iterator<Item = &str> {
+            service["spec"]["externalIPs"].as_array().into_iter().flatten().filter_map(Value::as_str)
+        }
+        let cidr = self.ranges.cidr;
+        let kept: BTreeSet<&str> = old.into_iter().flat_map(external_ips).collect();
+        for (index, text) in external_ips(service).enumerate().filter(|(_, text)| !kept.contains(text)) {
+            if let Ok(IpAddr::V4(address)) = text.parse().map(|address: IpAddr| address.to_canonical())
+                && cidr.contains(&address)
+            {
+                let path = Path::new("spec").child("externalIPs").index(index);
+                let reason = format!("may not be in the range of cluster IPs ({cidr})");
+                return Err(self.invalid(FieldError::invalid(&path, text, reason)));
+            }
+        }
+        Ok(())
+    }
+
     fn allocate(&self, service: &mut Value) -> Result<(), ApiError> {
         if !service["spec"].is_object() {
             return Ok(());
@@ -318,20 +339,22 @@ impl Allocator<'_> {
             chosen.insert(wanted);
         }
         let mut allocated: Vec<Option<u16>> = ports.iter().map(|port| number(&port["nodePort"])).collect();
+        let explicit = ports.iter().zip(&allocated).rev();
+        let mut by_port: BTreeMap<Option<i64>, u16> =
+            explicit.filter_map(|(port, number)| Some((port["port"].as_i64(), (*number)?))).collect();
         for (index, port) in ports.iter().enumerate() {
             if allocated[index].is_some() || !allocate {
                 continue;
             }
             // In a new Service, entries with the same port and different protocols (such as DNS) share one
             // node port.
-            let mut others = ports.iter().zip(&allocated);
-            let shared_port =
-                others.find_map(|(other, number)| number.filter(|_| other["port"] == port["port"]));
+            let shared_port = by_port.get(&port["port"].as_i64()).copied();
             let node_port = match shared_port.filter(|_| self.is_new) {
                 Some(shared) => shared,
                 None => self.free_port(&chosen)?,
             };
             chosen.insert(node_port);
+            by_port.entry(port["port"].as_i64()).or_insert(node_port);
             allocated[index] = Some(node_port);
         }
         for (port, number) in spec["ports"].as_array_mut().into_iter().flatten().zip(allocated) {
@@ -371,7 +394,7 @@ impl Allocator<'_> {
         let found = self.probe(count, PORTS, |index| {
             let port = start + index;
             // A port already chosen for this Service has no allocation key yet.
-            if chosen.iter().any(|taken| u64::from(*taken) == port) {
+            if u16::try_from(port).is_ok_and(|port| chosen.contains(&port)) {
                 String::new()
             } else {
                 port.to_string()

@@ -20,14 +20,15 @@ pub enum Bootstrap {
     Join,
     /// Waits for a peer to respond, then adds this member under a new ID and promotes it once it has caught up.
     /// If the member has run before, its old ID is removed first, which needs a quorum of the other members.
+    /// With such a quorum, a damaged data directory is renamed to `NAME.damaged-N` and the member rejoins too.
     ///
     /// Only an initial member can rejoin, because the cluster ID is derived from the initial member list. A member
     /// that was added later, or one of a restored cluster, fails with [`Error::ClusterIdMismatch`]; use
     /// [`Bootstrap::Join`] for those.
     Rejoin,
     /// Creates the cluster together with the other initial members. Fails with [`Error::WipedMember`] if a
-    /// reachable peer has seen this member run. Unreachable peers are assumed not to have started yet, so use
-    /// this for the first start only. The equivalent of etcd's `--initial-cluster-state new`.
+    /// reachable peer has seen this member run. No leader is elected until all initial members are running. The
+    /// equivalent of etcd's `--initial-cluster-state new`.
     NewCluster,
 }
 
@@ -156,6 +157,7 @@ impl Cluster {
         if stored.is_none() {
             check_distinct_addresses(&initial.members)?;
         }
+        let initial_ids = (initial.cluster_id.clone(), initial.member.id);
         let identity = match (stored, self.bootstrap) {
             (Some((cluster_id, id)), _) => with_ids(initial, cluster_id, id),
             (None, Bootstrap::NewCluster) => {
@@ -177,10 +179,12 @@ impl Cluster {
                 with_ids(initial, cluster_id, id)
             }
         };
+        // The bootstrap needs every initial member, however it was started, and no other.
+        let initialize = (identity.cluster_id.clone(), identity.member.id) == initial_ids;
         Ok(StartPlan {
             etcd_cluster_id: parse_cluster_id(&identity.cluster_id)?,
             identity,
-            initialize: self.bootstrap == Bootstrap::NewCluster,
+            initialize,
             self_promote: self.bootstrap == Bootstrap::Rejoin,
             updatable_addresses: true,
         })
