@@ -240,7 +240,7 @@ impl Builder {
         let stored = store_raft::owner(&disk).await?;
         // A unit file written for etcd names etcd's directory. Starting empty there would hide all its data.
         if stored.is_none() && self.data_dir.join("member").exists() {
-            return Err(Error::EtcdDataDir(self.data_dir));
+            return Err(Error::EtcdDataDir(self.data_dir.clone()));
         }
         let plan = match &self.topology {
             Topology::Standalone => standalone_plan(),
