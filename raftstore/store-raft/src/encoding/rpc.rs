@@ -108,7 +108,7 @@ pub(crate) struct SnapshotChunk {
 pub(crate) enum SnapshotReply {
     /// The offset of the chunk to send next.
     Next(u64),
-    /// The snapshot is complete and being installed; poll by resending the last chunk.
+    /// The receiver is still storing a chunk or installing the snapshot; poll by resending the chunk.
     Installing,
     /// The snapshot was installed or is not needed. Carries the receiver's vote.
     Installed(VoteWire),
@@ -266,4 +266,7 @@ pub(crate) enum MembershipReply {
     NotLearner,
     /// Another member has this address.
     AddressTaken(String),
+    /// The change may or may not take effect. Peers receive this as a failed call, which every release treats
+    /// as an unknown outcome.
+    Unknown(String),
 }

@@ -78,6 +78,7 @@ impl<E: Env> MembershipChanger<E> {
                 MembershipReply::MemberNotFound => return Err(ChangeError::MemberNotFound(call.member())),
                 MembershipReply::NotLearner => return Err(ChangeError::NotLearner(call.member())),
                 MembershipReply::AddressTaken(taken) => return Err(ChangeError::AddressTaken(taken)),
+                MembershipReply::Unknown(reason) => return Err(ChangeError::Unknown(reason)),
                 MembershipReply::NotLeader => {}
             }
             if deadline.limit(E::Runtime::sleep(RETRY_DELAY)).await.is_none() {
@@ -91,7 +92,7 @@ impl<E: Env> MembershipChanger<E> {
     pub(crate) async fn spawn_change(self: &Arc<Self>, call: MembershipCall) -> MembershipReply {
         let this = self.clone();
         let task = E::Runtime::spawn(async move { this.change_membership_as_leader(call).await });
-        task.await.unwrap_or_else(|error| MembershipReply::Failed(error.to_string()))
+        task.await.unwrap_or_else(|error| MembershipReply::Unknown(error.to_string()))
     }
 
     /// Leaves a joint configuration whose leader failed between the two steps of a change. Until then,
@@ -161,7 +162,7 @@ impl<E: Env> MembershipChanger<E> {
                         return MembershipReply::Failed(reason);
                     }
                     let added = self.state.raft.add_learner(member.id.0, Peer(member.clone()), false).await;
-                    return to_reply::<E>(added.map(drop));
+                    return to_reply::<E>(added.map(drop), false);
                 }
                 if !is_known {
                     return MembershipReply::MemberNotFound;
@@ -209,7 +210,8 @@ impl<E: Env> MembershipChanger<E> {
             MembershipCall::Remove(id) => ChangeMembers::RemoveNodes([id.0].into()),
         };
         let retain = !matches!(call, MembershipCall::Remove(_));
-        to_reply::<E>(self.state.raft.change_membership(change, retain).await.map(drop))
+        let changed = self.state.raft.change_membership(change, retain).await;
+        to_reply::<E>(changed.map(drop), self.state.membership().log_id() != latest.log_id())
     }
 
     /// Returns the rejection if changing the voters to `after` would lose quorum.
@@ -249,16 +251,44 @@ impl<E: Env> MembershipChanger<E> {
     }
 }
 
+/// Converts openraft's result. `has_begun` is whether the log may hold the first of the change's two steps,
+/// which the next leader would complete.
 fn to_reply<E: Env>(
     changed: Result<(), RaftError<Config<E>, ClientWriteError<Config<E>>>>,
+    has_begun: bool,
 ) -> MembershipReply {
     match changed {
         Ok(()) => MembershipReply::Done,
+        Err(error) if has_begun => MembershipReply::Unknown(error.to_string()),
+        // An entry that this member discarded can still be committed from another member's log.
+        Err(error @ (RaftError::Fatal(_) | RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
+            MembershipReply::Unknown(error.to_string())
+        }
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => MembershipReply::NotLeader,
         // Both are transient: an earlier change, or the first entry of the term, is not yet committed.
         Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
         ))) => MembershipReply::NotLeader,
         Err(error) => MembershipReply::Failed(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::errors::{Fatal, ForwardToLeader};
+    use store_env::real::RealEnv;
+
+    use super::*;
+    use crate::transport::grpc::TonicNet;
+
+    #[test]
+    fn change_that_may_be_in_the_log_is_not_reported_as_rejected() {
+        let reply = |error, has_begun| to_reply::<RealEnv<TonicNet>>(Err(error), has_begun);
+        let deposed = || RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader::empty()));
+        let discarded = RaftError::APIError(ClientWriteError::LogEntryDiscarded(ForwardToLeader::empty()));
+        assert!(matches!(reply(deposed(), false), MembershipReply::NotLeader));
+        assert!(matches!(reply(deposed(), true), MembershipReply::Unknown(_)));
+        assert!(matches!(reply(discarded, false), MembershipReply::Unknown(_)));
+        assert!(matches!(reply(RaftError::Fatal(Fatal::Stopped), false), MembershipReply::Unknown(_)));
     }
 }

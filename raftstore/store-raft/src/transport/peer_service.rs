@@ -104,8 +104,10 @@ impl<E: Env> PeerService for PeerHandler<E> {
             }
             PeerMethod::Membership => {
                 let call: MembershipCall = rpc::decode_call(&body)?;
-                let reply: MembershipReply = replica.changer.spawn_change(call).await;
-                Ok(rpc::encode(&reply))
+                match replica.changer.spawn_change(call).await {
+                    MembershipReply::Unknown(reason) => Err(refused(reason)),
+                    reply => Ok(rpc::encode(&reply)),
+                }
             }
         }
     }

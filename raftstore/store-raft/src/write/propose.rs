@@ -28,8 +28,10 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of one attempt to propose.
 enum Attempt {
-    /// A final outcome: the proposal was applied, or it never will be.
+    /// The state machine's result, which holds for every copy of the proposal.
     Outcome(Outcome),
+    /// This copy was rejected before it reached the log. That says nothing about earlier copies.
+    Rejected(WriteError),
     /// This copy was appended after its `not_after` index and had no effect.
     Expired,
     /// Nothing was proposed.
@@ -75,6 +77,7 @@ impl<E: Env> Proposer<E> {
                     return Box::pin(self.complete(&envelope.command, outcome, deadline)).await;
                 }
                 Attempt::Outcome(outcome) => return outcome,
+                Attempt::Rejected(error) => return Err(error),
                 // The only copy had no effect, so it is safe to propose again under a new ID.
                 Attempt::Expired => self.renew(envelope),
                 Attempt::NotProposed { leader } => return Err(WriteError::NoLeader { leader }),
@@ -102,15 +105,19 @@ impl<E: Env> Proposer<E> {
     }
 
     /// Retries under one proposal ID until there is an outcome or the deadline passes.
+    ///
+    /// Once a copy may have been appended, only the state machine can tell what became of the proposal, so
+    /// the result is either its outcome or `Unknown`.
     async fn propose_with_id(&self, envelope: &Envelope, deadline: Deadline<E>) -> Attempt {
         let proposal = match self.encode(envelope) {
             Ok(proposal) => proposal,
-            Err(error) => return Attempt::Outcome(Err(error)),
+            Err(error) => return Attempt::Rejected(error),
         };
         let mut pending = self.state.storage.progress.register(envelope.id.sequence);
         let mut maybe_appended: Option<String> = None;
         let mut leader = None;
-        loop {
+        let last = loop {
+            let mut delay = RETRY_DELAY;
             let attempt = match self.state.leader_id() {
                 None => Attempt::NotProposed { leader: None },
                 Some(now) => {
@@ -124,30 +131,27 @@ impl<E: Env> Proposer<E> {
                 }
             };
             match attempt {
-                Attempt::Outcome(_) => return attempt,
-                Attempt::Expired => return maybe_appended.map_or(Attempt::Expired, Attempt::Unknown),
+                // The earlier copy may itself have used up the space, so wait for its result.
+                Attempt::Rejected(_) if maybe_appended.is_some() => delay = FORWARD_TIMEOUT,
+                Attempt::Outcome(_) | Attempt::Rejected(_) | Attempt::Expired => break attempt,
                 Attempt::NotProposed { leader: named } => leader = named.or(leader),
                 Attempt::Unknown(reason) => maybe_appended = Some(reason),
             }
             if let Some(reason) = self.state.stop_reason() {
-                return maybe_appended
-                    .map_or(Attempt::Outcome(Err(WriteError::Stopped(reason))), Attempt::Unknown);
+                break Attempt::Rejected(WriteError::Stopped(reason));
             }
             // The result of an earlier attempt may arrive during the retry delay.
-            match first_of(&mut pending, E::Runtime::sleep(RETRY_DELAY), deadline).await {
-                First::Applied(result) => match resolve(result) {
-                    Attempt::Expired => return maybe_appended.map_or(Attempt::Expired, Attempt::Unknown),
-                    resolved => return resolved,
-                },
+            match first_of(&mut pending, E::Runtime::sleep(delay), deadline).await {
+                First::Applied(result) => break resolve(result),
                 First::Other(()) => {}
                 // The channel is closed and must not be polled again.
-                First::Stopped => {
-                    return maybe_appended.map_or_else(|| self.stopped_attempt(), Attempt::Unknown);
-                }
-                First::Deadline => {
-                    return maybe_appended.map_or(Attempt::NotProposed { leader }, Attempt::Unknown);
-                }
+                First::Stopped => break self.stopped_attempt(),
+                First::Deadline => break Attempt::NotProposed { leader },
             }
+        };
+        match (last, maybe_appended) {
+            (last @ Attempt::Outcome(_), _) | (last, None) => last,
+            (_, Some(reason)) => Attempt::Unknown(reason),
         }
     }
 
@@ -163,6 +167,7 @@ impl<E: Env> Proposer<E> {
         let mut pending = self.state.storage.progress.register(envelope.id.sequence);
         match self.attempt_local(&proposal, &mut pending, deadline).await {
             Attempt::Outcome(outcome) => outcome,
+            Attempt::Rejected(error) => Err(error),
             Attempt::NotProposed { leader } => Err(WriteError::NoLeader { leader }),
             Attempt::Expired => {
                 Err(WriteError::Unknown("proposal expired before it was appended".to_owned()))
@@ -274,7 +279,7 @@ impl<E: Env> Proposer<E> {
             }
             ForwardReply::NotProposed => Attempt::NotProposed { leader: None },
             ForwardReply::Unknown(reason) => Attempt::Unknown(reason),
-            ForwardReply::NoSpace(reason) => Attempt::Outcome(Err(WriteError::NoSpace(reason))),
+            ForwardReply::NoSpace(reason) => Attempt::Rejected(WriteError::NoSpace(reason)),
         }
     }
 
