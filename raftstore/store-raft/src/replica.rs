@@ -32,6 +32,7 @@ use crate::state::ReplicaState;
 use crate::storage::data_dir::{check_contradicted, check_identity, check_quarantine};
 use crate::storage::log_store::LogStore;
 use crate::storage::{OpenedStorage, Storage};
+use crate::store_leases::expiry;
 use crate::store_leases::keep_alive::LeaseKeeper;
 use crate::transport::peer_service::PeerHandler;
 use crate::transport::raft_client::{ClientContext, RaftClients};
@@ -250,6 +251,7 @@ fn spawn_tasks<E: Env>(
         spawn(components, |c| async move { feature_negotiation::run(&c.state).await }),
         spawn(components, |c| async move { c.reads.run(reads).await }),
         spawn(components, |c| async move { c.batcher.run(proposals).await }),
+        spawn(components, |c| async move { expiry::run(&c.leadership, &c.proposer).await }),
     ]
 }
 

@@ -58,6 +58,13 @@ impl<E: Env> Leadership<E> {
         self.tracker.lock().held(now, mixed_timeouts)
     }
 
+    /// Returns the term in which this member holds the leader lease, once it has applied that term's first
+    /// entry. Until then, its state may be stale.
+    pub(crate) fn serving_term(&self, now: BootInstant) -> Option<Term> {
+        let applied_term = self.state.storage.progress.term_start().term;
+        self.lease_held(now).map(|(term, _)| term).filter(|term| *term == applied_term)
+    }
+
     /// Records an acknowledged append from the leader of `term`, whose lease has `lease_left` remaining.
     pub(crate) fn record_leader_append(&self, term: Term, lease_left: Duration) {
         let now = self.state.env.now();

@@ -1,6 +1,8 @@
 //! The maintenance loop. Once per second it sends watch progress notifications, triggers snapshots, completes
-//! interrupted membership changes and updates the NOSPACE alarm. On the leader lease holder it also expires
-//! store leases and runs auto-compaction.
+//! interrupted membership changes and updates the NOSPACE alarm. On the leader lease holder it also runs
+//! auto-compaction.
+
+use std::time::Duration;
 
 use store_api::{Command, WriteError};
 use store_env::Env;
@@ -10,10 +12,10 @@ use crate::maintenance::auto_compaction::{AutoCompactor, Position};
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::maintenance::snapshot_trigger::{LastSnapshot, snapshot_if_due};
 use crate::membership::change::MembershipChanger;
-use crate::storage::lease_deadlines::EXPIRY_CHECK_INTERVAL;
-use crate::store_leases::expiry;
 use crate::write::propose::Proposer;
 
+/// Pause between two iterations.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Number of iterations between two measurements of the data directory size.
 const MEASURE_EVERY: u64 = 10;
 
@@ -32,7 +34,7 @@ pub(crate) async fn run<E: Env>(
         if iteration.is_multiple_of(MEASURE_EVERY) {
             storage.measure_disk_usage(&state.env).await;
         }
-        if state.sleep_or_stop(EXPIRY_CHECK_INTERVAL).await.is_break() {
+        if state.sleep_or_stop(INTERVAL).await.is_break() {
             return;
         }
         storage.hub.progress();
@@ -41,16 +43,11 @@ pub(crate) async fn run<E: Env>(
         disks.check_free_space().await;
 
         let now = state.env.now();
-        let applied_term = storage.progress.term_start().term;
-        // Until the first entry of the term is applied, the local set of leases may be stale.
-        let held = leadership.lease_held(now).map(|(term, _)| term).filter(|term| *term == applied_term);
-        let expired = expiry::find_expired(state, held, now);
         // Followers sample too, so that a new leader knows the age of each revision.
         let compact_to = compactor
             .as_mut()
             .and_then(|compactor| compactor.update(now, Position::of(&storage.reader.view())));
-        let Some(term) = held else { continue };
-        expiry::revoke(state, proposer, term, expired, now).await;
+        let Some(term) = leadership.serving_term(now) else { continue };
         if let Some(revision) = compact_to.filter(|revision| *revision > storage.reader.compacted()) {
             match proposer.propose_as_leader(term, Command::Compact { revision }, "auto-compact").await {
                 Ok(_) | Err(WriteError::Compacted { .. }) => {}

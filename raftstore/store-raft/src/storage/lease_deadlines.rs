@@ -8,25 +8,28 @@ use store_api::{StoreLeaseId, Term};
 use store_env::BootInstant;
 use store_mvcc::StoreLease;
 
-/// Interval at which the maintenance loop checks for expired leases.
-pub(crate) const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks beyond which the holder counts as stalled.
+const STALL_AFTER: Duration = Duration::from_secs(1);
 
 /// The expiry deadlines of store leases.
 ///
 /// Only the leader lease holder tracks deadlines, and it starts every lease at its full TTL. A leader change
 /// therefore extends a store lease and never shortens it.
 ///
-/// Time during which the holder was stalled (a paused VM, a starved process) does not count either, because
-/// no client could renew a lease then. For example, if a lease is due at second 10 and the holder checks at
-/// second 8 and next at second 15, the stall is 7 s minus the 1 s check interval, and the lease is due at
+/// Deadlines last for the whole term. A lapse of the leader lease does not reset them, because no other member
+/// can have renewed a store lease without starting a new term.
+///
+/// Time during which the holder was stalled (a paused VM, a starved process, a lost quorum) does not count,
+/// because no client could renew a lease then. For example, if a lease is due at second 10 and the holder
+/// checks at second 8 and next at second 15, the stall is 7 s minus [`STALL_AFTER`], and the lease is due at
 /// second 16.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseDeadlines {
+    /// The highest term in which this member held the leader lease. Revocations from that term may still be
+    /// in flight; those from earlier terms are fenced.
     term: Option<Term>,
-    /// The highest term in which this member tracked deadlines. Revocations from that term may still be in
-    /// flight; those from earlier terms are fenced.
-    newest_term: Option<Term>,
     due: BTreeMap<StoreLeaseId, BootInstant>,
+    /// The time of the last check that this member made as the holder.
     last_check: Option<BootInstant>,
 }
 
@@ -39,17 +42,15 @@ impl LeaseDeadlines {
         leases: &[StoreLease],
         now: BootInstant,
     ) -> Vec<StoreLeaseId> {
-        if self.term != held {
+        if held.is_none() || held < self.term {
+            return Vec::new();
+        }
+        if held > self.term {
             self.term = held;
-            self.newest_term = self.newest_term.max(held);
             self.due.clear();
         }
         let last_check = self.last_check.replace(now);
-        if held.is_none() {
-            return Vec::new();
-        }
-        if let Some(stall) =
-            last_check.and_then(|last_check| now.since(last_check).checked_sub(EXPIRY_CHECK_INTERVAL))
+        if let Some(stall) = last_check.and_then(|last_check| now.since(last_check).checked_sub(STALL_AFTER))
         {
             self.due.values_mut().for_each(|due| *due = due.plus(stall));
         }
@@ -61,9 +62,9 @@ impl LeaseDeadlines {
         self.due.iter().filter(|(_, due)| **due <= now).map(|(id, _)| *id).collect()
     }
 
-    /// Returns the remaining TTL of a lease, or `None` if it is not tracked here.
-    pub(crate) fn left(&self, id: StoreLeaseId, now: BootInstant) -> Option<Duration> {
-        self.due.get(&id).map(|due| due.since(now))
+    /// Returns the remaining TTL of a lease, or `None` if it is not tracked here in `term`.
+    pub(crate) fn left(&self, term: Term, id: StoreLeaseId, now: BootInstant) -> Option<Duration> {
+        self.due.get(&id).filter(|_| self.term == Some(term)).map(|due| due.since(now))
     }
 
     /// Resets a lease to its full TTL and returns whether that succeeded. A lease already reported as expired
@@ -72,7 +73,7 @@ impl LeaseDeadlines {
     /// `term` is the term in which this member holds the leader lease. In a new term, tracking starts
     /// immediately, because clients have already waited through an election.
     pub(crate) fn renew(&mut self, term: Term, lease: &StoreLease, now: BootInstant) -> bool {
-        if Some(term) > self.newest_term {
+        if Some(term) > self.term {
             self.update(Some(term), &[], now);
         }
         let expired = self.due.get(&lease.id).is_some_and(|due| Some(*due) <= self.last_check);
@@ -136,6 +137,29 @@ mod tests {
         }
         assert_eq!(deadlines.update(Some(Term(1)), &leases, at(15)), vec![]);
         assert_eq!(deadlines.update(Some(Term(1)), &leases, at(16)), vec![StoreLeaseId(1)]);
+    }
+
+    #[test]
+    fn short_lapses_of_the_leader_lease_do_not_move_deadlines() {
+        let mut deadlines = LeaseDeadlines::default();
+        let leases = [lease(1, 10)];
+        for second in 0..10 {
+            assert_eq!(deadlines.update(Some(Term(1)), &leases, at(second)), vec![]);
+            assert_eq!(deadlines.update(None, &leases, at(second).plus(Duration::from_millis(500))), vec![]);
+        }
+        assert_eq!(deadlines.update(Some(Term(1)), &leases, at(10)), vec![StoreLeaseId(1)]);
+        assert_eq!(deadlines.left(Term(2), StoreLeaseId(1), at(10)), None, "deadlines end with the term");
+    }
+
+    #[test]
+    fn long_lapse_of_the_leader_lease_is_a_stall() {
+        let mut deadlines = LeaseDeadlines::default();
+        let leases = [lease(1, 10), lease(2, 10)];
+        for second in 0..60 {
+            assert_eq!(deadlines.update((second <= 5).then_some(Term(1)), &leases, at(second)), vec![]);
+        }
+        assert!(deadlines.renew(Term(1), &leases[1], at(60)));
+        assert_eq!(first_expiry(&mut deadlines, Term(1), &leases, 60), (64, vec![StoreLeaseId(1)]));
     }
 
     #[test]

@@ -151,15 +151,21 @@ impl<E: Env> LeaseKeeper<E> {
 
     /// Returns the TTL of a store lease if this member holds the leader lease.
     pub(crate) async fn lease_ttl_as_leader(&self, id: StoreLeaseId) -> LeaseTtlReply {
-        let lease = match self.look_up(id).await {
-            Lookup::Tracked(_, lease) => lease,
+        let (term, lease) = match self.look_up(id).await {
+            Lookup::Tracked(term, lease) => (term, lease),
             Lookup::NotFound => return LeaseTtlReply::NotFound,
             Lookup::NotLeader => return LeaseTtlReply::NotLeader,
         };
         // A lease that was just granted is not tracked yet and has its full TTL.
         let granted = Duration::from_secs(lease.ttl_seconds);
-        let left =
-            self.state.storage.progress.deadlines.lock().left(id, self.state.env.now()).unwrap_or(granted);
+        let left = self
+            .state
+            .storage
+            .progress
+            .deadlines
+            .lock()
+            .left(term, id, self.state.env.now())
+            .unwrap_or(granted);
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         LeaseTtlReply::Alive { granted_ms: ms(granted), left_ms: ms(left) }
     }

@@ -137,6 +137,24 @@ async fn a_store_lease_expires_unless_it_is_kept_alive() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_that_expire_together_share_log_entries() {
+    const LEASES: u64 = 1500;
+    let cluster = Cluster::start(1).await;
+    let (store, replica) = (cluster.handle(1), cluster.replica(1));
+    let gate = &replica.components.state.storage.feature_gate;
+    cluster.eventually("batching is enabled", |_| gate.allows_batching().then_some(())).await;
+    let grants = (1..=LEASES).map(|id| {
+        let grant = Command::LeaseGrant { id: StoreLeaseId(id), ttl_seconds: 1 };
+        store.propose(grant, WriteContext::default(), WAIT)
+    });
+    futures::future::try_join_all(grants).await.expect("the grants");
+    let granted = store.status().applied.0;
+    cluster.eventually("all leases expire", |_| replica.operations().leases().is_empty().then_some(())).await;
+    let entries = store.status().applied.0 - granted;
+    assert!(entries < LEASES / 4, "{entries} entries");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_granted_through_a_follower_is_immediately_renewable() {
     let cluster = Cluster::start(3).await;
     let id = cluster.follower().await;
