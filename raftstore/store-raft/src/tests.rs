@@ -7,6 +7,7 @@ mod damage;
 mod failover;
 mod feature_levels;
 mod key_history;
+mod lost_messages;
 mod membership;
 mod storage;
 mod writes;

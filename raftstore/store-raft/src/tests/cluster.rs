@@ -218,6 +218,13 @@ impl Cluster {
         }
     }
 
+    /// Replaces the service that answers calls to a running member.
+    pub(crate) fn intercept<S: PeerService>(&self, id: u64, wrap: impl FnOnce(Arc<dyn PeerService>) -> S) {
+        let mut network = self.network.lock();
+        let service = network.services.get_mut(&MemberId(id)).expect("the member is running");
+        *service = Arc::new(wrap(service.clone()));
+    }
+
     pub(crate) fn replica(&self, id: u64) -> &Replica<Env> {
         &self.running[&MemberId(id)]
     }

@@ -46,6 +46,9 @@ const SPARE_WAIT: Duration = Duration::from_millis(4);
 /// follower may be catching up.
 const FULL_MESSAGE_BYTES: usize = 128 << 10;
 
+/// Number of consecutive timeouts of one snapshot chunk after which the transfer is handed back to openraft.
+const CHUNK_TIMEOUTS_MAX: u32 = 5;
+
 /// The state that the Raft clients share with the rest of the replica. openraft needs the clients at startup,
 /// before the replica's other components exist.
 pub(crate) struct ClientContext<E: Env> {
@@ -141,7 +144,8 @@ impl<E: Env> RaftClient<E> {
         })
     }
 
-    /// Sends the snapshot file one chunk at a time, waiting for each to be acknowledged.
+    /// Sends the snapshot file one chunk at a time, waiting for each to be acknowledged. The follower names
+    /// the next offset, so a transfer that failed resumes where it stopped.
     async fn send_snapshot(
         &self,
         vote: RaftVote,
@@ -157,7 +161,7 @@ impl<E: Env> RaftClient<E> {
         };
         let total = snapshot.snapshot.file.sum.bytes;
         let file = self.context.snapshots.file(&snapshot.snapshot.file.path).await.map_err(disk_failed)?;
-        let mut offset = 0;
+        let (mut offset, mut timeouts) = (0, 0);
         let mut deadline = self.context.env.now().plus(timings.install_timeout);
         loop {
             let bytes_max = self.context.config.snapshots.chunk_bytes;
@@ -173,6 +177,11 @@ impl<E: Env> RaftClient<E> {
                 // The request or reply was lost. Resending is safe, because the receiver knows what it has
                 // installed or is installing.
                 Err(PeerCallError::Timeout) if is_last && self.context.env.now() < deadline => continue,
+                // Keep to this snapshot: openraft's next attempt may pick a newer one, which starts over.
+                Err(PeerCallError::Timeout) if timeouts < CHUNK_TIMEOUTS_MAX => {
+                    timeouts += 1;
+                    continue;
+                }
                 reply => reply.map_err(|error| self.failed(error, RPCTypes::InstallSnapshot, timeout))?,
             };
             match reply {
@@ -185,7 +194,7 @@ impl<E: Env> RaftClient<E> {
                 }
                 SnapshotReply::Installed(vote) => return Ok(SnapshotResponse::new(vote.vote())),
                 SnapshotReply::Next(next) if next < total => {
-                    offset = next;
+                    (offset, timeouts) = (next, 0);
                     deadline = self.context.env.now().plus(timings.install_timeout);
                 }
                 SnapshotReply::Next(next) => {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
-use parking_lot::Mutex;
 use store_api::MemberId;
 use store_env::{Env, PeerCallError};
+use tokio::sync::Mutex;
 
 use crate::encoding::raft_types::Snapshot;
 use crate::encoding::raft_values::{PositionWire, VoteWire};
@@ -18,10 +18,9 @@ use crate::storage::snapshots::IncomingSnapshot;
 
 /// Receives one snapshot at a time.
 pub(crate) struct SnapshotReceiver<E: Env> {
-    /// The transfer in progress, if any. A new transfer replaces it.
-    incoming: Mutex<Option<PartialSnapshot<E>>>,
-    /// The last entry of the snapshot being installed, if any. Shared with the install task.
-    installing: Arc<Mutex<Option<PositionWire>>>,
+    /// The transfer in progress, if any. A new transfer replaces it. Locked while a chunk is being stored or
+    /// the snapshot is being installed.
+    incoming: Arc<Mutex<Option<PartialSnapshot<E>>>>,
 }
 
 /// A partially received snapshot and the fields that identify its transfer.
@@ -41,82 +40,80 @@ impl<E: Env> PartialSnapshot<E> {
 
 impl<E: Env> SnapshotReceiver<E> {
     pub(crate) fn new() -> SnapshotReceiver<E> {
-        SnapshotReceiver { incoming: Mutex::new(None), installing: Arc::default() }
+        SnapshotReceiver { incoming: Arc::default() }
     }
 
-    /// Handles one chunk.
+    /// Handles one chunk. A chunk may be lost or arrive twice; the reply names the one that is needed next.
     pub(crate) async fn receive(
         &self,
         state: &Arc<ReplicaState<E>>,
         from: MemberId,
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply, PeerCallError> {
-        if let Some(reply) = self.reply_to_resend(state, &chunk) {
-            return Ok(reply);
-        }
-        if crc32c::crc32c(&chunk.data) != chunk.crc {
-            return Err(refused("snapshot chunk checksum mismatch"));
-        }
-        let snapshots = &state.storage.snapshots;
-        let disk_failed = |error: std::io::Error| refused(format!("failed to store snapshot: {error}"));
-        // Take the transfer out of the mutex, so that no lock is held during disk I/O.
-        let before = self.incoming.lock().take();
-        let mut transfer = match before {
-            Some(transfer) if transfer.is(from, &chunk) && chunk.offset > 0 => transfer,
-            other => {
-                if let Some(other) = other {
-                    snapshots.discard(other.incoming.temporary()).await;
-                }
-                if chunk.offset > 0 {
-                    return Ok(SnapshotReply::Next(0));
-                }
-                let (vote, last, total) = (chunk.vote, chunk.last, chunk.total);
-                let incoming = snapshots.begin_receive(&state.storage.archive).await.map_err(disk_failed)?;
-                PartialSnapshot { from, vote, last, total, incoming }
-            }
+        // The leader pauses after this reply and then sends the chunk again.
+        let Ok(mut incoming) = self.incoming.clone().try_lock_owned() else {
+            return Ok(SnapshotReply::Installing);
         };
-        if chunk.offset == transfer.incoming.received() {
-            let pushed = transfer.incoming.push(chunk.data).await;
-            if let Err(error) = pushed {
-                snapshots.discard(transfer.incoming.temporary()).await;
-                return Err(disk_failed(error));
-            }
-        }
-        let received = transfer.incoming.received();
-        if received < transfer.total {
-            *self.incoming.lock() = Some(transfer);
-            return Ok(SnapshotReply::Next(received));
-        }
-        // Install in a separate task, so that a canceled call cannot leave it half done.
-        *self.installing.lock() = Some(transfer.last);
-        let (state, installing) = (state.clone(), self.installing.clone());
-        let task = E::Runtime::spawn(async move {
-            let temporary = transfer.incoming.temporary().to_owned();
-            let installed = install(&state, transfer).await;
-            state.storage.snapshots.discard(&temporary).await;
-            *installing.lock() = None;
-            installed
-        });
+        // Work in a separate task, so that a canceled call neither loses the transfer nor leaves an
+        // installation half done.
+        let state = state.clone();
+        let task = E::Runtime::spawn(async move { store_chunk(&state, &mut incoming, from, chunk).await });
         task.await.unwrap_or_else(|error| Err(refused(error.to_string())))
     }
+}
 
-    /// Returns the reply to a resent final chunk if its snapshot is being installed or already was.
-    fn reply_to_resend(&self, state: &ReplicaState<E>, chunk: &SnapshotChunk) -> Option<SnapshotReply> {
-        let is_last = chunk.offset > 0 && chunk.offset + chunk.data.len() as u64 >= chunk.total;
-        if !is_last {
-            return None;
-        }
-        if *self.installing.lock() == Some(chunk.last) {
-            return Some(SnapshotReply::Installing);
-        }
-        let incoming = self.incoming.lock().is_some();
-        if incoming || state.storage.progress.applied() < chunk.last.index {
-            return None;
-        }
-        let receiver = state.raft.server_metrics();
-        let vote = VoteWire::of(&receiver.borrow_watched().vote);
-        Some(SnapshotReply::Installed(vote))
+/// Adds a chunk to the transfer in `current`, and installs the snapshot once it is complete.
+async fn store_chunk<E: Env>(
+    state: &ReplicaState<E>,
+    current: &mut Option<PartialSnapshot<E>>,
+    from: MemberId,
+    chunk: SnapshotChunk,
+) -> Result<SnapshotReply, PeerCallError> {
+    if crc32c::crc32c(&chunk.data) != chunk.crc {
+        return Err(refused("snapshot chunk checksum mismatch"));
     }
+    let snapshots = &state.storage.snapshots;
+    let disk_failed = |error: std::io::Error| refused(format!("failed to store snapshot: {error}"));
+    let mut transfer = match current.take_if(|transfer| transfer.is(from, &chunk)) {
+        Some(transfer) => transfer,
+        None if chunk.offset > 0 => return Ok(reply_to_stray_chunk(state, &chunk)),
+        None => {
+            if let Some(other) = current.take() {
+                snapshots.discard(other.incoming.temporary()).await;
+            }
+            let (vote, last, total) = (chunk.vote, chunk.last, chunk.total);
+            let incoming = snapshots.begin_receive(&state.storage.archive).await.map_err(disk_failed)?;
+            PartialSnapshot { from, vote, last, total, incoming }
+        }
+    };
+    if chunk.offset == transfer.incoming.received() {
+        let pushed = transfer.incoming.push(chunk.data).await;
+        if let Err(error) = pushed {
+            snapshots.discard(transfer.incoming.temporary()).await;
+            return Err(disk_failed(error));
+        }
+    }
+    let received = transfer.incoming.received();
+    if received < transfer.total {
+        *current = Some(transfer);
+        return Ok(SnapshotReply::Next(received));
+    }
+    let temporary = transfer.incoming.temporary().to_owned();
+    let installed = install(state, transfer).await;
+    snapshots.discard(&temporary).await;
+    installed
+}
+
+/// Returns the reply to a later chunk of a transfer that is not in progress. It may be the resent final chunk
+/// of a snapshot that is already installed.
+fn reply_to_stray_chunk<E: Env>(state: &ReplicaState<E>, chunk: &SnapshotChunk) -> SnapshotReply {
+    let is_last = chunk.offset.saturating_add(chunk.data.len() as u64) >= chunk.total;
+    if !is_last || state.storage.progress.applied() < chunk.last.index {
+        return SnapshotReply::Next(0);
+    }
+    let receiver = state.raft.server_metrics();
+    let vote = VoteWire::of(&receiver.borrow_watched().vote);
+    SnapshotReply::Installed(vote)
 }
 
 /// Passes a complete snapshot to openraft.
