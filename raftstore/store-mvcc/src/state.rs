@@ -218,6 +218,8 @@ pub(crate) struct State {
     /// The size of all keys and values, including old and evicted ones. It can differ between members, which
     /// reclaim at different times.
     pub(crate) stored_bytes: u64,
+    /// The part of `stored_bytes` that was superseded at the compacted revision.
+    boundary_bytes: u64,
     /// The cumulative size of the keys and values superseded since this state was restored. The difference
     /// between two samples is the size of the history between them.
     pub(crate) superseded_bytes: u64,
@@ -245,6 +247,7 @@ impl State {
             live_hash: 0,
             lease_hash: 0,
             stored_bytes: 0,
+            boundary_bytes: 0,
             superseded_bytes: 0,
             keys: Index::new(),
             live_count: 0,
@@ -260,6 +263,11 @@ impl State {
     pub(crate) fn hash(&self) -> u64 {
         let State { revision, compacted, chain_hash, live_hash, lease_hash, settings_hash, .. } = *self;
         hash::numbers(&[revision.0, compacted.0, chain_hash, live_hash, lease_hash, settings_hash])
+    }
+
+    /// Implements [`crate::View::used_bytes`].
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.stored_bytes.saturating_sub(self.boundary_bytes)
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Packed> {
@@ -401,6 +409,10 @@ impl State {
         self.chain_hash = hash::chain(self.chain_hash, self.revision, events.iter().zip(hashes));
         let record = Record { chain_hash: self.chain_hash, changes, provenance };
         self.records.push(self.revision, record);
+        // A restore knows the compacted revision before it replays it.
+        if self.revision == self.compacted {
+            self.measure_boundary();
+        }
         Some(RevisionRecord { revision: self.revision, events: events.into(), chain_hash: self.chain_hash })
     }
 
@@ -427,6 +439,12 @@ impl State {
             self.chain_before_compacted = before.chain_hash;
         }
         self.compacted = revision;
+        self.measure_boundary();
+    }
+
+    fn measure_boundary(&mut self) {
+        let record = self.records.get(self.compacted);
+        self.boundary_bytes = record.map_or(0, |record| record.superseded().map(|old| old.bytes()).sum());
     }
 
     /// Frees up to `records_max` compacted revisions and returns whether more remain.

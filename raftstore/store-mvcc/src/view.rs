@@ -101,6 +101,11 @@ impl Reader {
         self.current.read(|state| state.stored_bytes)
     }
 
+    /// Returns the size that counts toward the quota. See [`View::used_bytes`].
+    pub fn used_bytes(&self) -> u64 {
+        self.current.read(State::used_bytes)
+    }
+
     /// Returns a setting. Its version is 0 if it was never set.
     pub fn setting(&self, name: &str) -> Setting {
         self.current.read(|state| state.settings.get(name).cloned().unwrap_or_default())
@@ -179,11 +184,17 @@ impl View {
         self.state.live_count
     }
 
-    /// Returns the size of all keys and values in bytes, including old revisions. The quota is checked
-    /// against it before proposing. It is not replicated state, because members free compacted revisions at
-    /// different times.
+    /// Returns the size of all keys and values in bytes, including old revisions. It is not replicated
+    /// state, because members free compacted revisions at different times.
     pub fn stored_bytes(&self) -> u64 {
         self.state.stored_bytes
+    }
+
+    /// Returns the size that counts toward the quota: [`View::stored_bytes`] without the values that the
+    /// compacted revision overwrote or deleted. Those remain for watchers until a later revision is compacted,
+    /// and a full store may be unable to create one.
+    pub fn used_bytes(&self) -> u64 {
+        self.state.used_bytes()
     }
 
     /// Verifies about `bytes_max` bytes of live values against their hashes, starting at the key `from`.

@@ -124,7 +124,7 @@ impl<E: Env> Operations for LocalStore<E> {
     }
 
     fn stored_bytes(&self) -> u64 {
-        self.components.state.storage.reader.stored_bytes()
+        self.components.state.storage.reader.used_bytes()
     }
 
     fn quota_bytes(&self) -> u64 {
@@ -228,7 +228,7 @@ impl<E: Env> LocalStore<E> {
             disk_bytes: state.storage.disk_bytes.load(Ordering::Relaxed),
             committed,
             keys: view.key_count(),
-            stored_bytes: view.stored_bytes(),
+            stored_bytes: view.used_bytes(),
             quota_bytes: state.config.quota_bytes,
             election_millis: state.config.timings.election_millis(),
             counters,

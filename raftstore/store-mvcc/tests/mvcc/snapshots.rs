@@ -54,6 +54,17 @@ fn snapshot_restores_from_any_chunk_size() {
 }
 
 #[test]
+fn values_deleted_at_the_compacted_revision_are_not_in_use_after_a_restore() {
+    let mut mvcc = Mvcc::new();
+    apply(&mut mvcc, &txn(vec![put("kept", "1"), put("deleted", "large")])).expect("put");
+    apply(&mut mvcc, &txn(vec![delete("deleted")])).expect("delete");
+    assert_eq!(mvcc.view().used_bytes(), 5 + 12);
+    apply(&mut mvcc, &Command::Compact { revision: Revision(3) }).expect("compact");
+    let (restored, _) = read(&bytes_of(&mvcc), 128).expect("valid snapshot");
+    assert_eq!((mvcc.view().used_bytes(), restored.view().used_bytes()), (5, 5));
+}
+
+#[test]
 fn empty_store_snapshot_round_trips() {
     let (restored, _) = read(&bytes_of(&Mvcc::new()), 1).expect("valid snapshot");
     assert_eq!(restored.view().revision(), Revision::EMPTY);

@@ -27,7 +27,7 @@ impl<E: Env> Quota<E> {
     /// Returns the reason to reject `proposal`, if any. Commands that free space are always accepted.
     pub(crate) fn check(&self, proposal: &Proposal) -> Option<String> {
         let quota = self.state.config.quota_bytes;
-        let stored = self.state.storage.reader.stored_bytes();
+        let stored = self.state.storage.reader.used_bytes();
         let alarm = self.alarm.lock().clone();
         if stored < quota && alarm.is_none() {
             return None;
