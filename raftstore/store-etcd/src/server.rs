@@ -14,9 +14,11 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -32,8 +34,11 @@ use crate::metrics::Metrics;
 use crate::router::{self, Call};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of client connections per listener. Further connections are closed immediately.
+/// Maximum number of connections to the API, if the open file limit allows that many. Further connections are
+/// closed immediately.
 const CONNECTIONS_MAX: usize = 16_384;
+/// File descriptors that clients cannot take, because the store needs them for its files and its peers.
+const RESERVED_DESCRIPTORS: usize = 384;
 /// Maximum number of concurrent streams per connection.
 const STREAMS_MAX: u32 = 65_536;
 /// HTTP/2 flow-control windows for incoming data, per stream and per connection.
@@ -85,12 +90,15 @@ impl EtcdServer {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let mut addresses = Vec::new();
+        let [api_slots, metrics_slots] = connection_limits(getrlimit(Resource::Nofile).current)
+            .map(|slots| Arc::new(Semaphore::new(slots)));
         for Listen { address, tls, metrics_only } in listen {
             let failed = |source| ListenError { address, source };
             let listener = TcpListener::bind(address).await.map_err(failed)?;
             addresses.push(listener.local_addr().map_err(failed)?);
             let endpoint = Endpoint { ctx: ctx.clone(), acceptor: tls.map(TlsAcceptor::from), metrics_only };
-            tasks.spawn(accept(endpoint, listener, stop.clone()));
+            let slots = if metrics_only { &metrics_slots } else { &api_slots };
+            tasks.spawn(accept(endpoint, listener, slots.clone(), stop.clone()));
         }
         // Catch up eagerly, so that a member that loses its quorum before the first request can still serve
         // serializable reads.
@@ -130,16 +138,35 @@ struct Endpoint {
     metrics_only: bool,
 }
 
-async fn accept(endpoint: Endpoint, listener: TcpListener, stop: CancellationToken) {
+/// Returns how many connections the API listeners and the metrics listeners may hold, given the open file
+/// limit. The latter have their own share, so that leaking clients do not fail health checks.
+fn connection_limits(open_files: Option<u64>) -> [usize; 2] {
+    let open_files = open_files.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    let available = open_files - RESERVED_DESCRIPTORS.min(open_files / 2);
+    let metrics = available / 16;
+    [available - metrics, metrics].map(|slots| slots.min(CONNECTIONS_MAX))
+}
+
+async fn accept(endpoint: Endpoint, listener: TcpListener, slots: Arc<Semaphore>, stop: CancellationToken) {
     let mut connections = JoinSet::new();
+    let mut is_full = false;
     loop {
         while connections.try_join_next().is_some() {}
         let Some(accepted) = stop.run_until_cancelled(listener.accept()).await else { break };
         match accepted {
-            Ok((stream, from)) if connections.len() < CONNECTIONS_MAX => {
-                connections.spawn(connection(endpoint.clone(), stream, from));
+            Ok((stream, from)) => {
+                let slot = slots.clone().try_acquire_owned();
+                let was_full = std::mem::replace(&mut is_full, slot.is_err());
+                if let Ok(slot) = slot {
+                    connections.spawn(connection(endpoint.clone(), stream, from).map(|()| drop(slot)));
+                } else if !was_full {
+                    tracing::warn!(
+                        %from,
+                        open = connections.len(),
+                        "connection limit reached; closing new client connections (check the open file limit)"
+                    );
+                }
             }
-            Ok((_, from)) => tracing::warn!(%from, "connection limit reached; closing client connection"),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept client connection");
                 // The likely cause is file descriptor exhaustion, so back off instead of spinning.

@@ -5,8 +5,10 @@ use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use nix::errno::Errno;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statvfs::statvfs;
 use openraft_rt::AsyncRuntime;
@@ -16,6 +18,9 @@ use crate::disk::{Disk, DiskFile, OpenMode};
 
 /// One page of zeros, for preallocating files.
 static ZERO_PAGE: [u8; 4096] = [0; 4096];
+
+/// Retry interval while the process has no free file descriptor.
+const DESCRIPTOR_RETRY: Duration = Duration::from_millis(20);
 
 /// A data directory, locked against other processes until the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -63,13 +68,27 @@ impl RealDisk {
         &self.root.path
     }
 
+    /// Runs `work`, and repeats it while there is no free file descriptor. That shortage passes and says
+    /// nothing about the disk, whereas an I/O error stops the member.
     async fn on_path<T: Send + 'static>(
         &self,
         path: &Path,
-        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&Path) -> io::Result<T> + Clone + Send + 'static,
     ) -> io::Result<T> {
-        let path = self.root.path.join(path);
-        blocking(move || work(&path)).await
+        let mut logged = false;
+        loop {
+            let (work, full_path) = (work.clone(), self.root.path.join(path));
+            match blocking(move || work(&full_path)).await {
+                Err(error) if is_out_of_descriptors(&error) => {
+                    if !std::mem::replace(&mut logged, true) {
+                        let path = path.display();
+                        tracing::warn!(%error, %path, "waiting for a file descriptor; raise the open file limit");
+                    }
+                    TokioRuntime::sleep(DESCRIPTOR_RETRY).await;
+                }
+                result => return result,
+            }
+        }
     }
 }
 
@@ -209,6 +228,10 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     TokioRuntime::spawn_blocking(work).await?
 }
 
+fn is_out_of_descriptors(error: &io::Error) -> bool {
+    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE))
+}
+
 fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
@@ -224,11 +247,13 @@ fn create_dir_all_durably(path: &Path) -> io::Result<()> {
         None => return Ok(()),
     };
     create_dir_all_durably(parent)?;
+    // Open the parent first: if that failed after `path` was created, a retry would skip the sync.
+    let parent = File::open(parent)?;
     match fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         result => result?,
     }
-    sync_directory(parent)
+    parent.sync_all()
 }
 
 #[cfg(test)]
