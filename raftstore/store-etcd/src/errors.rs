@@ -1,7 +1,7 @@
 //! etcd's gRPC error codes and messages, as in its `api/v3rpc/rpctypes` package. Clients compare the text, so
 //! it must not change.
 
-use store_api::{ReadError, TxnError, WriteError};
+use store_api::{ReadError, Revision, TxnError, WriteError};
 use tonic::{Code, Status};
 
 /// An etcd error: a gRPC code and a message.
@@ -81,7 +81,7 @@ pub(crate) fn write_error_status(error: WriteError) -> Status {
         WriteError::NoLeader { .. } => status(NO_LEADER),
         WriteError::Unknown(_) => status(TIMEOUT),
         WriteError::Compacted { .. } => status(COMPACTED),
-        WriteError::FutureRevision { .. } => status(FUTURE_REVISION),
+        WriteError::FutureRevision { requested, .. } => future_revision_status(requested),
         WriteError::LeaseNotFound(_) => status(LEASE_NOT_FOUND),
         WriteError::LeaseExists(_) => status(LEASE_EXISTS),
         WriteError::KeyNotFound => status(KEY_NOT_FOUND),
@@ -100,11 +100,17 @@ pub(crate) fn write_error_status(error: WriteError) -> Status {
 pub(crate) fn read_error_status(error: ReadError) -> Status {
     match error {
         ReadError::Compacted { .. } => status(COMPACTED),
-        ReadError::FutureRevision { .. } => status(FUTURE_REVISION),
+        ReadError::FutureRevision { requested, .. } => future_revision_status(requested),
         ReadError::NoQuorum(_) => status(TIMEOUT),
         ReadError::Unavailable(reason) => Status::unavailable(format!("etcdserver: {reason}")),
         ReadError::Stopped(_) => status(STOPPED),
     }
+}
+
+/// Returns the status for a revision that the store has not reached. A negative revision wraps around to one,
+/// but is in the past for etcd.
+fn future_revision_status(requested: Revision) -> Status {
+    status(if requested.0.cast_signed() < 0 { COMPACTED } else { FUTURE_REVISION })
 }
 
 /// Converts a transaction validation error to the status that etcd would return.

@@ -13,5 +13,6 @@ pub(crate) mod lease;
 pub(crate) mod maintenance;
 mod range;
 pub(crate) mod range_stream;
+mod read_budget;
 mod txn;
 pub(crate) mod watch;

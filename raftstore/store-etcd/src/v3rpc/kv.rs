@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use store_api::{
     Command, CommandOutcome, Consistency, Op, OpResult, RangeResult, Revision, Txn, TxnResult, WriteError,
 };
@@ -17,12 +18,17 @@ use crate::proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
+use crate::v3rpc::read_budget::ReadBudget;
 use crate::v3rpc::{range, txn};
 
 /// Maximum number of times a write is authorized and proposed when users or roles keep changing.
 const ATTEMPTS_MAX: usize = 16;
 /// Polling interval while a physical compaction waits for completion.
 const RECLAIM_POLL: Duration = Duration::from_millis(20);
+/// etcd's compacted revision before the first compaction. The store's is 0.
+const NEVER_COMPACTED: i64 = -1;
+/// Name of the setting that records a compaction to revision 0, which the store cannot tell from none.
+const COMPACTED_TO_ZERO: &str = "etcd/compacted-to-zero";
 
 impl ServerContext {
     /// Authorizes a command with `check` and proposes it. Retries if users or roles change before it is
@@ -78,10 +84,21 @@ impl ServerContext {
     }
 
     pub(crate) async fn txn(&self, caller: Caller, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let txn = txn::to_store(&request, self.limits.txn_ops_max)?;
+        let mut txn = txn::to_store(&request, self.limits.txn_ops_max)?;
         self.check_bytes(prost::Message::encoded_len(&request))?;
         let check = |state: &AuthState, user: &str| authorize_txn(self, state, user, &request);
-        let result = if txn.is_read_only() {
+        self.resolve_initial_revision(&mut txn);
+        let budget = ReadBudget::of(self, &txn);
+        if let Some(budget) = budget.as_ref().filter(|budget| budget.may_be_exceeded()) {
+            if !is_serializable(&request) {
+                self.linearize().await?;
+            }
+            // Measuring reads the keys, so it needs the same permissions as the transaction.
+            self.auth.permit(&caller, check)?;
+            Box::pin(budget.measure(self)).await?;
+        }
+        let is_read_only = txn.is_read_only();
+        let result = if is_read_only {
             if !is_serializable(&request) {
                 self.linearize().await?;
             }
@@ -95,7 +112,27 @@ impl ServerContext {
             txn_result(self.write(&caller, Command::Txn(txn), check).await?)?
         };
         let header = self.header_at(result.revision);
-        Ok(txn::respond(&request, result, Some(header)))
+        let response = txn::respond(&request, result, Some(header));
+        budget.map_or(Ok(()), |budget| budget.check_response(&response, is_read_only))?;
+        Ok(response)
+    }
+
+    /// Makes reads at [`NEVER_COMPACTED`] read the latest revision, as they do in etcd until the first
+    /// compaction.
+    fn resolve_initial_revision(&self, txn: &mut Txn) {
+        let mut is_readable = None;
+        txn::for_each_read(txn, &mut |range| {
+            if range.revision == Some(Revision(NEVER_COMPACTED.cast_unsigned()))
+                && *is_readable.get_or_insert_with(|| self.was_never_compacted())
+            {
+                range.revision = None;
+            }
+        });
+    }
+
+    fn was_never_compacted(&self) -> bool {
+        self.store.status().compacted == Revision(0)
+            && self.operations.setting(COMPACTED_TO_ZERO).version == 0
     }
 
     pub(crate) async fn range(&self, caller: Caller, request: RangeRequest) -> Result<RangeResponse, Status> {
@@ -133,6 +170,9 @@ impl ServerContext {
         caller: Caller,
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Status> {
+        if request.revision == 0 {
+            return self.compact_to_zero(&caller).await;
+        }
         let revision = Revision(u64::try_from(request.revision).unwrap_or(0));
         self.write(&caller, Command::Compact { revision }, AuthState::check_admin).await?;
         if request.physical {
@@ -145,6 +185,21 @@ impl ServerContext {
             }
         }
         Ok(CompactionResponse { header: Some(self.header()) })
+    }
+
+    /// Compacts to revision 0. It discards nothing and, like any compaction in etcd, succeeds only once.
+    async fn compact_to_zero(&self, caller: &Caller) -> Result<CompactionResponse, Status> {
+        self.linearize().await?;
+        let permit = self.auth.permit_admin(caller)?;
+        if !self.was_never_compacted() {
+            return Err(status(errors::COMPACTED));
+        }
+        let command = Command::Set { name: COMPACTED_TO_ZERO.to_owned(), expected: 0, value: Bytes::new() };
+        match self.propose(command, &permit.user).await {
+            Ok(_) => Ok(CompactionResponse { header: Some(self.header()) }),
+            Err(WriteError::SettingChanged { .. }) => Err(status(errors::COMPACTED)),
+            Err(error) => Err(errors::write_error_status(error)),
+        }
     }
 
     fn check_bytes(&self, bytes: usize) -> Result<(), Status> {

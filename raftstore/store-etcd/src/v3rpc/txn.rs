@@ -1,7 +1,10 @@
 //! Validation and conversion of transactions between the etcd API and the store.
 
+use std::collections::BTreeSet;
+
 use store_api::{
-    Compare, CompareTarget, Comparison, Op, OpResult, Operand, Relation, StoreLeaseId, Txn, TxnResult,
+    Compare, CompareTarget, Comparison, KeyRange, Op, OpResult, Operand, Range, Relation, Revision,
+    StoreLeaseId, Txn, TxnResult,
 };
 use tonic::Status;
 
@@ -15,6 +18,10 @@ use crate::proto::etcdserverpb::{
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use crate::v3rpc::range;
+
+/// Limit on all compares and operations of a transaction and those nested in it, as a multiple of the limit
+/// on one list. Validation takes quadratic time, and every member repeats it when it applies the transaction.
+const NESTED_OPS_FACTOR: usize = 64;
 
 /// Validates and converts a put.
 pub(crate) fn put_op(request: &PutRequest) -> Result<Op, Status> {
@@ -55,8 +62,59 @@ pub(crate) fn lease_id(id: i64) -> StoreLeaseId {
 /// transactions get the remainder.
 pub(crate) fn to_store(request: &TxnRequest, ops_max: usize) -> Result<Txn, Status> {
     let txn = convert(request, ops_max)?;
+    if op_count(request) > ops_max.saturating_mul(NESTED_OPS_FACTOR) {
+        return Err(errors::status(errors::TOO_MANY_OPS));
+    }
     txn.validate().map_err(|error| errors::txn_error_status(&error))?;
     Ok(txn)
+}
+
+fn op_count(request: &TxnRequest) -> usize {
+    let ops = request.success.iter().chain(&request.failure).map(|op| match &op.request {
+        Some(Request::RequestTxn(inner)) => 1 + op_count(inner),
+        _ => 1,
+    });
+    request.compare.len() + ops.sum::<usize>()
+}
+
+/// Calls `visit` for every range read of a transaction, on any path.
+pub(crate) fn for_each_read(txn: &mut Txn, visit: &mut impl FnMut(&mut Range)) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match op {
+            Op::Read(range) => visit(range),
+            Op::Txn(inner) => for_each_read(inner, visit),
+            Op::Put { .. } | Op::Update { .. } | Op::Delete { .. } | Op::Get { .. } => {}
+        }
+    }
+}
+
+/// Lets puts follow a delete that extends to the end of the key space, which etcd does not count as a
+/// duplicate key. The store changes a key at most once per revision, so the delete is split around those
+/// keys, and reads them instead to report them as deleted.
+fn split_open_deletes(mut ops: Vec<Op>) -> Vec<Op> {
+    for at in 0..ops.len() {
+        let Op::Delete { range: range @ KeyRange { end: None, .. } } = &ops[at] else { continue };
+        let puts = ops[at + 1..].iter().map_while(|op| match op {
+            Op::Put { key, .. } => Some(key),
+            _ => None,
+        });
+        let replaced: BTreeSet<_> = puts.filter(|key| range.contains(key)).collect();
+        if replaced.is_empty() {
+            continue;
+        }
+        let (mut parts, mut start) = (Vec::new(), range.start.clone());
+        for key in replaced {
+            let only = KeyRange::key(key.clone());
+            if start < *key {
+                parts.push(Op::Delete { range: KeyRange { start, end: Some(key.clone()) } });
+            }
+            start = only.end.clone().expect("invariant: the range of one key has an end");
+            parts.push(Op::Read(Range::now(only)));
+        }
+        parts.push(Op::Delete { range: KeyRange { start, end: None } });
+        ops[at] = Op::Txn(Box::new(Txn { success: parts, ..Txn::default() }));
+    }
+    ops
 }
 
 fn convert(request: &TxnRequest, ops_max: usize) -> Result<Txn, Status> {
@@ -65,8 +123,8 @@ fn convert(request: &TxnRequest, ops_max: usize) -> Result<Txn, Status> {
     let ops = |ops: &[RequestOp]| ops.iter().map(|op| convert_op(op, left)).collect::<Result<Vec<_>, _>>();
     Ok(Txn {
         compare: request.compare.iter().map(convert_compare).collect::<Result<_, _>>()?,
-        success: ops(&request.success)?,
-        failure: ops(&request.failure)?,
+        success: split_open_deletes(ops(&request.success)?),
+        failure: split_open_deletes(ops(&request.failure)?),
     })
 }
 
@@ -74,7 +132,10 @@ fn convert_op(op: &RequestOp, ops_left: usize) -> Result<Op, Status> {
     match &op.request {
         Some(Request::RequestRange(request)) => {
             range::check(request)?;
-            Ok(Op::Read(range::to_store(request)))
+            // Unlike a plain range, this one fails at a negative revision, but only if its branch is taken.
+            // The revision wraps around to one that the store never reaches.
+            let revision = (request.revision != 0).then_some(Revision(request.revision.cast_unsigned()));
+            Ok(Op::Read(Range { revision, ..range::to_store(request) }))
         }
         Some(Request::RequestPut(request)) => put_op(request),
         Some(Request::RequestDeleteRange(request)) => delete_op(request),
@@ -139,7 +200,29 @@ fn respond_branch(
     revision: i64,
 ) -> Vec<ResponseOp> {
     let ops = if succeeded { &request.success } else { &request.failure };
-    ops.iter().zip(results).map(|(op, result)| respond_op(op, result, revision)).collect()
+    // The range of the latest delete that was split by `split_open_deletes`.
+    let mut cleared: Option<KeyRange> = None;
+    let responses = ops.iter().zip(results).map(|(op, result)| {
+        let result = match (&op.request, result) {
+            (Some(Request::RequestDeleteRange(request)), OpResult::Txn { results, .. }) => {
+                cleared = Some(range::key_range(&request.key, &request.range_end));
+                let prev = results.into_iter().flat_map(|part| match part {
+                    OpResult::Delete { prev } => prev,
+                    OpResult::Get(found) => found.kvs,
+                    OpResult::Put { .. } | OpResult::Txn { .. } => Vec::new(),
+                });
+                OpResult::Delete { prev: prev.collect() }
+            }
+            (_, OpResult::Put { kv, .. })
+                if cleared.as_ref().is_some_and(|range| range.contains(&kv.key)) =>
+            {
+                OpResult::Put { kv, prev: None }
+            }
+            (_, result) => result,
+        };
+        respond_op(op, result, revision)
+    });
+    responses.collect()
 }
 
 fn respond_op(op: &RequestOp, result: OpResult, revision: i64) -> ResponseOp {

@@ -209,6 +209,9 @@ impl<S> WatchStream<S> {
     }
 
     fn create(&mut self, request: &WatchCreateRequest) {
+        if request.start_revision < 0 {
+            return self.reject(errors::COMPACTED.1.to_owned());
+        }
         let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let permit = self
             .ctx

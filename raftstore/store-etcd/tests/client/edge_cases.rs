@@ -1,12 +1,17 @@
-//! Edge cases: canceled calls, omitted fields and reused ids.
+//! Edge cases: canceled calls, omitted fields, reused ids, and unusual revisions and ranges.
 
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use etcd_client::{EventType, LeaseGrantOptions, WatchOptions};
+use etcd_client::{
+    DeleteOptions, EventType, GetOptions, LeaseGrantOptions, PutOptions, Txn, TxnOp, TxnOpResponse,
+    WatchOptions,
+};
 
-use crate::{TestResult, with_client};
+use crate::{TestResult, message, with_client};
+
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 #[tokio::test]
 async fn canceled_campaign_leaves_the_queue() -> TestResult {
@@ -61,6 +66,65 @@ async fn reused_lease_id_gets_its_own_ttl() -> TestResult {
         client.lease_revoke(7).await?;
         client.lease_grant(3600, seven()).await?;
         assert!(client.lease_time_to_live(7, None).await?.ttl() > 3000);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn negative_revisions_count_as_compacted() -> TestResult {
+    with_client(async |_, mut client| {
+        client.put("k", "v", None).await?;
+        let at = |revision| Some(GetOptions::new().with_revision(revision));
+        let read = |revision| TxnOp::get("k", at(revision));
+        assert_eq!(client.get("k", at(-2)).await?.count(), 1, "a plain range reads the latest revision");
+        client.txn(Txn::new().and_then([read(-1)]).or_else([read(-2)])).await?;
+        for ops in [vec![read(-2)], vec![TxnOp::put("written", "v", None), read(i64::MIN)]] {
+            assert_eq!(message(&client.txn(Txn::new().and_then(ops)).await.expect_err("too old")), COMPACTED);
+        }
+        assert_eq!(client.get("written", None).await?.count(), 0);
+        client.compact(2, None).await?;
+        assert_eq!(
+            message(&client.txn(Txn::new().and_then([read(-1)])).await.expect_err("too old")),
+            COMPACTED
+        );
+        let mut watch = client.watch("k", Some(WatchOptions::new().with_start_revision(-1))).await?;
+        let rejection = watch.message().await?.ok_or("no response")?;
+        assert_eq!((rejection.canceled(), rejection.cancel_reason()), (true, COMPACTED));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn compaction_to_zero_succeeds_once() -> TestResult {
+    with_client(async |_, mut client| {
+        assert_eq!(message(&client.compact(-1, None).await.expect_err("negative")), COMPACTED);
+        client.compact(0, None).await?;
+        assert_eq!(message(&client.compact(0, None).await.expect_err("repeated")), COMPACTED);
+        client.compact(1, None).await?;
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn puts_may_follow_a_delete_to_the_end_of_the_key_space() -> TestResult {
+    with_client(async |_, mut client| {
+        for key in ["a", "b", "c", "e"] {
+            client.put(key, "old", None).await?;
+        }
+        let delete = TxnOp::delete("b", Some(DeleteOptions::new().with_from_key().with_prev_key()));
+        let put = |key| TxnOp::put(key, "new", Some(PutOptions::new().with_prev_key()));
+        let responses = client.txn(Txn::new().and_then([delete, put("d"), put("c")])).await?.op_responses();
+        let [TxnOpResponse::Delete(deleted), _, TxnOpResponse::Put(replaced)] = &responses[..] else {
+            panic!("unexpected responses: {responses:?}");
+        };
+        assert_eq!(deleted.prev_kvs().iter().map(|kv| kv.key()).collect::<Vec<_>>(), [b"b", b"c", b"e"]);
+        assert_eq!((deleted.deleted(), replaced.prev_key().is_none()), (3, true));
+        let left = client.get("a", Some(GetOptions::new().with_from_key())).await?;
+        let left: Vec<_> = left.kvs().iter().map(|kv| [kv.key(), kv.value()].concat()).collect();
+        assert_eq!(left, [b"aold", b"cnew", b"dnew"]);
         Ok(())
     })
     .await

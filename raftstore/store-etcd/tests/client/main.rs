@@ -1,6 +1,7 @@
 //! Compatibility tests that run the third-party `etcd-client` crate against in-process members.
 
 mod edge_cases;
+mod exhaustion;
 mod members;
 
 use std::error::Error;
