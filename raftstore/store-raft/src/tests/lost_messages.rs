@@ -93,6 +93,8 @@ async fn snapshot_transfer_resumes_after_lost_chunks() {
         let purged = |_: &Cluster| metrics.borrow_watched().purged.filter(|purged| purged.index >= missed);
         cluster.eventually("the log is purged", purged).await;
     }
+    // The leader replicates this write only once it knows that the snapshot is installed.
+    put(&writer, "last", &value).await.expect("write");
     cluster.cut(lagging, true);
     cluster.run(lagging).await;
     // The snapshot has more chunks than ever get through in a row.
@@ -109,5 +111,5 @@ async fn snapshot_transfer_resumes_after_lost_chunks() {
     cluster.intercept(lagging, |inner| Lossy { inner, decide });
     cluster.cut(lagging, false);
     cluster.converge().await;
-    assert_eq!(get(&cluster.handle(lagging), "k99").await, Some(value));
+    assert_eq!(get(&cluster.handle(lagging), "last").await, Some(value));
 }

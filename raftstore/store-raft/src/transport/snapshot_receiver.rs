@@ -76,7 +76,8 @@ async fn store_chunk<E: Env>(
     let disk_failed = |error: std::io::Error| refused(format!("failed to store snapshot: {error}"));
     let mut transfer = match current.take_if(|transfer| transfer.is(from, &chunk)) {
         Some(transfer) => transfer,
-        None if chunk.offset > 0 => return Ok(reply_to_stray_chunk(state, &chunk)),
+        None if is_installed(state, &chunk) => return Ok(SnapshotReply::Installed(chunk.vote)),
+        None if chunk.offset > 0 => return Ok(SnapshotReply::Next(0)),
         None => {
             if let Some(other) = current.take() {
                 snapshots.discard(other.incoming.temporary()).await;
@@ -104,16 +105,12 @@ async fn store_chunk<E: Env>(
     installed
 }
 
-/// Returns the reply to a later chunk of a transfer that is not in progress. It may be the resent final chunk
-/// of a snapshot that is already installed.
-fn reply_to_stray_chunk<E: Env>(state: &ReplicaState<E>, chunk: &SnapshotChunk) -> SnapshotReply {
-    let is_last = chunk.offset.saturating_add(chunk.data.len() as u64) >= chunk.total;
-    if !is_last || state.storage.progress.applied() < chunk.last.index {
-        return SnapshotReply::Next(0);
-    }
+/// Returns whether this member follows the chunk's sender and has applied all that its snapshot holds. A leader
+/// that missed the reply to the final chunk would otherwise send the whole snapshot again.
+fn is_installed<E: Env>(state: &ReplicaState<E>, chunk: &SnapshotChunk) -> bool {
     let receiver = state.raft.server_metrics();
     let vote = VoteWire::of(&receiver.borrow_watched().vote);
-    SnapshotReply::Installed(vote)
+    vote == chunk.vote && state.storage.progress.applied() >= chunk.last.index
 }
 
 /// Passes a complete snapshot to openraft.
