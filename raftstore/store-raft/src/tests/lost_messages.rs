@@ -50,6 +50,7 @@ impl<F: Fn(PeerMethod, &Bytes) -> Fate + Send + Sync + 'static> PeerService for 
 async fn retried_write_that_filled_the_quota_is_not_rejected() {
     const QUOTA: usize = 5000;
     let mut cluster = Cluster::start(3).await;
+    cluster.converge().await;
     for id in cluster.ids() {
         cluster.kill(id).await;
         cluster.run_with(ReplicaConfig { quota_bytes: QUOTA as u64, ..cluster.config(id) }).await;
@@ -80,6 +81,7 @@ async fn snapshot_transfer_resumes_after_lost_chunks() {
     let snapshots =
         SnapshotConfig { log_entries: 10, entries_kept: 0, chunk_bytes: 4096, ..SnapshotConfig::default() };
     let mut cluster = Cluster::start_with(3, snapshots).await;
+    cluster.converge().await;
     let lagging = cluster.follower().await;
     cluster.kill(lagging).await;
     let (writer, value) = (cluster.handle(cluster.holder().await), "x".repeat(250));
