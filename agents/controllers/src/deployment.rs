@@ -183,7 +183,7 @@ impl DeploymentSync<'_> {
     }
 
     fn recreate(mut self, pods: &[Arc<Pod>]) -> Plan {
-        let sizes = rolling_update::scale_old_to_zero(&self.sets);
+        let sizes = scaling::scale_old_to_zero(&self.sets);
         if !sizes.is_empty() {
             self.resize(sizes);
             return self.finish_with_progress();

@@ -1,12 +1,10 @@
 //! ReplicaSet sizing during a rollout, within `maxSurge` and `maxUnavailable`. The upstream counterpart is
 //! `rolling.go` in `pkg/controller/deployment`.
 
-use std::sync::Arc;
-
 use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
 use super::replica_sets::{ReplicaSets, available, replicas};
-use super::scaling::Resize;
+use super::scaling::{Resize, resized};
 use super::strategy::{desired, is_rolling, max_surge, max_unavailable};
 use crate::util::pod::saturating_sum;
 
@@ -50,14 +48,4 @@ pub fn scale_down_old(deployment: &Deployment, new: &ReplicaSet, sets: &ReplicaS
         spare -= taken;
     }
     resized(&sets.old, sizes)
-}
-
-/// Scales all old ReplicaSets to zero.
-pub fn scale_old_to_zero(sets: &ReplicaSets) -> Vec<Resize> {
-    resized(&sets.old, vec![0; sets.old.len()])
-}
-
-fn resized(sets: &[Arc<ReplicaSet>], sizes: Vec<i32>) -> Vec<Resize> {
-    let pairs = sets.iter().cloned().zip(sizes);
-    pairs.filter(|(set, size)| replicas(set) != *size).collect()
 }

@@ -12,6 +12,17 @@ use crate::util::pod::saturating_sum;
 /// A ReplicaSet and its new size.
 pub type Resize = (Arc<ReplicaSet>, i32);
 
+/// Scales all old ReplicaSets to zero.
+pub fn scale_old_to_zero(sets: &ReplicaSets) -> Vec<Resize> {
+    resized(&sets.old, vec![0; sets.old.len()])
+}
+
+/// Pairs each ReplicaSet with its new size, omitting those that do not change.
+pub(super) fn resized(sets: &[Arc<ReplicaSet>], sizes: Vec<i32>) -> Vec<Resize> {
+    let pairs = sets.iter().cloned().zip(sizes);
+    pairs.filter(|(set, size)| replicas(set) != *size).collect()
+}
+
 /// Returns whether `spec.replicas` has changed since the ReplicaSets were last scaled.
 pub fn was_scaled(deployment: &Deployment, sets: &ReplicaSets) -> bool {
     let total = i64::from(desired(deployment));
