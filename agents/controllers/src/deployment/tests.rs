@@ -300,5 +300,8 @@ fn scale_down_ignores_stale_available_count() {
 fn largest_replica_count_does_not_overflow() {
     let deployment =
         serde_json::from_value(deployment(i32::MAX, Value::Null, "one")).expect("valid Deployment");
-    assert_eq!(scaling::new_set_size(&deployment, &ReplicaSets::of(&deployment, Vec::new()), 0), i32::MAX);
+    assert_eq!(
+        rolling_update::new_set_size(&deployment, &ReplicaSets::of(&deployment, Vec::new()), 0),
+        i32::MAX
+    );
 }
