@@ -1,7 +1,7 @@
 //! Division of the server's seats, memory and CPU among its users. It is a small part of what upstream's API
 //! Priority and Fairness does (`k8s.io/apiserver/pkg/util/flowcontrol`), and it counts bytes as well.
 //!
-//! Requests are grouped into flows. A flow is a user, or all service accounts of one namespace, since whoever
+//! Requests are grouped into flows. A flow is a user, or all service accounts of one namespace, since anyone who
 //! has one of those can usually create more. No flow can exhaust a resource for the others.
 
 use std::collections::HashMap;

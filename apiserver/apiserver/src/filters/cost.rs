@@ -47,7 +47,7 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
         && call.format().is_ok_and(|format| format == Format::JSON);
     let decoded_bytes = if is_copied { 0 } else { bytes };
     let _object_memory = account.reserve(Pool::Objects, decoded_bytes * MEMORY_PER_BYTE).await?;
-    // Reserved beforehand, because a write that has taken effect must not be answered with 429.
+    // Reserved beforehand, because a write that has taken effect must not be rejected with 429.
     account.reserve_response(bytes).await?;
     account.run(decoded_bytes, handler(request)).await
 }

@@ -21,7 +21,7 @@ use crate::output::table;
 use crate::pki::peer_tls;
 use crate::process::current_thread_runtime;
 
-/// The time after which a master that has not answered is shown as unreachable.
+/// The time after which a master that has not responded is shown as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// List and remove standalone masters.

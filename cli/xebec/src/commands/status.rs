@@ -23,7 +23,7 @@ use crate::output::table;
 use crate::process::current_thread_runtime;
 use crate::supervisor::host_network;
 
-/// The time allowed for all queries together. A host that is powered off never answers.
+/// The time allowed for all queries together. A host that is powered off never responds.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The fields of a master's status that are copied into the report.

@@ -77,7 +77,7 @@ impl Agents {
         let members = store.clone();
         all.push(Arc::new(CertificateController::new(&informers, signer, move || master_names(&members))));
         let (found, live) = watch::channel(BTreeSet::new());
-        // Only the lease holder publishes the endpoints, so the other masters probe nobody.
+        // Only the lease holder publishes the endpoints, so the other masters do not probe.
         let masters = move || match held_lease(&store) {
             Some(_) => endpoints(store.status().members.iter().map(|(member, _)| member)),
             None => Vec::new(),

@@ -48,7 +48,7 @@ pub(crate) async fn check_entries<E: Env>(
     }
 }
 
-/// Stops this member if a `received` snapshot has another history. A snapshot does not tell the terms of the
+/// Stops this member if a `received` snapshot has another history. A snapshot does not record the terms of the
 /// entries it covers, so this compares chain hashes, unless the revision has been compacted.
 pub(crate) async fn check_snapshot<E: Env>(
     state: &ReplicaState<E>,

@@ -218,7 +218,7 @@ impl Cluster {
         }
     }
 
-    /// Replaces the service that answers calls to a running member.
+    /// Replaces the service that handles calls to a running member.
     pub(crate) fn intercept<S: PeerService>(&self, id: u64, wrap: impl FnOnce(Arc<dyn PeerService>) -> S) {
         let mut network = self.network.lock();
         let service = network.services.get_mut(&MemberId(id)).expect("the member is running");

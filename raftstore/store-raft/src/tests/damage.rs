@@ -34,7 +34,7 @@ async fn stop(cluster: &mut Cluster, id: u64) -> PathBuf {
     cluster.data_dir(id)
 }
 
-/// Asks a member for a pre-vote on behalf of the best possible candidate, and returns why it refuses to answer.
+/// Asks a member for a pre-vote on behalf of the best possible candidate, and returns why it rejects the call.
 async fn refusal(net: &LocalNet, id: u64) -> Option<String> {
     let vote = VoteWire { term: Term(1000), member: MemberId(9), committed: false };
     let last = Some(PositionWire { term: Term(999), index: LogIndex(1 << 30) });

@@ -284,7 +284,7 @@ fn writes_fail_without_quorum() -> Result<()> {
     outcome
 }
 
-/// Paused masters never answer, like hosts that are powered off.
+/// Paused masters never respond, like hosts that are powered off.
 fn status_gives_a_verdict() -> Result<()> {
     let cluster = shared()?;
     let wait = Duration::from_secs(60);
