@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use store_raft::transport::grpc;
+use tokio::time::Instant;
 
 use super::identity::Identity;
 use crate::error::Error;
@@ -18,11 +19,13 @@ use crate::replica;
 
 /// The delay between rounds of queries while the other members have no quorum.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long to wait for that quorum. If the others are damaged too, there will never be one.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of directories that are kept. A disk that damages more needs an operator.
 const KEPT_MAX: u32 = 3;
 
 /// Waits for a quorum of the other members, then replaces `data_dir` with an empty directory. The member must not be
-/// running. Returns `damage` if it cannot be repaired.
+/// running. Returns `damage` if it cannot be repaired, or if no quorum appears in time.
 pub(crate) async fn set_aside(
     data_dir: &Path,
     identity: &Identity,
@@ -47,7 +50,15 @@ pub(crate) async fn set_aside(
     };
     tracing::error!(%damage, "data directory is damaged; waiting for a quorum of the other members to repair it");
     let auth = security.anonymous_auth()?;
+    let deadline = Instant::now() + QUORUM_TIMEOUT;
     for peer in peers.iter().cycle() {
+        if Instant::now() >= deadline {
+            tracing::error!(
+                "no quorum to repair from; keep the data directory, which may hold the only copy of some writes, \
+                 and start the other members before this one"
+            );
+            return Err(damage);
+        }
         if let Ok(mut info) = grpc::fetch_cluster_info(auth.clone(), &peer.peer_address).await
             && info.cluster_id == identity.cluster_id
         {
