@@ -131,7 +131,10 @@ async fn write_through_a_follower(world: World, sync: Duration) {
 
 #[track_caller]
 fn check(seed: u64, fault: Fault) {
-    assert!(env::passes(WorldConfig::new(seed), move |world| run_with_fault(world, fault)), "seed {seed}");
+    // A lost message can delay a follower for longer than the timeout of a write, whatever the disks do.
+    let net = NetConfig { lost_one_in: 0, ..NetConfig::default() };
+    let config = WorldConfig { net, ..WorldConfig::new(seed) };
+    assert!(env::passes(config, move |world| run_with_fault(world, fault)), "seed {seed}");
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn full_disk_triggers_leadership_transfer() {
 
 #[test]
 fn puts_are_rejected_while_no_quorum_has_free_space() {
-    check(4, Fault::OthersFull);
+    (1..=6).for_each(|seed| check(seed, Fault::OthersFull));
 }
 
 #[test]
