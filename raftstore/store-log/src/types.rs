@@ -118,7 +118,7 @@ pub enum OpenError {
     /// Durable data is corrupt or missing. Starting without it could violate Raft's guarantees to other
     /// members.
     #[error(
-        "WAL is corrupt: {file}, offset {offset}: {what}; do not restart this member from this data: remove the member and add it again under a new id", file = file.display()
+        "WAL is corrupt: {file}, offset {offset}: {what}; this member must rejoin under a new ID", file = file.display()
     )]
     Corrupt {
         /// The corrupt file.
