@@ -3,7 +3,7 @@
 //! A member that restarts may have acknowledged a leader just before, so it rejects vote requests for one
 //! election timeout. A member that truncated a torn tail from its log may have lost entries that it
 //! acknowledged, so it neither votes nor campaigns until it has caught up. The same applies to a member that
-//! starts empty, unless it takes part in a [`bootstrap`](super::bootstrap).
+//! starts empty, except for the initial members of a new cluster (see [`bootstrap`](super::bootstrap)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,11 +26,11 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(200);
 /// The progress of an initial member through the [`bootstrap`](super::bootstrap).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The member has no state, and takes no part in Raft.
+    /// The member has no state, so it neither votes nor accepts entries.
     Empty,
     /// The initial membership is durable here, but perhaps not on all other members.
     Initialized,
-    /// The bootstrap is complete, or this member has no part in it.
+    /// The bootstrap is complete, or this member is not an initial member.
     #[default]
     Done,
 }
