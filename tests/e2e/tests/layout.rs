@@ -25,6 +25,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("resources", &[]),
     ("apimachinery", &["resources"]),
     ("cron", &[]),
+    ("cel", &["resources", "apimachinery"]),
     ("kinds", &["resources", "apimachinery", "cron"]),
     ("auth", &["apimachinery"]),
     ("admission", &["resources", "apimachinery", "auth"]),

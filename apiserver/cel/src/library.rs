@@ -1,0 +1,58 @@
+//! The functions: CEL's standard library, the cel-go extensions that Kubernetes enables, and its own libraries.
+//!
+//! [`signatures`] declares them for the checker. Each module implements its functions by matching on the name and
+//! the run-time types of the arguments, and returns `None` for a call that is not its own.
+
+pub(crate) mod authz;
+mod format;
+pub(crate) mod lists;
+mod network;
+mod operators;
+mod quantity;
+pub(crate) mod regex;
+pub(crate) mod semver;
+pub(crate) mod signatures;
+mod standard;
+mod strings;
+pub(crate) mod time;
+pub(crate) mod url;
+
+use crate::meter::{Meter, Outcome, no_overload};
+use crate::value::Val;
+
+type Library = for<'a> fn(&str, &[Val<'a>], &mut Meter) -> Outcome<Option<Val<'a>>>;
+
+const LIBRARIES: [Library; 9] = [
+    standard::call,
+    strings::call,
+    lists::call,
+    time::call,
+    quantity::call,
+    network::call,
+    url::call,
+    semver::call,
+    format::call,
+];
+
+pub(crate) fn call<'a>(
+    name: &str,
+    args: &[Val<'a>],
+    pattern: Option<&regex::Pattern>,
+    authorizer: Option<(&dyn authz::Authorizer, &authz::Principal)>,
+    meter: &mut Meter,
+) -> Outcome<Val<'a>> {
+    if let Some(result) = operators::call(name, args, meter)? {
+        return Ok(result);
+    }
+    // This pays for one pass over the text of the arguments, and for a result of similar size.
+    meter.work(args.iter().map(Val::byte_len).sum())?;
+    for library in LIBRARIES {
+        if let Some(result) = library(name, args, meter)? {
+            return Ok(result);
+        }
+    }
+    match regex::call(name, args, pattern, meter)? {
+        Some(result) => Ok(result),
+        None => authz::call(name, args, authorizer)?.ok_or_else(no_overload),
+    }
+}

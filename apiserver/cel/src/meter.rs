@@ -1,0 +1,62 @@
+//! Accounting for one evaluation.
+//!
+//! *Cost* follows upstream's model, so that the same expressions fit the same limits. That model undercounts
+//! some operations: comparing two nested lists costs their outer length, and `replace` ignores the size of its
+//! result. *Work* counts the bytes and steps actually spent, and an evaluation is charged the greater of the two.
+
+/// The units of work that equal one unit of cost. One unit is about one byte allocated or scanned.
+const WORK_PER_COST: u64 = 64;
+/// The work of visiting or storing one value.
+pub(crate) const STEP: usize = 24;
+
+/// Why an evaluation produced no value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EvalError {
+    /// The expression exceeded [`PER_CALL_LIMIT`](crate::PER_CALL_LIMIT).
+    #[error("operation cancelled: actual cost limit exceeded")]
+    CostLimit,
+    /// The [`Budget`](crate::Budget) ran out.
+    #[error("validation failed due to running out of cost budget, no further validation rules will be run")]
+    BudgetExhausted,
+    /// The expression failed, as with a missing key or a division by zero.
+    #[error("{0}")]
+    Failed(String),
+}
+
+pub(crate) type Outcome<T> = Result<T, EvalError>;
+
+pub(crate) fn failure(message: impl ToString) -> EvalError {
+    EvalError::Failed(message.to_string())
+}
+
+pub(crate) fn no_overload() -> EvalError {
+    failure("no such overload")
+}
+
+#[derive(Debug)]
+pub(crate) struct Meter {
+    cost: u64,
+    work: u64,
+    pub(crate) limit: u64,
+}
+
+impl Meter {
+    pub(crate) fn new(limit: u64) -> Self {
+        Self { cost: 0, work: 0, limit }
+    }
+
+    pub(crate) fn spent(&self) -> u64 {
+        self.cost.max(self.work / WORK_PER_COST)
+    }
+
+    pub(crate) fn cost(&mut self, units: u64) -> Outcome<()> {
+        self.cost = self.cost.saturating_add(units);
+        self.work(0)
+    }
+
+    /// Charges for work, before it is done wherever its size is known.
+    pub(crate) fn work(&mut self, units: usize) -> Outcome<()> {
+        self.work = self.work.saturating_add(units as u64);
+        if self.spent() > self.limit { Err(EvalError::CostLimit) } else { Ok(()) }
+    }
+}
