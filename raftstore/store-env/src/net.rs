@@ -40,6 +40,8 @@ pub enum PeerMethod {
     Profile,
     /// A query for the membership, sent by a newly added member that does not know its ID yet.
     Introduce,
+    /// A query for the voters of a member's latest membership, sent by a member that must catch up.
+    Voters,
 }
 
 /// A failed peer RPC. Unless the error is `Unreachable`, the peer may have processed the request.

@@ -145,6 +145,14 @@ impl<E: Env> ReplicaState<E> {
         sets.map(|set| set.iter().copied().map(MemberId).collect()).collect()
     }
 
+    /// Returns the voters with their addresses, including both sets during joint consensus.
+    pub(crate) fn voting_members(&self) -> Vec<Member> {
+        let membership = self.membership();
+        let resolve =
+            |id| Some(self.config.resolve_member(MemberId(id), &membership.membership().get_node(&id)?.0));
+        membership.voter_ids().filter_map(resolve).collect()
+    }
+
     /// Returns a member's name for logs and errors, or its ID if it has no name.
     pub(crate) fn member_name(&self, id: MemberId) -> String {
         let membership = self.membership();
@@ -193,7 +201,18 @@ impl<E: Env> ReplicaState<E> {
             let known = membership.membership().get_node(&id.0);
             others.extend(known.map(|peer| config.resolve_member(*id, &peer.0)));
         }
-        let calls = others.into_iter().map(|peer| {
+        self.call_each(others, method, request, timeout).await
+    }
+
+    /// Like [`Self::broadcast`], for `peers` that need not be in the local membership.
+    pub(crate) async fn call_each<A: DeserializeOwned>(
+        &self,
+        peers: Vec<Member>,
+        method: PeerMethod,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BTreeMap<MemberId, A> {
+        let calls = peers.into_iter().map(|peer| {
             let request = request.clone();
             async move {
                 let reply = self.env.net().call(&peer, method, request, timeout).await.ok()?;

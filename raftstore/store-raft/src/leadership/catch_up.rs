@@ -5,13 +5,14 @@
 //! acknowledged, so it neither votes nor campaigns until it has caught up. The same applies to a member that
 //! starts empty, except for the initial members of a new cluster (see [`bootstrap`](super::bootstrap)).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use store_api::{MemberId, Term};
+use serde::de::DeserializeOwned;
+use store_api::{Member, MemberId, Term};
 use store_env::{BootInstant, Env, PeerMethod};
 
 use crate::encoding::raft_types::RaftLogId;
@@ -22,6 +23,8 @@ use crate::storage::log_store::last_log_id;
 
 /// Interval at which a member that truncated its log polls the other voters.
 const CATCH_UP_POLL: Duration = Duration::from_millis(200);
+/// Maximum number of successive memberships that one poll follows. Each comes from a more up-to-date log.
+const MEMBERSHIPS_MAX: usize = 4;
 
 /// The progress of an initial member through the [`bootstrap`](super::bootstrap).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -131,19 +134,40 @@ impl<E: Env> VoteGuard<E> {
     }
 
     /// Returns the last log ID of the most up-to-date voter, or `None` unless all voters responded.
+    ///
+    /// The local membership may be as incomplete as the local log, and name voters that were removed since and
+    /// will never respond. The voters that count are therefore those in the most up-to-date log.
     async fn most_advanced(&self) -> Option<Option<RaftLogId>> {
-        let voters: BTreeSet<MemberId> = self.state.membership().voter_ids().map(MemberId).collect();
-        if voters.is_empty() {
-            return None;
-        }
+        let mut voters = self.state.voting_members();
         let mut newest = last_log_id(&self.state.storage.log);
-        let timeout = self.state.config.timings.heartbeat;
-        let replies: BTreeMap<MemberId, StatusReply> =
-            self.state.broadcast(&voters, PeerMethod::Status, Bytes::new(), timeout).await;
-        for id in voters.iter().filter(|id| **id != self.state.config.member.id) {
-            newest = newest.max(replies.get(id)?.last.map(PositionWire::log_id));
+        for _ in 0..MEMBERSHIPS_MAX {
+            if voters.is_empty() {
+                return None;
+            }
+            voters.retain(|voter| voter.id != self.state.config.member.id);
+            let replies: BTreeMap<MemberId, StatusReply> = self.ask(voters.clone(), PeerMethod::Status).await;
+            let all_responded = replies.len() == voters.len();
+            let last_of = |voter: &Member| replies.get(&voter.id)?.last.map(PositionWire::log_id);
+            let ahead =
+                voters.iter().filter(|voter| last_of(voter) > newest).max_by_key(|voter| last_of(voter));
+            let Some(ahead) = ahead else { return all_responded.then_some(newest) };
+            newest = last_of(ahead);
+            match self.ask(vec![ahead.clone()], PeerMethod::Voters).await.into_values().next() {
+                Some(theirs) => voters = theirs,
+                // An earlier release does not support the query.
+                None => return all_responded.then_some(newest),
+            }
         }
-        Some(newest)
+        None
+    }
+
+    /// Makes a call that has no arguments to each of `peers`, and returns the replies.
+    async fn ask<A: DeserializeOwned>(
+        &self,
+        peers: Vec<Member>,
+        method: PeerMethod,
+    ) -> BTreeMap<MemberId, A> {
+        self.state.call_each(peers, method, Bytes::new(), self.state.config.timings.election_max).await
     }
 
     /// Handles the commit index of a leader that has committed an entry in its own term. Once the local log

@@ -34,6 +34,16 @@ async fn stop(cluster: &mut Cluster, id: u64) -> PathBuf {
     cluster.data_dir(id)
 }
 
+/// Erases the log of a stopped member from the entry that contains `marker` on, like a torn write.
+fn tear_log_at(data_dir: &Path, marker: &[u8]) {
+    let segment = data_dir.join("log/0000000000000001.seg");
+    let mut bytes = fs::read(&segment).expect("the segment exists");
+    let at =
+        bytes.windows(marker.len()).position(|window| window == marker).expect("the entry is in the log");
+    bytes[at..].fill(0);
+    fs::write(&segment, bytes).expect("write");
+}
+
 /// Asks a member for a pre-vote on behalf of the best possible candidate, and returns why it rejects the call.
 async fn refusal(net: &LocalNet, id: u64) -> Option<String> {
     let vote = VoteWire { term: Term(1000), member: MemberId(9), committed: false };
@@ -117,16 +127,32 @@ async fn follower_with_a_torn_tail_catches_up_and_votes_again() {
     let victim = cluster.follower().await;
     put(&cluster.handle(victim), "torn-key", "1").await.expect("write");
     cluster.converge().await;
-    let segment = stop(&mut cluster, victim).await.join("log/0000000000000001.seg");
-    let mut bytes = fs::read(&segment).expect("the segment exists");
-    let at = bytes.windows(8).position(|window| window == b"torn-key").expect("the entry is in the log");
-    bytes[at..].fill(0);
-    fs::write(&segment, bytes).expect("write");
+    tear_log_at(&stop(&mut cluster, victim).await, b"torn-key");
 
     cluster.run(victim).await;
     assert_eq!(get(&cluster.handle(victim), "torn-key").await.as_deref(), Some("1"));
     let votes = |cluster: &Cluster| !cluster.replica(victim).components.votes.must_catch_up();
     cluster.eventually("the member votes again", |cluster| votes(cluster).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_must_catch_up_does_not_wait_for_a_removed_voter() {
+    let mut cluster = Cluster::start(3).await;
+    put(&cluster.handle(3), "torn-key", "1").await.expect("write");
+    cluster.converge().await;
+    stop(&mut cluster, 1).await;
+    let operations = cluster.replica(2).operations();
+    retry_change(async || operations.remove(MemberId(1), WAIT).await).await;
+    drop(operations);
+    cluster.converge().await;
+    stop(&mut cluster, 2).await;
+    // Member 3 forgets the removal, and member 2 cannot be elected without its vote.
+    tear_log_at(&stop(&mut cluster, 3).await, b"torn-key");
+
+    cluster.run(2).await;
+    cluster.run(3).await;
+    cluster.holder().await;
+    assert_eq!(get(&cluster.handle(3), "torn-key").await.as_deref(), Some("1"));
 }
 
 /// Starts member 2 from an older copy, so that it and member 3 continue without the key `late`, and checks that

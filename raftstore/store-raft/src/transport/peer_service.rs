@@ -102,6 +102,7 @@ impl<E: Env> PeerService for PeerHandler<E> {
                 let cluster_id = replica.state.config.cluster_id.clone();
                 Ok(rpc::encode(&ClusterInfo { cluster_id, members }))
             }
+            PeerMethod::Voters => Ok(rpc::encode(&replica.state.voting_members())),
             PeerMethod::Membership => {
                 let call: MembershipCall = rpc::decode_call(&body)?;
                 match replica.changer.spawn_change(call).await {

@@ -109,7 +109,7 @@ impl Reply {
 }
 
 /// The wire number of each method. Numbers are never reused.
-const METHODS: [(u32, PeerMethod); 13] = [
+const METHODS: [(u32, PeerMethod); 14] = [
     (1, PeerMethod::Append),
     (2, PeerMethod::Vote),
     (3, PeerMethod::PreVote),
@@ -123,6 +123,7 @@ const METHODS: [(u32, PeerMethod); 13] = [
     (11, PeerMethod::DiskHealth),
     (12, PeerMethod::StateHash),
     (13, PeerMethod::Profile),
+    (14, PeerMethod::Voters),
 ];
 
 fn number(method: PeerMethod) -> u32 {
