@@ -14,6 +14,8 @@ use crate::operator::Operator;
 
 /// Text in the stop reason, and in the start error, of a quarantined member.
 const REASON: &str = "diverged from the majority";
+/// A member that stops this soon after its start has not reached its first periodic check.
+const INITIAL_CHECK_TIME: Duration = Duration::from_secs(1);
 /// Approximate frame size of the forged snapshot, in bytes.
 const FRAME_BYTES: usize = 1000;
 
@@ -28,10 +30,12 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<bool, String> {
     cluster.kill(victim, Crash::Process);
     world.disk(victim).replace(&path, other).map_err(|error| format!("{}: {error}", path.display()))?;
     cluster.start(victim);
+    let started = world.now();
     if !stops(cluster, victim).await? {
         return Ok(false);
     }
-    record(format_args!("member {victim} was quarantined"));
+    let check = if world.now() < started + INITIAL_CHECK_TIME { "initial" } else { "periodic" };
+    record(format_args!("member {victim} was quarantined by the {check} check"));
     // The quarantine must survive a power loss and a restart.
     cluster.kill(victim, Crash::Power);
     cluster.start(victim);

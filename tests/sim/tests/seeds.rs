@@ -1,6 +1,7 @@
-//! Checks that the first seeds pass, that seeds are deterministic, and that mutants are caught.
+//! Checks that fixed and fresh seeds pass, that seeds are deterministic, and that mutants are caught.
 
-use std::time::Duration;
+use std::io::Write;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sim::{Mutant, SeedOptions, SimOptions, Verdict};
 
@@ -13,6 +14,18 @@ fn options() -> SeedOptions {
 fn first_twenty_seeds_pass() {
     let mut out = Vec::new();
     let options = SimOptions { seed: options(), ..SimOptions::default() };
+    let verdict = sim::run(&options, &mut out).expect("writing to a Vec succeeds");
+    assert_eq!(verdict, Verdict::Pass, "{}", String::from_utf8_lossy(&out));
+}
+
+/// A failure here is a defect in the store, not a flaky test: the message has the command that replays it.
+#[test]
+fn fresh_seeds_pass() {
+    let first_seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set").as_secs();
+    // Write to the stream itself, because the test harness hides what a passing test prints.
+    writeln!(std::io::stderr(), "fresh simulator seeds start at {first_seed}").expect("stderr is open");
+    let mut out = Vec::new();
+    let options = SimOptions { first_seed, seeds: 4, seed: options(), ..SimOptions::default() };
     let verdict = sim::run(&options, &mut out).expect("writing to a Vec succeeds");
     assert_eq!(verdict, Verdict::Pass, "{}", String::from_utf8_lossy(&out));
 }
@@ -31,7 +44,7 @@ fn seeds_are_deterministic() {
 #[test]
 fn seeds_cover_divergence_and_auto_compaction() {
     let options = SeedOptions { trace_lines_max: 200_000, ..options() };
-    let mut missing = vec![" was quarantined", " was auto-compacted"];
+    let mut missing = vec![" was quarantined by the initial check", " was auto-compacted"];
     for seed in 201..=230 {
         let report = sim::run_seed(seed, &options);
         assert_eq!(report.verdict, Verdict::Pass, "{report}");

@@ -7,6 +7,9 @@
 //! its data directory and stops. It must rejoin under a new ID. If no quorum agrees on a hash, every member
 //! logs an error and keeps running.
 //!
+//! The first check runs at startup, before the member's first campaign, like etcd's initial corruption check. A
+//! diverged leader would pass its state to a lagging follower in a snapshot, and the two would form a majority.
+//!
 //! The majority decides only among members with the same log. If the logs differ, the minority may be right;
 //! see [`crate::maintenance::contradiction`].
 //!
@@ -28,6 +31,10 @@ use crate::storage::data_dir;
 
 /// Interval between checks.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between attempts at the initial check, which needs a quorum of running members.
+const INITIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of attempts at the initial check.
+const INITIAL_ATTEMPTS: usize = 50;
 
 /// The result of comparing state hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +72,11 @@ fn compare_hashes(me: MemberId, hashes: &BTreeMap<MemberId, u64>, voters: &BTree
 pub(crate) async fn run<E: Env>(leadership: &Leadership<E>) {
     let state = &leadership.state;
     let mut logged = Finding::Agreement;
+    for _ in 0..INITIAL_ATTEMPTS {
+        if compare(leadership, &mut logged).await || state.sleep_or_stop(INITIAL_INTERVAL).await.is_break() {
+            break;
+        }
+    }
     loop {
         if state.sleep_or_stop(INTERVAL).await.is_break() {
             return;
@@ -74,11 +86,11 @@ pub(crate) async fn run<E: Env>(leadership: &Leadership<E>) {
 }
 
 /// Compares this member's state with the voters' at its last applied entry. `logged` is the previous
-/// finding, which is not logged again.
-async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) {
+/// finding, which is not logged again. Returns whether a quorum confirmed this member's state.
+async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) -> bool {
     let state = &leadership.state;
     let me = state.config.member.id;
-    let Some((entry, local)) = state.storage.progress.last_state_hash() else { return };
+    let Some((entry, local)) = state.storage.progress.last_state_hash() else { return false };
     let voters: BTreeSet<MemberId> = state.membership().voter_ids().map(MemberId).collect();
     let (request, timeout) = (rpc::encode(&entry), state.config.timings.transfer_timeout);
     let replies: BTreeMap<MemberId, HashReply> =
@@ -87,10 +99,11 @@ async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) {
     let hashes: BTreeMap<MemberId, u64> = known.chain([(me, local)]).collect();
     let finding = compare_hashes(me, &hashes, &voters);
     if finding == Finding::ThisMember && !shares_log_with_quorum(state, &voters).await {
-        return;
+        return false;
     }
+    let is_confirmed = voters.iter().filter(|id| hashes.get(id) == Some(&local)).count() > voters.len() / 2;
     if std::mem::replace(logged, finding.clone()) == finding {
-        return;
+        return is_confirmed;
     }
     match finding {
         Finding::Agreement => {}
@@ -104,6 +117,7 @@ async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) {
         }
         Finding::ThisMember => quarantine(leadership, entry).await,
     }
+    is_confirmed
 }
 
 /// Returns whether the logs of a quorum of other voters end in the term of the last entry applied here. They
