@@ -1,12 +1,13 @@
 //! The filter chain that every request passes through, in the order of [`FilterChain::serve`]: panic
-//! recovery, audit, authentication, max-in-flight limits, impersonation, authorization, fencing, timeout and cost.
+//! recovery, audit, authentication, impersonation, priority and fairness, authorization, fencing, timeout and
+//! cost.
 //! The upstream counterparts are `DefaultBuildHandlerChain` and `k8s.io/apiserver/pkg/endpoints/filters`.
 
 pub(crate) mod authentication;
 mod authorization;
 mod cost;
 mod fence;
-mod max_in_flight;
+mod priority_and_fairness;
 mod timeout;
 
 use std::panic::AssertUnwindSafe;
@@ -24,8 +25,9 @@ use self::authentication::Peer;
 use crate::audit::{AuditContext, CreatedName, PendingEvent};
 use crate::backends::Backends;
 use crate::extension::Extension;
-use crate::flow_control::Account;
+use crate::flow_control::{Account, tenant_of};
 use crate::metrics::RequestLabels;
+use crate::metrics::requests::Completed;
 use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::{self, Format};
@@ -34,9 +36,9 @@ use crate::response::{self, AUDIT_ID, HandlerResult};
 use crate::routes;
 use crate::state::ServerState;
 
-/// Response extension that tells the listener that the request had a valid credential.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Authenticated;
+/// Response extension that tells the listener that the request had a valid credential, and of which tenant.
+#[derive(Clone, Debug)]
+pub(crate) struct Authenticated(pub(crate) String);
 
 /// The request pipeline between the listener and the handlers.
 pub(crate) struct FilterChain {
@@ -65,6 +67,11 @@ impl FilterChain {
         let info = RequestInfo::parse(request.method(), request.uri().path(), query);
         let wants_pretty = negotiate::wants_pretty(request.headers(), query);
         let format = negotiate::negotiate(request.headers()).unwrap_or(Format::JSON);
+        let is_dry_run = query.contains("dryRun=All");
+        let content_type = request.headers().get(http::header::CONTENT_TYPE);
+        let is_apply =
+            content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/apply-patch"));
+        let mut flow = priority_and_fairness::Outcome::default();
         let audit_id = audit_id(request.headers()).unwrap_or_else(|| self.server.registry.new_uid());
         let compress = negotiate::accepts_gzip(request.headers());
         let audit = self.server.audit.as_ref();
@@ -80,6 +87,7 @@ impl FilterChain {
             request,
             &audit_id,
             &mut audit_context,
+            &mut flow,
         ))
         .catch_unwind()
         .await;
@@ -108,7 +116,7 @@ impl FilterChain {
             };
         }
         if let Some(account) = account {
-            response = response::delivery::holding(response, account, &self.server.tasks).await;
+            response = response::delivery::holding(response, account, &self.server.tasks);
         }
         if compress {
             response = response::compressed(response).await;
@@ -116,11 +124,9 @@ impl FilterChain {
         if let Ok(value) = HeaderValue::from_str(&audit_id) {
             response.headers_mut().insert(AUDIT_ID, value);
         }
-        if !info.is_long_running() {
-            self.server.metrics.observe_duration(verb_label(&info.verb), started.elapsed());
-        }
+        flow.add_headers(response.headers_mut());
         if !matches!(audit_context.user.name.as_str(), "" | auth::ANONYMOUS) {
-            response.extensions_mut().insert(Authenticated);
+            response.extensions_mut().insert(Authenticated(tenant_of(&audit_context.user)));
         }
         let code = response.status().as_u16();
         if let (Some(audit), Some(record)) = (audit, record) {
@@ -130,27 +136,45 @@ impl FilterChain {
         let kind = catalog.resource(&info.group, &info.version, &info.resource);
         let is_known = kind
             .is_some_and(|kind| info.subresource.is_empty() || kind.subresource(&info.subresource).is_some());
+        self.server.metrics.requests.record(&Completed {
+            info: &info,
+            is_known: is_known || code < 400,
+            is_apply,
+            is_dry_run,
+            is_terminated: flow.is_terminated,
+            code,
+            duration: started.elapsed(),
+            excluded: flow.waited,
+        });
+        if let Peer::Tls { certificate: Some(certificate), .. } = peer {
+            self.server.metrics.observe_certificate(certificate.seconds_left(self.server.registry.now()));
+        }
         self.server.metrics.count_request(request_labels(&info, is_known, code, audit_context.user.name));
         response
     }
 
     /// Runs the filters in order, then the handler. Unless the request is long-running, its response carries
     /// its [`Account`].
+    #[allow(clippy::too_many_arguments, reason = "the filters report through separate outputs")]
     async fn filter(
         &self,
         peer: &Peer,
         catalog: Arc<Catalog>,
         info: &RequestInfo,
-        request: Request<Body>,
+        mut request: Request<Body>,
         audit_id: &str,
         audit_context: &mut AuditContext,
+        flow: &mut priority_and_fairness::Outcome,
     ) -> HandlerResult {
         let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
         audit_context.user.clone_from(&caller);
-        let account = Arc::new(max_in_flight::acquire(&self.server, info, &caller)?);
         let user = authentication::impersonate(&self.server, caller, request.headers())?;
         audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
         let query = Query::parse(request.uri().query().unwrap_or_default());
+        let body = request.body_mut();
+        let account =
+            priority_and_fairness::acquire(&self.server, &catalog, info, &user, &query, body, flow).await?;
+        let account = Arc::new(account);
         authorization::authorize(&self.server, info, &user, &query, request.headers(), audit_context)?;
         let fence = fence::fencing_token(info, &user, request.headers())?;
         let call = ApiCall {
@@ -169,15 +193,20 @@ impl FilterChain {
         };
 
         if info.is_long_running() {
-            return self.handle(call, request).await;
+            let result = self.handle(call, request).await;
+            account.release_seats();
+            return result;
         }
-        let timeout = timeout::request_timeout(&call.query)?;
+        let timeout = timeout::request_timeout(&call.query)?.saturating_sub(flow.waited);
         match tokio::time::timeout(timeout, self.handle(call, request)).await {
             Ok(result) => result.map(|mut response| {
                 response.extensions_mut().insert(account);
                 response
             }),
-            Err(_) => Err(ApiError::timeout("request did not complete within the allotted timeout", 0)),
+            Err(_) => {
+                flow.is_terminated = true;
+                Err(ApiError::timeout("request did not complete within the allotted timeout", 0))
+            }
         }
     }
 

@@ -1,269 +1,158 @@
-//! Division of the server's seats, memory and CPU among its users. It is a small part of what upstream's API
-//! Priority and Fairness does (`k8s.io/apiserver/pkg/util/flowcontrol`), and it counts bytes as well.
+//! API Priority and Fairness (KEP-1040). The upstream counterpart is `k8s.io/apiserver/pkg/util/flowcontrol`.
 //!
-//! Requests are grouped into flows. A flow is a user, or all service accounts of one namespace, since anyone who
-//! has one of those can usually create more. No flow can exhaust a resource for the others.
+//! A request matches one FlowSchema (`flow_schema`), which names its priority level and its flow. The level
+//! queues it until it has seats for it (`queue_set`), and levels lend each other seats (`borrowing`).
+//!
+//! Two things go beyond upstream. Memory and CPU turns are accounted for as well (`budget`). And seats, queues
+//! and memory are also divided by [tenant](tenant_of), because anyone who can create service accounts can
+//! create any number of flows.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Weak};
-use std::task::Poll;
+mod borrowing;
+mod budget;
+pub(crate) mod debug;
+mod flow_schema;
+mod priority_level;
+mod queue_set;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::ApiError;
+use apimachinery::object;
 use auth::UserInfo;
-use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use kinds::flow_control_defaults as defaults;
+use parking_lot::RwLock;
+use registry::Registry;
+use registry::bootstrap::flow_control::Configuration;
+use serde_json::Value;
 
-use crate::metrics::GaugeGuard;
+use self::budget::Budgets;
+pub(crate) use self::budget::{Account, LARGE_BYTES, Pool, Reservation, tenant_of};
+pub(crate) use self::flow_schema::FlowSchema;
+pub(crate) use self::priority_level::PriorityLevel;
+use self::priority_level::Settings;
+pub(crate) use self::queue_set::Request;
+use crate::metrics::flow_control::FlowControlMetrics;
+use crate::request::info::RequestInfo;
 
-const MIB: usize = 1024 * 1024;
-/// Size of input above which processing it could delay other requests noticeably.
-pub(crate) const LARGE_BYTES: usize = 16 * 1024;
-/// Number of large inputs that are processed at the same time, by different flows.
-const LARGE_THREADS: usize = 2;
-/// Number of flows that can use their whole share of a [`Pool`] at the same time.
-const FULL_SHARES: usize = 3;
-/// A flow gets another seat only while it holds fewer than this many for each free one. Alone, it can take
-/// three quarters of them, and the next flow three quarters of the rest.
-const SEATS_PER_FREE_SEAT: i64 = 3;
+/// The seats that the priority levels share: the sum of upstream's two default in-flight limits.
+const SERVER_SEATS: u64 = 600;
+/// Interval at which the configuration is reloaded and seats are redistributed.
+const PERIOD: Duration = Duration::from_secs(1);
 
-/// A use of memory that has its own budget. A request reserves from the pools in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pool {
-    /// Request bodies as received.
-    Bodies,
-    /// Decoded objects.
-    Objects,
-    /// Responses that have not been sent completely.
-    Responses,
-    /// Watch events that have not been sent completely.
-    Events,
+/// A FlowSchema and the priority level that it refers to.
+#[derive(Clone, Debug)]
+pub(crate) struct Class {
+    pub(crate) schema: Arc<FlowSchema>,
+    pub(crate) level: Arc<PriorityLevel>,
+    pub(crate) level_uid: Arc<str>,
 }
 
-impl Pool {
-    const ALL: [Pool; 4] = [Pool::Bodies, Pool::Objects, Pool::Responses, Pool::Events];
-
-    /// Returns the bytes that one flow may hold. A larger reservation takes the whole share.
-    fn share(self) -> usize {
-        match self {
-            Pool::Bodies => 32 * MIB,
-            Pool::Objects | Pool::Responses => 48 * MIB,
-            Pool::Events => 16 * MIB,
-        }
-    }
-
-    /// Returns how long a reservation waits before it fails.
-    fn patience(self) -> Duration {
-        match self {
-            // An unread body would use up the HTTP/2 window that the admitted ones on its connection need.
-            Pool::Bodies => Duration::ZERO,
-            Pool::Objects => Duration::from_secs(15),
-            // These are released at the pace of the client, not the server's.
-            Pool::Responses => Duration::from_millis(500),
-            Pool::Events => Duration::from_secs(60),
-        }
-    }
+#[derive(Debug, Default)]
+struct Table {
+    /// In matching order. Dangling schemas are left out.
+    classes: Vec<Class>,
+    levels: BTreeMap<String, Arc<PriorityLevel>>,
 }
 
-/// The resources that all flows share.
+/// The flow control of one API server.
 #[derive(Debug)]
 pub(crate) struct FlowControl {
-    /// The flows that have a request in progress.
-    flows: Mutex<HashMap<String, Weak<Flow>>>,
-    pools: [Arc<Semaphore>; 4],
-    threads: Semaphore,
-    rejected: Counter,
-}
-
-#[derive(Debug)]
-struct Flow {
-    control: Arc<FlowControl>,
-    name: String,
-    /// The read-only and the mutating seats held.
-    seats: [AtomicI64; 2],
-    pools: [Arc<Semaphore>; 4],
-    thread: Semaphore,
-}
-
-impl Drop for Flow {
-    fn drop(&mut self) {
-        let mut flows = self.control.flows.lock();
-        // A new request may have replaced the entry already.
-        if flows.get(&self.name).is_some_and(|flow| flow.strong_count() == 0) {
-            flows.remove(&self.name);
-        }
-    }
-}
-
-fn pools(shares: usize) -> [Arc<Semaphore>; 4] {
-    Pool::ALL.map(|pool| Arc::new(Semaphore::new(pool.share() * shares)))
+    pub(crate) budgets: Arc<Budgets>,
+    table: RwLock<Table>,
+    metrics: Arc<FlowControlMetrics>,
 }
 
 impl FlowControl {
-    /// Creates the shared resources. Rejections are counted in `rejected`.
-    pub(crate) fn new(rejected: Counter) -> Arc<FlowControl> {
-        let threads = Semaphore::new(LARGE_THREADS);
-        Arc::new(FlowControl { flows: Mutex::default(), pools: pools(FULL_SHARES), threads, rejected })
+    /// Starts with the default configuration.
+    pub(crate) fn new(metrics: Arc<FlowControlMetrics>) -> FlowControl {
+        let budgets = Budgets::new(metrics.over_budget.clone());
+        let control = FlowControl { budgets, table: RwLock::default(), metrics };
+        control.configure(Vec::new(), Vec::new());
+        control.redistribute();
+        control
     }
 
-    /// Opens the account of a request by `caller`. An exempt request reserves no memory.
-    pub(crate) fn open(self: &Arc<Self>, caller: &UserInfo, is_exempt: bool) -> Account {
-        let name = match caller.service_account_name() {
-            Some((namespace, _)) => format!("namespace {namespace}"),
-            None => format!("user {}", caller.name),
-        };
-        let mut flows = self.flows.lock();
-        let flow = flows.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let flow = Arc::new(Flow {
-                control: Arc::clone(self),
-                name: name.clone(),
-                seats: Default::default(),
-                pools: pools(1),
-                thread: Semaphore::new(1),
-            });
-            flows.insert(name, Arc::downgrade(&flow));
-            flow
-        });
-        let is_node = caller.in_group(auth::NODES);
-        Account {
-            flow,
-            is_exempt,
-            is_node,
-            is_taking_turns: AtomicBool::new(false),
-            seat: None,
-            response: Mutex::default(),
-        }
-    }
-}
-
-/// The resources of one request. Dropping it releases them.
-#[derive(Debug)]
-pub(crate) struct Account {
-    flow: Arc<Flow>,
-    is_exempt: bool,
-    is_node: bool,
-    /// Set during a turn, in which nested work must not wait for another.
-    is_taking_turns: AtomicBool,
-    /// The index into [`Flow::seats`], and the seat.
-    seat: Option<(usize, GaugeGuard)>,
-    response: Mutex<Reservation>,
-}
-
-/// Reserved memory. Dropping it releases the memory.
-#[derive(Debug, Default)]
-pub(crate) struct Reservation {
-    _permits: Vec<OwnedSemaphorePermit>,
-    /// Keeps the flow, and so its count of reserved bytes, alive beyond the request.
-    _flow: Option<Arc<Flow>>,
-}
-
-impl Account {
-    /// Takes one of the `limit` seats that `taken` counts, or fails with 429.
-    pub(crate) fn take_seat(&mut self, is_mutating: bool, taken: &Gauge, limit: i64) -> Result<(), ApiError> {
-        let index = usize::from(is_mutating);
-        let held = &self.flow.seats[index];
-        let is_fair = held.load(Ordering::Relaxed) < SEATS_PER_FREE_SEAT * (limit - taken.get());
-        let seat = is_fair.then(|| GaugeGuard::with_limit(taken, limit)).flatten();
-        self.seat = Some((index, seat.ok_or_else(|| self.rejection())?));
-        held.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+    /// Returns the class of a request.
+    pub(crate) fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Class {
+        let classes = &self.table.read().classes;
+        let matching = classes.iter().find(|class| class.schema.matches(user, info));
+        let class = matching.or_else(|| classes.iter().find(|class| &*class.schema.name == "catch-all"));
+        class.expect("invariant: the mandatory objects are always configured").clone()
     }
 
-    /// Reserves `bytes` of `pool`, or fails with 429 if they do not become free in time.
-    pub(crate) async fn reserve(&self, pool: Pool, bytes: usize) -> Result<Reservation, ApiError> {
-        if self.is_exempt || bytes == 0 {
-            return Ok(Reservation::default());
-        }
-        // Other flows must not be able to hold up small requests, nodes or watches.
-        let is_shared = bytes > pool.share() / 64 && !self.is_node && pool != Pool::Events;
-        let count = u32::try_from(bytes.min(pool.share())).expect("invariant: a share is below 4 GiB");
-        let shared = is_shared.then_some(&self.flow.control.pools);
-        let acquire = async {
-            let mut permits = Vec::new();
-            for pools in [Some(&self.flow.pools), shared].into_iter().flatten() {
-                permits.push(Arc::clone(&pools[pool as usize]).acquire_many_owned(count).await.ok()?);
-            }
-            Some(permits)
-        };
-        // Unconstrained, because a yield to the scheduler must not look like an exhausted pool.
-        match tokio::time::timeout(pool.patience(), tokio::task::unconstrained(acquire)).await {
-            Ok(Some(permits)) => Ok(Reservation { _permits: permits, _flow: Some(Arc::clone(&self.flow)) }),
-            _ => Err(self.rejection()),
-        }
-    }
-
-    /// Reserves memory for the response until its last byte has been sent.
-    pub(crate) async fn reserve_response(&self, bytes: usize) -> Result<(), ApiError> {
-        if bytes > LARGE_BYTES {
-            let reservation = self.reserve(Pool::Responses, bytes).await?;
-            *self.response.lock() = reservation;
-        }
-        Ok(())
-    }
-
-    /// Runs `work`, whose CPU time is proportional to `bytes`. Large work takes turns with that of other flows,
-    /// and runs on a thread that has handed its other tasks to another. No turn is held while `work` waits.
-    ///
-    /// The caller must keep polling, or a turn that it was granted would be lost to everyone.
-    pub(crate) async fn run<F: Future>(&self, bytes: usize, work: F) -> F::Output {
-        if bytes <= LARGE_BYTES
-            || self.is_taking_turns.load(Ordering::Relaxed)
-            || Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread
-        {
-            return Box::pin(work).await;
-        }
-        let mut work = Box::pin(work);
+    /// Follows the stored configuration and the demand for seats. Never returns.
+    pub(crate) async fn run(&self, registry: &Registry) {
+        let mut applied = Configuration::default();
         loop {
-            let turn = (self.flow.thread.acquire().await, self.flow.control.threads.acquire().await);
-            let step = std::future::poll_fn(|context| {
-                self.is_taking_turns.store(true, Ordering::Relaxed);
-                let polled = tokio::task::block_in_place(|| work.as_mut().poll(context));
-                self.is_taking_turns.store(false, Ordering::Relaxed);
-                Poll::Ready(polled)
-            });
-            if let Poll::Ready(output) = step.await {
-                return output;
-            }
-            drop(turn);
-            // `work` has registered this task's waker.
-            futures::pending!();
+            self.reload(registry, &mut applied);
+            self.redistribute();
+            tokio::time::sleep(PERIOD).await;
         }
     }
 
-    fn rejection(&self) -> ApiError {
-        self.flow.control.rejected.inc();
-        ApiError::too_many_requests("Too many requests, please try again later.", 1)
-    }
-}
-
-impl Drop for Account {
-    fn drop(&mut self) {
-        if let Some((index, _)) = self.seat {
-            self.flow.seats[index].fetch_sub(1, Ordering::Relaxed);
+    /// Applies the stored configuration if it differs from `applied`.
+    pub(crate) fn reload(&self, registry: &Registry, applied: &mut Configuration) {
+        if let Ok(stored) = Configuration::read(registry)
+            && stored != *applied
+        {
+            self.configure(stored.schemas(), stored.levels());
+            *applied = stored;
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn large_work_leaves_the_runtime_to_other_tasks() {
-        let control = FlowControl::new(Counter::default());
-        let account = control.open(&UserInfo::anonymous(), false);
-        let work = async {
-            tokio::task::yield_now().await;
-            let (sender, receiver) = std::sync::mpsc::channel();
-            tokio::spawn(async move { sender.send(()) });
-            receiver.recv_timeout(Duration::from_secs(60))
+    /// Replaces the configuration. A removed level still serves the requests that it has.
+    fn configure(&self, schemas: Vec<Value>, levels: Vec<Value>) {
+        let is_new_cluster = schemas.is_empty();
+        let schemas = with_defaults(schemas, defaults::flow_schemas(), is_new_cluster);
+        let levels = with_defaults(levels, defaults::priority_levels(), is_new_cluster);
+        let shares = levels.iter().map(|level| Settings::shares(&level["spec"])).sum();
+        let mut table = self.table.write();
+        let mut previous = std::mem::take(&mut table.levels);
+        for level in &levels {
+            let (name, settings) = (object::name(level), Settings::new(&level["spec"], SERVER_SEATS, shares));
+            let kept = previous.remove(name).inspect(|kept| kept.configure(settings));
+            let level = kept.unwrap_or_else(|| PriorityLevel::new(name, settings, Arc::clone(&self.metrics)));
+            table.levels.insert(name.to_owned(), level);
+        }
+        previous.keys().for_each(|name| self.metrics.remove_level(name));
+        let class = |schema: &Value| {
+            let name = schema["spec"]["priorityLevelConfiguration"]["name"].as_str()?;
+            let level_uid = object::uid(levels.iter().find(|level| object::name(level) == name)?).into();
+            let level = Arc::clone(table.levels.get(name)?);
+            Some(Class { schema: Arc::new(FlowSchema::new(schema)), level, level_uid })
         };
-        let finished = tokio::spawn(async move { account.run(LARGE_BYTES + 1, work).await });
-        assert_eq!(finished.await.expect("no panic"), Ok(()));
-        assert!(control.flows.lock().is_empty());
+        let mut classes: Vec<Class> = schemas.iter().filter_map(class).collect();
+        classes.sort_by_key(|class| (class.schema.precedence, Arc::clone(&class.schema.name)));
+        table.classes = classes;
     }
+
+    /// Returns the priority levels, by name.
+    pub(crate) fn levels(&self) -> Vec<Arc<PriorityLevel>> {
+        self.table.read().levels.values().cloned().collect()
+    }
+
+    fn redistribute(&self) {
+        let levels = self.levels();
+        let claims: Vec<_> = levels.iter().map(|level| level.end_period()).collect();
+        for (level, limit) in levels.iter().zip(borrowing::limits(SERVER_SEATS, &claims)) {
+            level.set_limit(limit);
+        }
+    }
+}
+
+/// Adds the missing mandatory objects, and with `all` the suggested ones too. Earlier releases did not
+/// validate the mandatory objects, so one that refers to another level is corrected.
+fn with_defaults(mut stored: Vec<Value>, defaults: Vec<Value>, all: bool) -> Vec<Value> {
+    for default in defaults {
+        let is_mandatory = defaults::is_mandatory(object::name(&default));
+        match stored.iter_mut().find(|found| object::name(found) == object::name(&default)) {
+            Some(found) if is_mandatory && found["spec"]["type"] != "Exempt" => {
+                found["spec"] = default["spec"].clone();
+            }
+            None if is_mandatory || all => stored.push(default),
+            _ => {}
+        }
+    }
+    stored
 }

@@ -2,6 +2,7 @@
 //! `k8s.io/apiserver/pkg/server/secure_serving.go`.
 
 mod connections;
+mod counted_stream;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -15,6 +16,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use rustix::process::{Resource, getrlimit};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
@@ -23,8 +25,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use self::connections::{ConnectionSlot, Connections};
+use self::counted_stream::CountedStream;
 use crate::filters::authentication::Peer;
 use crate::filters::{Authenticated, FilterChain};
+use crate::flow_control::tenant_of;
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -91,7 +95,11 @@ async fn idle_timeout(got_request: &CancellationToken, timeout: Duration) {
 
 impl Acceptor {
     pub(crate) fn new(chain: Arc<FilterChain>, tls: ServerConfig) -> Arc<Acceptor> {
-        Arc::new(Acceptor { chain, tls: Arc::new(tls), connections: Arc::default() })
+        Arc::new(Acceptor {
+            chain,
+            tls: Arc::new(tls),
+            connections: Connections::new(getrlimit(Resource::Nofile).current),
+        })
     }
 
     /// Spawns the accept loop, which runs until the server stops. Accept errors, such as file descriptor
@@ -144,6 +152,7 @@ impl Acceptor {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
+        let stream = CountedStream::new(stream, Arc::clone(&slot));
         let acceptor = TlsAcceptor::from(Arc::clone(&self.tls));
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => stream,
@@ -162,8 +171,9 @@ impl Acceptor {
             .peer_certificates()
             .and_then(|chain| chain.first())
             .map(|certificate| ClientCertificate::read(certificate));
-        if certificate.is_some() {
-            slot.mark_authenticated();
+        let now = self.chain.server.registry.now();
+        if let Some(user) = certificate.as_ref().and_then(|certificate| certificate.user(now).ok()) {
+            slot.mark_authenticated(&tenant_of(&user));
         }
         let peer = Arc::new(Peer::Tls { address, certificate });
         let chain = Arc::clone(&self.chain);
@@ -174,8 +184,8 @@ impl Acceptor {
             let (chain, peer, slot) = (Arc::clone(&chain), Arc::clone(&peer), Arc::clone(&slot));
             async move {
                 let response = chain.serve(&peer, request.map(Body::new)).await;
-                if response.extensions().get::<Authenticated>().is_some() {
-                    slot.mark_authenticated();
+                if let Some(Authenticated(tenant)) = response.extensions().get() {
+                    slot.mark_authenticated(tenant);
                 }
                 Ok::<_, Infallible>(response)
             }

@@ -1,8 +1,12 @@
 //! Prometheus metrics of the API server. `/metrics` serves one registry, which also holds the metrics of the
 //! store and the process. The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/metrics`.
 
+mod family;
+pub(crate) mod flow_control;
+pub(crate) mod requests;
+
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -10,16 +14,21 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use store_api::StoreHandle;
+use store_api::{Range, StoreHandle};
 
-/// Maximum number of series in `apiserver_request_total`. Requests with further label sets are counted with
+use self::family::{Labels, registered};
+use self::flow_control::FlowControlMetrics;
+use self::requests::RequestMetrics;
+
+/// Maximum number of series in `xebec_user_requests_total`. Requests with further label sets are counted with
 /// empty labels, so that clients cannot exhaust memory by inventing resources or users.
 const SERIES_MAX: usize = 8192;
 
-/// Upper bounds of the request latency buckets, in seconds.
-const BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 10.0];
+/// Upper bounds of the buckets for the remaining lifetime of client certificates, in hours.
+const CERTIFICATE_HOURS: [f64; 14] =
+    [0.0, 0.5, 1.0, 2.0, 6.0, 12.0, 24.0, 48.0, 96.0, 168.0, 720.0, 2160.0, 4320.0, 8640.0];
 
-/// Labels of `apiserver_request_total`.
+/// Labels of `xebec_user_requests_total`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
     pub(crate) verb: String,
@@ -31,27 +40,20 @@ pub(crate) struct RequestLabels {
     pub(crate) user: String,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct DurationLabels {
-    verb: String,
-}
-
 /// The metrics of one API server.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
-    requests: Family<RequestLabels, Counter>,
-    /// Number of series in `requests`.
+    pub(crate) requests: RequestMetrics,
+    pub(crate) flow_control: Arc<FlowControlMetrics>,
+    user_requests: Family<RequestLabels, Counter>,
+    /// Number of series in `user_requests`.
     request_series: AtomicUsize,
-    durations: Family<DurationLabels, Histogram>,
-    /// Read-only requests in flight.
-    pub(crate) read_only: Gauge,
-    /// Mutating requests in flight.
-    pub(crate) mutating: Gauge,
+    certificate_expiration: Histogram,
+    storage_objects: Family<Labels, Gauge>,
+    resource_objects: Family<Labels, Gauge>,
     /// Open watches.
     pub(crate) watches: Gauge,
-    /// Requests rejected by the max-in-flight filter.
-    pub(crate) rejected: Counter,
     /// Requests whose handler panicked.
     pub(crate) panics: Counter,
     /// Watch events sent.
@@ -62,37 +64,39 @@ impl Metrics {
     /// Registers the API server's own metrics.
     pub(crate) fn new() -> Metrics {
         let mut registry = Registry::default();
-        let requests = Family::default();
-        registry.register("apiserver_request", "Completed requests", requests.clone());
-        let durations: Family<_, _> = Family::new_with_constructor(|| Histogram::new(BUCKETS));
-        registry.register(
-            "apiserver_request_duration_seconds",
-            "Request latency, excluding long-running requests",
-            durations.clone(),
+        let requests = RequestMetrics::new(&mut registry);
+        let flow_control = Arc::new(FlowControlMetrics::new(&mut registry));
+        let user_requests =
+            registered(&mut registry, "xebec_user_requests", "Completed requests by user", Family::default());
+        let certificate_expiration = registered(
+            &mut registry,
+            "apiserver_client_certificate_expiration_seconds",
+            "Remaining lifetime of the certificate of each request",
+            Histogram::new(CERTIFICATE_HOURS.map(|hours| hours * 3600.0)),
         );
-        let in_flight = Family::<_, Gauge>::default();
-        let read_only = in_flight.get_or_create_owned(&[("request_kind", "readOnly")]);
-        let mutating = in_flight.get_or_create_owned(&[("request_kind", "mutating")]);
-        registry.register("apiserver_current_inflight_requests", "Requests in flight", in_flight);
-        let watches = Gauge::default();
-        registry.register("apiserver_longrunning_requests", "Open watches", watches.clone());
+        let mut gauges =
+            |name, help| registered(&mut registry, name, help, Family::<Labels, Gauge>::default());
+        let storage_objects = gauges("apiserver_storage_objects", "Stored objects");
+        let resource_objects = gauges("apiserver_resource_objects", "Stored objects");
+        let watches = gauges("apiserver_longrunning_requests", "Open watches")
+            .get_or_create_owned(&vec![("component", "apiserver".to_owned()), ("verb", "WATCH".to_owned())]);
         let mut counter = |name: &str, help: &str| {
             let counter: Counter = Counter::default();
             registry.register(name, help, counter.clone());
             counter
         };
-        let rejected = counter("apiserver_rejected_requests", "Requests rejected by the max-in-flight limit");
         let panics = counter("apiserver_request_panics", "Requests whose handler panicked");
         let watch_events = counter("apiserver_watch_events", "Watch events sent");
         Metrics {
             registry,
             requests,
             request_series: AtomicUsize::new(0),
-            durations,
-            read_only,
-            mutating,
+            flow_control,
+            user_requests,
+            certificate_expiration,
+            storage_objects,
+            resource_objects,
             watches,
-            rejected,
             panics,
             watch_events,
         }
@@ -124,22 +128,39 @@ impl Metrics {
         self
     }
 
-    /// Counts a completed request.
+    /// Counts a completed request by its user.
     pub(crate) fn count_request(&self, mut labels: RequestLabels) {
-        if self.request_series.load(Ordering::Relaxed) >= SERIES_MAX && self.requests.get(&labels).is_none() {
+        if self.request_series.load(Ordering::Relaxed) >= SERIES_MAX
+            && self.user_requests.get(&labels).is_none()
+        {
             labels = RequestLabels { code: labels.code, ..RequestLabels::default() };
         }
-        let previous = self.requests.get_or_create(&labels).inc();
+        let previous = self.user_requests.get_or_create(&labels).inc();
         if previous == 0 {
             self.request_series.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Records the latency of a request. The caller must bound the set of verbs.
-    pub(crate) fn observe_duration(&self, verb: &str, duration: Duration) {
-        self.durations
-            .get_or_create(&DurationLabels { verb: verb.to_owned() })
-            .observe(duration.as_secs_f64());
+    /// Records the remaining lifetime of the certificate that a request came with.
+    pub(crate) fn observe_certificate(&self, seconds_left: i64) {
+        self.certificate_expiration.observe(seconds_left as f64);
+    }
+
+    /// Updates the numbers of stored objects from this member's state.
+    pub(crate) fn count_objects(&self, objects: &registry::Registry) {
+        self.storage_objects.clear();
+        self.resource_objects.clear();
+        let catalog = objects.catalog().snapshot();
+        for kind in catalog.kinds().iter().filter(|kind| kind.gvk == kind.storage && kind.has_verb("watch")) {
+            let resource = kind.group_resource();
+            let range =
+                Range { count_only: true, ..Range::now(registry::keys::collection_range(&resource, "")) };
+            let count = objects.store().range_local(&range).map_or(-1, |result| result.count as i64);
+            self.storage_objects.get_or_create(&vec![("resource", resource.to_string())]).set(count);
+            let labels =
+                vec![("group", resource.group.to_string()), ("resource", resource.resource.to_string())];
+            self.resource_objects.get_or_create(&labels).set(count);
+        }
     }
 
     /// Renders all metrics in the Prometheus text format.
@@ -157,13 +178,6 @@ impl GaugeGuard {
     pub(crate) fn new(gauge: &Gauge) -> GaugeGuard {
         gauge.inc();
         GaugeGuard(gauge.clone())
-    }
-
-    /// Increments `gauge`, or returns `None` if it has already reached `limit`.
-    pub(crate) fn with_limit(gauge: &Gauge, limit: i64) -> Option<GaugeGuard> {
-        let before = gauge.inc();
-        let guard = GaugeGuard(gauge.clone());
-        (before < limit).then_some(guard)
     }
 }
 
@@ -184,22 +198,30 @@ mod tests {
             RequestLabels { verb: "get".into(), user: "a\"b".into(), code: 200, ..Default::default() };
         metrics.count_request(labels.clone());
         metrics.count_request(labels);
-        metrics.observe_duration("get", Duration::from_millis(3));
+        metrics.requests.record(&requests::Completed {
+            info: &crate::RequestInfo::parse(&http::Method::GET, "/api/v1/nodes/a", ""),
+            is_known: true,
+            is_apply: false,
+            is_dry_run: false,
+            is_terminated: false,
+            code: 200,
+            duration: std::time::Duration::from_millis(3),
+            excluded: std::time::Duration::ZERO,
+        });
         metrics.panics.inc();
         let text = metrics.encode();
         assert!(text.contains(r#"code="200",user="a\"b"} 2"#), "{text}");
         let bucket = text.lines().find(|line| line.contains(r#"le="0.005""#)).unwrap_or_default();
         assert!(bucket.starts_with("apiserver_request_duration_seconds_bucket{"), "{text}");
-        assert!(bucket.contains(r#"verb="get""#) && bucket.ends_with("} 1"), "{text}");
+        assert!(bucket.contains(r#"verb="GET""#) && bucket.ends_with("} 1"), "{text}");
         assert!(text.contains("\napiserver_request_panics_total 1\n"), "{text}");
     }
 
     #[test]
-    fn guard_enforces_the_limit_and_decrements_on_drop() {
+    fn guard_decrements_on_drop() {
         let gauge = Gauge::default();
-        let first = GaugeGuard::with_limit(&gauge, 1);
-        assert!(first.is_some());
-        assert!(GaugeGuard::with_limit(&gauge, 1).is_none());
+        let first = GaugeGuard::new(&gauge);
+        assert_eq!(gauge.get(), 1);
         drop(first);
         assert_eq!(gauge.get(), 0);
     }

@@ -3,12 +3,14 @@
 
 pub(crate) mod delivery;
 pub(crate) mod encode;
+mod yaml;
 
 use std::convert::Infallible;
 
 use apimachinery::ApiError;
 use axum::body::Body;
 use bytes::Bytes;
+use futures::StreamExt;
 use http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER,
 };
@@ -19,6 +21,7 @@ use tower::ServiceExt;
 use tower_http::CompressionLevel;
 use tower_http::compression::Compression;
 
+pub(crate) use self::yaml::{yaml, yaml_item};
 use crate::request::negotiate::{Encoding, Format};
 
 /// The result of a request handler.
@@ -26,6 +29,14 @@ pub(crate) type HandlerResult = Result<Response<Body>, ApiError>;
 
 /// Header that carries the request ID. The ID is echoed in the response and stored with each write.
 pub(crate) const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
+
+/// Response extension that marks a list whose body is encoded as it is read. Its chunks end between items.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StreamedList;
+
+fn is_streamed_list(response: &Response<Body>) -> bool {
+    response.extensions().get::<StreamedList>().is_some()
+}
 
 /// Builds a response from a complete body.
 pub(crate) fn bytes(code: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
@@ -52,11 +63,6 @@ pub(crate) fn value(code: StatusCode, value: &Value, encoding: Encoding) -> Resp
         }
         Encoding::Yaml => bytes(code, "application/yaml", yaml(value)),
     }
-}
-
-/// Serializes a value as YAML.
-pub(crate) fn yaml(value: &Value) -> String {
-    yaml_serde::to_string(value).expect("invariant: a JSON value is valid YAML")
 }
 
 /// Builds a plain-text response.
@@ -105,18 +111,25 @@ pub(crate) fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
     }
 }
 
-/// Pretty-prints a JSON response. Streaming responses such as watches are left unchanged.
+/// Pretty-prints a JSON response. Streams other than lists, such as watches, are left unchanged.
 pub(crate) async fn indented(response: Response<Body>) -> Response<Body> {
     let headers = response.headers();
     let is_json = headers.get(CONTENT_TYPE).is_some_and(|media_type| media_type == "application/json");
     let is_complete = http_body::Body::size_hint(response.body()).exact().is_some_and(|bytes| bytes > 0);
+    if is_json && is_streamed_list(&response) {
+        // After the first chunk, the position is inside the list object and its array.
+        let indented = |(index, chunk): (usize, Result<Bytes, axum::Error>)| {
+            chunk.map(|chunk| indent(&chunk, if index == 0 { 0 } else { 2 }))
+        };
+        return response.map(|body| Body::from_stream(body.into_data_stream().enumerate().map(indented)));
+    }
     if !is_json || !is_complete {
         return response;
     }
     let (mut parts, body) = response.into_parts();
     parts.headers.remove(CONTENT_LENGTH);
     match axum::body::to_bytes(body, usize::MAX).await {
-        Ok(json) => Response::from_parts(parts, Body::from(indent(&json))),
+        Ok(json) => Response::from_parts(parts, Body::from(indent(&json, 0))),
         Err(failure) => error(&ApiError::internal(failure), Format::JSON),
     }
 }
@@ -125,15 +138,15 @@ pub(crate) async fn indented(response: Response<Body>) -> Response<Body> {
 const INDENTED_GROWTH_MAX: usize = 8;
 
 /// Indents valid, compact JSON without parsing it into a tree. JSON that would grow too much stays compact.
-fn indent(json: &[u8]) -> Vec<u8> {
+fn indent(json: &[u8], mut depth: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
-    let (mut depth, mut in_text, mut is_escaped) = (0_usize, false, false);
+    let (mut in_text, mut is_escaped) = (false, false);
     let new_line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.resize(out.len() + 2 * depth, b' ');
     };
     for (i, &byte) in json.iter().enumerate() {
-        if out.len() > INDENTED_GROWTH_MAX * json.len() {
+        if out.len() > INDENTED_GROWTH_MAX * json.len().max(8) {
             return json.to_vec();
         }
         if in_text {
@@ -171,11 +184,11 @@ fn indent(json: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Compresses a large response with gzip. Streams of unknown length are not compressed, because buffering
+/// Compresses a large response with gzip. Streams other than lists are not compressed, because buffering
 /// would delay their events.
 pub(crate) async fn compressed(response: Response<Body>) -> Response<Body> {
     let exact = http_body::Body::size_hint(response.body()).exact();
-    if exact.is_none_or(|bytes| bytes < COMPRESSED_BYTES_MIN) {
+    if exact.is_none_or(|bytes| bytes < COMPRESSED_BYTES_MIN) && !is_streamed_list(&response) {
         return response;
     }
     let response = Mutex::new(response);
@@ -200,6 +213,6 @@ mod tests {
         let object = json!({"a": {"b": [1, {"c": "x\\\" {[,: y"}], "d": {}, "e": []}, "f": null, "g": "\\"});
         let compact = object.to_string();
         let expected = serde_json::to_string_pretty(&object).expect("JSON");
-        assert_eq!(String::from_utf8_lossy(&indent(compact.as_bytes())), expected);
+        assert_eq!(String::from_utf8_lossy(&indent(compact.as_bytes(), 0)), expected);
     }
 }

@@ -71,6 +71,7 @@ pub(crate) fn router(
         .route("/version", get(version))
         .route("/version/", get(version))
         .route("/metrics", get(metrics))
+        .route("/debug/api_priority_and_fairness/{table}", get(flow_control_dump))
         .route("/api", get(core_versions))
         .route("/api/", get(core_versions))
         .route("/api/{version}", get(core_resources))
@@ -184,7 +185,15 @@ fn platform() -> &'static str {
 }
 
 async fn metrics(State(server): Shared) -> Response<Body> {
+    server.metrics.count_objects(&server.registry);
     response::text(StatusCode::OK, server.metrics.encode())
+}
+
+async fn flow_control_dump(State(server): Shared, Path(table): Path<String>) -> Response<Body> {
+    match crate::flow_control::debug::dump(&server.flow_control.levels(), &table) {
+        Some(table) => response::text(StatusCode::OK, table),
+        None => response::text(StatusCode::NOT_FOUND, "404 page not found\n"),
+    }
 }
 
 async fn paths(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {

@@ -124,7 +124,7 @@ impl ApiServer {
             admission: config.admission,
             tokens: config.tokens,
             lookup,
-            flow_control: FlowControl::new(metrics.rejected.clone()),
+            flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),
             metrics,
             quorum: QuorumMonitor::default(),
             readiness: Readiness::new(config.store.clone()),
@@ -145,6 +145,12 @@ impl ApiServer {
             let server = Arc::clone(&server);
             async move {
                 server.tasks.stop.run_until_cancelled(server.quorum.run(&server.store)).await;
+            }
+        });
+        tasks.spawn({
+            let server = Arc::clone(&server);
+            async move {
+                server.tasks.stop.run_until_cancelled(server.flow_control.run(&server.registry)).await;
             }
         });
         tasks.spawn(bootstrap::run(Arc::clone(&server), tasks.stop.clone()));

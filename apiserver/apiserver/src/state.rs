@@ -31,7 +31,7 @@ pub(crate) struct ServerState {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) readiness: Readiness,
     pub(crate) quorum: QuorumMonitor,
-    pub(crate) flow_control: Arc<FlowControl>,
+    pub(crate) flow_control: FlowControl,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
     pub(crate) audit: Option<Arc<dyn AuditSink>>,
     pub(crate) tasks: Tasks,

@@ -2,6 +2,8 @@
 //!
 //! The upstream counterparts are `pkg/apis/flowcontrol` and `pkg/registry/flowcontrol`.
 
+mod conditions;
+pub mod defaults;
 mod flow_schema;
 mod priority_level_configuration;
 

@@ -72,6 +72,7 @@ mod storage;
 pub use catalog::{Catalog, CatalogError, SharedCatalog};
 pub use conversion::{Conversion, ConversionError, Converter};
 pub use field_ref::FieldRef;
+pub use flowcontrol::defaults as flow_control_defaults;
 pub use json::Fields;
 pub use kind::builder::KindBuilder;
 pub use kind::{Deletion, GarbageCollectionPolicy, Kind, ScalePaths, Scope, Subresource};

@@ -7,6 +7,8 @@
 //! administrator can delete it permanently. The system namespaces and the `kubernetes` Service are recreated
 //! when deleted.
 
+pub mod flow_control;
+
 use apimachinery::{ApiError, object, time};
 use auth::bootstrap_policy::{Reconciled, reconcile};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -45,6 +47,8 @@ pub async fn bootstrap(registry: &Registry, port: u16, mut objects: Vec<Value>) 
         Err(error) if error.code == 422 => {}
         created => created?,
     }
+    flow_control::ensure_defaults(registry).await?;
+    flow_control::update_conditions(registry, &flow_control::Configuration::read(registry)?).await?;
     mark_service_cidr_ready(registry).await
 }
 

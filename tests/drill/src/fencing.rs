@@ -314,7 +314,7 @@ impl Writes {
         let mut writes = Writes { acknowledged: 0, fenced: 0 };
         let ours = ["system:kube-controller-manager", "system:kube-scheduler"];
         let reading = ["get", "list", "watch"].map(|verb| format!("verb=\"{verb}\""));
-        let lines = metrics.lines().filter(|line| line.starts_with("apiserver_request_total{"));
+        let lines = metrics.lines().filter(|line| line.starts_with("xebec_user_requests_total{"));
         let lines = lines.filter(|line| ours.iter().any(|user| line.contains(&format!("user=\"{user}\""))));
         let written = WRITTEN.map(|path| format!("resource=\"{}\"", path.rsplit('/').next().unwrap_or(path)));
         let lines = lines.filter(|line| written.iter().any(|resource| line.contains(resource)));
@@ -337,11 +337,11 @@ mod tests {
     #[test]
     fn only_writes_of_controllers_and_scheduler_count() {
         let metrics = r#"
-apiserver_request_total{verb="create",resource="pods",code="201",user="system:kube-controller-manager"} 3
-apiserver_request_total{verb="list",resource="pods",code="200",user="system:kube-controller-manager"} 9
-apiserver_request_total{verb="update",resource="pods",code="412",user="system:kube-scheduler"} 2
-apiserver_request_total{verb="create",resource="pods",code="201",user="kubernetes-admin"} 5
-apiserver_request_total{verb="create",resource="configmaps",code="412",user="system:kube-controller-manager"} 7
+xebec_user_requests_total{verb="create",resource="pods",code="201",user="system:kube-controller-manager"} 3
+xebec_user_requests_total{verb="list",resource="pods",code="200",user="system:kube-controller-manager"} 9
+xebec_user_requests_total{verb="update",resource="pods",code="412",user="system:kube-scheduler"} 2
+xebec_user_requests_total{verb="create",resource="pods",code="201",user="kubernetes-admin"} 5
+xebec_user_requests_total{verb="create",resource="configmaps",code="412",user="system:kube-controller-manager"} 7
 "#;
         let writes = Writes::counted(metrics);
         assert_eq!((writes.acknowledged, writes.fenced), (3, 2));

@@ -1,10 +1,11 @@
 //! Cost filter: charges a resource request for the bytes that it processes, which are those of its body and of
 //! the stored object that it names. Lists and watches charge for their objects as they find them.
 
+use apimachinery::ApiError;
 use axum::body::Body;
 use http::Request;
 
-use crate::flow_control::Pool;
+use crate::flow_control::{Account, Pool, Reservation};
 use crate::request::body::{BODY_BYTES_MAX, read_body};
 use crate::request::call::ApiCall;
 use crate::request::negotiate::Format;
@@ -25,19 +26,8 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
     if info.is_long_running() {
         return handler(request).await;
     }
-    let (mut body_bytes, mut _body_memory) = (0, None);
-    if info.is_mutating() {
-        let declared = http_body::Body::size_hint(request.body()).upper().unwrap_or(u64::MAX);
-        let reserved = usize::try_from(declared).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
-        _body_memory = Some(account.reserve(Pool::Bodies, reserved).await?);
-        let body = read_body(std::mem::take(request.body_mut())).await?;
-        body_bytes = body.len();
-        if body_bytes < reserved {
-            _body_memory = None;
-            _body_memory = Some(account.reserve(Pool::Bodies, body_bytes).await?);
-        }
-        *request.body_mut() = Body::from(body);
-    }
+    let (body_bytes, _body_memory) =
+        if info.is_mutating() { buffer(account, request.body_mut()).await? } else { Default::default() };
     let kind =
         call.catalog.resource(&info.group, &info.version, &info.resource).filter(|_| !info.name.is_empty());
     let stored_bytes = kind.map_or(0, |kind| server.registry.stored_bytes(kind, &info.namespace, &info.name));
@@ -50,4 +40,19 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
     // Reserved beforehand, because a write that has taken effect must not be rejected with 429.
     account.reserve_response(bytes).await?;
     account.run(decoded_bytes, handler(request)).await
+}
+
+/// Reads `body` into reserved memory and returns its length.
+pub(super) async fn buffer(account: &Account, body: &mut Body) -> Result<(usize, Reservation), ApiError> {
+    let declared = http_body::Body::size_hint(body).upper().unwrap_or(u64::MAX);
+    let reserved = usize::try_from(declared).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
+    let mut memory = account.reserve(Pool::Bodies, reserved).await?;
+    let bytes = read_body(std::mem::take(body)).await?;
+    let length = bytes.len();
+    if length < reserved {
+        drop(memory);
+        memory = account.reserve(Pool::Bodies, length).await?;
+    }
+    *body = Body::from(bytes);
+    Ok((length, memory))
 }

@@ -7,7 +7,7 @@ use apimachinery::ApiError;
 use crate::request::query::Query;
 
 /// Maximum duration of a request that is not long-running.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the request timeout: the `timeout` parameter, capped at [`REQUEST_TIMEOUT`].
 pub(super) fn request_timeout(query: &Query) -> Result<Duration, ApiError> {

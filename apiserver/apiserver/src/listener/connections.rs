@@ -1,7 +1,9 @@
 //! Connection limits. At a limit, a new connection displaces one that has not authenticated, so that clients
-//! without credentials cannot lock out those that have them. There is no upstream counterpart.
+//! without credentials cannot lock out those that have them. Authenticated connections never take the last
+//! slots, and are displaced in turn, starting with the tenant that has the most. There is no upstream counterpart.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeSet, HashMap};
+use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -10,95 +12,147 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of concurrent connections across all listeners. An HTTP/2 client needs only one.
 const CONNECTIONS_MAX: usize = 4096;
-/// Maximum number of connections from one IP address, so that a single client cannot starve the others.
-const CONNECTIONS_PER_IP_MAX: usize = CONNECTIONS_MAX / 4 * 3;
+const CONNECTIONS_MIN: usize = 16;
+/// The connections take at most one in this many file descriptors. The store, the etcd API and the connections
+/// that requests open to kubelets and webhooks need the others.
+const DESCRIPTORS_PER_CONNECTION: u64 = 4;
 
 /// The open connections.
-#[derive(Debug, Default)]
-pub(super) struct Connections(Mutex<Table>);
+#[derive(Debug)]
+pub(super) struct Connections {
+    limit: usize,
+    table: Mutex<Table>,
+}
 
 #[derive(Debug, Default)]
 struct Table {
-    clients: HashMap<IpAddr, Client>,
-    count: usize,
+    open: HashMap<u64, Connection>,
+    per_address: HashMap<IpAddr, usize>,
+    unauthenticated: Groups<IpAddr>,
+    authenticated: Groups<String>,
     next_id: u64,
 }
 
-/// The connections from one IP address.
-#[derive(Debug, Default)]
-struct Client {
+#[derive(Debug)]
+struct Connection {
+    address: IpAddr,
+    tenant: Option<String>,
+    displaced: CancellationToken,
+}
+
+/// Connection IDs, which are in order of age, by owner.
+#[derive(Debug)]
+struct Groups<K> {
+    groups: HashMap<K, BTreeSet<u64>>,
     count: usize,
-    /// The connections that can be displaced, oldest first.
-    unauthenticated: BTreeMap<u64, CancellationToken>,
+}
+
+impl<K> Default for Groups<K> {
+    fn default() -> Self {
+        Groups { groups: HashMap::new(), count: 0 }
+    }
+}
+
+impl<K: Eq + Hash> Groups<K> {
+    fn insert(&mut self, owner: K, id: u64) {
+        self.groups.entry(owner).or_default().insert(id);
+        self.count += 1;
+    }
+
+    fn remove(&mut self, owner: &K, id: u64) {
+        let Some(group) = self.groups.get_mut(owner) else { return };
+        self.count -= usize::from(group.remove(&id));
+        if group.is_empty() {
+            self.groups.remove(owner);
+        }
+    }
+
+    fn largest(&self) -> Option<&BTreeSet<u64>> {
+        self.groups.values().max_by_key(|group| group.len())
+    }
 }
 
 /// Guard that counts one connection against the limits.
 #[derive(Debug)]
 pub(super) struct ConnectionSlot {
     connections: Arc<Connections>,
-    address: IpAddr,
     id: u64,
     /// Canceled when the slot has been given to another connection. This one must then close.
     pub(super) displaced: CancellationToken,
 }
 
 impl Connections {
-    /// Reserves a slot for `address`, or returns `None` if authenticated connections have reached a limit.
+    /// Creates the table for a process that may open `descriptors` files, or any number.
+    pub(super) fn new(descriptors: Option<u64>) -> Arc<Connections> {
+        let allowed = descriptors.and_then(|count| usize::try_from(count / DESCRIPTORS_PER_CONNECTION).ok());
+        let limit = allowed.unwrap_or(usize::MAX).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX);
+        Arc::new(Connections { limit, table: Mutex::default() })
+    }
+
+    /// Returns the limit for one IP address, so that a single host cannot starve the others.
+    fn per_address_limit(&self) -> usize {
+        self.limit / 4 * 3
+    }
+
+    /// Reserves a slot for `address`, or returns `None` if its authenticated connections have reached the limit.
     pub(super) fn reserve(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionSlot> {
-        let mut table = self.0.lock();
-        if table.clients.get(&address).is_some_and(|client| client.count >= CONNECTIONS_PER_IP_MAX) {
-            table.displace(address)?;
-        } else if table.count >= CONNECTIONS_MAX {
+        let mut table = self.table.lock();
+        if table.per_address.get(&address).is_some_and(|count| *count >= self.per_address_limit()) {
+            let oldest = *table.unauthenticated.groups.get(&address)?.first()?;
+            table.close(oldest);
+        } else if table.open.len() >= self.limit {
             // A flood displaces its own connections, not those of a client that is about to authenticate.
-            let (busiest, _) = table.clients.iter().max_by_key(|(_, client)| client.unauthenticated.len())?;
-            let busiest = *busiest;
-            table.displace(busiest)?;
+            let oldest = *table.unauthenticated.largest()?.first()?;
+            table.close(oldest);
         }
         let (id, displaced) = (table.next_id, CancellationToken::new());
         table.next_id += 1;
-        table.count += 1;
-        let client = table.clients.entry(address).or_default();
-        client.count += 1;
-        client.unauthenticated.insert(id, displaced.clone());
-        Some(ConnectionSlot { connections: Arc::clone(self), address, id, displaced })
+        *table.per_address.entry(address).or_default() += 1;
+        table.unauthenticated.insert(address, id);
+        table.open.insert(id, Connection { address, tenant: None, displaced: displaced.clone() });
+        Some(ConnectionSlot { connections: Arc::clone(self), id, displaced })
     }
 }
 
 impl Table {
-    /// Frees the slot of the oldest unauthenticated connection from `address`, if there is one.
-    fn displace(&mut self, address: IpAddr) -> Option<()> {
-        let (id, displaced) = self.clients.get_mut(&address)?.unauthenticated.pop_first()?;
+    /// Frees a slot and makes its connection close.
+    fn close(&mut self, id: u64) {
+        let Some(Connection { address, tenant, displaced }) = self.open.remove(&id) else { return };
         displaced.cancel();
-        self.release(address, id);
-        Some(())
-    }
-
-    fn release(&mut self, address: IpAddr, id: u64) {
-        let Some(client) = self.clients.get_mut(&address) else { return };
-        client.unauthenticated.remove(&id);
-        client.count -= 1;
-        self.count -= 1;
-        if client.count == 0 {
-            self.clients.remove(&address);
+        match tenant {
+            Some(tenant) => self.authenticated.remove(&tenant, id),
+            None => self.unauthenticated.remove(&address, id),
+        }
+        if let Some(count) = self.per_address.remove(&address).filter(|count| *count > 1) {
+            self.per_address.insert(address, count - 1);
         }
     }
 }
 
 impl ConnectionSlot {
-    /// Records that the client has presented a valid credential, after which it keeps its slot.
-    pub(super) fn mark_authenticated(&self) {
-        if let Some(client) = self.connections.0.lock().clients.get_mut(&self.address) {
-            client.unauthenticated.remove(&self.id);
+    /// Records that the client has presented a valid credential of `tenant`. A tenant may have half of the slots,
+    /// which leaves some to others behind the same address, and all tenants together seven eighths.
+    pub(super) fn mark_authenticated(&self, tenant: &str) {
+        let (limit, mut table) = (self.connections.limit, self.connections.table.lock());
+        let Some(connection) = table.open.get_mut(&self.id).filter(|open| open.tenant.is_none()) else {
+            return;
+        };
+        connection.tenant = Some(tenant.to_owned());
+        let address = connection.address;
+        table.unauthenticated.remove(&address, self.id);
+        table.authenticated.insert(tenant.to_owned(), self.id);
+        let tenants = &table.authenticated;
+        let over_share = tenants.groups.get(tenant).filter(|own| own.len() > limit / 2);
+        let excess = over_share.or_else(|| (tenants.count > limit / 8 * 7).then(|| tenants.largest())?);
+        if let Some(oldest) = excess.and_then(BTreeSet::first).copied() {
+            table.close(oldest);
         }
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut table = self.connections.0.lock();
-        if !self.displaced.is_cancelled() {
-            table.release(self.address, self.id);
-        }
+        self.connections.table.lock().close(self.id);
     }
 }
 
@@ -108,33 +162,51 @@ mod tests {
 
     #[test]
     fn connections_are_limited_per_ip() {
-        let addresses = Arc::new(Connections::default());
+        let addresses = Connections::new(None);
         let (greedy, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
         let reserved = std::iter::from_fn(|| addresses.reserve(greedy));
-        let mut slots: Vec<ConnectionSlot> = reserved.inspect(ConnectionSlot::mark_authenticated).collect();
-        assert_eq!(slots.len(), CONNECTIONS_PER_IP_MAX);
+        let mut slots: Vec<ConnectionSlot> =
+            reserved.inspect(|slot| slot.mark_authenticated(&slot.id.to_string())).collect();
+        assert_eq!(slots.len(), CONNECTIONS_MAX / 4 * 3);
         assert!(addresses.reserve(other).is_some());
         slots.pop();
         assert!(addresses.reserve(greedy).is_some());
         slots.clear();
-        assert!(addresses.0.lock().clients.is_empty());
+        assert!(addresses.table.lock().per_address.is_empty());
+    }
+
+    #[test]
+    fn authenticated_floods_leave_slots_and_descriptors_to_others() {
+        for (hosts, tenants) in [(1, 1), (2, 1), (2, 2), (50, 9)] {
+            let connections = Connections::new(Some(1024));
+            let connect = |host: usize, tenant: &str| {
+                let slot = connections.reserve(IpAddr::from([10, 0, 0, host as u8])).expect("a slot");
+                slot.mark_authenticated(tenant);
+                slot
+            };
+            let before = connect(0, "other");
+            let flood: Vec<_> = (0..2000).map(|n| connect(n % hosts, &(n % tenants).to_string())).collect();
+            assert!(flood.iter().filter(|slot| !slot.displaced.is_cancelled()).count() < 256);
+            let kept = [before, connect(0, "other"), connect(255, "third")];
+            assert!(kept.iter().all(|slot| !slot.displaced.is_cancelled()));
+        }
     }
 
     #[test]
     fn a_flood_displaces_only_its_own_connections() {
         for flooders in [1, 2, 200] {
-            let connections = Arc::new(Connections::default());
+            let connections = Connections::new(None);
             let reserve =
                 |host: usize| connections.reserve(IpAddr::from([10, 0, 0, host as u8])).expect("a slot");
             let (neighbor, handshaking) = (reserve(0), reserve(255));
-            neighbor.mark_authenticated();
+            neighbor.mark_authenticated("neighbor");
             let flood: Vec<_> = (0..2 * CONNECTIONS_MAX).map(|n| reserve(n % flooders)).collect();
             let open = flood.iter().filter(|slot| !slot.displaced.is_cancelled()).count();
             assert!(open + 2 <= CONNECTIONS_MAX);
             let kept = [neighbor, handshaking, reserve(0), reserve(254)];
             assert!(kept.iter().all(|slot| !slot.displaced.is_cancelled()));
             drop((flood, kept));
-            assert_eq!(connections.0.lock().count, 0);
+            assert_eq!(connections.table.lock().open.len(), 0);
         }
     }
 }

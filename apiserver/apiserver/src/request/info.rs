@@ -114,12 +114,12 @@ impl RequestInfo {
         info
     }
 
-    /// Returns whether the request counts against the limit on mutating requests.
+    /// Returns whether the request can change anything.
     pub fn is_mutating(&self) -> bool {
         !matches!(self.verb.as_str(), "get" | "list" | "watch" | "head" | "options")
     }
 
-    /// Returns whether the request is long-running, and so exempt from the timeout and the in-flight limits.
+    /// Returns whether the request is long-running, and so exempt from the timeout.
     pub fn is_long_running(&self) -> bool {
         self.verb == "watch" || Methods::of(&self.subresource).is_long_running
     }

@@ -4,10 +4,9 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use apimachinery::ApiError;
 use axum::body::Body;
 use bytes::{Buf, Bytes};
 use http::Response;
@@ -16,7 +15,6 @@ use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::flow_control::Account;
-use crate::request::negotiate::Format;
 use crate::response;
 use crate::tasks::Tasks;
 
@@ -25,29 +23,22 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum time to send a response, the same as the request timeout.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ties `account` to the delivery of a response whose body is complete in memory.
-pub(crate) async fn holding(
-    response: Response<Body>,
-    account: Arc<Account>,
-    tasks: &Tasks,
-) -> Response<Body> {
-    if response::length(&response) <= CHUNK_BYTES {
+/// Ties `account` to the delivery of a response whose body is complete in memory or a streamed list.
+pub(crate) fn holding(response: Response<Body>, account: Arc<Account>, tasks: &Tasks) -> Response<Body> {
+    let bytes_left = (!response::is_streamed_list(&response)).then(|| response::length(&response));
+    if bytes_left.is_some_and(|bytes| bytes <= CHUNK_BYTES) {
         return response;
     }
-    let (parts, body) = response.into_parts();
-    let bytes = match axum::body::to_bytes(body, usize::MAX).await {
-        Ok(bytes) => bytes,
-        Err(failure) => return response::error(&ApiError::internal(failure), Format::JSON),
-    };
-    let bytes_left = bytes.len();
-    let unsent = Arc::new(Mutex::new(Some(Unsent { bytes, _account: account })));
+    let (parts, rest) = response.into_parts();
+    let unsent = Unsent { bytes: Bytes::new(), rest, reader: None, _account: account };
+    let unsent = Arc::new(Mutex::new(Some(unsent)));
     let (expiring, dropped) = (Arc::downgrade(&unsent), CancellationToken::new());
     let body = Delivery { unsent, bytes_left, _timer: dropped.clone().drop_guard() };
     // A connection that cannot write does not poll its body, so the timer needs its own task.
     tasks.spawn(async move {
         dropped.run_until_cancelled(tokio::time::sleep(SEND_TIMEOUT)).await;
-        if let Some(unsent) = expiring.upgrade() {
-            unsent.lock().take();
+        if let Some(reader) = expiring.upgrade().and_then(|unsent| unsent.lock().take()?.reader) {
+            reader.wake();
         }
     });
     Response::from_parts(parts, Body::new(body))
@@ -55,13 +46,18 @@ pub(crate) async fn holding(
 
 struct Unsent {
     bytes: Bytes,
+    /// What follows `bytes`.
+    rest: Body,
+    /// The task that last waited for `rest`.
+    reader: Option<Waker>,
     _account: Arc<Account>,
 }
 
 struct Delivery {
     /// `None` once the response has been sent or has timed out.
     unsent: Arc<Mutex<Option<Unsent>>>,
-    bytes_left: usize,
+    /// `None` while the length is unknown.
+    bytes_left: Option<usize>,
     _timer: DropGuard,
 }
 
@@ -69,31 +65,41 @@ impl http_body::Body for Delivery {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let this = self.get_mut();
-        if this.bytes_left == 0 {
+        if this.bytes_left == Some(0) {
             return Poll::Ready(None);
         }
         let mut unsent = this.unsent.lock();
-        let Some(Unsent { bytes, .. }) = unsent.as_mut() else {
+        let Some(Unsent { bytes, rest, reader, .. }) = unsent.as_mut() else {
             let reason = "the client did not read the response in time";
             return Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::TimedOut, reason))));
         };
+        while bytes.is_empty() {
+            *reader = Some(context.waker().clone());
+            match ready!(Pin::new(&mut *rest).poll_frame(context)) {
+                Some(frame) => *bytes = frame.map_err(io::Error::other)?.into_data().unwrap_or_default(),
+                None => {
+                    (*unsent, this.bytes_left) = (None, Some(0));
+                    return Poll::Ready(None);
+                }
+            }
+        }
         // A copy, because a slice in the connection's buffer would keep the whole response allocated.
         let chunk = Bytes::copy_from_slice(&bytes[..bytes.len().min(CHUNK_BYTES)]);
         bytes.advance(chunk.len());
-        this.bytes_left = bytes.len();
-        if this.bytes_left == 0 {
+        this.bytes_left = this.bytes_left.map(|left| left.saturating_sub(chunk.len()));
+        if this.bytes_left == Some(0) {
             *unsent = None;
         }
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.bytes_left == 0
+        self.bytes_left == Some(0)
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.bytes_left as u64)
+        self.bytes_left.map_or_else(SizeHint::default, |left| SizeHint::with_exact(left as u64))
     }
 }

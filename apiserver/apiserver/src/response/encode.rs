@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use apimachinery::{ApiError, object};
 use axum::body::Body;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kinds::Kind;
@@ -21,12 +23,10 @@ use crate::request::call::ApiCall;
 use crate::request::negotiate::{Encoding, Format, View};
 use crate::response::{self, HandlerResult};
 
-/// Number and size of the list items decoded and converted in one batch. The task yields to the runtime between
-/// batches.
+/// Number of list items decoded and converted in one batch. The task yields to the runtime between batches.
 const DECODE_BATCH: usize = 64;
-const DECODE_BATCH_BYTES: usize = 128 * 1024;
-/// How many times faster stored bytes are copied than decoded.
-const COPY_SPEEDUP: usize = 256;
+/// Stored size of the list items that are encoded at a time. A longer list is streamed.
+const LIST_CHUNK_BYTES: usize = 128 * 1024;
 /// Approximate maximum size of a batch of watch events written as one chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -111,18 +111,11 @@ impl Encoder {
         if let Some(remaining) = page.remaining {
             metadata["remainingItemCount"] = json!(remaining);
         }
-        let bytes: usize = page.items.iter().map(|item| item.body().len()).sum();
-        if self.splices() {
-            return self
-                .account
-                .run(bytes / COPY_SPEEDUP, async { Ok(self.spliced_list(&metadata, &page.items)) })
-                .await;
-        }
-        self.account.run(bytes, self.decoded_list(metadata, &page.items)).await
+        self.streamed_list(metadata, &page.items).await
     }
 
-    /// Encodes a list item by item, because decoded objects are many times larger than their bytes.
-    async fn decoded_list(&self, metadata: Value, mut items: &[StoredObject]) -> HandlerResult {
+    /// Encodes a list chunk by chunk as the client reads it.
+    async fn streamed_list(&self, metadata: Value, items: &[StoredObject]) -> HandlerResult {
         let (mut envelope, field) = match self.format.view {
             View::Table => (self.table(metadata, Vec::new(), true), "rows"),
             View::Metadata => (
@@ -139,50 +132,91 @@ impl Encoder {
             return Ok(response::value(StatusCode::OK, &envelope, self.format.encoding));
         }
         envelope.as_object_mut().map(|fields| fields.remove(field));
-        let mut out = match self.format.encoding {
+        let (start, end, media_type) = match self.format.encoding {
             Encoding::Json => {
-                let mut out = envelope.to_string();
-                out.pop();
-                format!("{out},\"{field}\":[")
+                let mut start = envelope.to_string();
+                start.pop();
+                (format!("{start},\"{field}\":["), "]}\n", "application/json")
             }
-            Encoding::Yaml => format!("{}{field}:\n", response::yaml(&envelope)),
+            Encoding::Yaml => (format!("{}{field}:\n", response::yaml(&envelope)), "", "application/yaml"),
         };
-        while !items.is_empty() {
-            let mut bytes = 0;
-            let fitting = items.iter().take(DECODE_BATCH).take_while(|item| {
-                bytes += item.body().len();
-                bytes <= DECODE_BATCH_BYTES
-            });
-            let (batch, rest) = items.split_at(fitting.count().max(1));
-            items = rest;
-            for mut value in registry::decode_all(&self.kind, batch).await? {
-                let item = match self.format.view {
-                    View::Table => self.row(value),
-                    View::Metadata => partial(&value),
-                    View::Full => {
-                        object::clear_type_meta(&mut value);
-                        value
-                    }
-                };
-                match self.format.encoding {
-                    Encoding::Json => out.extend([item.to_string().as_str(), ","]),
-                    Encoding::Yaml => out.push_str(&response::yaml(&Value::Array(vec![item]))),
-                }
-            }
-            if !items.is_empty() {
-                tokio::task::yield_now().await;
-            }
+        let mut chunks = list_chunks(items).into_iter();
+        // Encoded before the response starts, so that a failed conversion can still be reported as a `Status`.
+        let first = chunks.next().unwrap_or_default();
+        let mut start = self.append_items(&first, true, start.into_bytes()).await?;
+        if chunks.len() == 0 {
+            start.extend_from_slice(end.as_bytes());
+            return Ok(response::bytes(StatusCode::OK, media_type, start));
         }
-        Ok(match self.format.encoding {
-            Encoding::Json => {
-                out.pop();
-                response::bytes(StatusCode::OK, "application/json", out + "]}\n")
-            }
-            Encoding::Yaml => response::bytes(StatusCode::OK, "application/yaml", out),
-        })
+        let encoder = self.clone();
+        let rest = stream::iter(chunks).then(move |chunk| encoder.clone().later_items(chunk));
+        let chunks = stream::iter([Ok(start)]).chain(rest).chain(stream::iter([Ok(end.into())]));
+        let mut response = response::bytes(StatusCode::OK, media_type, Bytes::new());
+        *response.body_mut() = Body::from_stream(chunks);
+        response.extensions_mut().insert(response::StreamedList);
+        Ok(response)
     }
 
-    /// Reserves memory for the response that lists `page`, or fails with 429.
+    /// Encodes a chunk of a list whose response has started.
+    async fn later_items(self, items: Vec<StoredObject>) -> Result<Vec<u8>, ApiError> {
+        let is_copied = self.splices();
+        let encoded = async move { self.append_items(&items, false, Vec::new()).await };
+        if is_copied {
+            return encoded.await;
+        }
+        // In a task, because the connection stops polling a response that its client does not read.
+        AbortOnDropHandle::new(tokio::spawn(encoded)).await.map_err(ApiError::internal)?
+    }
+
+    /// Appends list items to `out`, decoding few at a time because decoded objects are many times larger.
+    async fn append_items(
+        &self,
+        items: &[StoredObject],
+        mut is_first: bool,
+        mut out: Vec<u8>,
+    ) -> Result<Vec<u8>, ApiError> {
+        let bytes: usize = items.iter().map(|item| item.body().len() + 64).sum();
+        let mut separate =
+            move |out: &mut Vec<u8>| out.extend((!std::mem::take(&mut is_first)).then_some(b','));
+        if self.splices() {
+            out.reserve(bytes);
+            for item in items {
+                separate(&mut out);
+                item.write_item_json(&mut out);
+            }
+            return Ok(out);
+        }
+        let encoded = async {
+            for (index, batch) in items.chunks(DECODE_BATCH).enumerate() {
+                if index > 0 {
+                    tokio::task::yield_now().await;
+                }
+                for mut value in registry::decode_all(&self.kind, batch).await? {
+                    let item = match self.format.view {
+                        View::Table => self.row(value),
+                        View::Metadata => partial(&value),
+                        View::Full => {
+                            object::clear_type_meta(&mut value);
+                            value
+                        }
+                    };
+                    let text = match self.format.encoding {
+                        Encoding::Json => {
+                            separate(&mut out);
+                            item.to_string()
+                        }
+                        Encoding::Yaml => response::yaml_item(item),
+                    };
+                    out.extend_from_slice(text.as_bytes());
+                }
+            }
+            Ok(out)
+        };
+        self.account.run(bytes, encoded).await
+    }
+
+    /// Reserves memory for the objects of `page`, which the response keeps alive even if the store drops them,
+    /// or fails with 429.
     pub(crate) async fn reserve_list(&self, page: &ListPage) -> Result<(), ApiError> {
         let bytes: usize = page.items.iter().map(|item| item.body().len()).sum();
         self.account.reserve_response(bytes).await
@@ -215,26 +249,6 @@ impl Encoder {
             Ok((line, memory))
         });
         AbortOnDropHandle::new(task).await.map_err(ApiError::internal)?
-    }
-
-    fn spliced_list(&self, metadata: &Value, items: &[StoredObject]) -> Response<Body> {
-        let size: usize = items.iter().map(|item| item.body().len() + 64).sum();
-        let mut out = Vec::with_capacity(size + 256);
-        out.extend_from_slice(b"{\"kind\":\"");
-        out.extend_from_slice(self.kind.list_kind.as_bytes());
-        out.extend_from_slice(b"\",\"apiVersion\":\"");
-        out.extend_from_slice(self.kind.api_version().as_bytes());
-        out.extend_from_slice(b"\",\"metadata\":");
-        out.extend_from_slice(&object::canonical_bytes(metadata));
-        out.extend_from_slice(b",\"items\":[");
-        for (index, item) in items.iter().enumerate() {
-            if index > 0 {
-                out.push(b',');
-            }
-            item.write_item_json(&mut out);
-        }
-        out.extend_from_slice(b"]}\n");
-        response::bytes(StatusCode::OK, "application/json", out)
     }
 
     /// Appends a watch event to `out` as one line. In a Table watch, the `first` event includes the column
@@ -334,6 +348,22 @@ impl Encoder {
         }
         row
     }
+}
+
+/// Splits a list into runs of at most [`LIST_CHUNK_BYTES`], or of one larger item.
+fn list_chunks(items: &[StoredObject]) -> Vec<Vec<StoredObject>> {
+    let (mut chunks, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    for item in items {
+        bytes += item.body().len();
+        match chunks.last_mut() {
+            Some(chunk) if bytes <= LIST_CHUNK_BYTES => chunk.push(item.clone()),
+            _ => {
+                chunks.push(vec![item.clone()]);
+                bytes = item.body().len();
+            }
+        }
+    }
+    chunks
 }
 
 /// Appends the `ERROR` event that terminates a watch.

@@ -61,7 +61,7 @@ async fn version_leader_health_and_metrics_are_served() {
     let text = String::from_utf8_lossy(&metrics.bytes).into_owned();
     assert!(
         text.contains(
-            r#"apiserver_request_total{verb="list",group="",version="v1",resource="pods",subresource="",code="200",user="admin"} 1"#
+            r#"xebec_user_requests_total{verb="list",group="",version="v1",resource="pods",subresource="",code="200",user="admin"} 1"#
         ),
         "{text}"
     );

@@ -303,7 +303,8 @@ fn assert_contains(found: &Value, wanted: &Value, field_path: &str) {
     }
 }
 
-#[tokio::test]
+/// The clock is paused so that the server's periodic status updates do not conflict with the test's writes.
+#[tokio::test(start_paused = true)]
 async fn every_kind_supports_its_verbs_and_has_upstream_columns() {
     let api = Api::start().await;
     api.with_namespace(NAMESPACE).await;

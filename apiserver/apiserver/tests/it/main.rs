@@ -15,6 +15,7 @@ mod discovery;
 mod dynamic_kinds;
 mod every_kind;
 mod eviction;
+mod flow_control;
 mod history;
 mod lists;
 mod metrics_api;

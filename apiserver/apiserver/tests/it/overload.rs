@@ -21,7 +21,7 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const MIB: usize = 1024 * 1024;
 
 /// Starts a server with `count` ConfigMaps of `bytes` each, which everyone may read.
-async fn with_config_maps(count: usize, bytes: usize) -> Api {
+pub(crate) async fn with_config_maps(count: usize, bytes: usize) -> Api {
     let api = Api::start().await;
     for n in 0..count {
         let object = json!({"metadata": {"name": format!("c{n}")}, "data": {"a": "x".repeat(bytes)}});
@@ -79,10 +79,33 @@ async fn unread_lists_hold_their_memory_until_they_are_read_or_time_out() {
 
 #[tokio::test(start_paused = true)]
 async fn one_tenant_cannot_take_all_seats() {
-    let api = with_config_maps(1, 100_000).await;
+    let api = with_config_maps(1, 90_000).await;
     let unread = unread_lists(&api).await;
-    assert_eq!(unread.len(), 300);
+    // The tenant's level has borrowed seats beyond its own 49, of the server's 600.
+    assert!((50..=300).contains(&unread.len()), "{}", unread.len());
     assert_eq!(send_as(&api.user("other"), Method::GET, CONFIG_MAPS, &[], "").await.code, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_are_encoded_as_they_are_read() {
+    let api = with_config_maps(40, 100_000).await;
+    let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+    for (accept, query) in [
+        ("application/json", ""),
+        ("application/json", "pretty=true"),
+        ("application/yaml", ""),
+        (table, "includeObject=Object"),
+    ] {
+        let (client, path) = (tenant(&api, 0), format!("{CONFIG_MAPS}?{query}"));
+        let (response, bytes) = measured(call(&client, Method::GET, &path, &[("accept", accept)], "")).await;
+        assert!(bytes < 2 * MIB, "{accept} {query}: {bytes} bytes");
+        let body = response.into_body().collect().await.expect("a body").to_bytes();
+        let list: serde_json::Value = match accept {
+            "application/yaml" => yaml_serde::from_slice(&body).expect("YAML"),
+            _ => serde_json::from_slice(&body).expect("JSON"),
+        };
+        assert_eq!(list[if accept == table { "rows" } else { "items" }].as_array().map(Vec::len), Some(40));
+    }
 }
 
 #[tokio::test(start_paused = true)]

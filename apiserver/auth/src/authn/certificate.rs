@@ -53,6 +53,11 @@ impl ClientCertificate {
         }
     }
 
+    /// Returns the seconds until the certificate expires.
+    pub fn seconds_left(&self, now: Timestamp) -> i64 {
+        self.valid.end().saturating_sub(now.as_second())
+    }
+
     /// Returns the certificate's user. Validity is checked on every call because a connection can outlive its
     /// certificate.
     pub fn user(&self, now: Timestamp) -> Result<UserInfo, CertificateError> {

@@ -2,10 +2,11 @@
 //!
 //! The upstream counterpart is `pkg/registry/flowcontrol/flowschema`.
 
-use apimachinery::FieldErrors;
+use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::flowcontrol::v1::FlowSchema;
 use serde_json::{Value, json};
 
+use super::{conditions, defaults};
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_zero};
@@ -13,10 +14,11 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 const PRECEDENCE_MAX: i64 = 10_000;
+const VERBS: [&str; 9] =
+    ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<FlowSchema>(|kind| {
-    kind.not_enforced("only the in-flight limits apply").generation(true).strategy(FlowSchemaStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<FlowSchema>(|kind| kind.generation(true).strategy(FlowSchemaStrategy));
 
 struct FlowSchemaStrategy;
 
@@ -41,29 +43,42 @@ impl Strategy for FlowSchemaStrategy {
             }
             _ => {}
         }
-        spec.get2("distinguisherMethod", "type").one_of(errors, &["ByNamespace", "ByUser"]);
+        let (method, methods) = (spec.get("distinguisherMethod"), ["ByNamespace", "ByUser"]);
+        if !method.is_absent() && !methods.contains(&method.get("type").text()) {
+            errors.push(FieldError::not_supported(
+                &method.get("type").path,
+                method.get("type").text(),
+                &methods,
+            ));
+        }
         let level = spec.get2("priorityLevelConfiguration", "name");
         if level.is_zero() {
             level.required(errors, "must reference a priority level");
+        } else {
+            level.check_name(errors, names::dns1123_subdomain);
         }
         for rule in spec.get("rules").items() {
             if rule.get("subjects").is_empty() {
                 rule.get("subjects").required(errors, "subjects must contain at least one value");
             }
             for subject in rule.get("subjects").items() {
-                subject.get("kind").require_one_of(errors, &["Group", "ServiceAccount", "User"]);
+                validate_subject(&subject, errors);
             }
             let (resources, others) = (rule.get("resourceRules"), rule.get("nonResourceRules"));
             if resources.len() + others.len() == 0 {
                 let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
                 rule.required(errors, detail);
             }
-            for rule in resources.items().iter().chain(&others.items()) {
-                if rule.get("verbs").is_empty() {
-                    rule.get("verbs").required(errors, "verbs must contain at least one value");
-                }
-            }
+            resources.items().iter().for_each(|rule| validate_resource_rule(rule, errors));
+            others.items().iter().for_each(|rule| validate_non_resource_rule(rule, errors));
         }
+        if defaults::fixed_spec(name, defaults::flow_schemas).is_some_and(|fixed| fixed != *spec.value) {
+            spec.invalid(errors, &format!("spec of '{name}' must equal the fixed value"));
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        conditions::validate(new, errors);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -89,5 +104,109 @@ impl Strategy for FlowSchemaStrategy {
                 found => found,
             }),
         ]
+    }
+}
+
+fn validate_subject(subject: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let members = [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
+    let kind = subject.get("kind");
+    if members.iter().all(|(name, _)| *name != kind.text()) {
+        errors.push(FieldError::not_supported(&kind.path, kind.text(), &["Group", "ServiceAccount", "User"]));
+        return;
+    }
+    for (name, field) in members {
+        let member = subject.get(field);
+        match (name == kind.text(), member.is_absent()) {
+            (false, true) => {}
+            (false, false) => {
+                member.forbidden(errors, &format!("{field} is forbidden when subject kind is not '{name}'"));
+            }
+            (true, true) => {
+                member.required(errors, &format!("{field} is required when subject kind is '{name}'"))
+            }
+            (true, false) if name == "ServiceAccount" => validate_service_account(&member, errors),
+            (true, false) => {
+                member.get("name").require(errors);
+            }
+        }
+    }
+}
+
+fn validate_service_account(account: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (name, namespace) = (account.get("name"), account.get("namespace"));
+    if name.text() != "*" {
+        name.require_name(errors, names::dns1123_subdomain);
+    }
+    if namespace.is_zero() {
+        namespace.required(errors, "must specify namespace for service account");
+    } else {
+        namespace.check_name(errors, names::dns1123_label);
+    }
+}
+
+/// Returns the members of `list`, or none if it has a wildcard, which must stand alone.
+fn named<'a>(list: &FieldRef<'a>, plural: &str, errors: &mut FieldErrors) -> Vec<FieldRef<'a>> {
+    let items = list.items();
+    if items.iter().all(|item| item.text() != "*") {
+        return items;
+    }
+    if items.len() > 1 {
+        list.invalid(errors, &format!("if '*' is present, must not specify other {plural}"));
+    }
+    Vec::new()
+}
+
+fn validate_verbs(verbs: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if verbs.is_empty() {
+        verbs.required(errors, "verbs must contain at least one value");
+    }
+    if named(verbs, "verbs", errors).iter().any(|verb| !VERBS.contains(&verb.text())) {
+        errors.push(FieldError::not_supported(&verbs.path, verbs.value.clone(), &VERBS));
+    }
+}
+
+fn validate_resource_rule(rule: &FieldRef<'_>, errors: &mut FieldErrors) {
+    validate_verbs(&rule.get("verbs"), errors);
+    for (list, noun) in [(rule.get("apiGroups"), "api group"), (rule.get("resources"), "resource")] {
+        if list.is_empty() {
+            list.required(errors, &format!("resource rules must supply at least one {noun}"));
+        }
+        named(&list, &format!("{noun}s"), errors);
+    }
+    let namespaces = rule.get("namespaces");
+    if namespaces.is_empty() && !rule.get("clusterScope").is_true() {
+        namespaces.required(
+            errors,
+            "resource rules that are not cluster scoped must supply at least one namespace",
+        );
+    }
+    for namespace in named(&namespaces, "namespaces", errors) {
+        for reason in names::dns1123_label(namespace.text()) {
+            namespace.invalid(
+                errors,
+                &format!("each member of this list must be '*' or a DNS-1123 label; {reason}"),
+            );
+        }
+    }
+}
+
+fn validate_non_resource_rule(rule: &FieldRef<'_>, errors: &mut FieldErrors) {
+    validate_verbs(&rule.get("verbs"), errors);
+    let urls = rule.get("nonResourceURLs");
+    if urls.is_empty() {
+        urls.required(errors, "nonResourceURLs must contain at least one value");
+    }
+    for url in named(&urls, "non-resource URLs", errors) {
+        let reason = match url.text() {
+            "" => "must not be empty",
+            path if !path.starts_with('/') => "must start with slash",
+            path if path.contains(' ') => "must not contain white-space",
+            path if path.contains("//") => "must not contain double slash",
+            path if path.strip_suffix("/*").unwrap_or(path).contains('*') => {
+                "wildcard can only do suffix matching"
+            }
+            _ => continue,
+        };
+        url.invalid(errors, reason);
     }
 }

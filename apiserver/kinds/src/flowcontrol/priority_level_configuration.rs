@@ -6,16 +6,21 @@ use apimachinery::{FieldError, FieldErrors};
 use k8s_openapi::api::flowcontrol::v1::PriorityLevelConfiguration;
 use serde_json::{Value, json};
 
+use super::{conditions, defaults};
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, at, set_if_absent, set_if_zero};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
+const QUEUES_MAX: i64 = 10_000_000;
+/// The bits of a flow's hash from which its hand of queues is dealt.
+const HASH_BITS: f64 = 60.0;
+/// An annotation that only the conversion from v1beta3 may set.
+const PRESERVE_ZERO: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
+
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<PriorityLevelConfiguration>(|kind| {
-    kind.not_enforced("only the in-flight limits apply")
-        .generation(true)
-        .strategy(PriorityLevelConfigurationStrategy)
+    kind.generation(true).strategy(PriorityLevelConfigurationStrategy)
 });
 
 struct PriorityLevelConfigurationStrategy;
@@ -48,6 +53,27 @@ impl Strategy for PriorityLevelConfigurationStrategy {
             errors.push(FieldError::invalid(&level_type.path, level_type.text(), detail));
         }
         validate_level_spec(&spec, errors);
+        let (name, annotations) =
+            (object.get2("metadata", "name").text(), object.get2("metadata", "annotations"));
+        if !annotations.get(PRESERVE_ZERO).is_absent() {
+            annotations.forbidden(errors, &format!("annotation '{PRESERVE_ZERO}' is forbidden"));
+        }
+        if name == "exempt" {
+            if level_type.text() != "Exempt" || !spec.get("limited").is_absent() {
+                spec.invalid(
+                    errors,
+                    "spec of 'exempt' except the 'spec.exempt' field must equal the fixed value",
+                );
+            }
+        } else if defaults::fixed_spec(name, defaults::priority_levels)
+            .is_some_and(|fixed| fixed != *spec.value)
+        {
+            spec.invalid(errors, &format!("spec of '{name}' must equal the fixed value"));
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        conditions::validate(new, errors);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -83,6 +109,13 @@ impl Strategy for PriorityLevelConfigurationStrategy {
 fn validate_level_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (kind, limited) = (spec.get("type"), spec.get("limited"));
     kind.require_one_of(errors, &["Exempt", "Limited"]);
+    match (kind.text(), spec.get("exempt")) {
+        ("Exempt", exempt) => validate_shares(&exempt, errors),
+        ("Limited", exempt) if !exempt.is_absent() => {
+            exempt.forbidden(errors, "must be nil if the type is Limited")
+        }
+        _ => {}
+    }
     match kind.text() {
         "Exempt" if !limited.is_absent() => {
             limited.forbidden(errors, "must be nil if the type is not Limited");
@@ -95,11 +128,20 @@ fn validate_level_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_limited(limited: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let shares = limited.get("nominalConcurrencyShares");
-    if shares.int().is_some_and(|shares| shares < 0) {
-        shares.invalid(errors, "must be a non-negative integer");
+fn validate_shares(level: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for (field, max, detail) in [
+        ("nominalConcurrencyShares", i64::MAX, "must be a non-negative integer"),
+        ("lendablePercent", 100, "must be between 0 and 100, inclusive"),
+        ("borrowingLimitPercent", i64::MAX, "if specified, must be a non-negative integer"),
+    ] {
+        if level.get(field).int().is_some_and(|number| !(0..=max).contains(&number)) {
+            level.get(field).invalid(errors, detail);
+        }
     }
+}
+
+fn validate_limited(limited: &FieldRef<'_>, errors: &mut FieldErrors) {
+    validate_shares(limited, errors);
     let response = limited.get("limitResponse");
     let queuing = response.get("queuing");
     response.get("type").require_one_of(errors, &["Queue", "Reject"]);
@@ -119,8 +161,15 @@ fn validate_limited(limited: &FieldRef<'_>, errors: &mut FieldErrors) {
                 }
             }
             let (hand, queues) = (queuing.get("handSize"), queuing.get("queues").int().unwrap_or(0));
-            if hand.int().is_some_and(|hand| hand > queues) {
+            if queues > QUEUES_MAX {
+                queuing.get("queues").invalid(errors, &format!("must not be greater than {QUEUES_MAX}"));
+            }
+            let size = hand.int().unwrap_or(0);
+            if size > queues {
                 hand.invalid(errors, &format!("should not be greater than queues ({queues})"));
+            } else if (queues as f64).log2() * size as f64 > HASH_BITS {
+                let bits = format!("required entropy bits of deckSize {queues} and handSize {size}");
+                hand.invalid(errors, &format!("{bits} should not be greater than {HASH_BITS}"));
             }
         }
         _ => {}

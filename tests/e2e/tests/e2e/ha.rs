@@ -48,7 +48,7 @@ fn lists_by_workers(kubectl: &Kubectl, masters: &[&str], workers: &[String]) -> 
         let metrics = kubectl.at(master).ok(&["get", "--raw", "/metrics"])?;
         let counted = metrics
             .lines()
-            .filter(|line| line.starts_with("apiserver_request_total{verb=\"list\""))
+            .filter(|line| line.starts_with("xebec_user_requests_total{verb=\"list\""))
             .filter(|line| workers.iter().any(|worker| line.contains(&format!("system:node:{worker}"))))
             .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
         total += counted.sum::<u64>();

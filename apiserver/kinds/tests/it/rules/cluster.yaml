@@ -245,7 +245,6 @@
       spec.leaseTransitions: Invalid value: -1: must be greater than or equal to 0
   updates: []
 - kind: flowcontrol.apiserver.k8s.io/v1 FlowSchema
-  state: stored but has no effect
   defaults:
   - given: {spec: {}}
     becomes: {spec: {matchingPrecedence: 1000}}
@@ -256,9 +255,21 @@
       spec.priorityLevelConfiguration.name: Required value: must reference a priority level
       spec.rules[0].subjects: Required value: subjects must contain at least one value
       spec.rules[0]: Required value: at least one of resourceRules and nonResourceRules has to be non-empty
+  - with:
+      spec:
+        rules:
+        - subjects: [{kind: User, group: {name: a}}]
+          resourceRules: [{verbs: [get], apiGroups: ["*", apps], resources: [pods]}]
+          nonResourceRules: [{verbs: [post], nonResourceURLs: ["/a*"]}]
+    errors: |
+      spec.rules[0].subjects[0].user: Required value: user is required when subject kind is 'User'
+      spec.rules[0].subjects[0].group: Forbidden: group is forbidden when subject kind is not 'Group'
+      spec.rules[0].resourceRules[0].apiGroups: Invalid value: ...
+      spec.rules[0].resourceRules[0].namespaces: Required value: resource rules that are not cluster scoped ...
+      spec.rules[0].nonResourceRules[0].verbs: Unsupported value: ...
+      spec.rules[0].nonResourceRules[0].nonResourceURLs[0]: Invalid value: "/a*": wildcard can only do suffix matching
   updates: []
 - kind: flowcontrol.apiserver.k8s.io/v1 PriorityLevelConfiguration
-  state: stored but has no effect
   defaults:
   - given: {spec: {exempt: {}, limited: {limitResponse: {queuing: {}}}}}
     becomes:
@@ -275,6 +286,10 @@
   - with: {spec: {limited: {limitResponse: {queuing: {queues: 2}}}}}
     errors: |
       spec.limited.limitResponse.queuing.handSize: Invalid value: 6: should not be greater than queues (2)
+  - with: {spec: {limited: {lendablePercent: 101, limitResponse: {queuing: {handSize: 11}}}}}
+    errors: |
+      spec.limited.lendablePercent: Invalid value: 101: must be between 0 and 100, inclusive
+      spec.limited.limitResponse.queuing.handSize: Invalid value: 11: required entropy bits of deckSize 64 ...
   - with: {spec: {type: Exempt, limited: null}}
     errors: |
       spec.type: Invalid value: "Exempt": must be 'Exempt' if and only if `name` is 'exempt'

@@ -1,0 +1,125 @@
+//! Priority and fairness filter: holds a request until its priority level has seats for it, or rejects it with
+//! 429. The upstream counterparts are `server/filters/priority-and-fairness.go` and `flowcontrol/request`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use apimachinery::ApiError;
+use auth::UserInfo;
+use axum::body::Body;
+use http::{HeaderMap, HeaderValue};
+use kinds::Catalog;
+use registry::keys;
+use store_api::Range;
+
+use super::fence::FENCED_USERS;
+use super::{cost, timeout};
+use crate::flow_control::{Account, Class, Request, tenant_of};
+use crate::request::info::RequestInfo;
+use crate::request::query::Query;
+use crate::state::ServerState;
+
+/// The bytes of a list that count as one seat, and the most seats of a list, as upstream for streamed lists.
+const BYTES_PER_SEAT: u64 = 100_000;
+const LIST_SEATS_MAX: u64 = 10;
+/// Number of objects from which the average size in a collection is estimated.
+const SAMPLE: u64 = 16;
+
+/// What the filter did with a request.
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
+    class: Option<Class>,
+    pub(super) waited: Duration,
+    /// Whether the server gave up on the request, here or at its timeout.
+    pub(super) is_terminated: bool,
+}
+
+impl Outcome {
+    /// Adds the headers that identify the request's FlowSchema and priority level.
+    pub(super) fn add_headers(&self, headers: &mut HeaderMap) {
+        let Some(class) = &self.class else { return };
+        for (name, uid) in [
+            ("x-kubernetes-pf-flowschema-uid", class.schema.uid.as_str()),
+            ("x-kubernetes-pf-prioritylevel-uid", &*class.level_uid),
+        ] {
+            if let Ok(uid) = HeaderValue::from_str(uid) {
+                headers.insert(name, uid);
+            }
+        }
+    }
+}
+
+/// Opens the account of a request and waits for its seats, or fails with 429.
+pub(super) async fn acquire(
+    server: &ServerState,
+    catalog: &Catalog,
+    info: &RequestInfo,
+    user: &UserInfo,
+    query: &Query,
+    body: &mut Body,
+    outcome: &mut Outcome,
+) -> Result<Account, ApiError> {
+    let Class { schema, level, .. } = &*outcome.class.insert(server.flow_control.classify(user, info));
+    let (is_exempt, is_component) = (level.is_exempt(), FENCED_USERS.contains(&user.name.as_str()));
+    let account = server.flow_control.budgets.open(user, is_exempt || is_component);
+    if !takes_seats(info) {
+        return Ok(account);
+    }
+    let distinguisher = schema.distinguisher(user, info).to_owned();
+    // These act on behalf of all tenants, so one tenant's slow webhook must not take all their seats.
+    let is_shared =
+        is_component || user.service_account_name().is_some_and(|(found, _)| found == "kube-system");
+    let tenant = if is_shared { format!("{} for {distinguisher}", tenant_of(user)) } else { tenant_of(user) };
+    let bytes = if is_exempt { 0 } else { listed_bytes(server, catalog, info, query).unwrap_or(0) };
+    let request = Request {
+        schema: Arc::clone(&schema.name),
+        distinguisher,
+        tenant: tenant.into(),
+        seats: bytes.div_ceil(BYTES_PER_SEAT).clamp(1, level.request_seats_max().min(LIST_SEATS_MAX)),
+        arrived: server.registry.now(),
+    };
+    let wait_limit = timeout::request_timeout(query).unwrap_or(timeout::REQUEST_TIMEOUT) / 4;
+    outcome.is_terminated = true;
+    let mut ticket = level.enqueue(request, info.is_mutating())?;
+    // An unread body would use up the HTTP/2 window that the executing requests on its connection need.
+    let is_buffered = ticket.is_waiting() && info.is_mutating();
+    let _body_memory = if is_buffered { Some(cost::buffer(&account, body).await?) } else { None };
+    outcome.waited = ticket.wait(wait_limit).await?;
+    outcome.is_terminated = false;
+    account.hold_seats(ticket);
+    Ok(account)
+}
+
+/// Of the long-running requests only watches take seats, while they start. Neither do the paths that need no
+/// credential, since nodes find the leader lease holder through one of them.
+fn takes_seats(info: &RequestInfo) -> bool {
+    info.verb == "watch" || !(info.is_long_running() || auth::is_open_to_anonymous(&info.path))
+}
+
+/// Estimates the bytes that a list, or the initial events of a watch, will read.
+fn listed_bytes(server: &ServerState, catalog: &Catalog, info: &RequestInfo, query: &Query) -> Option<u64> {
+    let is_from_start = matches!(query.get("resourceVersion"), None | Some("" | "0"));
+    let is_list =
+        info.verb == "list" || (info.verb == "watch" && (is_from_start || query.flag("sendInitialEvents")));
+    let kind = catalog.resource(&info.group, &info.version, &info.resource).filter(|_| is_list)?;
+    if !info.name.is_empty() {
+        return Some(server.registry.stored_bytes(kind, &info.namespace, &info.name) as u64);
+    }
+    let range = Range::now(keys::collection_range(&kind.group_resource(), &info.namespace));
+    let sample = server.store.range_local(&Range { limit: SAMPLE, ..range }).ok()?;
+    let bytes: usize = sample.kvs.iter().map(|kv| kv.value.len()).sum();
+    let limit = query.get("limit").and_then(|limit| limit.parse().ok()).filter(|limit| *limit > 0);
+    Some(bytes.checked_div(sample.kvs.len())? as u64 * sample.count.min(limit.unwrap_or(u64::MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seats_are_taken_except_by_streams_and_health_checks() {
+        let takes = |path: &str| takes_seats(&RequestInfo::parse(&http::Method::GET, path, ""));
+        assert!(takes("/api/v1/pods") && takes("/openapi/v2") && takes("/api/v1/watch/pods"));
+        assert!(!takes("/readyz") && !takes("/api/v1/namespaces/a/pods/p/exec"));
+    }
+}
