@@ -156,6 +156,7 @@ async fn serve(
         eviction: eviction.clone(),
     });
     let server = Arc::new(Server {
+        delegation: server::delegation::Delegation::new(node.client.clone(), node.config.node_name.clone()),
         node: node.clone(),
         stats: stats.clone(),
         pods: pods.clone(),

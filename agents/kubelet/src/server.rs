@@ -1,11 +1,13 @@
 //! The kubelet API: an HTTPS server for logs, exec, attach, port forwarding, stats and metrics. The upstream
 //! counterpart is `pkg/kubelet/server`.
 //!
-//! Only the API server and cluster administrators are allowed, identified by their client certificates.
+//! The API server and cluster administrators are recognized by their client certificates. The API server reviews
+//! the access of all other callers.
 
 mod attach;
 mod auth;
 mod channels;
+pub(crate) mod delegation;
 mod exec;
 mod exec_process;
 pub(crate) mod listener;

@@ -9,6 +9,8 @@ use serde_json::Value;
 
 use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
+use crate::plugins::pod_security::PodSecurity;
+use crate::plugins::pod_security::config::PodSecurityConfig;
 use crate::plugins::{built_in_plugins, resource_quota};
 use crate::request::AdmissionRequest;
 use crate::view::View;
@@ -28,6 +30,15 @@ impl Admission {
     /// Creates a chain that runs `plugins` in order.
     pub fn with_plugins(plugins: Vec<Arc<dyn Plugin>>) -> Self {
         Self { plugins }
+    }
+
+    /// Replaces the configuration of the PodSecurity plugin.
+    pub fn with_pod_security(mut self, config: PodSecurityConfig) -> Self {
+        let configured = Arc::new(PodSecurity(config));
+        if let Some(plugin) = self.plugins.iter_mut().find(|plugin| plugin.name() == configured.name()) {
+            *plugin = configured;
+        }
+        self
     }
 
     /// Runs the mutating step of each plugin on `request.object`.

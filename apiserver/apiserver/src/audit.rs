@@ -1,20 +1,31 @@
-//! Audit logging: one `audit.k8s.io/v1` event at level `Metadata` for every mutating, exec, attach or
-//! port-forward request. Events never include request or response bodies. The upstream counterpart is
+//! Audit logging: `audit.k8s.io/v1` events as selected by an [`AuditPolicy`]. Without a policy, every mutating,
+//! exec, attach or port-forward request gets one event at level `Metadata`. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/audit`.
 
-use std::net::IpAddr;
+mod capture;
+mod policy;
 
-use apimachinery::{ApiError, time};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use apimachinery::{ApiError, GroupVersionKind, time};
 use async_trait::async_trait;
 use auth::UserInfo;
 use axum::body::Body;
-use http::Request;
+use bytes::Bytes;
 use http::header::USER_AGENT;
+use http::{Request, Response, StatusCode};
 use jiff::Timestamp;
+use parking_lot::Mutex;
+use registry::Registry;
 use serde_json::{Value, json};
 
+use self::capture::Observed;
+pub use self::policy::{AuditPolicy, AuditPolicyError};
+use self::policy::{Level, Stage, Treatment};
 use crate::request::call::AuditAnnotations;
 use crate::request::info::RequestInfo;
+use crate::tasks::Tasks;
 
 /// Audit policy: the resources whose error messages are omitted because they may quote a credential.
 const SENSITIVE_RESOURCES: [(&str, &str); 2] = [("", "secrets"), ("", "serviceaccounts/token")];
@@ -24,10 +35,15 @@ const SENSITIVE_RESOURCES: [(&str, &str); 2] = [("", "secrets"), ("", "serviceac
 pub trait AuditSink: Send + Sync + 'static {
     /// Records one event. The response is delayed until this returns, so no request completes unaudited.
     async fn record(&self, event: Value);
+
+    /// Returns the policy that selects the events for this sink, if one is configured.
+    fn policy(&self) -> Option<&AuditPolicy> {
+        None
+    }
 }
 
 /// Audit information that the filters collect while handling a request.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct AuditContext {
     /// Authenticated user. Empty until authentication succeeds.
     pub(crate) user: UserInfo,
@@ -39,91 +55,227 @@ pub(crate) struct AuditContext {
     pub(crate) error: Option<ApiError>,
     /// Annotations added by admission.
     pub(crate) annotations: AuditAnnotations,
+    /// Whether the handler panicked.
+    pub(crate) panicked: bool,
+    /// `None` if auditing is disabled.
+    trail: Option<Trail>,
 }
 
 /// Response extension through which the create handler reports the name of the new object.
 #[derive(Clone, Debug)]
 pub(crate) struct CreatedName(pub(crate) String);
 
-/// Request attributes kept for the audit event until the response is ready.
-#[derive(Debug)]
-pub(crate) struct PendingEvent {
+/// The state from which the events of one request are built.
+struct Trail {
+    sink: Arc<dyn AuditSink>,
+    registry: Arc<Registry>,
+    audit_id: String,
     uri: String,
     user_agent: String,
     source: Option<IpAddr>,
     received: Timestamp,
+    /// `None` until the request is authenticated.
+    treatment: Option<Treatment>,
+    /// What the handler has read of the request body, up to one byte more than is recorded.
+    body: Arc<Mutex<Vec<u8>>>,
 }
 
-impl PendingEvent {
-    /// Captures the attributes of `request`, or returns `None` if it is not audited.
-    pub(crate) fn capture(
-        info: &RequestInfo,
+impl AuditContext {
+    /// Creates the context of a request that has just arrived.
+    pub(crate) fn new(
+        sink: Option<&Arc<dyn AuditSink>>,
+        registry: &Arc<Registry>,
         request: &Request<Body>,
         source: Option<IpAddr>,
-        now: Timestamp,
-    ) -> Option<PendingEvent> {
-        let is_connect =
-            info.is_resource && matches!(info.subresource.as_str(), "exec" | "attach" | "portforward");
-        if !info.is_mutating() && !is_connect {
-            return None;
-        }
+        audit_id: &str,
+    ) -> AuditContext {
         let user_agent = request.headers().get(USER_AGENT).and_then(|value| value.to_str().ok());
-        Some(PendingEvent {
+        let trail = sink.map(|sink| Trail {
+            sink: Arc::clone(sink),
+            registry: Arc::clone(registry),
+            audit_id: audit_id.to_owned(),
             uri: request.uri().path_and_query().map(ToString::to_string).unwrap_or_default(),
             user_agent: user_agent.unwrap_or_default().to_owned(),
             source,
-            received: now,
-        })
+            received: registry.now(),
+            treatment: None,
+            body: Arc::default(),
+        });
+        AuditContext { trail, ..AuditContext::default() }
     }
 
-    /// Builds the audit event of a request that has been handled.
-    pub(crate) fn event(
-        self,
+    /// Records the stage `RequestReceived` once the user is known, and starts capturing the body if required.
+    pub(crate) async fn begin(&mut self, info: &RequestInfo, request: Request<Body>) -> Request<Body> {
+        let Some(trail) = &mut self.trail else { return request };
+        let treatment = trail.evaluate(&self.user, info);
+        trail.treatment = Some(treatment.clone());
+        let (sink, captured) = (Arc::clone(&trail.sink), Arc::clone(&trail.body));
+        if let Some(event) = self.event(info, &treatment, Stage::RequestReceived, None) {
+            sink.record(event).await;
+        }
+        if treatment.level < Level::Request || !info.is_resource || info.is_long_running() {
+            return request;
+        }
+        let observe = move |data: &[u8]| {
+            let mut captured = captured.lock();
+            let free = capture::BYTES_MAX + 1 - captured.len();
+            captured.extend_from_slice(&data[..data.len().min(free)]);
+        };
+        request.map(|body| Body::new(Observed { body, observe }))
+    }
+
+    /// Records the remaining stages. `kind` is the kind of the requested resource.
+    pub(crate) async fn finish(
+        &self,
         info: &RequestInfo,
-        audit_id: &str,
-        context: &AuditContext,
-        created: Option<&CreatedName>,
-        code: u16,
-        now: Timestamp,
-    ) -> Value {
-        let stamp = |at: Timestamp| time::format_micro_time(at.as_microsecond());
+        kind: Option<&GroupVersionKind>,
+        tasks: &Tasks,
+        mut response: Response<Body>,
+    ) -> Response<Body> {
+        let Some(trail) = &self.trail else { return response };
+        let treatment = trail.treatment.clone().unwrap_or_else(|| trail.evaluate(&self.user, info));
+        let has_policy = trail.sink.policy().is_some();
+        let is_stream = info.is_long_running();
+        let stage = match (has_policy, self.panicked, &trail.treatment) {
+            (true, true, _) => Stage::Panic,
+            // Upstream reports failed authentication at this stage only.
+            (true, _, None) => Stage::ResponseStarted,
+            _ if is_stream => Stage::ResponseStarted,
+            _ => Stage::ResponseComplete,
+        };
+        if let Some(mut event) = self.event(info, &treatment, stage, Some(&response)) {
+            let omit = treatment.omit_managed_fields;
+            let sent = Bytes::from(std::mem::take(&mut *trail.body.lock()));
+            if !sent.is_empty() {
+                let options =
+                    info.verb.starts_with("delete").then(|| GroupVersionKind::new("", "v1", "DeleteOptions"));
+                let sent = Some(sent).filter(|sent| sent.len() <= capture::BYTES_MAX);
+                attach(&mut event, "requestObject", sent, options.or(kind.cloned()), omit).await;
+            }
+            if treatment.level == Level::RequestResponse && info.is_resource && !is_stream {
+                let (body, content) = capture::peek(std::mem::take(response.body_mut())).await;
+                *response.body_mut() = body;
+                attach(&mut event, "responseObject", content, kind.cloned(), omit).await;
+            }
+            trail.sink.record(event).await;
+        }
+        // An upgraded connection outlives its response body, so its end cannot be observed here.
+        let ends_with_body = is_stream && response.status() != StatusCode::SWITCHING_PROTOCOLS;
+        if has_policy
+            && ends_with_body
+            && trail.treatment.is_some()
+            && let Some(event) = self.event(info, &treatment, Stage::ResponseComplete, Some(&response))
+        {
+            let (sink, registry) = (Arc::clone(&trail.sink), Arc::clone(&trail.registry));
+            let end = StreamEnd { event, sink, registry, tasks: tasks.clone() };
+            let observe = move |_: &[u8]| {
+                let _held = &end;
+            };
+            return response.map(|body| Body::new(Observed { body, observe }));
+        }
+        response
+    }
+
+    /// Builds the event of a stage, or returns `None` if the stage is not recorded.
+    fn event(
+        &self,
+        info: &RequestInfo,
+        treatment: &Treatment,
+        stage: Stage,
+        response: Option<&Response<Body>>,
+    ) -> Option<Value> {
+        let is_recorded = treatment.level != Level::None && !treatment.omit_stages.contains(&stage);
+        let trail = self.trail.as_ref().filter(|_| is_recorded)?;
         let mut event = json!({
             "kind": "Event",
             "apiVersion": "audit.k8s.io/v1",
-            "level": "Metadata",
-            "auditID": audit_id,
-            // A streaming response continues after its headers are sent.
-            "stage": if info.is_long_running() { "ResponseStarted" } else { "ResponseComplete" },
-            "requestURI": self.uri,
+            "level": treatment.level,
+            "auditID": trail.audit_id,
+            "stage": stage,
+            "requestURI": trail.uri,
             "verb": info.verb,
-            "user": context.user,
-            "responseStatus": status(info, context.error.as_ref(), code),
-            "requestReceivedTimestamp": stamp(self.received),
-            "stageTimestamp": stamp(now),
+            "user": self.user,
+            "requestReceivedTimestamp": stamp(trail.received),
+            "stageTimestamp": stamp(trail.registry.now()),
         });
-        if let Some(user) = &context.impersonated {
+        if let Some(response) = response {
+            event["responseStatus"] = status(info, self.error.as_ref(), response.status().as_u16());
+        }
+        if let Some(user) = &self.impersonated {
             event["impersonatedUser"] = json!(user);
         }
-        if let Some(source) = self.source {
+        if let Some(source) = trail.source {
             event["sourceIPs"] = json!([source.to_string()]);
         }
-        if !self.user_agent.is_empty() {
-            event["userAgent"] = json!(self.user_agent);
+        if !trail.user_agent.is_empty() {
+            event["userAgent"] = json!(trail.user_agent);
         }
         if info.is_resource {
-            event["objectRef"] = object_reference(info, created);
+            event["objectRef"] =
+                object_reference(info, response.and_then(|response| response.extensions().get()));
         }
-        if let Some((allowed, reason)) = &context.decision {
+        if let Some((allowed, reason)) = &self.decision {
             event["annotations"] = json!({
                 "authorization.k8s.io/decision": if *allowed { "allow" } else { "forbid" },
                 "authorization.k8s.io/reason": reason,
             });
         }
-        for (name, text) in context.annotations.lock().iter() {
+        for (name, text) in self.annotations.lock().iter() {
             event["annotations"][name] = json!(text);
         }
-        event
+        Some(event)
     }
+}
+
+impl Trail {
+    fn evaluate(&self, user: &UserInfo, info: &RequestInfo) -> Treatment {
+        if let Some(policy) = self.sink.policy() {
+            return policy.evaluate(user, info);
+        }
+        let is_connect =
+            info.is_resource && matches!(info.subresource.as_str(), "exec" | "attach" | "portforward");
+        let level = if info.is_mutating() || is_connect { Level::Metadata } else { Level::None };
+        Treatment { level, omit_stages: vec![Stage::RequestReceived], omit_managed_fields: false }
+    }
+}
+
+/// Records the last event of a streaming response when dropped.
+struct StreamEnd {
+    event: Value,
+    sink: Arc<dyn AuditSink>,
+    registry: Arc<Registry>,
+    tasks: Tasks,
+}
+
+impl Drop for StreamEnd {
+    fn drop(&mut self) {
+        let (mut event, sink) = (self.event.take(), Arc::clone(&self.sink));
+        event["stageTimestamp"] = json!(stamp(self.registry.now()));
+        if tokio::runtime::Handle::try_current().is_ok() {
+            self.tasks.spawn(async move { sink.record(event).await });
+        }
+    }
+}
+
+/// Adds a body to an event, or marks the event as truncated if the body is too large or cannot be decoded.
+async fn attach(
+    event: &mut Value,
+    field: &str,
+    body: Option<Bytes>,
+    kind: Option<GroupVersionKind>,
+    omit_managed_fields: bool,
+) {
+    if let Some(body) = body
+        && let Some(object) = capture::decode(body, kind, omit_managed_fields).await
+    {
+        event[field] = object;
+    } else {
+        event["annotations"]["audit.k8s.io/truncated"] = json!("true");
+    }
+}
+
+fn stamp(at: Timestamp) -> String {
+    time::format_micro_time(at.as_microsecond())
 }
 
 fn status(info: &RequestInfo, error: Option<&ApiError>, code: u16) -> Value {

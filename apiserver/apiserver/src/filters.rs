@@ -22,7 +22,7 @@ use kinds::Catalog;
 use tower::ServiceExt;
 
 use self::authentication::Peer;
-use crate::audit::{AuditContext, CreatedName, PendingEvent};
+use crate::audit::AuditContext;
 use crate::backends::Backends;
 use crate::extension::Extension;
 use crate::flow_control::{Account, tenant_of};
@@ -75,9 +75,8 @@ impl FilterChain {
         let audit_id = audit_id(request.headers()).unwrap_or_else(|| self.server.registry.new_uid());
         let compress = negotiate::accepts_gzip(request.headers());
         let audit = self.server.audit.as_ref();
-        let record =
-            audit.and_then(|_| PendingEvent::capture(&info, &request, peer.ip(), self.server.registry.now()));
-        let mut audit_context = AuditContext::default();
+        let mut audit_context =
+            AuditContext::new(audit, &self.server.registry, &request, peer.ip(), &audit_id);
         let catalog = self.server.registry.catalog().snapshot();
 
         let outcome = AssertUnwindSafe(self.filter(
@@ -100,10 +99,14 @@ impl FilterChain {
             }
             Err(_) => {
                 self.server.metrics.panics.inc();
+                audit_context.panicked = true;
                 tracing::error!(path = %info.path, verb = %info.verb, audit_id, "request handler panicked");
                 response::error(&ApiError::internal("request handler panicked"), format)
             }
         };
+
+        let gvk = catalog.resource(&info.group, &info.version, &info.resource).map(|kind| &kind.gvk);
+        response = audit_context.finish(&info, gvk, &self.server.tasks, response).await;
 
         let account = response.extensions_mut().remove::<Arc<Account>>();
         // Proxied responses are passed through unmodified.
@@ -129,10 +132,6 @@ impl FilterChain {
             response.extensions_mut().insert(Authenticated(tenant_of(&audit_context.user)));
         }
         let code = response.status().as_u16();
-        if let (Some(audit), Some(record)) = (audit, record) {
-            let (created, now) = (response.extensions().get::<CreatedName>(), self.server.registry.now());
-            audit.record(record.event(&info, &audit_id, &audit_context, created, code, now)).await;
-        }
         let kind = catalog.resource(&info.group, &info.version, &info.resource);
         let is_known = kind
             .is_some_and(|kind| info.subresource.is_empty() || kind.subresource(&info.subresource).is_some());
@@ -161,21 +160,22 @@ impl FilterChain {
         peer: &Peer,
         catalog: Arc<Catalog>,
         info: &RequestInfo,
-        mut request: Request<Body>,
+        request: Request<Body>,
         audit_id: &str,
         audit_context: &mut AuditContext,
         flow: &mut priority_and_fairness::Outcome,
     ) -> HandlerResult {
         let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
         audit_context.user.clone_from(&caller);
-        let user = authentication::impersonate(&self.server, caller, request.headers())?;
+        let mut request = audit_context.begin(info, request).await;
+        let user = authentication::impersonate(&self.server, caller, request.headers()).await?;
         audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let body = request.body_mut();
         let account =
             priority_and_fairness::acquire(&self.server, &catalog, info, &user, &query, body, flow).await?;
         let account = Arc::new(account);
-        authorization::authorize(&self.server, info, &user, &query, request.headers(), audit_context)?;
+        authorization::authorize(&self.server, info, &user, &query, request.headers(), audit_context).await?;
         let fence = fence::fencing_token(info, &user, request.headers())?;
         let call = ApiCall {
             info: info.clone(),

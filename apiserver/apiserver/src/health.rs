@@ -1,8 +1,8 @@
 //! The `/livez`, `/readyz` and `/healthz` endpoints. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/server/healthz`.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
-
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -56,6 +56,14 @@ impl Readiness {
         self.bootstrapped.store(true, Ordering::Release);
     }
 
+    async fn run(&self, check: Check) -> Result<(), String> {
+        match check {
+            Check::Ping => Ok(()),
+            Check::Quorum => self.quorum().await,
+            Check::Bootstrap => self.bootstrap(),
+        }
+    }
+
     fn bootstrap(&self) -> Result<(), String> {
         if self.bootstrapped.load(Ordering::Acquire) {
             return Ok(());
@@ -75,6 +83,35 @@ pub(crate) enum Probe {
     Health,
 }
 
+/// The condition that a named check reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    Ping,
+    Quorum,
+    Bootstrap,
+}
+
+/// The checks by name. Tools request upstream's names, so a condition appears under each name that it covers.
+const CHECKS: [(&str, Check); 10] = [
+    ("ping", Check::Ping),
+    ("log", Check::Ping),
+    ("store", Check::Quorum),
+    ("etcd", Check::Quorum),
+    ("etcd-readiness", Check::Quorum),
+    ("poststarthook/bootstrap", Check::Bootstrap),
+    ("poststarthook/bootstrap-controller", Check::Bootstrap),
+    ("poststarthook/rbac/bootstrap-roles", Check::Bootstrap),
+    ("poststarthook/scheduling/bootstrap-system-priority-classes", Check::Bootstrap),
+    ("poststarthook/start-system-namespaces-controller", Check::Bootstrap),
+];
+
+impl Probe {
+    /// Liveness does not depend on the store: restarting a master that lacks a quorum would also stop its member.
+    fn checks(self) -> impl Iterator<Item = (&'static str, Check)> {
+        CHECKS.into_iter().filter(move |(_, check)| self != Probe::Live || *check == Check::Ping)
+    }
+}
+
 /// Runs the checks of `probe`, or just the check named by `only`, and reports the result.
 pub(crate) async fn serve(
     readiness: &Readiness,
@@ -83,18 +120,19 @@ pub(crate) async fn serve(
     query: &str,
 ) -> Response<Body> {
     let query = Query::parse(query);
-    let mut checks: Vec<(&str, Result<(), String>)> = vec![("ping", Ok(()))];
-    if probe != Probe::Live {
-        checks.push(("store", readiness.quorum().await));
-        checks.push(("poststarthook/bootstrap", readiness.bootstrap()));
-    }
     if let Some(only) = only {
-        checks.retain(|(name, _)| *name == only);
-        if checks.is_empty() {
-            return response::text(StatusCode::NOT_FOUND, "404 page not found\n");
-        }
+        return match probe.checks().find(|(name, _)| *name == only) {
+            None => response::text(StatusCode::NOT_FOUND, "404 page not found\n"),
+            Some((_, check)) => match readiness.run(check).await {
+                Ok(()) => response::text(StatusCode::OK, "ok"),
+                Err(reason) => response::text(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    format!("internal server error: {reason}\n"),
+                ),
+            },
+        };
     }
-    let excluded: Vec<&str> = query.all("exclude").collect();
+    let mut excluded: BTreeSet<&str> = query.all("exclude").collect();
     let name = match probe {
         Probe::Live => "livez",
         Probe::Ready => "readyz",
@@ -102,11 +140,19 @@ pub(crate) async fn serve(
     };
     let mut report = String::new();
     let mut failed = false;
-    for (check, result) in &checks {
+    // The checks that report the store's state share one probe, so they cannot disagree or add up their timeouts.
+    let mut quorum = None;
+    for (check, source) in probe.checks() {
+        if excluded.remove(check) {
+            let _ = writeln!(report, "[+]{check} excluded: ok");
+            continue;
+        }
+        let result = match (source, &quorum) {
+            (Check::Quorum, Some(result)) => Result::clone(result),
+            (Check::Quorum, None) => quorum.insert(readiness.run(source).await).clone(),
+            _ => readiness.run(source).await,
+        };
         match result {
-            _ if excluded.contains(check) => {
-                let _ = writeln!(report, "[+]{check} excluded: ok");
-            }
             Ok(()) => {
                 let _ = writeln!(report, "[+]{check} ok");
             }
@@ -115,6 +161,14 @@ pub(crate) async fn serve(
                 let _ = writeln!(report, "[-]{check} failed: {reason}");
             }
         }
+    }
+    if !excluded.is_empty() {
+        let names: Vec<String> = excluded.iter().map(|name| format!("{name:?}")).collect();
+        let _ = writeln!(
+            report,
+            "warn: some health checks cannot be excluded: no matches for {}",
+            names.join(",")
+        );
     }
     if failed {
         let _ = writeln!(report, "{name} check failed");

@@ -45,7 +45,7 @@ mod server;
 mod state;
 mod tasks;
 
-pub use audit::AuditSink;
+pub use audit::{AuditPolicy, AuditPolicyError, AuditSink};
 pub use extension::{Extension, ExtensionHandler};
 pub use listener::TlsConfig;
 pub use node_proxy::{NodeAddress, NodeDialer, NodeStream};

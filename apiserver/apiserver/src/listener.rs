@@ -1,6 +1,7 @@
 //! The HTTPS listener: TLS, connection limits and graceful shutdown. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/server/secure_serving.go`.
 
+mod client_auth;
 mod connections;
 mod counted_stream;
 
@@ -9,7 +10,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::ClientCertificate;
 use axum::body::Body;
 use http::Request;
 use hyper::body::Incoming;
@@ -17,13 +17,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use rustix::process::{Resource, getrlimit};
+use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use self::client_auth::ClientVerifier;
 use self::connections::{ConnectionSlot, Connections};
 use self::counted_stream::CountedStream;
 use crate::filters::authentication::Peer;
@@ -54,35 +54,35 @@ pub struct TlsConfig {
     pub client_authorities: Vec<CertificateDer<'static>>,
 }
 
+/// The handshake configuration, and the verifier that decides afterwards whether a client is trusted.
+pub(crate) struct Tls {
+    config: Arc<ServerConfig>,
+    clients: Option<Arc<ClientVerifier>>,
+}
+
 impl TlsConfig {
-    /// Builds the rustls configuration. Client certificates are optional, but must verify if presented.
-    pub(crate) fn into_rustls(self) -> Result<ServerConfig, rustls::Error> {
+    /// Builds the rustls configuration. Client certificates are optional.
+    pub(crate) fn into_rustls(self) -> Result<Tls, rustls::Error> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?;
-        let builder = if self.client_authorities.is_empty() {
-            builder.with_no_client_auth()
-        } else {
-            let mut roots = RootCertStore::empty();
-            for ca in self.client_authorities {
-                roots.add(ca)?;
-            }
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-                .allow_unauthenticated()
-                .build()
-                .map_err(|error| rustls::Error::General(error.to_string()))?;
-            builder.with_client_cert_verifier(verifier)
+        let clients = (!self.client_authorities.is_empty())
+            .then(|| ClientVerifier::new(self.client_authorities, provider).map(Arc::new))
+            .transpose()?;
+        let builder = match &clients {
+            Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
+            None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_single_cert(self.certificates, self.key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(config)
+        Ok(Tls { config: Arc::new(config), clients })
     }
 }
 
 /// State shared by all listeners.
 pub(crate) struct Acceptor {
     chain: Arc<FilterChain>,
-    tls: Arc<ServerConfig>,
+    tls: Tls,
     connections: Arc<Connections>,
 }
 
@@ -94,12 +94,8 @@ async fn idle_timeout(got_request: &CancellationToken, timeout: Duration) {
 }
 
 impl Acceptor {
-    pub(crate) fn new(chain: Arc<FilterChain>, tls: ServerConfig) -> Arc<Acceptor> {
-        Arc::new(Acceptor {
-            chain,
-            tls: Arc::new(tls),
-            connections: Connections::new(getrlimit(Resource::Nofile).current),
-        })
+    pub(crate) fn new(chain: Arc<FilterChain>, tls: Tls) -> Arc<Acceptor> {
+        Arc::new(Acceptor { chain, tls, connections: Connections::new(getrlimit(Resource::Nofile).current) })
     }
 
     /// Spawns the accept loop, which runs until the server stops. Accept errors, such as file descriptor
@@ -153,7 +149,7 @@ impl Acceptor {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
         let stream = CountedStream::new(stream, Arc::clone(&slot));
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.config));
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
@@ -165,13 +161,8 @@ impl Acceptor {
                 return;
             }
         };
-        let certificate = stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .and_then(|chain| chain.first())
-            .map(|certificate| ClientCertificate::read(certificate));
-        let now = self.chain.server.registry.now();
+        let (presented, now) = (stream.get_ref().1.peer_certificates(), self.chain.server.registry.now());
+        let certificate = self.tls.clients.as_ref().and_then(|clients| clients.identify(presented?, now));
         if let Some(user) = certificate.as_ref().and_then(|certificate| certificate.user(now).ok()) {
             slot.mark_authenticated(&tenant_of(&user));
         }

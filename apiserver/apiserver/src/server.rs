@@ -54,6 +54,10 @@ pub struct ApiServerConfig {
     pub environment: Arc<dyn Environment>,
     /// Signer of ServiceAccount tokens. Its public keys also verify them.
     pub tokens: Arc<TokenSigner>,
+    /// Authenticators for bearer tokens that the cluster did not issue, in order.
+    pub token_authenticators: Vec<Arc<dyn auth::TokenAuthenticator>>,
+    /// The authorizer chain, or `None` for only the built-in authorizers.
+    pub authorizer_chain: Option<Arc<dyn auth::AuthorizerChain>>,
     /// Admission plugin chain.
     pub admission: Admission,
     /// Service CIDR and NodePort range.
@@ -119,7 +123,9 @@ impl ApiServer {
         let tasks = Tasks::new();
         let metrics = Arc::new(Metrics::new().with_store(config.store.clone()));
         let server = Arc::new(ServerState {
-            authenticator: Authenticator::new(verifier, lookup.clone()),
+            authenticator: Authenticator::new(verifier, lookup.clone())
+                .with_external(config.token_authenticators),
+            authorizer_chain: config.authorizer_chain,
             authorizer: AuthorizerCache::default(),
             admission: config.admission,
             tokens: config.tokens,

@@ -4,13 +4,13 @@
 //!
 //! # Invariants
 //! - An invalid credential is rejected; it never falls back to anonymous.
-//! - Decisions are synchronous and take the current time as an argument. The only asynchronous step is
-//!   [`ObjectLookup`], which checks that the objects behind a token still exist.
+//! - Decisions are synchronous and take the current time as an argument. The only built-in asynchronous step
+//!   is [`ObjectLookup`], which checks that the objects behind a token still exist.
 //! - [`Authorizer`] changes only through `upsert` and `remove`, which its owner calls in revision order.
 //! - A request is denied unless an authorizer allows it.
 //!
 //! HTTP and TLS are handled by the caller: headers arrive as strings and certificate chains are already
-//! verified. OpenID Connect and webhook authentication are not implemented.
+//! verified. OpenID Connect and webhooks plug in through [`TokenAuthenticator`] and [`AuthorizerChain`].
 
 mod authn;
 mod authz;
@@ -18,7 +18,8 @@ pub mod reviews;
 mod user;
 
 pub use authn::authenticator::{
-    Authenticated, Authenticator, AuthnError, Credentials, bearer_token, is_open_to_anonymous,
+    Authenticated, Authenticator, AuthnError, Credentials, TokenAuthenticator, bearer_token,
+    is_open_to_anonymous,
 };
 pub use authn::bootstrap_token::{BootstrapToken, BootstrapTokenError};
 pub use authn::certificate::{
@@ -31,7 +32,7 @@ pub use authn::service_account::{
     BoundClaims, Claims, ISSUER, KeyError, ObjectRef, TokenError, TokenSigner, TokenVerifier,
 };
 pub use authz::attributes::{Attributes, Decision, ResourceTarget, Target, forbidden};
-pub use authz::authorizer::Authorizer;
+pub use authz::authorizer::{Authorizer, AuthorizerChain};
 pub use authz::bootstrap_policy::{self, bootstrap_policy};
 pub use authz::node::{NodeGraph, referenced_resources};
 pub use authz::rbac::{self, RbacIndex};

@@ -1,5 +1,4 @@
-//! Authentication and authorization of kubelet API requests, based on the verified client certificate. This
-//! replaces upstream's delegated (webhook) authorization with a fixed rule.
+//! The identity in a verified client certificate, and the callers that need no access review.
 
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};

@@ -67,7 +67,8 @@ pub(crate) fn wants(request: &Request<Incoming>, protocol: &str) -> bool {
     upgrade.is_some_and(|value| value.eq_ignore_ascii_case(protocol))
 }
 
-/// Accepts a WebSocket upgrade with the first of `protocols` that the client offers.
+/// Accepts a WebSocket upgrade with the first of `protocols` that the client offers. An empty name stands
+/// for a client that offers none.
 pub(crate) fn accept(
     mut request: Request<Incoming>,
     protocols: &[&'static str],
@@ -90,14 +91,18 @@ pub(crate) fn accept(
         .map(str::trim)
         .collect();
     let mut served = protocols.iter().copied();
-    let protocol = served.find(|protocol| offered.contains(protocol)).ok_or_else(|| {
-        HttpError::bad_request(format!(
-            "unsupported protocols {offered:?}; supported protocols are {protocols:?}"
-        ))
-    })?;
+    let protocol = served
+        .find(|protocol| offered.contains(protocol) || (protocol.is_empty() && offered.is_empty()))
+        .ok_or_else(|| {
+            HttpError::bad_request(format!(
+                "unsupported protocols {offered:?}; supported protocols are {protocols:?}"
+            ))
+        })?;
     let mut response = switching("websocket");
     let own = response.headers_mut();
-    own.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
+    if !protocol.is_empty() {
+        own.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
+    }
     let key =
         HeaderValue::from_str(&key).map_err(|_| HttpError::bad_request("Sec-WebSocket-Key is malformed"))?;
     own.insert(SEC_WEBSOCKET_ACCEPT, key);
@@ -114,6 +119,10 @@ pub(crate) fn switching(protocol: &'static str) -> Response<Body> {
 }
 
 impl Upgrading {
+    pub(crate) fn protocol(&self) -> &'static str {
+        self.protocol
+    }
+
     pub(crate) async fn done(self) -> Result<(Sender, Receiver), hyper::Error> {
         let protocol = self.protocol;
         let (socket, receiver) = self.socket().await?.split();

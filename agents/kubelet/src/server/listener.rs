@@ -83,6 +83,7 @@ fn tls(config: &ServerConfig) -> Result<rustls::ServerConfig, String> {
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .allow_unauthenticated()
         .build()
         .map_err(|error| format!("invalid client CA: {error}"))?;
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)
@@ -195,7 +196,6 @@ mod tests {
         let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
         let connecting = connector.connect(ServerName::try_from("node")?, theirs);
         let acceptor = listener.acceptor();
-        // The server side fails for lack of a client certificate, which does not matter here.
         let (_, connected) = tokio::join!(acceptor.accept(ours), connecting);
         Ok(connected.is_ok())
     }

@@ -1,8 +1,10 @@
 //! The `/portForward` endpoint (`kubectl port-forward`): forwards SPDY streams to TCP connections in a pod's
 //! network namespace. Newer clients tunnel SPDY over a WebSocket (KEP-4006); older ones upgrade to it
-//! directly.
+//! directly. Clients without SPDY use the protocol in `websocket`.
 //!
 //! Each forwarded connection uses a data stream and an error stream with the same `requestID`.
+
+mod websocket;
 
 use std::collections::HashMap;
 use std::io;
@@ -29,13 +31,15 @@ use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::server::channels::{self, Socket, Upgrading};
+use crate::server::query::Query;
 use crate::server::response::{Body, HttpError};
 use crate::server::spdy::{self, Decoder, Encoder, Frame};
 use crate::server::state::{Server, observed};
 
 /// Protocol names for direct and for WebSocket-tunneled SPDY.
 const PROTOCOL: &str = "portforward.k8s.io";
-const TUNNELED: [&str; 1] = ["SPDY/3.1+portforward.k8s.io"];
+const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
+const WEBSOCKET_PROTOCOLS: [&str; 3] = [TUNNELED, "v4.channel.k8s.io", ""];
 const UPGRADE_TO: &str = "SPDY/3.1";
 /// Maximum number of concurrent forwarded connections per client. Further streams are refused.
 const FORWARDS_MAX: usize = 512;
@@ -49,6 +53,7 @@ const CHUNKS_MAX: usize = 8;
 pub(crate) async fn handle(
     server: &Arc<Server>,
     pod: &Pod,
+    query: &Query,
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -58,16 +63,21 @@ pub(crate) async fn handle(
         .ok_or_else(|| HttpError::internal(format!("pod {name:?} is not running: it has no sandbox")))?;
     let namespace = server.node.cri.sandbox_network(&sandbox.id).await;
     let namespace = namespace.map_err(|error| HttpError::internal(error.to_string()))?;
+    let target = Arc::new(Target { sandbox: sandbox.id.clone(), namespace });
+    let stop = server.stop.clone();
     let (response, transport) = if channels::wants(&request, UPGRADE_TO) {
         let mut response = channels::switching(UPGRADE_TO);
         response.headers_mut().insert("x-stream-protocol-version", HeaderValue::from_static(PROTOCOL));
         (response, Transport::Spdy(hyper::upgrade::on(&mut request)))
     } else {
-        let (response, upgrading) = channels::accept(request, &TUNNELED)?;
+        let (response, upgrading) = channels::accept(request, &WEBSOCKET_PROTOCOLS)?;
+        if upgrading.protocol() != TUNNELED {
+            let forward = Box::pin(run_plain(upgrading, websocket::ports(query)?, target));
+            server.tasks.spawn(stop.run_until_cancelled_owned(forward));
+            return Ok(response);
+        }
         (response, Transport::WebSocket(upgrading))
     };
-    let target = Arc::new(Target { sandbox: sandbox.id.clone(), namespace });
-    let stop = server.stop.clone();
     server.tasks.spawn(async move {
         stop.run_until_cancelled(Box::pin(run(transport, target))).await;
     });
@@ -142,6 +152,13 @@ struct Target {
     sandbox: String,
     /// Path of the network namespace, or `None` for the host network.
     namespace: Option<PathBuf>,
+}
+
+async fn run_plain(upgrading: Upgrading, ports: Vec<u16>, target: Arc<Target>) {
+    let Ok(socket) = upgrading.socket().await else { return };
+    let target = &target;
+    let dial = |port| async move { target.dial(port).await.map_err(|error| target.failure(port, &error)) };
+    websocket::serve(socket, &ports, dial).await;
 }
 
 async fn run(transport: Transport, target: Arc<Target>) {
@@ -363,10 +380,7 @@ impl Forward {
                 }
             }
             Err(error) => {
-                let message = format!(
-                    "error forwarding port {} to pod {}, uid : {error}",
-                    self.port, self.target.sandbox
-                );
+                let message = self.target.failure(self.port, &error);
                 self.send(spdy::data(self.error, message.as_bytes(), false)).await;
             }
         }
@@ -401,6 +415,10 @@ async fn upload(mut chunks: mpsc::Receiver<Bytes>, mut to: OwnedWriteHalf) {
 }
 
 impl Target {
+    fn failure(&self, port: u16, error: &str) -> String {
+        format!("error forwarding port {port} to pod {}, uid : {error}", self.sandbox)
+    }
+
     /// Connects to a port on the pod's loopback interface. The error, which kubectl prints, matches
     /// containerd's.
     async fn dial(&self, port: u16) -> Result<TcpStream, String> {

@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use serde_json::json;
 
 use crate::server::auth::Caller;
+use crate::server::delegation::Access;
 use crate::server::query::Query;
 use crate::server::resource_metrics::resource_metrics;
 use crate::server::response::{Body, HttpError, json_body, text};
@@ -20,21 +21,27 @@ pub(crate) async fn handle(
     caller: &Caller,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    if !caller.is_authorized() {
-        let message = format!("user {:?} is not allowed to access the kubelet API", caller.name);
-        return text(StatusCode::FORBIDDEN, message);
-    }
-    match route(server, request).await {
+    match route(server, caller, request).await {
         Ok(response) => response,
         Err(error) => text(error.code, error.message),
     }
 }
 
-async fn route(server: &Arc<Server>, request: Request<Incoming>) -> Result<Response<Body>, HttpError> {
+async fn route(
+    server: &Arc<Server>,
+    caller: &Caller,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, HttpError> {
     let path = request.uri().path().to_owned();
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let endpoint = Endpoint::parse(&parts).ok_or_else(|| HttpError::not_found("404 page not found"))?;
+    let endpoint = Endpoint::parse(&parts);
+    if !caller.is_authorized() {
+        let authorization =
+            request.headers().get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        server.delegation.check(caller, authorization.unwrap_or_default(), access(endpoint.as_ref())).await?;
+    }
+    let endpoint = endpoint.ok_or_else(|| HttpError::not_found("404 page not found"))?;
     if !endpoint.methods().contains(request.method()) {
         return Ok(text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned()));
     }
@@ -58,7 +65,7 @@ async fn route(server: &Arc<Server>, request: Request<Incoming>) -> Result<Respo
         }
         Endpoint::PortForward { namespace, name } => {
             let pod = pod(server, namespace, name)?;
-            port_forward::handle(server, &pod, request).await
+            port_forward::handle(server, &pod, &query, request).await
         }
     }
 }
@@ -103,6 +110,22 @@ impl<'a> Endpoint<'a> {
             _ => &[Method::GET],
         }
     }
+}
+
+/// Returns the permission that an endpoint, or an unknown path, requires. Unlike upstream, a stream requires
+/// `create` even when it is opened with GET, so that read access to `nodes/proxy` cannot run commands.
+fn access(endpoint: Option<&Endpoint<'_>>) -> Access {
+    let (verb, subresources): (_, &[&str]) = match endpoint {
+        Some(Endpoint::Health) => ("get", &["healthz", "proxy"]),
+        Some(Endpoint::Pods) => ("get", &["pods", "proxy"]),
+        Some(Endpoint::Metrics | Endpoint::ResourceMetrics) => ("get", &["metrics"]),
+        Some(Endpoint::Summary) => ("get", &["stats"]),
+        Some(Endpoint::Logs { .. }) | None => ("get", &["proxy"]),
+        Some(Endpoint::Exec { .. } | Endpoint::Attach { .. } | Endpoint::PortForward { .. }) => {
+            ("create", &["proxy"])
+        }
+    };
+    Access { verb, subresources }
 }
 
 fn pod(server: &Server, namespace: &str, name: &str) -> Result<Arc<Pod>, HttpError> {

@@ -10,12 +10,14 @@ use tokio_util::task::TaskTracker;
 use crate::context::NodeContext;
 use crate::pod::identity::runtime_uid;
 use crate::runtime::observed::{Observed, observe};
+use crate::server::delegation::Delegation;
 use crate::server::response::HttpError;
 use crate::stats::Stats;
 
 /// State shared by the request handlers.
 pub(crate) struct Server {
     pub(crate) node: Arc<NodeContext>,
+    pub(crate) delegation: Delegation,
     pub(crate) stats: Arc<Stats>,
     pub(crate) pods: Informer<Pod>,
     pub(crate) stop: CancellationToken,

@@ -3,12 +3,12 @@
 //! templates, produce warnings and audit annotations. The upstream counterpart is
 //! `k8s.io/pod-security-admission` (KEP-2579).
 //!
-//! `policy` parses the labels and `checks` implements the standards.
+//! `policy` parses the labels, `config` holds the defaults and exemptions, and `checks` implements the standards.
 //!
-//! Not implemented: defaults and exemptions from a configuration file, and the relaxed checks for user
-//! namespaces, which the kubelet does not support.
+//! Not implemented: the relaxed checks for user namespaces, which the kubelet does not support.
 
 mod checks;
+pub(crate) mod config;
 mod policy;
 
 use std::collections::BTreeMap;
@@ -23,14 +23,16 @@ use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
 use checks::{details, reasons, violations};
-use policy::{Level, Standard, policy};
+use config::PodSecurityConfig;
+use policy::{Level, PREFIX, Policy, Standard, policy_with_defaults};
 
 /// Maximum number of existing pods that are checked when a namespace's labels change. Matches upstream.
 const PODS_MAX: usize = 3000;
 /// Subresources that cannot change a checked field.
 const IGNORED: [&str; 8] = ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
 
-pub(super) struct PodSecurity;
+#[derive(Default)]
+pub(crate) struct PodSecurity(pub(crate) PodSecurityConfig);
 
 #[async_trait]
 impl Plugin for PodSecurity {
@@ -53,13 +55,23 @@ impl Plugin for PodSecurity {
     ) -> Result<(), ApiError> {
         let Some(object) = &request.object else { return Ok(()) };
         if request.is("", "namespaces") {
-            return validate_namespace(request, object, view, diagnostics).await;
+            return validate_namespace(&self.0, request, object, view, diagnostics).await;
         }
         let is_pod = request.is_resource("", "pods");
         let template = if is_pod { Some(object) } else { template(request, object) };
         let Some(template) = template else { return Ok(()) };
         let is_ignored = IGNORED.contains(&request.subresource.as_str());
         if is_ignored || (!is_pod && !request.subresource.is_empty()) {
+            return Ok(());
+        }
+        let exemptions = &self.0.exemptions;
+        let exempt = [
+            ("namespace", exemptions.namespaces.contains(&request.namespace)),
+            ("user", exemptions.usernames.contains(&request.user.name)),
+            ("runtimeClass", exemptions.covers_runtime_class(template)),
+        ];
+        if let Some((reason, _)) = exempt.iter().find(|(_, applies)| *applies) {
+            annotate(diagnostics, "exempt", (*reason).to_owned());
             return Ok(());
         }
         if let (true, Operation::Update, Some(old)) = (is_pod, request.operation, &request.old_object)
@@ -71,7 +83,7 @@ impl Plugin for PodSecurity {
         let Some(namespace) = view.get("", "namespaces", "", &request.namespace).await? else {
             return Ok(());
         };
-        let (policy, errors) = policy(&namespace);
+        let (policy, errors) = policy_with_defaults(&namespace, self.0.defaults);
         if policy.is_privileged() {
             return Ok(());
         }
@@ -132,16 +144,24 @@ fn is_significant(pod: &Value, old: &Value) -> bool {
 
 /// Validates a namespace's labels and warns about existing pods that violate a new `enforce` level.
 async fn validate_namespace(
+    config: &PodSecurityConfig,
     request: &AdmissionRequest,
     object: &Value,
     view: &dyn View,
     diagnostics: &mut Diagnostics,
 ) -> Result<(), ApiError> {
+    let policy = |namespace: &Value| policy_with_defaults(namespace, config.defaults);
     let (new, errors) = policy(object);
     let before = request.old_object.as_deref().map(policy);
     let errors_unchanged = before.as_ref().is_some_and(|(_, old)| old.to_string() == errors.to_string());
     if !errors.is_empty() && !errors_unchanged {
         return Err(ApiError::invalid(&GroupKind::new("", "Namespace"), object::name(object), &errors));
+    }
+    if config.exemptions.namespaces.iter().any(|name| name == object::name(object)) {
+        if new != config.defaults && before.is_none_or(|(old, _)| old != new) {
+            warn_about_ignored_labels(object, new, diagnostics);
+        }
+        return Ok(());
     }
     let Some((old, _)) = before else { return Ok(()) };
     let (new, old) = (new.enforce, old.enforce);
@@ -149,9 +169,28 @@ async fn validate_namespace(
     if new == old || new.level == Level::Privileged || is_relaxed {
         return Ok(());
     }
-    let pods = view.list("", "pods", &request.namespace).await?;
+    let mut pods = view.list("", "pods", &request.namespace).await?;
+    pods.retain(|pod| !config.exemptions.covers_runtime_class(pod));
     warn_about_existing_pods(&request.namespace, new, pods.iter().map(AsRef::as_ref), diagnostics);
     Ok(())
+}
+
+fn warn_about_ignored_labels(namespace: &Value, policy: Policy, diagnostics: &mut Diagnostics) {
+    let has_label = |name: &str| object::label(namespace, &format!("{PREFIX}{name}")).is_some();
+    let ignored: Vec<String> = [("enforce", policy.enforce), ("audit", policy.audit), ("warn", policy.warn)]
+        .iter()
+        .filter(|(mode, standard)| {
+            standard.level != Level::Privileged && (has_label(mode) || has_label(&format!("{mode}-version")))
+        })
+        .map(|(mode, standard)| format!("{mode}={standard}"))
+        .collect();
+    if !ignored.is_empty() {
+        diagnostics.warn(format!(
+            "namespace {:?} is exempt from Pod Security, and the policy ({}) will be ignored",
+            object::name(namespace),
+            ignored.join(", ")
+        ));
+    }
 }
 
 fn warn_about_existing_pods<'a>(

@@ -60,7 +60,7 @@ impl Plugin for ResourceQuota {
     }
 }
 
-/// Returns whether a request can consume quota, judging only by its resource and operation.
+/// Returns whether a request can consume quota, judging without the quotas.
 pub(crate) fn applies_to(request: &AdmissionRequest) -> bool {
     let resource = request.group_resource();
     if request.namespace.is_empty()
@@ -68,6 +68,11 @@ pub(crate) fn applies_to(request: &AdmissionRequest) -> bool {
         || IGNORED.contains(&(resource.group.as_str(), resource.resource.as_str()))
     {
         return false;
+    }
+    // Setting a deadline moves a pod from the NotTerminating scope to the Terminating scope.
+    let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
+    if request.operation == Operation::Update && request.is("", "pods") {
+        return request.object.as_ref().map(has_deadline) != request.old_object.as_deref().map(has_deadline);
     }
     matches!(
         (Evaluator::of(&resource), request.operation, request.subresource.as_str()),

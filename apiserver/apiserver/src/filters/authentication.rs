@@ -17,7 +17,7 @@ pub(crate) enum Peer {
     Tls {
         /// Remote address.
         address: SocketAddr,
-        /// Client certificate, whose chain has been verified.
+        /// Client certificate, with the result of verifying its chain.
         certificate: Option<ClientCertificate>,
     },
     /// A component in this process, with the identity assigned to it at startup.
@@ -65,15 +65,14 @@ pub(super) async fn authenticate(
 }
 
 /// Returns the effective user after applying any impersonation headers.
-pub(super) fn impersonate(
+pub(super) async fn impersonate(
     server: &ServerState,
     caller: UserInfo,
     headers: &HeaderMap,
 ) -> Result<UserInfo, ApiError> {
     let headers = impersonation_headers(headers)?;
     let Some(impersonation) = Impersonation::from_headers(headers)? else { return Ok(caller) };
-    let authorizer = server.authorizer.read();
-    impersonation.resolve(&caller, |attributes| authorizer.authorize(attributes))
+    server.with_decisions(|decide| impersonation.resolve(&caller, decide)).await
 }
 
 /// Collects the `Impersonate-*` headers. An undecodable header is an error: ignoring it would run the request

@@ -12,7 +12,7 @@ use crate::request::query::Query;
 use crate::state::ServerState;
 
 /// Authorizes every verb that the request requires and records the decision for the audit log.
-pub(super) fn authorize(
+pub(super) async fn authorize(
     server: &ServerState,
     info: &RequestInfo,
     user: &UserInfo,
@@ -39,7 +39,7 @@ pub(super) fn authorize(
     let additional = Methods::of(&info.subresource).additional_verb(headers.contains_key(UPGRADE));
     for verb in std::iter::once(info.verb.as_str()).chain(additional) {
         let attributes = Attributes { user, verb, target };
-        let decision = server.authorizer.read().authorize(&attributes);
+        let decision = server.authorize(&attributes).await;
         audit_context.decision = Some((decision.allowed(), decision.reason().to_owned()));
         if !decision.allowed() {
             return Err(auth::forbidden(&attributes, decision.reason()));

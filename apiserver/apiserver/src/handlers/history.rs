@@ -29,7 +29,7 @@ pub(crate) async fn serve(resource: &ResourceRequest<'_>) -> Option<HandlerResul
 }
 
 async fn get(resource: &ResourceRequest<'_>, as_of: &str) -> HandlerResult {
-    resource.authorize(VERB)?;
+    resource.authorize(VERB).await?;
     let encoder = Encoder::new(resource.call, resource.kind)?;
     if resource.call.query.get("resourceVersion").is_some_and(|version| !version.is_empty()) {
         return Err(ApiError::bad_request("asOf: Forbidden: may not be combined with resourceVersion"));
@@ -42,7 +42,7 @@ async fn get(resource: &ResourceRequest<'_>, as_of: &str) -> HandlerResult {
 }
 
 async fn history(resource: &ResourceRequest<'_>) -> HandlerResult {
-    resource.authorize(VERB)?;
+    resource.authorize(VERB).await?;
     let format = resource.call.format()?;
     let limit = resource.call.query.number("limit")?.filter(|limit| *limit > 0);
     let limit = limit.unwrap_or(CHANGES_DEFAULT).min(CHANGES_MAX);

@@ -195,7 +195,7 @@ pub(crate) async fn patch(resource: &ResourceRequest<'_>, part: UpdatePart, body
     let object = patch.patched(resource, &empty)?;
     decode::check_namespace(resource, &object)?;
     decode::check_name(resource, &object)?;
-    let object = resource.create_on_update(object)?;
+    let object = resource.create_on_update(object).await?;
     let admission_hook = RequestAdmission::new(resource, Operation::Create, None);
     let created = server.registry.create(&context, kind, resource.namespace(), object, &admission_hook).await;
     match created {

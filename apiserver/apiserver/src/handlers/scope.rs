@@ -74,7 +74,7 @@ impl ResourceRequest<'_> {
     }
 
     /// Checks that the user also has `verb` on the target of this request.
-    pub(crate) fn authorize(&self, verb: &str) -> Result<(), ApiError> {
+    pub(crate) async fn authorize(&self, verb: &str) -> Result<(), ApiError> {
         let info = &self.call.info;
         let target = Target::Resource(ResourceTarget {
             group: &info.group,
@@ -86,18 +86,18 @@ impl ResourceRequest<'_> {
             field_selector: "",
         });
         let attributes = Attributes { user: &self.call.user, verb, target };
-        let decision = self.server.authorizer.read().authorize(&attributes);
+        let decision = self.server.authorize(&attributes).await;
         if decision.allowed() { Ok(()) } else { Err(auth::forbidden(&attributes, decision.reason())) }
     }
 
     /// Prepares the object of an apply or update for creation because none exists. Fails if the user may not
     /// create it, or if it has a UID and therefore refers to an object that was deleted.
-    pub(crate) fn create_on_update(&self, mut object: Value) -> Result<Value, ApiError> {
+    pub(crate) async fn create_on_update(&self, mut object: Value) -> Result<Value, ApiError> {
         let uid = object::uid(&object);
         if !uid.is_empty() {
             return Err(ApiError::uid_mismatch(&self.kind.group_resource(), self.name(), uid, ""));
         }
-        self.authorize("create")?;
+        self.authorize("create").await?;
         object::set_resource_version(&mut object, "");
         Ok(object)
     }

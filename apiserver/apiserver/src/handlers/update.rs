@@ -32,7 +32,7 @@ pub(crate) async fn update(resource: &ResourceRequest<'_>, part: UpdatePart, bod
     match server.registry.update(&context, kind, &update, &admission_hook).await {
         Ok(stored) => encoder.object(StatusCode::OK, &stored).await,
         Err(error) if error.code == 404 && kind.create_on_update && part == UpdatePart::Main => {
-            let object = resource.create_on_update(object.clone())?;
+            let object = resource.create_on_update(object.clone()).await?;
             let admission_hook = RequestAdmission::new(resource, Operation::Create, None);
             let created =
                 server.registry.create(&context, kind, resource.namespace(), object, &admission_hook);

@@ -30,8 +30,8 @@ pub(super) async fn token(resource: &ResourceRequest<'_>, request: Request<Body>
 /// Serves SubjectAccessReview.
 pub(super) async fn subject_access(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
     let (review, encoding) = read_review(resource, request).await?;
-    let authorizer = resource.server.authorizer.read();
-    let result = reviews::subject_access_review(&review, |attributes| authorizer.authorize(attributes))?;
+    let result =
+        resource.server.with_decisions(|decide| reviews::subject_access_review(&review, decide)).await?;
     Ok(response::value(StatusCode::CREATED, &result, encoding))
 }
 
@@ -41,10 +41,10 @@ pub(super) async fn self_subject_access(
     request: Request<Body>,
 ) -> HandlerResult {
     let (review, encoding) = read_review(resource, request).await?;
-    let authorizer = resource.server.authorizer.read();
-    let result = reviews::self_subject_access_review(&review, &resource.call.user, |attributes| {
-        authorizer.authorize(attributes)
-    })?;
+    let result = resource
+        .server
+        .with_decisions(|decide| reviews::self_subject_access_review(&review, &resource.call.user, decide))
+        .await?;
     Ok(response::value(StatusCode::CREATED, &result, encoding))
 }
 
@@ -54,10 +54,10 @@ pub(super) async fn local_subject_access(
     request: Request<Body>,
 ) -> HandlerResult {
     let (review, encoding) = read_review(resource, request).await?;
-    let authorizer = resource.server.authorizer.read();
-    let result = reviews::local_subject_access_review(&review, resource.namespace(), |attributes| {
-        authorizer.authorize(attributes)
-    })?;
+    let result = resource
+        .server
+        .with_decisions(|decide| reviews::local_subject_access_review(&review, resource.namespace(), decide))
+        .await?;
     Ok(response::value(StatusCode::CREATED, &result, encoding))
 }
 

@@ -75,11 +75,20 @@ impl Api {
         nodes: Option<Arc<dyn NodeDialer>>,
         audit: Option<Arc<dyn AuditSink>>,
     ) -> Api {
+        Api::start_adjusted(store, |config| (config.nodes, config.audit) = (nodes, audit)).await
+    }
+
+    /// Starts a server whose configuration is changed by `adjust`.
+    pub(crate) async fn configured(adjust: impl FnOnce(&mut ApiServerConfig)) -> Api {
+        Api::start_adjusted(StoreHandle::new(Arc::new(TestStore::new())), adjust).await
+    }
+
+    async fn start_adjusted(store: StoreHandle, adjust: impl FnOnce(&mut ApiServerConfig)) -> Api {
         let CertifiedKey { cert, signing_key } =
             rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
         let token_key = KeyPair::generate().expect("a key").serialize_pem();
         let catalog = SharedCatalog::default();
-        let server = ApiServer::start(ApiServerConfig {
+        let mut config = ApiServerConfig {
             listeners: vec!["127.0.0.1:0".parse().expect("an address")],
             tls: TlsConfig {
                 certificates: vec![cert.der().clone()],
@@ -92,18 +101,20 @@ impl Api {
             tokens: Arc::new(
                 TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, Vec::new()).expect("a signer"),
             ),
+            token_authenticators: Vec::new(),
+            authorizer_chain: None,
             admission: admission::Admission::new(),
             service_ranges: ServiceRanges {
                 cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 28),
                 node_ports: 30000..=30003,
             },
             extensions: Vec::new(),
-            nodes,
-            audit,
+            nodes: None,
+            audit: None,
             drain: Duration::from_secs(1),
-        })
-        .await
-        .expect("the server starts");
+        };
+        adjust(&mut config);
+        let server = ApiServer::start(config).await.expect("the server starts");
         let admin = server.in_process(UserInfo::new("admin", [MASTERS, auth::AUTHENTICATED]));
         let api = Api { server, store, catalog, certificate: cert.der().clone(), admin };
         for _ in 0..500 {

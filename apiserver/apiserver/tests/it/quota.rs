@@ -212,3 +212,16 @@ async fn limit_range_defaults_are_charged() {
     let rejected = api.post(PODS, &pod("b", json!({}))).await.expect(403);
     assert!(rejected["message"].as_str().unwrap_or_default().contains("exceeded quota"), "{rejected}");
 }
+
+#[tokio::test]
+async fn update_that_moves_a_pod_into_a_scope_is_charged() {
+    let api = limited(json!({"pods": "1"}), json!({"scopes": ["Terminating"]})).await;
+    for name in ["a", "b"] {
+        api.post(PODS, &pod(name, json!({}))).await.expect(201);
+    }
+    let deadline = |seconds: u32| json!({"spec": {"activeDeadlineSeconds": seconds}});
+    api.merge(&format!("{PODS}/a"), &deadline(60)).await;
+    api.merge(&format!("{PODS}/a"), &deadline(30)).await;
+    assert_eq!(used(&api, "q").await, json!({"pods": "1"}));
+    api.patch(&format!("{PODS}/b"), "application/merge-patch+json", &deadline(60)).await.expect(403);
+}

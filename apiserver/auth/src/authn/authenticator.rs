@@ -1,8 +1,9 @@
-//! The authenticator chain: client certificate, bootstrap token or service account token, then anonymous. The
-//! upstream counterpart is `pkg/kubeapiserver/authenticator`.
+//! The authenticator chain: client certificate, bootstrap token or service account token, external
+//! authenticators, then anonymous. The upstream counterpart is `pkg/kubeapiserver/authenticator`.
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use jiff::Timestamp;
 
 use crate::authn::bootstrap_token::{self, BootstrapToken, BootstrapTokenError};
@@ -14,7 +15,7 @@ use crate::user::{AUTHENTICATED, UserInfo};
 /// The credentials presented with a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Credentials<'a> {
-    /// The client's leaf certificate, whose chain rustls has verified.
+    /// The client's leaf certificate.
     pub certificate: Option<&'a ClientCertificate>,
     /// The bearer token.
     pub bearer_token: Option<&'a str>,
@@ -46,6 +47,9 @@ pub enum AuthnError {
     /// A service account token was rejected.
     #[error(transparent)]
     ServiceAccount(#[from] TokenError),
+    /// An external authenticator rejected the token or could not be reached.
+    #[error("{0}")]
+    External(String),
     /// A bootstrap token was rejected.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapTokenError),
@@ -62,20 +66,39 @@ impl AuthnError {
     }
 }
 
+/// An authenticator for bearer tokens that the cluster did not issue.
+#[async_trait]
+pub trait TokenAuthenticator: Send + Sync {
+    /// Returns the token's user, `None` if the token is not recognized, or the reason for rejecting it. Empty
+    /// `audiences` means the API server's own.
+    async fn authenticate(
+        &self,
+        token: &str,
+        audiences: &[String],
+        now: Timestamp,
+    ) -> Result<Option<Authenticated>, String>;
+}
+
 /// The chain of authenticators.
 pub struct Authenticator {
     verifier: TokenVerifier,
     lookup: Arc<dyn ObjectLookup>,
+    external: Vec<Arc<dyn TokenAuthenticator>>,
 }
 
 impl Authenticator {
     /// Creates a chain that verifies service account tokens with `verifier` and reads objects through
     /// `lookup`.
     pub fn new(verifier: TokenVerifier, lookup: Arc<dyn ObjectLookup>) -> Self {
-        Self { verifier, lookup }
+        Self { verifier, lookup, external: Vec::new() }
     }
 
-    /// Authenticates a request. A certificate takes precedence over a token. An invalid credential is an
+    /// Adds authenticators that are tried in order for tokens that the built-in ones reject.
+    pub fn with_external(self, external: Vec<Arc<dyn TokenAuthenticator>>) -> Self {
+        Self { external, ..self }
+    }
+
+    /// Authenticates a request. A valid certificate takes precedence over a token. An invalid credential is an
     /// error and never falls back to anonymous.
     pub async fn authenticate(
         &self,
@@ -83,8 +106,16 @@ impl Authenticator {
         now: Timestamp,
     ) -> Result<Authenticated, AuthnError> {
         if let Some(certificate) = credentials.certificate {
-            let user = with_group(certificate.user(now)?, AUTHENTICATED);
-            return Ok(Authenticated { user, audiences: Vec::new() });
+            match certificate.user(now) {
+                Ok(user) => {
+                    return Ok(Authenticated {
+                        user: with_group(user, AUTHENTICATED),
+                        audiences: Vec::new(),
+                    });
+                }
+                Err(error) if credentials.bearer_token.is_none() => return Err(error.into()),
+                Err(_) => {}
+            }
         }
         if let Some(token) = credentials.bearer_token {
             return self.authenticate_token(token, &[], now).await;
@@ -103,6 +134,28 @@ impl Authenticator {
         now: Timestamp,
     ) -> Result<Authenticated, AuthnError> {
         let token = token.trim();
+        let mut failure = match self.authenticate_built_in(token, audiences, now).await {
+            Err(error) if error.code() == 401 => error,
+            decided => return decided,
+        };
+        for authenticator in &self.external {
+            match authenticator.authenticate(token, audiences, now).await {
+                Ok(Some(found)) => {
+                    return Ok(Authenticated { user: with_group(found.user, AUTHENTICATED), ..found });
+                }
+                Ok(None) => {}
+                Err(reason) => failure = AuthnError::External(reason),
+            }
+        }
+        Err(failure)
+    }
+
+    async fn authenticate_built_in(
+        &self,
+        token: &str,
+        audiences: &[String],
+        now: Timestamp,
+    ) -> Result<Authenticated, AuthnError> {
         if let Some(bootstrap) = BootstrapToken::recognize(token) {
             let user = bootstrap_token::authenticate(&bootstrap, &*self.lookup, now).await?;
             return Ok(Authenticated { user: with_group(user, AUTHENTICATED), audiences: Vec::new() });

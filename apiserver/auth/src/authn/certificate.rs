@@ -21,6 +21,9 @@ pub enum CertificateError {
     /// The CSR is malformed.
     #[error("invalid certificate request: {0}")]
     MalformedRequest(String),
+    /// The certificate does not chain to a client CA.
+    #[error("failed to verify the client certificate: {0}")]
+    Untrusted(String),
     /// The subject has no common name.
     #[error("the client certificate has no common name")]
     NoCommonName,
@@ -38,7 +41,7 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// Parses a DER certificate whose chain was verified during the TLS handshake.
+    /// Parses a DER certificate whose chain has been verified.
     pub fn read(der: &[u8]) -> ClientCertificate {
         match X509Certificate::from_der(der) {
             Ok((_, certificate)) => {
@@ -56,6 +59,14 @@ impl ClientCertificate {
     /// Returns the seconds until the certificate expires.
     pub fn seconds_left(&self, now: Timestamp) -> i64 {
         self.valid.end().saturating_sub(now.as_second())
+    }
+
+    /// Stands for a certificate whose chain failed verification. It identifies no user.
+    pub fn untrusted(reason: impl std::fmt::Display) -> ClientCertificate {
+        ClientCertificate {
+            valid: i64::MIN..=i64::MAX,
+            user: Err(CertificateError::Untrusted(reason.to_string())),
+        }
     }
 
     /// Returns the certificate's user. Validity is checked on every call because a connection can outlive its

@@ -1,12 +1,21 @@
 //! The authorizer chain: `system:masters`, the node authorizer, then RBAC. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/authorization/union`.
 
+use async_trait::async_trait;
+use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::authz::attributes::{Attributes, Decision};
 use crate::authz::node::NodeGraph;
 use crate::authz::rbac::RbacIndex;
 use crate::user::MASTERS;
+
+/// A chain in which the built-in authorizers are one step among others.
+#[async_trait]
+pub trait AuthorizerChain: Send + Sync {
+    /// Returns the chain's decision, given that of the built-in authorizers.
+    async fn authorize(&self, attributes: &Attributes<'_>, built_in: Decision, now: Timestamp) -> Decision;
+}
 
 /// The authorizer chain and the cluster state that it evaluates.
 #[derive(Clone, Debug, Default)]

@@ -150,6 +150,12 @@ impl NodeGraph {
             ("", "serviceaccounts") => self.create_token(node, verb, target),
             ("coordination.k8s.io", "leases") => own_lease(node, verb, target),
             ("storage.k8s.io", "csinodes") => own_csi_node(node, verb, target),
+            ("resource.k8s.io", "resourceslices")
+                if matches!(verb, "list" | "watch" | "deletecollection")
+                    && !selects_node(target.field_selector, node) =>
+            {
+                deny("can only list/watch/deletecollection resourceslices with nodeName field selector")
+            }
             ("", "nodes") => own_node(node, verb, target),
             ("", "pods") => self.pods_of_node(node, verb, target),
             _ => return None,

@@ -136,3 +136,19 @@ fn access_ends_with_the_last_pod() {
     check(&authorizer, &kubelet("n1"), "get core/secrets dev/password", false);
     check(&authorizer, &kubelet("n2"), "get core/secrets dev/password", true);
 }
+
+#[test]
+fn collections_of_resource_slices_need_the_node_selector() {
+    let authorizer = cluster(&[]);
+    for verb in ["list", "watch", "deletecollection"] {
+        for (selector, allowed) in [(" ?spec.nodeName=n1", true), (" ?spec.nodeName=n2", false), ("", false)]
+        {
+            check(
+                &authorizer,
+                &kubelet("n1"),
+                &format!("{verb} resource.k8s.io/resourceslices{selector}"),
+                allowed,
+            );
+        }
+    }
+}

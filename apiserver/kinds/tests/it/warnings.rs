@@ -122,3 +122,9 @@ fn metadata_update_does_not_repeat_warnings() {
         ]
     );
 }
+
+#[test]
+fn selinux_labels_are_reported_as_not_enforced() {
+    let warning = "spec.securityContext.seLinuxOptions: stored but not enforced by this cluster";
+    check_pod("securityContext", json!({"seLinuxOptions": {"level": "s0:c1"}}), &[warning]);
+}

@@ -48,6 +48,8 @@ pub(crate) async fn start_api_server(
         kinds: kinds::SharedCatalog::default(),
         environment: Arc::new(SystemEnvironment),
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
+        token_authenticators: Vec::new(),
+        authorizer_chain: None,
         admission: admission::Admission::new(),
         service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
         extensions: vec![

@@ -4,7 +4,7 @@ use apimachinery::field_error::{FieldError, FieldErrors, Path};
 use apimachinery::object;
 use serde_json::Value;
 
-const PREFIX: &str = "pod-security.kubernetes.io/";
+pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 
 /// A Pod Security level, from least to most restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +56,12 @@ pub(super) struct Policy {
     pub(super) audit: Standard,
 }
 
+impl Default for Policy {
+    fn default() -> Policy {
+        Policy { enforce: Standard::PRIVILEGED, warn: Standard::PRIVILEGED, audit: Standard::PRIVILEGED }
+    }
+}
+
 impl Policy {
     /// Returns whether every mode is at the privileged level, so that nothing needs checking.
     pub(super) fn is_privileged(&self) -> bool {
@@ -65,22 +71,28 @@ impl Policy {
 
 /// Parses a namespace's policy and returns it with any label errors. An invalid `enforce` level falls back to
 /// restricted; an invalid `warn` or `audit` level falls back to privileged.
-pub(super) fn policy(namespace: &Value) -> (Policy, FieldErrors) {
+pub(super) fn policy_with_defaults(namespace: &Value, defaults: Policy) -> (Policy, FieldErrors) {
     let mut errors = FieldErrors::new();
-    let enforce = standard(namespace, "enforce", Level::Restricted, &mut errors);
+    let enforce = standard(namespace, "enforce", defaults.enforce, Level::Restricted, &mut errors);
+    let is_given = |mode: &str| object::label(namespace, &format!("{PREFIX}{mode}")).is_some();
     // `warn` and `audit` default to `enforce`, so that users learn of a violating workload before its pods
     // are rejected.
-    let mut with_enforce_default = |mode: &str| {
-        let own = standard(namespace, mode, Level::Privileged, &mut errors);
-        let is_given = object::label(namespace, &format!("{PREFIX}{mode}")).is_some();
-        if !is_given && enforce.level > own.level { enforce } else { own }
+    let mut with_enforce_default = |mode: &str, default: Standard| {
+        let own = standard(namespace, mode, default, Level::Privileged, &mut errors);
+        if is_given("enforce") && !is_given(mode) && enforce.level > own.level { enforce } else { own }
     };
-    let (audit, warn) = (with_enforce_default("audit"), with_enforce_default("warn"));
+    let (audit, warn) =
+        (with_enforce_default("audit", defaults.audit), with_enforce_default("warn", defaults.warn));
     (Policy { enforce, warn, audit }, errors)
 }
 
-fn standard(namespace: &Value, mode: &str, on_error: Level, errors: &mut FieldErrors) -> Standard {
-    let mut standard = Standard::PRIVILEGED;
+fn standard(
+    namespace: &Value,
+    mode: &str,
+    mut standard: Standard,
+    on_error: Level,
+    errors: &mut FieldErrors,
+) -> Standard {
     let read = |name: String| -> Option<(String, Path)> {
         let key = format!("{PREFIX}{name}");
         let text = object::label(namespace, &key)?.to_owned();
@@ -130,7 +142,8 @@ mod tests {
             .flatten()
             .map(|(key, value)| (format!("{PREFIX}{key}"), value.clone()))
             .collect();
-        let (policy, found) = policy(&json!({"metadata": {"name": "n", "labels": labels}}));
+        let (policy, found) =
+            policy_with_defaults(&json!({"metadata": {"name": "n", "labels": labels}}), Policy::default());
         let display = [policy.enforce, policy.warn, policy.audit].map(|standard| standard.to_string());
         assert_eq!(display, expected);
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();

@@ -1,0 +1,67 @@
+//! Where the API server consults external authenticators and authorizers.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use auth::{Attributes, Authenticated, AuthorizerChain, Decision, TokenAuthenticator, UserInfo};
+use http::Method;
+use jiff::Timestamp;
+use serde_json::json;
+
+use crate::api::{Api, send_as};
+
+/// Knows the token `open-sesame`, and lets `jo` do anything but create.
+struct Provider;
+
+#[async_trait]
+impl TokenAuthenticator for Provider {
+    async fn authenticate(
+        &self,
+        token: &str,
+        _: &[String],
+        _: Timestamp,
+    ) -> Result<Option<Authenticated>, String> {
+        Ok((token == "open-sesame")
+            .then(|| Authenticated { user: UserInfo::new("jo", ["dev"]), audiences: Vec::new() }))
+    }
+}
+
+#[async_trait]
+impl AuthorizerChain for Provider {
+    async fn authorize(&self, attributes: &Attributes<'_>, built_in: Decision, _: Timestamp) -> Decision {
+        match (attributes.user.name.as_str(), attributes.verb) {
+            ("jo", "create") => Decision::Deny("not jo".to_owned()),
+            ("jo", _) => Decision::Allow(String::new()),
+            _ => built_in,
+        }
+    }
+}
+
+#[tokio::test]
+async fn providers_decide_requests_reviews_impersonation_and_create_on_update() {
+    let api = Api::configured(|config| {
+        config.token_authenticators = vec![Arc::new(Provider)];
+        config.authorizer_chain = Some(Arc::new(Provider));
+    })
+    .await;
+    let review = json!({"spec": {"token": "open-sesame"}});
+    let review = api.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await.expect(201);
+    assert_eq!(
+        review["status"]["user"],
+        json!({"username": "jo", "groups": ["dev", "system:authenticated"]})
+    );
+
+    let (jo, maps) = (api.user("jo"), "/api/v1/namespaces/default/configmaps");
+    send_as(&jo, Method::GET, maps, &[], "").await.expect(200);
+    let as_master = [("impersonate-user", "x"), ("impersonate-group", "system:masters")];
+    send_as(&jo, Method::GET, maps, &as_master, "").await.expect(200);
+    send_as(&api.user("al"), Method::GET, maps, &as_master, "").await.expect(403);
+    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}}).to_string();
+    let apply = [("content-type", "application/apply-patch+yaml")];
+    send_as(&jo, Method::PATCH, &format!("{maps}/a?fieldManager=t"), &apply, &map).await.expect(403);
+
+    let review =
+        json!({"spec": {"user": "jo", "resourceAttributes": {"verb": "create", "resource": "pods"}}});
+    let review = api.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await.expect(201);
+    assert_eq!(review["status"], json!({"allowed": false, "denied": true, "reason": "not jo"}));
+}
