@@ -11,7 +11,7 @@
 //! - A rejection names the object and gives the reason in upstream's wording.
 //! - Quota usage is calculated here and written by the caller in the same transaction as the object.
 //!
-//! Webhooks and CEL policies are not implemented. Defaulting and validation that depend only on the object are
+//! Webhooks and CEL policies are in the `apiserver` crate. Defaulting and validation that depend only on the object are
 //! in the `kinds` crate.
 
 mod chain;

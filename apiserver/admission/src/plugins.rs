@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use crate::plugin::Plugin;
 
-/// Returns the built-in plugins in execution order. Upstream runs webhooks just before ResourceQuota.
+/// Returns the built-in plugins in execution order. Webhooks run after them and before quota is charged.
 pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
     vec![
         Arc::new(namespace_lifecycle::NamespaceLifecycle),

@@ -26,6 +26,7 @@ mod authorizer_cache;
 mod backends;
 mod bootstrap;
 mod discovery;
+mod dynamic_admission;
 mod extension;
 mod filters;
 mod flow_control;
@@ -44,6 +45,7 @@ mod routes;
 mod server;
 mod state;
 mod tasks;
+mod webhook_client;
 
 pub use audit::{AuditPolicy, AuditPolicyError, AuditSink};
 pub use extension::{Extension, ExtensionHandler};
@@ -51,3 +53,6 @@ pub use listener::TlsConfig;
 pub use node_proxy::{NodeAddress, NodeDialer, NodeStream};
 pub use request::info::RequestInfo;
 pub use server::{ApiServer, ApiServerConfig, InProcess, StartError};
+pub use webhook_client::{
+    ServiceReference, TlsOptions, WebhookClient, WebhookConfig, WebhookError, WebhookTarget,
+};

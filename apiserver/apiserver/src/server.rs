@@ -22,6 +22,7 @@ use crate::authorizer_cache::AuthorizerCache;
 use crate::backends::Backends;
 use crate::backends::catalog::CatalogBackend;
 use crate::backends::metrics_api::{self, MetricsBackend};
+use crate::dynamic_admission::DynamicAdmission;
 use crate::extension::Extension;
 use crate::filters::FilterChain;
 use crate::filters::authentication::Peer;
@@ -35,6 +36,7 @@ use crate::node_proxy::NodeDialer;
 use crate::quorum::QuorumMonitor;
 use crate::state::ServerState;
 use crate::tasks::Tasks;
+use crate::webhook_client::WebhookClient;
 use crate::{bootstrap, resources};
 
 /// Target port of the `kubernetes` Service if the server has no listeners.
@@ -128,6 +130,8 @@ impl ApiServer {
             authorizer_chain: config.authorizer_chain,
             authorizer: AuthorizerCache::default(),
             admission: config.admission,
+            dynamic_admission: DynamicAdmission::new(),
+            webhook_client: Arc::new(WebhookClient::new(Arc::clone(&registry))),
             tokens: config.tokens,
             lookup,
             flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),

@@ -13,6 +13,7 @@ use store_api::StoreHandle;
 
 use crate::audit::AuditSink;
 use crate::authorizer_cache::AuthorizerCache;
+use crate::dynamic_admission::DynamicAdmission;
 use crate::flow_control::FlowControl;
 use crate::health::Readiness;
 use crate::keyed_mutex::KeyedMutex;
@@ -21,6 +22,7 @@ use crate::metrics::Metrics;
 use crate::node_proxy::NodeDialer;
 use crate::quorum::QuorumMonitor;
 use crate::tasks::Tasks;
+use crate::webhook_client::WebhookClient;
 
 /// State shared by the filters and handlers.
 pub(crate) struct ServerState {
@@ -30,6 +32,8 @@ pub(crate) struct ServerState {
     pub(crate) authorizer: AuthorizerCache,
     pub(crate) authorizer_chain: Option<Arc<dyn AuthorizerChain>>,
     pub(crate) admission: Admission,
+    pub(crate) dynamic_admission: DynamicAdmission,
+    pub(crate) webhook_client: Arc<WebhookClient>,
     pub(crate) tokens: Arc<TokenSigner>,
     pub(crate) lookup: Arc<RegistryLookup>,
     pub(crate) metrics: Arc<Metrics>,

@@ -37,30 +37,42 @@ impl Registry {
             ));
         }
         let namespace = namespace_of(kind, namespace);
-        object::set_uid(&mut object, &self.new_uid());
-        self.fill_system_metadata(context, kind, namespace, &mut object);
+        clear_system_metadata(kind, namespace, &mut object);
         kind.apply_defaults(&mut object);
         check_weight(&object, None)?;
-        let prefix = object::generate_name(&object);
-        let prefix: Option<String> = (object::name(&object).is_empty() && !prefix.is_empty())
-            .then(|| prefix.chars().take(NAME_PREFIX_MAX).collect());
+        // These stay the same across attempts, so that admission can recognize a repeated request.
+        let (uid, mut suffix) = (self.new_uid(), self.random_suffix(NAME_SUFFIX));
 
         let mut names_left = NAME_ATTEMPTS_MAX;
         for _ in 0..ATTEMPTS_MAX {
-            let mut object = object.clone();
-            if let Some(prefix) = &prefix {
-                object::set_name(&mut object, &format!("{prefix}{}", self.random_suffix(NAME_SUFFIX)));
-            }
-            let name = object::name(&object).to_owned();
             // Read before admission, so that admission sees this revision of the namespace or a later one.
             let namespace_revision =
                 self.read_local(&keys::namespace_key(namespace))?.map(|kv| kv.mod_revision);
-            let change = self.prepare_create(context, kind, object, admission).await?;
+            let name = object::name(&object).to_owned();
+            let mut change = Change { name, object: Some(object.clone()), ..Change::default() };
+            admission.mutate(&mut change).await?;
+
+            // Mutating admission may set the name or its prefix, but none of the server's own fields.
+            let mut object = change.object.take().unwrap_or_default();
+            clear_system_metadata(kind, namespace, &mut object);
+            object::set_uid(&mut object, &uid);
+            object::set_creation_timestamp(&mut object, &time::format_time(context.now.as_second()));
+            let prefix: String = object::generate_name(&object).chars().take(NAME_PREFIX_MAX).collect();
+            let is_generated = object::name(&object).is_empty() && !prefix.is_empty();
+            if is_generated {
+                object::set_name(&mut object, &format!("{prefix}{suffix}"));
+            }
+            let name = object::name(&object).to_owned();
+            change.name.clone_from(&name);
+            let change = self.prepare_create(context, kind, change, object, admission).await?;
             match self.try_create(context, kind, namespace, change, namespace_revision).await? {
                 Ok(stored) => return Ok(stored),
-                Err(CreateConflict::Name { .. }) if prefix.is_some() && names_left > 1 => names_left -= 1,
+                Err(CreateConflict::Name { .. }) if is_generated && names_left > 1 => {
+                    names_left -= 1;
+                    suffix = self.random_suffix(NAME_SUFFIX);
+                }
                 Err(CreateConflict::Name { deleting }) => {
-                    return Err(already_exists(kind, &name, prefix.is_some(), deleting));
+                    return Err(already_exists(kind, &name, is_generated, deleting));
                 }
                 Err(CreateConflict::Concurrent) => {}
             }
@@ -68,18 +80,15 @@ impl Registry {
         Err(ApiError::modified(&kind.group_resource(), object::name(&object)))
     }
 
-    /// Runs admission, defaulting and validation. Allocation happens later, in [`Registry::try_create`].
+    /// Runs defaulting, validation and validating admission. Allocation happens later, in [`Registry::try_create`].
     async fn prepare_create(
         &self,
         context: &RequestContext,
         kind: &Kind,
-        object: Value,
+        mut change: Change,
+        mut object: Value,
         admission: &dyn AdmissionHook,
     ) -> Result<Change, ApiError> {
-        let name = object::name(&object).to_owned();
-        let mut change = Change { name: name.clone(), object: Some(object), ..Change::default() };
-        admission.mutate(&mut change).await?;
-        let mut object = change.object.take().unwrap_or_default();
         kind.apply_defaults(&mut object);
         check_weight(&object, None)?;
         kind.prepare_for_create(&mut object);
@@ -87,7 +96,7 @@ impl Registry {
         if !context.is_apply {
             track_fields(kind, context, "", None, &mut object);
         }
-        kind.validate_create(&object).aggregate(&kind.gvk.group_kind(), &name)?;
+        kind.validate_create(&object).aggregate(&kind.gvk.group_kind(), &change.name)?;
         change.object = Some(object);
         admission.validate(&mut change).await?;
         Ok(change)
@@ -141,22 +150,20 @@ impl Registry {
             })),
         }
     }
+}
 
-    /// Sets the metadata fields that the server owns on a new object.
-    fn fill_system_metadata(
-        &self,
-        context: &RequestContext,
-        kind: &Kind,
-        namespace: &str,
-        object: &mut Value,
-    ) {
-        object::clear_self_link(object);
-        object::set_deletion_timestamp(object, None);
-        object::set_deletion_grace_period_seconds(object, None);
-        object::set_creation_timestamp(object, &time::format_time(context.now.as_second()));
-        object::set_namespace(object, namespace);
-        object::set_type_meta(object, &kind.api_version(), &kind.gvk.kind);
+/// Resets the metadata fields that the server owns on a new object.
+fn clear_system_metadata(kind: &Kind, namespace: &str, object: &mut Value) {
+    if let Some(metadata) = object::metadata_mut(object) {
+        for field in ["uid", "resourceVersion", "creationTimestamp"] {
+            metadata.remove(field);
+        }
     }
+    object::clear_self_link(object);
+    object::set_deletion_timestamp(object, None);
+    object::set_deletion_grace_period_seconds(object, None);
+    object::set_namespace(object, namespace);
+    object::set_type_meta(object, &kind.api_version(), &kind.gvk.kind);
 }
 
 fn already_exists(kind: &Kind, name: &str, generated: bool, deleting: bool) -> ApiError {

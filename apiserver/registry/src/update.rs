@@ -168,6 +168,8 @@ impl Registry {
         admission.mutate(&mut change).await?;
         let mut new = change.object.take().unwrap_or_default();
         let old = change.old.as_deref().expect("invariant: admission does not remove the old object");
+        preserve_system_metadata(kind, old, &mut new)?;
+        check_weight(&new, Some(old))?;
         kind.apply_defaults(&mut new);
         object::set_type_meta(&mut new, &kind.api_version(), &kind.gvk.kind);
         match update.part {

@@ -3,11 +3,16 @@
 use std::sync::Arc;
 
 use admission::{AdmissionRequest, Diagnostics, Operation, View};
-use apimachinery::{ApiError, GroupResource, object};
+use apimachinery::{ApiError, GroupResource, GroupVersionKind, object};
 use async_trait::async_trait;
+use axum::body::Body;
+use kinds::Kind;
 use registry::{AdmissionHook, Change, Companion, ReadAt};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::dynamic_admission::context::AdmissionContext;
+use crate::dynamic_admission::reinvocation::Reinvocation;
+use crate::handlers::decode;
 use crate::handlers::scope::ResourceRequest;
 use crate::state::ServerState;
 
@@ -18,6 +23,59 @@ pub(crate) struct RequestAdmission<'a> {
     options: Option<Value>,
     random_suffix: String,
     dry_run: bool,
+    context: AdmissionContext<'a>,
+    projection: Option<Projection>,
+}
+
+/// A subresource that is a view of the stored object, such as `scale`. Dynamic admission sees only the view.
+pub(crate) struct Projection {
+    pub(crate) gvk: GroupVersionKind,
+    /// Computes the view of an object.
+    pub(crate) read: fn(&Kind, &Value) -> Result<Value, ApiError>,
+    /// Copies a mutated view to the object.
+    pub(crate) write: fn(&Kind, &Value, &mut Value) -> Result<(), ApiError>,
+}
+
+/// Decodes a body that is not stored as it is, such as an Eviction, and runs dynamic admission on it.
+pub(crate) async fn body(
+    resource: &ResourceRequest<'_>,
+    gvk: &GroupVersionKind,
+    body: Body,
+) -> Result<Value, ApiError> {
+    let object = decode::body(resource, gvk, body).await?;
+    Box::pin(RequestAdmission::new(resource, Operation::Create, None).admit_transient(gvk, object)).await
+}
+
+/// Runs dynamic admission on a connection. `options` has the fields of the subresource's options kind.
+pub(crate) async fn connect(resource: &ResourceRequest<'_>, mut options: Value) -> Result<(), ApiError> {
+    let subresource = resource.kind.subresource(&resource.call.info.subresource);
+    let gvk = subresource.and_then(|subresource| subresource.kind.as_ref()).unwrap_or(&resource.kind.gvk);
+    object::set_type_meta(&mut options, &gvk.group_version().to_string(), &gvk.kind);
+    let mut admission = RequestAdmission::new(resource, Operation::Connect, None);
+    // A connection is made whatever its query says, so it must not look like a dry run.
+    admission.dry_run = false;
+    Box::pin(admission.admit_transient(gvk, options)).await.map(drop)
+}
+
+/// Returns the CreateOptions, UpdateOptions or DeleteOptions of a request. `body` is the last of these.
+fn typed_options(resource: &ResourceRequest<'_>, operation: Operation, body: Option<Value>) -> Option<Value> {
+    let kind = match operation {
+        Operation::Create => "CreateOptions",
+        Operation::Update => "UpdateOptions",
+        Operation::Delete => "DeleteOptions",
+        Operation::Connect => return None,
+    };
+    let mut options = body.filter(Value::is_object).unwrap_or_else(|| json!({}));
+    object::set_type_meta(&mut options, "meta.k8s.io/v1", kind);
+    if resource.call.dry_run() {
+        options["dryRun"] = json!(["All"]);
+    }
+    for field in ["fieldManager", "fieldValidation"] {
+        if let Some(value) = resource.call.query.get(field).filter(|_| operation != Operation::Delete) {
+            options[field] = json!(value);
+        }
+    }
+    Some(options)
 }
 
 impl<'a> RequestAdmission<'a> {
@@ -26,13 +84,84 @@ impl<'a> RequestAdmission<'a> {
         operation: Operation,
         options: Option<Value>,
     ) -> RequestAdmission<'a> {
+        let options = typed_options(resource, operation, options);
         RequestAdmission {
             resource,
             operation,
-            options,
             random_suffix: resource.server.registry.random_suffix(8),
-            dry_run: resource.call.dry_run(),
+            dry_run: options.as_ref().is_some_and(|options| !options["dryRun"][0].is_null()),
+            options,
+            context: AdmissionContext::new(resource.server, resource.call),
+            projection: None,
         }
+    }
+
+    /// Shows dynamic admission `projection` instead of the stored object.
+    pub(crate) fn through(self, projection: Projection) -> RequestAdmission<'a> {
+        RequestAdmission { projection: Some(projection), ..self }
+    }
+
+    /// Returns whether the request body is of the stored kind. Other bodies are admitted by [`body`].
+    fn is_about_stored_object(&self) -> bool {
+        let (kind, info) = (self.resource.kind, &self.resource.call.info);
+        let body = kind.subresource(&info.subresource).and_then(|subresource| subresource.kind.as_ref());
+        kind.plural == info.resource && body.is_none_or(|body| *body == kind.gvk)
+    }
+
+    fn project(
+        &self,
+        projection: &Projection,
+        request: &AdmissionRequest,
+    ) -> Result<AdmissionRequest, ApiError> {
+        let read = |object: &Value| (projection.read)(self.resource.kind, object);
+        Ok(AdmissionRequest {
+            gvk: projection.gvk.clone(),
+            object: request.object.as_ref().map(read).transpose()?,
+            old_object: request.old_object.as_deref().map(read).transpose()?.map(Arc::new),
+            ..request.clone()
+        })
+    }
+
+    /// Runs one round of dynamic mutating admission.
+    async fn mutate_dynamically(
+        &self,
+        request: &mut AdmissionRequest,
+        reinvocation: &mut Reinvocation,
+    ) -> Result<(), ApiError> {
+        let plugins = &self.resource.server.dynamic_admission;
+        if let Some(projection) = &self.projection {
+            let mut projected = self.project(projection, request)?;
+            plugins.mutate(&self.context, &mut projected, reinvocation).await?;
+            if let (Some(view), Some(object)) = (&projected.object, &mut request.object) {
+                (projection.write)(self.resource.kind, view, object)?;
+            }
+        } else if self.is_about_stored_object() {
+            plugins.mutate(&self.context, request, reinvocation).await?;
+        }
+        Ok(())
+    }
+
+    async fn validate_dynamically(&self, request: &AdmissionRequest) -> Result<(), ApiError> {
+        let plugins = &self.resource.server.dynamic_admission;
+        match &self.projection {
+            Some(projection) => plugins.validate(&self.context, &self.project(projection, request)?).await,
+            None if self.is_about_stored_object() => plugins.validate(&self.context, request).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn admit_transient(self, gvk: &GroupVersionKind, object: Value) -> Result<Value, ApiError> {
+        let name = if self.resource.name().is_empty() { object::name(&object) } else { self.resource.name() };
+        let change = Change { name: name.to_owned(), ..Change::default() };
+        let mut request = self.request(&change, None);
+        (request.gvk, request.object) = (gvk.clone(), Some(object));
+        let (plugins, mut reinvocation) = (&self.resource.server.dynamic_admission, Reinvocation::default());
+        plugins.mutate(&self.context, &mut request, &mut reinvocation).await?;
+        if reinvocation.next_round() {
+            plugins.mutate(&self.context, &mut request, &mut reinvocation).await?;
+        }
+        plugins.validate(&self.context, &request).await?;
+        Ok(request.object.unwrap_or_default())
     }
 
     /// Builds the request that is passed to the admission plugins.
@@ -124,6 +253,19 @@ impl AdmissionHook for RequestAdmission<'_> {
         let mut request = self.request(change, object);
         let server = self.resource.server;
         server.admission.mutate(&mut request, &ServerView(server)).await?;
+        let mut reinvocation = Reinvocation::default();
+        self.mutate_dynamically(&mut request, &mut reinvocation).await?;
+        if reinvocation.next_round() {
+            let before = request.object.clone();
+            server.admission.mutate(&mut request, &ServerView(server)).await?;
+            if request.object != before {
+                reinvocation.changed();
+            }
+            self.mutate_dynamically(&mut request, &mut reinvocation).await?;
+            if let Some(object) = &request.object {
+                decode::check_namespace(self.resource, object)?;
+            }
+        }
         change.object = request.object.take();
         if let (Some(hook), Some(object)) = (self.resource.policy.mutate, &mut change.object) {
             hook(self.resource.call, self.operation, object, change.old.as_deref());
@@ -148,6 +290,7 @@ impl AdmissionHook for RequestAdmission<'_> {
             }
             self.check_permissions(&request, object, change.old.as_deref())?;
         }
+        self.validate_dynamically(&request).await?;
         self.charge_quotas(change, &request).await?;
         change.object = request.object.take();
         Ok(())

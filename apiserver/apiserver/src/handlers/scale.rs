@@ -10,7 +10,7 @@ use kinds::Kind;
 use registry::{Update, UpdatePart};
 use serde_json::{Value, json};
 
-use crate::handlers::admit::RequestAdmission;
+use crate::handlers::admit::{Projection, RequestAdmission};
 use crate::handlers::decode;
 use crate::handlers::patch::Patch;
 use crate::handlers::scope::ResourceRequest;
@@ -111,7 +111,14 @@ async fn set(
         part: UpdatePart::Main,
         change: &change_object,
     };
-    let admission_hook = RequestAdmission::new(resource, Operation::Update, None);
+    let admission_hook = RequestAdmission::new(resource, Operation::Update, None).through(Projection {
+        gvk: scale_kind(kind),
+        read: scale_of,
+        write: |kind, scale, object| {
+            let paths = kind.scale.as_ref().ok_or_else(ApiError::no_such_path)?;
+            set_path(object, &paths.spec_replicas, json!(scale["spec"]["replicas"].as_i64().unwrap_or(0)))
+        },
+    });
     let stored = server.registry.update(&context, kind, &update, &admission_hook).await?;
     let scale = scale_of(kind, &registry::decode(kind, &stored).await?)?;
     Ok(encode::plain(resource.call, StatusCode::OK, &scale))

@@ -9,7 +9,7 @@ use kinds::Kind;
 use registry::{Update, UpdatePart};
 use serde_json::{Value, json};
 
-use crate::handlers::admit::RequestAdmission;
+use crate::handlers::admit::{self, RequestAdmission};
 use crate::handlers::decode;
 use crate::handlers::scope::ResourceRequest;
 use crate::response::{HandlerResult, encode};
@@ -19,7 +19,7 @@ pub(super) async fn create(resource: &ResourceRequest<'_>, request: Request<Body
     let server = resource.server;
     let pods = resource.stored_kind("", "pods")?;
     let binding =
-        decode::body(resource, &GroupVersionKind::new("", "v1", "Binding"), request.into_body()).await?;
+        admit::body(resource, &GroupVersionKind::new("", "v1", "Binding"), request.into_body()).await?;
     decode::check_namespace(resource, &binding)?;
     let name = object::name(&binding).to_owned();
     if !resource.name().is_empty() && name != resource.name() {

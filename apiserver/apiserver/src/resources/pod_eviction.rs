@@ -14,7 +14,7 @@ use http::Request;
 use registry::{AdmissionHook, Change, Companion, ReadAt};
 use serde_json::{Value, json};
 
-use crate::handlers::admit::RequestAdmission;
+use crate::handlers::admit::{self, RequestAdmission};
 use crate::handlers::scope::ResourceRequest;
 use crate::handlers::{decode, delete};
 use crate::response::{HandlerResult, encode};
@@ -31,7 +31,7 @@ pub(super) async fn create(resource: &ResourceRequest<'_>, request: Request<Body
     let pods = resource.kind;
     let declared = pods.subresource("eviction").and_then(|subresource| subresource.kind.clone());
     let expected = declared.ok_or_else(ApiError::no_such_path)?;
-    let eviction = decode::body(resource, &expected, request.into_body()).await?;
+    let eviction = admit::body(resource, &expected, request.into_body()).await?;
     decode::check_namespace(resource, &eviction)?;
     if !object::name(&eviction).is_empty() && object::name(&eviction) != resource.name() {
         return Err(ApiError::bad_request("name in URL does not match name in Eviction object"));

@@ -7,8 +7,9 @@ use axum::body::Body;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::handlers::admit;
 use crate::handlers::scope::ResourceRequest;
 use crate::node_proxy::{self, raw_query};
 use crate::request::query::Query;
@@ -21,9 +22,12 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 
 /// Serves `log`, `exec`, `attach` and `portforward`.
 pub(super) async fn connect(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
-    let pod = resource.read(resource.kind, resource.name()).await?;
     let subresource = resource.call.info.subresource.as_str();
     let query = &resource.call.query;
+    if subresource != "log" {
+        admit::connect(resource, connect_options(subresource, query)).await?;
+    }
+    let pod = resource.read(resource.kind, resource.name()).await?;
     let (namespace, name) = (resource.namespace(), resource.name());
     let container = match subresource {
         "portforward" => String::new(),
@@ -55,6 +59,26 @@ pub(super) async fn connect(resource: &ResourceRequest<'_>, request: Request<Bod
         return Err(kubelet_error(response).await);
     }
     Ok(response)
+}
+
+/// Returns the fields of the PodExecOptions, PodAttachOptions or PodPortForwardOptions in a query.
+fn connect_options(subresource: &str, query: &Query) -> Value {
+    let mut options = json!({});
+    if subresource == "portforward" {
+        let ports = query.all("ports").flat_map(|ports| ports.split(','));
+        let ports: Vec<u16> = ports.filter_map(|port| port.parse().ok()).collect();
+        return if ports.is_empty() { options } else { json!({"ports": ports}) };
+    }
+    for flag in ["stdin", "stdout", "stderr", "tty"].into_iter().filter(|flag| query.flag(flag)) {
+        options[flag] = json!(true);
+    }
+    if let Some(container) = query.get("container").filter(|name| !name.is_empty()) {
+        options["container"] = json!(container);
+    }
+    if subresource == "exec" {
+        options["command"] = query.all("command").collect();
+    }
+    options
 }
 
 /// Converts a kubelet's error response into a `Status`, the only error format that clients display.
@@ -129,8 +153,6 @@ fn join(pairs: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

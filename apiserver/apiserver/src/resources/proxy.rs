@@ -3,26 +3,22 @@
 
 mod links;
 
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use apimachinery::{ApiError, object};
 use axum::body::Body;
 use http::header::{LOCATION, UPGRADE};
 use http::{Method, Request, Response, StatusCode};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
+use crate::handlers::admit;
 use crate::handlers::scope::ResourceRequest;
 use crate::node_proxy::{self, NodeStream, raw_query};
 use crate::request::info::RequestInfo;
 use crate::response::HandlerResult;
+use crate::webhook_client::dial::{Connector, TlsOptions, is_routable};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,25 +47,29 @@ impl ProxyTarget<'_> {
 
 /// Serves `pods/proxy`.
 pub(super) async fn pod(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
-    serve(&resource.call.info, request, |request| to_pod(resource, request)).await
+    serve(resource, request, |request| to_pod(resource, request)).await
 }
 
 /// Serves `services/proxy`.
 pub(super) async fn service(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
-    serve(&resource.call.info, request, |request| to_service(resource, request)).await
+    serve(resource, request, |request| to_service(resource, request)).await
 }
 
 /// Serves `nodes/proxy`.
 pub(super) async fn node(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
-    serve(&resource.call.info, request, |request| to_node(resource, request)).await
+    serve(resource, request, |request| to_node(resource, request)).await
 }
 
 /// Proxies a request with `send` and rewrites the links in the response.
 async fn serve<F: Future<Output = HandlerResult>>(
-    info: &RequestInfo,
+    resource: &ResourceRequest<'_>,
     request: Request<Body>,
     send: impl FnOnce(Request<Body>) -> F,
 ) -> HandlerResult {
+    let info = &resource.call.info;
+    let has_path = !info.rest.is_empty() || info.path.ends_with('/');
+    let options = if has_path { json!({"path": format!("/{}", info.rest)}) } else { json!({}) };
+    admit::connect(resource, options).await?;
     if let Some(location) = trailing_slash_redirect(info, &request) {
         let redirect = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, location);
         return redirect.body(Body::empty()).map_err(ApiError::internal);
@@ -194,78 +194,19 @@ async fn forward(
     node_proxy::forward_over(stream, &resource.server.tasks, &format!("{ip}:{port}"), &target, request).await
 }
 
-/// Returns whether `ip` is a routable unicast address.
-fn is_routable(ip: IpAddr) -> bool {
-    // Unwrap IPv4-mapped IPv6 addresses.
-    let ip = ip.to_canonical();
-    let link_local = match ip {
-        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    !(link_local || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
-}
-
-async fn dial(ip: &str, port: u16, tls: bool) -> std::io::Result<Box<dyn NodeStream>> {
-    let stream = TcpStream::connect((ip, port)).await?;
+async fn dial(ip: &str, port: u16, tls: bool) -> Result<Box<dyn NodeStream>, axum::BoxError> {
+    let address = SocketAddr::new(ip.parse()?, port);
     if !tls {
-        return Ok(Box::new(stream));
+        return Ok(Box::new(TcpStream::connect(address).await?));
     }
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(std::io::Error::other)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-        .with_no_client_auth();
-    let name = ServerName::try_from(ip.to_owned()).map_err(std::io::Error::other)?;
-    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
-}
-
-/// Accepts any server certificate. As upstream, the proxy has no CA with which to verify Pod certificates.
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
+    // As upstream, the proxy has no CA with which to verify Pod certificates.
+    let options = TlsOptions { insecure_skip_verify: true, ..TlsOptions::default() };
+    let connector = Connector::new(&options, ip)?;
+    Ok(Box::new(connector.connect(&address.to_string()).await?))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -8,7 +8,7 @@ use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::Value;
 
-use crate::handlers::decode;
+use crate::handlers::admit;
 use crate::handlers::scope::ResourceRequest;
 use crate::request::negotiate::{self, Encoding, View};
 use crate::response::{self, HandlerResult};
@@ -78,6 +78,6 @@ async fn read_review(
     request: Request<Body>,
 ) -> Result<(Value, Encoding), ApiError> {
     let format = negotiate::negotiate_among(&resource.call.headers, |view| view != View::Table)?;
-    let review = decode::body(resource, &resource.kind.gvk, request.into_body()).await?;
+    let review = admit::body(resource, &resource.kind.gvk, request.into_body()).await?;
     Ok((review, format.encoding))
 }

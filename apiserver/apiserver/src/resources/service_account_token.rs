@@ -7,8 +7,7 @@ use axum::body::Body;
 use http::{Request, StatusCode};
 use registry::{AdmissionHook, Change};
 
-use crate::handlers::admit::RequestAdmission;
-use crate::handlers::decode;
+use crate::handlers::admit::{self, RequestAdmission};
 use crate::handlers::scope::ResourceRequest;
 use crate::response::{HandlerResult, encode};
 
@@ -17,7 +16,7 @@ pub(super) async fn create(resource: &ResourceRequest<'_>, request: Request<Body
     let (server, call, kind) = (resource.server, resource.call, resource.kind);
     let expected = kind.subresource("token").and_then(|subresource| subresource.kind.as_ref());
     let expected = expected.ok_or_else(ApiError::no_such_path)?;
-    let request = decode::body(resource, expected, request.into_body()).await?;
+    let request = admit::body(resource, expected, request.into_body()).await?;
     let account = resource.read(kind, resource.name()).await?;
     // NodeRestriction admission limits a node to tokens bound to its own Pods.
     let mut change = Change { name: resource.name().to_owned(), object: Some(request), ..Change::default() };

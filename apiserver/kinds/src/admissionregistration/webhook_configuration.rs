@@ -16,17 +16,11 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingWebhookConfiguration>(|kind| {
-    kind.not_enforced("webhooks are not called")
-        .generation(true)
-        .unconditional_update(false)
-        .strategy(WebhookConfigurationStrategy)
+    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingWebhookConfiguration>(|kind| {
-    kind.not_enforced("webhooks are not called")
-        .generation(true)
-        .unconditional_update(false)
-        .strategy(WebhookConfigurationStrategy)
+    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
 });
 
 struct WebhookConfigurationStrategy;

@@ -1,0 +1,58 @@
+//! A cache of compiled configuration objects. The upstream counterpart is
+//! `k8s.io/apiserver/pkg/admission/configuration`, which uses informers.
+
+use std::sync::Arc;
+
+use apimachinery::{ApiError, GroupResource};
+use registry::{Registry, StoredObject, keys};
+use serde_json::Value;
+use store_api::{Range, Revision};
+use tokio::sync::Mutex;
+
+/// The objects of one cluster-scoped resource, each compiled to a `T` once per revision.
+pub(crate) struct ConfigurationCache<T> {
+    resource: GroupResource,
+    compile: fn(&Value) -> T,
+    /// Sorted by key.
+    entries: Mutex<Vec<(bytes::Bytes, Revision, Arc<T>)>>,
+}
+
+impl<T: Send + Sync + 'static> ConfigurationCache<T> {
+    pub(crate) fn new(group: &str, resource: &str, compile: fn(&Value) -> T) -> ConfigurationCache<T> {
+        ConfigurationCache {
+            resource: GroupResource::new(group, resource),
+            compile,
+            entries: Mutex::default(),
+        }
+    }
+
+    /// Returns the objects in the local replica, sorted by name.
+    pub(crate) async fn current(&self, registry: &Registry) -> Result<Vec<Arc<T>>, ApiError> {
+        let mut entries = self.entries.lock().await;
+        let range = Range::now(keys::collection_range(&self.resource, ""));
+        let kvs = registry.store().range_local(&range).map_err(ApiError::internal)?.kvs;
+        let mut current = Vec::with_capacity(kvs.len());
+        for kv in &kvs {
+            let index = match entries.binary_search_by(|(key, ..)| key.cmp(&kv.key)) {
+                Ok(index) if entries[index].1 == kv.mod_revision => index,
+                position => {
+                    let (stored, compile) = (StoredObject::from_kv(kv), self.compile);
+                    let work = move || stored.to_untyped_value().map(|object| compile(&object));
+                    let compiled = tokio::task::spawn_blocking(work).await.map_err(ApiError::internal)?;
+                    let entry =
+                        (kv.key.clone(), kv.mod_revision, Arc::new(compiled.map_err(ApiError::internal)?));
+                    match position {
+                        Ok(index) => entries[index] = entry,
+                        Err(index) => entries.insert(index, entry),
+                    }
+                    position.unwrap_or_else(|index| index)
+                }
+            };
+            current.push(Arc::clone(&entries[index].2));
+        }
+        if entries.len() > kvs.len() {
+            entries.retain(|(key, ..)| kvs.binary_search_by(|kv| kv.key.cmp(key)).is_ok());
+        }
+        Ok(current)
+    }
+}

@@ -1,0 +1,82 @@
+//! The interface of a dynamic admission plugin. The upstream counterparts are `admission.Interface` and
+//! `admission.ObjectInterfaces`.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::sync::Arc;
+
+use admission::AdmissionRequest;
+use apimachinery::ApiError;
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use super::reinvocation::Reinvocation;
+use crate::request::call::ApiCall;
+use crate::state::ServerState;
+
+/// Number of webhook responses that one request remembers.
+const REMEMBERED_MAX: usize = 128;
+
+/// A plugin that is configured through API objects.
+#[async_trait]
+pub(crate) trait DynamicPlugin: Send + Sync {
+    /// Modifies `request.object` or rejects the request. It is called for at most two rounds.
+    async fn mutate(
+        &self,
+        context: &AdmissionContext<'_>,
+        request: &mut AdmissionRequest,
+        reinvocation: &mut Reinvocation,
+    ) -> Result<(), ApiError>;
+
+    /// Validates the final object.
+    async fn validate(
+        &self,
+        context: &AdmissionContext<'_>,
+        request: &AdmissionRequest,
+    ) -> Result<(), ApiError>;
+}
+
+/// What a dynamic plugin can use. It lasts for all storage attempts of one request.
+pub(crate) struct AdmissionContext<'a> {
+    pub(crate) server: &'a ServerState,
+    pub(crate) call: &'a ApiCall,
+    hasher: RandomState,
+    responses: Mutex<VecDeque<(u64, Result<Arc<Value>, String>)>>,
+}
+
+impl<'a> AdmissionContext<'a> {
+    pub(crate) fn new(server: &'a ServerState, call: &'a ApiCall) -> AdmissionContext<'a> {
+        AdmissionContext { server, call, hasher: RandomState::new(), responses: Mutex::default() }
+    }
+
+    /// Adds an annotation to the audit event.
+    pub(crate) fn annotate(&self, key: String, value: String) {
+        self.call.annotations.lock().insert(key, value);
+    }
+
+    /// Returns a digest of `input` for [`AdmissionContext::once`].
+    pub(super) fn digest(&self, input: impl Hash) -> u64 {
+        self.hasher.hash_one(input)
+    }
+
+    /// Runs `call`, unless an earlier attempt has run it for the same input. The registry repeats admission after
+    /// conflicts over quota or an IP address, and to confirm an error, none of which upstream shows to a webhook.
+    pub(super) async fn once(
+        &self,
+        digest: u64,
+        call: impl Future<Output = Result<Arc<Value>, String>>,
+    ) -> Result<Arc<Value>, String> {
+        let known = self.responses.lock().iter().find(|(key, _)| *key == digest).cloned();
+        if let Some((_, response)) = known {
+            return response;
+        }
+        let response = call.await;
+        let mut responses = self.responses.lock();
+        if responses.len() >= REMEMBERED_MAX {
+            responses.pop_front();
+        }
+        responses.push_back((digest, response.clone()));
+        response
+    }
+}

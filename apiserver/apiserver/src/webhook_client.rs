@@ -1,0 +1,239 @@
+//! The HTTPS client for webhooks and extension API servers. The upstream counterpart is `ClientManager` in
+//! `k8s.io/apiserver/pkg/util/webhook`.
+//!
+//! A Service is resolved to one of its ready endpoints for each request, so masters need no Service proxy. Only
+//! HTTP/1.1 is used, which spreads concurrent requests over the endpoints. Redirects are not followed.
+
+pub(crate) mod dial;
+pub(crate) mod service_resolver;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
+use http::{HeaderMap, Method, Request, Response, Uri};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
+use registry::Registry;
+use serde_json::Value;
+
+use self::dial::Connector;
+pub use self::dial::TlsOptions;
+pub use self::service_resolver::ServiceReference;
+use crate::node_proxy::NodeStream;
+
+/// Number of TLS configurations whose connections are kept. The least recently used one is dropped first.
+const POOLS_MAX: usize = 200;
+/// Number of idle connections to one address, and the time for which they are kept.
+const IDLE_CONNECTIONS_MAX: usize = 25;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Default limit of a response body: a base64-encoded patch as large as the largest request body.
+const RESPONSE_BYTES_MAX: usize = 5 * 1024 * 1024;
+/// Number of bytes of an error response that are quoted.
+const QUOTED_BYTES_MAX: usize = 2048;
+
+/// The location of a webhook.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WebhookTarget {
+    /// An `https` URL.
+    Url(String),
+    /// A Service, and the path and query to request from it.
+    Service(ServiceReference, String),
+}
+
+/// How to reach and authenticate to a webhook.
+#[derive(Clone, PartialEq, Eq)]
+pub struct WebhookConfig {
+    /// The location.
+    pub target: WebhookTarget,
+    /// Server verification and the client certificate.
+    pub tls: TlsOptions,
+    /// Token for the `Authorization` header.
+    pub bearer_token: Option<String>,
+    /// Size above which a response is an error.
+    pub response_bytes_max: usize,
+}
+
+impl WebhookConfig {
+    /// Creates a configuration without a token.
+    pub fn new(target: WebhookTarget, tls: TlsOptions) -> WebhookConfig {
+        WebhookConfig { target, tls, bearer_token: None, response_bytes_max: RESPONSE_BYTES_MAX }
+    }
+
+    /// Reads a `WebhookClientConfig`: `url` or `service`, and `caBundle`. Invalid settings fail each call.
+    pub fn from_client_config(config: &Value) -> WebhookConfig {
+        let target = match config["url"].as_str() {
+            Some(url) => WebhookTarget::Url(url.to_owned()),
+            None => WebhookTarget::Service(
+                ServiceReference::from_value(&config["service"]),
+                config["service"]["path"].as_str().unwrap_or_default().to_owned(),
+            ),
+        };
+        // Keeping an undecodable bundle prevents a fallback to the system's CAs.
+        let encoded = config["caBundle"].as_str().unwrap_or_default();
+        let ca_bundle = BASE64_STANDARD.decode(encoded).unwrap_or_else(|_| encoded.into());
+        WebhookConfig::new(target, TlsOptions { ca_bundle, ..TlsOptions::default() })
+    }
+
+    /// Returns the URL as the webhook sees it.
+    pub fn url(&self) -> String {
+        match &self.target {
+            WebhookTarget::Url(url) => url.clone(),
+            WebhookTarget::Service(service, path) => {
+                format!("https://{}:{}/{}", service.host(), service.port, path.trim_start_matches('/'))
+            }
+        }
+    }
+}
+
+/// A failed call, in the words of Go's HTTP client where clients match on them.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct WebhookError(pub String);
+
+type Pool = Client<Connector, Full<Bytes>>;
+
+/// An HTTPS client with a bounded cache of connections. The default one reaches URLs only.
+#[derive(Default)]
+pub struct WebhookClient {
+    registry: Option<Arc<Registry>>,
+    /// By TLS options and server name, the most recently used last.
+    pools: Mutex<VecDeque<(TlsOptions, String, Connector, Pool)>>,
+}
+
+impl WebhookClient {
+    /// Creates a client that resolves Services from `registry`.
+    pub(crate) fn new(registry: Arc<Registry>) -> WebhookClient {
+        WebhookClient { registry: Some(registry), pools: Mutex::default() }
+    }
+
+    /// Posts a JSON document and returns the body of a successful response. As upstream, the webhook learns
+    /// its deadline from the `timeout` parameter.
+    pub async fn post_json(
+        &self,
+        config: &WebhookConfig,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Bytes, WebhookError> {
+        let url = config.url();
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let url = format!("{url}{separator}timeout={}s", timeout.as_secs().max(1));
+        let request = Request::post(&url).header(CONTENT_TYPE, "application/json");
+        let request = request.header(ACCEPT, "application/json, */*");
+        let (parts, body) = self.send(config, "Post", &url, request, body, timeout).await?.into_parts();
+        if parts.status.is_success() {
+            return Ok(body);
+        }
+        let quoted = String::from_utf8_lossy(&body[..body.len().min(QUOTED_BYTES_MAX)]);
+        Err(WebhookError(match parts.status.as_u16() {
+            404 => "the server could not find the requested resource".to_owned(),
+            500 => format!(
+                "an error on the server ({:?}) has prevented the request from succeeding",
+                quoted.trim()
+            ),
+            code => format!("the server responded with the status code {code}: {:?}", quoted.trim()),
+        }))
+    }
+
+    /// Sends a GET and returns the response, whatever its status.
+    pub async fn get(
+        &self,
+        config: &WebhookConfig,
+        headers: HeaderMap,
+        timeout: Duration,
+    ) -> Result<Response<Bytes>, WebhookError> {
+        let url = config.url();
+        let mut request = Request::builder().method(Method::GET).uri(&url);
+        if let Some(all) = request.headers_mut() {
+            *all = headers;
+        }
+        self.send(config, "Get", &url, request, Vec::new(), timeout).await
+    }
+
+    /// Opens a dedicated connection, for a request that streams or upgrades. The caller applies the timeout.
+    pub(crate) async fn connect(&self, config: &WebhookConfig) -> Result<Box<dyn NodeStream>, WebhookError> {
+        let connect = async {
+            let (address, connector, _) = self.route(config, &config.url().parse()?).await?;
+            Ok(Box::new(connector.connect(&address).await?) as Box<dyn NodeStream>)
+        };
+        connect.await.map_err(|error: axum::BoxError| WebhookError(describe(&*error)))
+    }
+
+    async fn send(
+        &self,
+        config: &WebhookConfig,
+        verb: &str,
+        url: &str,
+        mut request: http::request::Builder,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Response<Bytes>, WebhookError> {
+        let exchange = async {
+            let uri: Uri = url.parse()?;
+            let (address, _, pool) = self.route(config, &uri).await?;
+            let path = uri.path_and_query().map_or("/", |path| path.as_str()).trim_start_matches('/');
+            if let Some(token) = &config.bearer_token {
+                request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+            }
+            let request = request
+                .uri(format!("https://{address}/{path}"))
+                .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
+                .header(USER_AGENT, "kube-apiserver-admission")
+                .body(Full::from(body))?;
+            let (parts, body) = pool.request(request).await?.into_parts();
+            let body = Limited::new(body, config.response_bytes_max).collect().await?;
+            Ok::<_, axum::BoxError>(Response::from_parts(parts, body.to_bytes()))
+        };
+        let reason = match tokio::time::timeout(timeout, Box::pin(exchange)).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => describe(&*error),
+            Err(_) => "context deadline exceeded".to_owned(),
+        };
+        Err(WebhookError(format!("{verb} {url:?}: {reason}")))
+    }
+
+    /// Returns the `host:port` to dial for `uri`, and the means to do so.
+    async fn route(
+        &self,
+        config: &WebhookConfig,
+        uri: &Uri,
+    ) -> Result<(String, Connector, Pool), axum::BoxError> {
+        let host = uri.host().filter(|_| uri.scheme_str() == Some("https")).ok_or("not an https URL")?;
+        let address = match (&config.target, &self.registry) {
+            (WebhookTarget::Url(_), _) => format!("{host}:{}", uri.port_u16().unwrap_or(443)),
+            (WebhookTarget::Service(service, _), Some(registry)) => service.resolve(registry).await?,
+            (WebhookTarget::Service(..), None) => return Err("this client cannot resolve Services".into()),
+        };
+        let mut pools = self.pools.lock();
+        let found = pools.iter().position(|(tls, name, ..)| name == host && *tls == config.tls);
+        let entry = match found.and_then(|index| pools.remove(index)) {
+            Some(entry) => entry,
+            None => {
+                let connector = Connector::new(&config.tls, host)?;
+                let pool = Client::builder(TokioExecutor::new())
+                    .pool_timer(TokioTimer::new())
+                    .pool_idle_timeout(IDLE_TIMEOUT)
+                    .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+                    .build(connector.clone());
+                (config.tls.clone(), host.to_owned(), connector, pool)
+            }
+        };
+        let route = (address, entry.2.clone(), entry.3.clone());
+        if pools.len() >= POOLS_MAX {
+            pools.pop_front();
+        }
+        pools.push_back(entry);
+        Ok(route)
+    }
+}
+
+/// Joins the messages of an error and its causes.
+fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
