@@ -1,4 +1,4 @@
-//! Routing of resource requests by group-version. The upstream counterpart is `k8s.io/kube-aggregator`.
+//! Routing of resource requests by group-version, unless the `aggregator` has delegated it to another server.
 //!
 //! A group-version is served by the [`ApiBackend`] registered for it, or else by the default backend, which
 //! serves the kinds in the catalog. Discovery is assembled from the same backends, so it always matches the
@@ -14,6 +14,7 @@ use http::Request;
 use kinds::{Catalog, Subresource};
 
 use crate::request::call::ApiCall;
+use crate::request::negotiate::Format;
 use crate::response::{self, HandlerResult};
 use crate::state::ServerState;
 
@@ -81,9 +82,18 @@ impl Backends {
         call: &ApiCall,
         request: Request<Body>,
     ) -> HandlerResult {
-        let mut response =
-            self.route(&call.info.group, &call.info.version).serve(server, call, request).await?;
-        response::add_warnings(&mut response, &call.take_warnings());
+        let result = self.route(&call.info.group, &call.info.version).serve(server, call, request).await;
+        let warnings = call.take_warnings();
+        let mut response = match result {
+            // A rejection has warnings too. The error travels with its response, for the audit log.
+            Err(error) if !warnings.is_empty() => {
+                let mut response = response::error(&error, call.format().unwrap_or(Format::JSON));
+                response.extensions_mut().insert(error);
+                response
+            }
+            result => result?,
+        };
+        response::add_warnings(&mut response, &warnings);
         Ok(response)
     }
 

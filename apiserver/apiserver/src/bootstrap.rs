@@ -26,9 +26,7 @@ pub(crate) async fn run(server: Arc<ServerState>, stop: CancellationToken) {
     loop {
         let attempt = tokio::select! {
             () = stop.cancelled() => return,
-            attempt = registry::bootstrap(
-                &server.registry, server.service_port, admission::system_priority_classes()
-            ) => attempt,
+            attempt = Box::pin(create_objects(&server)) => attempt,
         };
         match attempt {
             Ok(()) => {
@@ -47,6 +45,11 @@ pub(crate) async fn run(server: Arc<ServerState>, stop: CancellationToken) {
             () = tokio::time::sleep(BOOTSTRAP_RETRY) => {}
         }
     }
+}
+
+async fn create_objects(server: &ServerState) -> Result<(), ApiError> {
+    registry::bootstrap(&server.registry, server.service_port, admission::system_priority_classes()).await?;
+    server.aggregator.bootstrap().await
 }
 
 async fn restore(server: &ServerState) {

@@ -12,6 +12,7 @@ use http::{HeaderMap, Response, StatusCode};
 use kinds::Catalog;
 use serde_json::{Value, json};
 
+use crate::aggregator::Remote;
 use crate::backends::{ApiGroup, ApiResource, Backends};
 use crate::request::negotiate;
 use crate::response;
@@ -37,12 +38,27 @@ const NON_RESOURCE_PATHS: [&str; 11] = [
 pub(crate) struct Discovery {
     pub(crate) backends: Arc<Backends>,
     pub(crate) catalog: Arc<Catalog>,
+    /// The extension API servers in discovery order.
+    pub(crate) remotes: Vec<Arc<Remote>>,
 }
 
 impl Discovery {
+    /// Returns the local groups, followed by those that only extension API servers serve.
+    fn all_groups(&self) -> Vec<ApiGroup> {
+        let mut groups = self.backends.groups(&self.catalog);
+        for GroupVersion { group: name, version } in self.remotes.iter().map(|remote| &remote.version) {
+            match groups.iter_mut().find(|group| group.name == *name) {
+                Some(group) if group.versions.contains(version) => {}
+                Some(group) => group.versions.push(version.clone()),
+                None => groups.push(ApiGroup { name: name.clone(), versions: vec![version.clone()] }),
+            }
+        }
+        groups
+    }
+
     /// Returns the groups under `/apis`, which excludes the core group.
     fn named_groups(&self) -> impl Iterator<Item = ApiGroup> {
-        self.backends.groups(&self.catalog).into_iter().filter(|group| !group.name.is_empty())
+        self.all_groups().into_iter().filter(|group| !group.name.is_empty())
     }
 
     /// Returns the index of paths served at `/`.
@@ -91,7 +107,7 @@ impl Discovery {
         if !negotiate::wants_aggregated_discovery(headers) {
             return None;
         }
-        let groups = self.backends.groups(&self.catalog);
+        let groups = self.all_groups();
         let groups = groups.iter().filter(|group| group.name.is_empty() == core);
         let items: Value = groups.map(|group| self.aggregated_group(group)).collect();
         let list = json!({
@@ -109,7 +125,11 @@ impl Discovery {
 
     fn aggregated_group(&self, group: &ApiGroup) -> Value {
         let versions = group.versions.iter().map(|version| {
-            let resources = self.backends.resources(&self.catalog, &GroupVersion::new(&group.name, version));
+            let group_version = GroupVersion::new(&group.name, version);
+            if let Some(remote) = self.remotes.iter().find(|remote| remote.version == group_version) {
+                return remote.discovery();
+            }
+            let resources = self.backends.resources(&self.catalog, &group_version);
             let resources: Value = resources.iter().map(aggregated_resource).collect();
             json!({"version": version, "resources": resources, "freshness": "Current"})
         });

@@ -91,7 +91,10 @@ impl FilterChain {
         .catch_unwind()
         .await;
         let mut response = match outcome {
-            Ok(Ok(response)) => response,
+            Ok(Ok(mut response)) => {
+                audit_context.error = response.extensions_mut().remove();
+                response
+            }
             Ok(Err(error)) => {
                 let response = response::error(&error, format);
                 audit_context.error = Some(error);
@@ -211,6 +214,10 @@ impl FilterChain {
     }
 
     async fn handle(&self, call: ApiCall, request: Request<Body>) -> HandlerResult {
+        if let Some(remote) = self.server.aggregator.route(&call.info.path) {
+            return Box::pin(remote.proxy(&self.server.webhook_client, &self.server.tasks, &call, request))
+                .await;
+        }
         if call.info.is_resource {
             let handler = |request| self.backends.serve(&self.server, &call, request);
             return cost::charged(&self.server, &call, request, handler).await;

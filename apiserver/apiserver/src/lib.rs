@@ -21,6 +21,7 @@
 //! Raft, files and store internals: the server uses only `store_api::StoreHandle`. Protobuf is accepted in
 //! requests but never returned, since clients that prefer it also accept JSON.
 
+mod aggregator;
 mod audit;
 mod authorizer_cache;
 mod backends;
@@ -47,6 +48,7 @@ mod state;
 mod tasks;
 mod webhook_client;
 
+pub use aggregator::FrontProxy;
 pub use audit::{AuditPolicy, AuditPolicyError, AuditSink};
 pub use extension::{Extension, ExtensionHandler};
 pub use listener::TlsConfig;

@@ -43,6 +43,7 @@ impl FromRef<RouterState> for Discovery {
         Discovery {
             backends: Arc::clone(&state.backends),
             catalog: state.server.registry.catalog().snapshot(),
+            remotes: state.server.aggregator.remotes(),
         }
     }
 }
@@ -259,7 +260,15 @@ async fn openapi_v2(State(apis): State<Discovery>, headers: HeaderMap) -> Respon
 }
 
 async fn openapi_v3_index(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
-    large_json(&headers, apis.catalog, kinds::openapi::v3_index).await
+    let remotes = apis.remotes;
+    let build = move |catalog: &Catalog| {
+        let mut index = kinds::openapi::v3_index(catalog);
+        for (remote, url) in remotes.iter().filter_map(|remote| Some((remote, remote.openapi_url()?))) {
+            index["paths"][remote.path().trim_start_matches('/')] = json!({"serverRelativeURL": url});
+        }
+        index
+    };
+    large_json(&headers, apis.catalog, build).await
 }
 
 async fn openapi_v3(
@@ -283,7 +292,7 @@ async fn openapi_v3(
 async fn large_json(
     headers: &HeaderMap,
     catalog: Arc<Catalog>,
-    build: fn(&Catalog) -> Value,
+    build: impl FnOnce(&Catalog) -> Value + Send + 'static,
 ) -> Response<Body> {
     match tokio::task::spawn_blocking(move || build(&catalog)).await {
         Ok(document) => discovery::document(headers, &document),

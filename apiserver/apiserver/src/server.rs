@@ -17,6 +17,7 @@ use registry::{Environment, Registry, ServiceRanges};
 use store_api::StoreHandle;
 use tokio::net::TcpListener;
 
+use crate::aggregator::{Aggregator, FrontProxy};
 use crate::audit::AuditSink;
 use crate::authorizer_cache::AuthorizerCache;
 use crate::backends::Backends;
@@ -68,6 +69,8 @@ pub struct ApiServerConfig {
     pub extensions: Vec<Extension>,
     /// Kubelet client. If `None`, logs, exec and similar requests fail with 503.
     pub nodes: Option<Arc<dyn NodeDialer>>,
+    /// Credentials for extension API servers. If `None`, they cannot authenticate proxied requests.
+    pub front_proxy: Option<FrontProxy>,
     /// Audit log sink, or `None` to disable auditing.
     pub audit: Option<Arc<dyn AuditSink>>,
     /// Grace period for in-flight requests during [`ApiServer::shutdown`].
@@ -124,6 +127,7 @@ impl ApiServer {
         let lookup = Arc::new(RegistryLookup::new(Arc::clone(&registry)));
         let tasks = Tasks::new();
         let metrics = Arc::new(Metrics::new().with_store(config.store.clone()));
+        let webhook_client = Arc::new(WebhookClient::new(Arc::clone(&registry)));
         let server = Arc::new(ServerState {
             authenticator: Authenticator::new(verifier, lookup.clone())
                 .with_external(config.token_authenticators),
@@ -131,7 +135,13 @@ impl ApiServer {
             authorizer: AuthorizerCache::default(),
             admission: config.admission,
             dynamic_admission: DynamicAdmission::new(),
-            webhook_client: Arc::new(WebhookClient::new(Arc::clone(&registry))),
+            aggregator: Aggregator::new(
+                Arc::clone(&registry),
+                Arc::clone(&webhook_client),
+                tasks.clone(),
+                config.front_proxy,
+            ),
+            webhook_client,
             tokens: config.tokens,
             lookup,
             flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),
@@ -161,6 +171,12 @@ impl ApiServer {
             let server = Arc::clone(&server);
             async move {
                 server.tasks.stop.run_until_cancelled(server.flow_control.run(&server.registry)).await;
+            }
+        });
+        tasks.spawn({
+            let server = Arc::clone(&server);
+            async move {
+                server.tasks.stop.run_until_cancelled(Box::pin(server.aggregator.run())).await;
             }
         });
         tasks.spawn(bootstrap::run(Arc::clone(&server), tasks.stop.clone()));

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use registry::Registry;
 use store_api::StoreHandle;
 
+use crate::aggregator::Aggregator;
 use crate::audit::AuditSink;
 use crate::authorizer_cache::AuthorizerCache;
 use crate::dynamic_admission::DynamicAdmission;
@@ -34,6 +35,7 @@ pub(crate) struct ServerState {
     pub(crate) admission: Admission,
     pub(crate) dynamic_admission: DynamicAdmission,
     pub(crate) webhook_client: Arc<WebhookClient>,
+    pub(crate) aggregator: Aggregator,
     pub(crate) tokens: Arc<TokenSigner>,
     pub(crate) lookup: Arc<RegistryLookup>,
     pub(crate) metrics: Arc<Metrics>,

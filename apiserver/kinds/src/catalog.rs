@@ -305,7 +305,7 @@ fn names(kind: &Kind) -> impl Iterator<Item = &String> {
 
 /// Returns a key that orders versions by priority: GA above beta above alpha, then by major and minor number.
 /// Versions that do not follow the Kubernetes pattern yield `None`, which is the lowest.
-fn version_priority(version: &str) -> Option<(u8, u32, u32)> {
+pub fn version_priority(version: &str) -> Option<(u8, u32, u32)> {
     let version = version.strip_prefix('v')?;
     for (stability, label) in [(0, "alpha"), (1, "beta")] {
         if let Some((major, minor)) = version.split_once(label) {

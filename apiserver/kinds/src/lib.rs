@@ -45,6 +45,7 @@ mod schema;
 mod selectable_field;
 mod strategy;
 pub mod table;
+mod webhook_client_config;
 
 // The built-in API groups.
 mod admissionregistration;
@@ -69,7 +70,7 @@ mod resource;
 mod scheduling;
 mod storage;
 
-pub use catalog::{Catalog, CatalogError, SharedCatalog};
+pub use catalog::{Catalog, CatalogError, SharedCatalog, version_priority};
 pub use conversion::{Conversion, ConversionError, Converter};
 pub use field_ref::FieldRef;
 pub use flowcontrol::defaults as flow_control_defaults;

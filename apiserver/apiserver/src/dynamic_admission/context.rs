@@ -18,6 +18,9 @@ use crate::state::ServerState;
 /// Number of webhook responses that one request remembers.
 const REMEMBERED_MAX: usize = 128;
 
+/// The response of a webhook, or the reason why the call failed.
+type CallResult = Result<Arc<Value>, String>;
+
 /// A plugin that is configured through API objects.
 #[async_trait]
 pub(crate) trait DynamicPlugin: Send + Sync {
@@ -42,7 +45,7 @@ pub(crate) struct AdmissionContext<'a> {
     pub(crate) server: &'a ServerState,
     pub(crate) call: &'a ApiCall,
     hasher: RandomState,
-    responses: Mutex<VecDeque<(u64, Result<Arc<Value>, String>)>>,
+    responses: Mutex<VecDeque<(u64, CallResult)>>,
 }
 
 impl<'a> AdmissionContext<'a> {
@@ -62,11 +65,7 @@ impl<'a> AdmissionContext<'a> {
 
     /// Runs `call`, unless an earlier attempt has run it for the same input. The registry repeats admission after
     /// conflicts over quota or an IP address, and to confirm an error, none of which upstream shows to a webhook.
-    pub(super) async fn once(
-        &self,
-        digest: u64,
-        call: impl Future<Output = Result<Arc<Value>, String>>,
-    ) -> Result<Arc<Value>, String> {
+    pub(super) async fn once(&self, digest: u64, call: impl Future<Output = CallResult>) -> CallResult {
         let known = self.responses.lock().iter().find(|(key, _)| *key == digest).cloned();
         if let Some((_, response)) = known {
             return response;

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::{ApiServer, ApiServerConfig, AuditSink, InProcess, NodeDialer, TlsConfig};
+use apiserver::{ApiServer, ApiServerConfig, AuditSink, FrontProxy, InProcess, NodeDialer, TlsConfig};
 use auth::{MASTERS, TokenSigner, UserInfo};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request};
@@ -60,6 +60,13 @@ impl Api {
         Api::start_on(StoreHandle::new(Arc::new(TestStore::new())), nodes, None).await
     }
 
+    /// Starts a server without the leader lease, so that it writes no APIServices in the background.
+    pub(crate) async fn start_follower() -> Api {
+        let store = TestStore::new();
+        store.is_leader.store(false, std::sync::atomic::Ordering::Relaxed);
+        Api::start_on(StoreHandle::new(Arc::new(store)), None, None).await
+    }
+
     /// Starts a server with an audit sink.
     pub(crate) async fn start_audited(audit: Arc<dyn AuditSink>) -> Api {
         Api::start_on(StoreHandle::new(Arc::new(TestStore::new())), None, Some(audit)).await
@@ -110,6 +117,13 @@ impl Api {
             },
             extensions: Vec::new(),
             nodes: None,
+            front_proxy: Some(FrontProxy {
+                client_ca: cert.pem(),
+                ca: cert.pem(),
+                common_name: "front-proxy-client".to_owned(),
+                certificate: cert.pem(),
+                key: signing_key.serialize_pem(),
+            }),
             audit: None,
             drain: Duration::from_secs(1),
         };

@@ -10,7 +10,7 @@ fn autoscalers(version: &str) -> String {
 
 #[tokio::test]
 async fn hpa_round_trips_between_v1_and_v2() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
     let spec = json!({"scaleTargetRef": target, "maxReplicas": 5, "targetCPUUtilizationPercentage": 70});
     let old = json!({"metadata": {"name": "a"}, "spec": spec});
@@ -55,7 +55,7 @@ async fn hpa_round_trips_between_v1_and_v2() {
 
 #[tokio::test]
 async fn an_event_is_the_same_in_both_groups() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let (core, new) =
         ("/api/v1/namespaces/default/events", "/apis/events.k8s.io/v1/namespaces/default/events");
     let about = json!({"kind": "Pod", "namespace": "default", "name": "p"});

@@ -70,7 +70,7 @@ async fn is_advertised(api: &Api) -> [bool; 5] {
 
 #[tokio::test]
 async fn kinds_named_like_builtin_ones_are_plain_objects() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     api.catalog
         .register(BUILTIN_NAMES.map(|(kind, plural)| builder("v1", kind, plural).build()))
         .expect("register");
@@ -138,7 +138,7 @@ async fn check_plain_object(api: &Api, kind: &str, plural: &str) {
 
 #[tokio::test]
 async fn discovery_and_openapi_follow_the_catalog() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let (resources, openapi) = (format!("/apis/{GROUP}/v1"), format!("/openapi/v3/apis/{GROUP}/v1"));
     assert_eq!(is_advertised(&api).await, [false; 5]);
     api.get(&collection("v1", "events")).await.expect(404);
@@ -173,7 +173,7 @@ async fn discovery_and_openapi_follow_the_catalog() {
 
 #[tokio::test]
 async fn watches_end_when_their_kind_is_replaced_or_unregistered() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let (widgets, gadgets) = (collection("v1", "widgets"), collection("v1", "gadgets"));
     let widget = || builder("v1", "Widget", "widgets");
     api.catalog.register([widget().build(), builder("v1", "Gadget", "gadgets").build()]).expect("register");
@@ -196,7 +196,7 @@ async fn watches_end_when_their_kind_is_replaced_or_unregistered() {
 
 #[tokio::test]
 async fn scale_uses_the_paths_of_the_kind() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let paths = ScalePaths {
         spec_replicas: "spec.pool.size".to_owned(),
         status_replicas: "status.size".to_owned(),
@@ -245,7 +245,7 @@ impl Converter for Webhook {
 
 /// Starts a server with widgets in v1 (the storage version) and v2, and creates `a`, `b` and `c` through v2.
 async fn with_two_versions() -> (Api, Arc<Webhook>) {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let webhook = Arc::new(Webhook::default());
     let v2 = builder("v2", "Widget", "widgets")
         .storage_version("v1")
@@ -332,7 +332,7 @@ async fn failed_conversion_is_an_error_and_writes_nothing() {
 
 #[tokio::test]
 async fn cluster_scoped_kind_named_namespace_is_a_plain_object() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let mut kind = builder("v1", "Namespace", "namespaces").build();
     kind.scope = Scope::Cluster;
     api.catalog.register([kind]).expect("register");
@@ -346,7 +346,7 @@ async fn cluster_scoped_kind_named_namespace_is_a_plain_object() {
 
 #[tokio::test]
 async fn kinds_cannot_share_store_keys_with_other_resources() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     for (group, plural) in
         [("core", "secrets"), ("ranges", "things"), (GROUP, "widgets/default"), (GROUP, "")]
     {
@@ -388,7 +388,7 @@ impl Converter for MetadataWriter {
 
 #[tokio::test]
 async fn converter_may_change_only_labels_and_annotations_in_metadata() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     let conversion = Conversion::External(Arc::new(MetadataWriter));
     let v2 = builder("v2", "Widget", "widgets").storage_version("v1").conversion(conversion);
     api.catalog.register([builder("v1", "Widget", "widgets").build(), v2.build()]).expect("register");

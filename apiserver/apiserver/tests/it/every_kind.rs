@@ -306,7 +306,7 @@ fn assert_contains(found: &Value, wanted: &Value, field_path: &str) {
 /// The clock is paused so that the server's periodic status updates do not conflict with the test's writes.
 #[tokio::test(start_paused = true)]
 async fn every_kind_supports_its_verbs_and_has_upstream_columns() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     api.with_namespace(NAMESPACE).await;
     let mut tables = String::new();
     let mut failed = Vec::new();
@@ -332,7 +332,7 @@ async fn every_kind_supports_its_verbs_and_has_upstream_columns() {
 
 #[tokio::test]
 async fn read_only_kinds_can_be_listed_but_not_created() {
-    let api = Api::start().await;
+    let api = Api::start_follower().await;
     for kind in
         Catalog::builtin().kinds().iter().filter(|kind| kind.has_verb("list") && !kind.has_verb("create"))
     {

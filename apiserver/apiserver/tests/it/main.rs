@@ -2,8 +2,10 @@
 
 mod allocations;
 mod api;
+mod https_server;
 mod store;
 
+mod aggregation;
 mod audit;
 mod audit_policy;
 mod authorization;
@@ -30,3 +32,4 @@ mod pod_security;
 mod quota;
 mod services;
 mod watches;
+mod webhooks;

@@ -21,6 +21,8 @@ pub(crate) struct TestStore {
     lease_changes: watch::Sender<u64>,
     /// While this is false, linearizable reads time out.
     pub(crate) has_quorum: AtomicBool,
+    /// Whether this member holds the leader lease.
+    pub(crate) is_leader: AtomicBool,
 }
 
 pub(crate) const TERM: Term = Term(3);
@@ -35,6 +37,7 @@ impl TestStore {
             mvcc: Mutex::new(mvcc),
             lease_changes: watch::Sender::new(0),
             has_quorum: AtomicBool::new(true),
+            is_leader: AtomicBool::new(true),
         }
     }
 
@@ -134,7 +137,7 @@ impl Store for TestStore {
             holder: TestStore::member(),
             term: TERM,
             since_revision: Revision(1),
-            is_self: true,
+            is_self: self.is_leader.load(Ordering::Relaxed),
             remaining: Duration::from_millis(100),
             expires_at: SystemTime::UNIX_EPOCH,
         })

@@ -1,5 +1,7 @@
 //! Defaults and validation of the rules that select the requests a webhook or a policy applies to.
 
+use std::collections::HashSet;
+
 use apimachinery::FieldErrors;
 use serde_json::json;
 
@@ -30,6 +32,47 @@ pub(crate) fn validate_resource_rules(rules: &FieldRef<'_>, errors: &mut FieldEr
         for operation in rule.get("operations").items() {
             operation.one_of(errors, &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"]);
         }
+        for (list, what) in
+            [("operations", "operations"), ("apiGroups", "API groups"), ("apiVersions", "API versions")]
+        {
+            let list = rule.get(list);
+            if list.len() > 1 && list.items().iter().any(|item| item.text() == "*") {
+                list.invalid(errors, &format!("if '*' is present, must not specify other {what}"));
+            }
+        }
+        for item in rule.get("apiVersions").items().into_iter().chain(rule.get("resources").items()) {
+            item.require(errors);
+        }
+        validate_resource_wildcards(&rule.get("resources"), errors);
         rule.get("scope").one_of(errors, &["*", "Cluster", "Namespaced"]);
+    }
+}
+
+/// Rejects resources that a wildcard in the same list already covers.
+fn validate_resource_wildcards(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let mut seen = HashSet::new();
+    let mut last_plain = "*";
+    for item in resources.items().iter().filter(|item| !item.is_zero()) {
+        match item.text().split_once('/') {
+            None => last_plain = item.text(),
+            Some((resource, subresource)) => {
+                for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
+                    if seen.contains(wildcard.as_str()) {
+                        item.invalid(
+                            errors,
+                            &format!("if '{wildcard}' is present, must not specify {}", item.text()),
+                        );
+                    }
+                }
+            }
+        }
+        seen.insert(item.text());
+    }
+    if resources.len() > 1 && seen.contains("*/*") {
+        resources.invalid(errors, "if '*/*' is present, must not specify other resources");
+    }
+    // Upstream considers only the last resource without a subresource.
+    if seen.contains("*") && last_plain != "*" {
+        resources.invalid(errors, "if '*' is present, must not specify other resources without subresources");
     }
 }

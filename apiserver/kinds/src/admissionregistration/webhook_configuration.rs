@@ -14,6 +14,7 @@ use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_absent};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
+use crate::webhook_client_config::validate_client_config;
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingWebhookConfiguration>(|kind| {
     kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
@@ -69,10 +70,17 @@ impl Strategy for WebhookConfigurationStrategy {
             } else if !versions.items().iter().any(|version| matches!(version.text(), "v1" | "v1beta1")) {
                 versions.invalid(errors, "must include at least one of v1, v1beta1");
             }
-            let config = hook.get("clientConfig");
-            if config.get("url").is_absent() == config.get("service").is_absent() {
-                config.required(errors, "exactly one of url or service is required");
+            let mut seen_versions = BTreeSet::new();
+            for version in versions.items() {
+                if seen_versions.insert(version.text()) {
+                    errors.push_invalid(&version.path, version.text(), names::dns1035_label(version.text()));
+                } else {
+                    version.invalid(errors, "duplicate version");
+                }
             }
+            hook.get("namespaceSelector").selector(errors);
+            hook.get("objectSelector").selector(errors);
+            validate_client_config(&hook.get("clientConfig"), errors);
         }
     }
 

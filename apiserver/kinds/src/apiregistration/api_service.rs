@@ -2,7 +2,7 @@
 //!
 //! The upstream counterpart is `k8s.io/kube-aggregator/pkg/registry/apiservice`.
 
-use apimachinery::{FieldError, FieldErrors};
+use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::{Value, json};
 
@@ -12,12 +12,10 @@ use crate::json::{Fields, set_if_absent, text};
 use crate::name_rule::NameRule;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
+use crate::webhook_client_config::validate_service_reference;
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<APIService>(|kind| {
-    kind.not_enforced("requests are not forwarded to its service")
-        .unconditional_update(false)
-        .name_rule(NameRule::FromSpec)
-        .strategy(APIServiceStrategy)
+    kind.unconditional_update(false).name_rule(NameRule::FromSpec).strategy(APIServiceStrategy)
 });
 
 struct APIServiceStrategy;
@@ -29,6 +27,27 @@ impl Strategy for APIServiceStrategy {
         }
     }
 
+    fn prepare_for_create(&self, object: &mut Fields) {
+        if object.get("spec").is_none_or(|spec| spec["service"].is_null()) {
+            let available = json!({
+                "type": "Available", "status": "True",
+                "lastTransitionTime": object.get("metadata").map(|metadata| &metadata["creationTimestamp"]),
+                "reason": "Local", "message": "Local APIServices are always available",
+            });
+            object.insert("status".to_owned(), json!({"conditions": [available]}));
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        for status in new.get2("status", "conditions").items().iter().map(|condition| condition.get("status"))
+        {
+            let supported = ["True", "False", "Unknown"];
+            if !supported.contains(&status.text()) {
+                errors.push(FieldError::not_supported(&status.path, status.text(), &supported));
+            }
+        }
+    }
+
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let (name, spec) = (object.get2("metadata", "name"), object.get("spec"));
         let required = format!("{}.{}", spec.get("version").text(), spec.get("group").text());
@@ -36,6 +55,13 @@ impl Strategy for APIServiceStrategy {
             let detail = format!("must be `spec.version+\".\"+spec.group`: {required:?}");
             errors.push(FieldError::invalid(&name.path, name.text(), detail));
         }
+        let (group, version) = (spec.get("group"), spec.get("version"));
+        if !group.is_zero() {
+            errors.push_invalid(&group.path, group.text(), names::dns1123_subdomain(group.text()));
+        } else if version.text() != "v1" {
+            group.required(errors, "only v1 may have an empty group and it better be legacy kube");
+        }
+        errors.push_invalid(&version.path, version.text(), names::dns1035_label(version.text()));
         for (field, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
             let priority = spec.get(field);
             let value = priority.int().unwrap_or(0);
@@ -43,6 +69,26 @@ impl Strategy for APIServiceStrategy {
                 let detail = format!("must be positive and less than {max}");
                 errors.push(FieldError::invalid(&priority.path, value, detail));
             }
+        }
+        let (service, bundle) = (spec.get("service"), spec.get("caBundle"));
+        let insecure = spec.get("insecureSkipTLSVerify");
+        if service.is_absent() {
+            if !bundle.is_zero() {
+                let size = format!("{} bytes", bundle.text().trim_end_matches('=').len() * 3 / 4);
+                errors.push(FieldError::invalid(
+                    &bundle.path,
+                    size,
+                    "local APIServices may not have a caBundle",
+                ));
+            }
+            if insecure.is_true() {
+                insecure.invalid(errors, "local APIServices may not have insecureSkipTLSVerify");
+            }
+            return;
+        }
+        validate_service_reference(&service, errors);
+        if insecure.is_true() && !bundle.is_zero() {
+            insecure.invalid(errors, "may not be true if caBundle is present");
         }
     }
 

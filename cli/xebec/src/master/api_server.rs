@@ -18,7 +18,7 @@ use crate::files;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
 use crate::master::snapshot_endpoint::{SNAPSHOT_PATH, SnapshotHandler};
-use crate::pki::x509;
+use crate::pki::{front_proxy, x509};
 
 /// The time that in-flight requests are given to finish after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(2);
@@ -30,6 +30,7 @@ pub(crate) async fn start_api_server(
     audit: Option<Arc<dyn AuditSink>>,
 ) -> Result<ApiServer> {
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
+    let api_ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
     let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
     let kubelet_client =
@@ -60,6 +61,7 @@ pub(crate) async fn start_api_server(
             },
         ],
         nodes: Some(Arc::new(KubeletDialer::new(&kubelet_client, &ca)?)),
+        front_proxy: Some(front_proxy::issue(&api_ca, time::OffsetDateTime::now_utc())?),
         audit,
         drain: DRAIN,
     })

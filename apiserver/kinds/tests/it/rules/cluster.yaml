@@ -1,6 +1,5 @@
 # The format is documented in ../rules.rs.
 - kind: apiregistration.k8s.io/v1 APIService
-  state: stored but has no effect
   defaults:
   - given: {spec: {service: {namespace: a, name: b}}}
     becomes: {spec: {service: {namespace: a, name: b, port: 443}}}
@@ -127,7 +126,6 @@
       spec.paramRef.parameterNotFoundAction: Required value
   updates: []
 - kind: admissionregistration.k8s.io/v1 MutatingWebhookConfiguration
-  state: stored but has no effect
   defaults:
   - given: {webhooks: [{clientConfig: {service: {namespace: a, name: b}}, rules: [{}]}]}
     becomes:
@@ -183,7 +181,6 @@
       spec.validationActions[0]: Unsupported value: "Shout": supported values: "Audit", "Deny", "Warn"
   updates: []
 - kind: admissionregistration.k8s.io/v1 ValidatingWebhookConfiguration
-  state: stored but has no effect
   defaults:
   - given: {webhooks: [{}]}
     becomes:
