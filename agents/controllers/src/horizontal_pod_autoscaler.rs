@@ -5,12 +5,13 @@
 //! it, and [`plan`] applies it.
 //!
 //! # Not supported
-//! Custom resources as scale targets, and custom or external metrics. Those metrics APIs cannot be registered
+//! Custom and external metrics. Those metrics APIs cannot be registered
 //! yet, so such autoscalers report the same errors as upstream does without them.
 
 pub mod behavior;
 mod custom_metrics;
 pub mod replica_calculator;
+mod scale;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +38,7 @@ use crate::framework::controller_ref::{api_group, selects, workload_selector};
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::keys_of;
 use crate::framework::key_state::KeyState;
+use crate::framework::resource_monitors::ResourceMonitors;
 use behavior::History;
 use custom_metrics::MetricError;
 use replica_calculator::{CalculatorInput, MetricGoal, Proposal, propose, samples};
@@ -54,6 +56,7 @@ pub struct HorizontalPodAutoscalerController {
     sets: Informer<ReplicaSet>,
     stateful: Informer<StatefulSet>,
     controllers: Informer<ReplicationController>,
+    monitors: Arc<ResourceMonitors>,
     states: KeyState<HpaState>,
 }
 
@@ -62,12 +65,15 @@ pub struct HorizontalPodAutoscalerController {
 struct HpaState {
     /// The pod metrics fetched for the next sync.
     metrics: Option<Result<Arc<Value>, String>>,
+    /// The last Scale of a target that has no informer, and whether it was fetched for the next sync.
+    scale: Option<Arc<Value>>,
+    is_scale_fresh: bool,
     history: History,
 }
 
 impl HorizontalPodAutoscalerController {
     /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> HorizontalPodAutoscalerController {
+    pub fn new(informers: &Informers, monitors: Arc<ResourceMonitors>) -> HorizontalPodAutoscalerController {
         HorizontalPodAutoscalerController {
             autoscalers: informers.of(),
             pods: informers.of(),
@@ -75,6 +81,7 @@ impl HorizontalPodAutoscalerController {
             sets: informers.of(),
             stateful: informers.of(),
             controllers: informers.of(),
+            monitors,
             states: KeyState::default(),
         }
     }
@@ -113,8 +120,19 @@ impl HorizontalPodAutoscalerController {
                 let selector = LabelSelector { match_labels: spec.selector.clone(), match_expressions: None };
                 Some((spec.replicas, selector))
             }),
-            _ => None,
+            _ => {
+                let state = self.states.get(&ObjectKey::of(autoscaler))?;
+                Some(scale::scale_target(self.custom_target(namespace, autoscaler)?, state.scale.as_deref()?))
+            }
         }
+    }
+
+    /// Resolves a `scaleTargetRef` outside the built-in workload groups through discovery.
+    fn custom_target(&self, namespace: &str, autoscaler: &HorizontalPodAutoscaler) -> Option<Target> {
+        let target = &autoscaler.spec.scale_target_ref;
+        let group = target.api_version.as_deref().map(api_group).filter(|group| group.contains('.'))?;
+        let resource = self.monitors.resource_of(group, &target.kind)?;
+        Some(Target::new(resource.api_version(), resource.plural, namespace, target.name.clone()))
     }
 }
 
@@ -177,6 +195,12 @@ impl Controller for HorizontalPodAutoscalerController {
             return Plan::default();
         };
         let mut state = self.states.get(key).unwrap_or_default();
+        if !std::mem::take(&mut state.is_scale_fresh)
+            && let Some(target) = self.custom_target(&key.namespace, &autoscaler)
+        {
+            let path = scale::path(&target);
+            return Plan { actions: vec![Action::Read { path }], requeue_after: Some(IMMEDIATELY) };
+        }
         let metrics = match state.metrics.take() {
             Some(metrics) => metrics,
             None if reads_metrics(&autoscaler) => {
@@ -202,14 +226,19 @@ impl Controller for HorizontalPodAutoscalerController {
         result: Result<&Response, &ActionError>,
     ) -> Option<Action> {
         match (action, result) {
-            (Action::Read { .. }, Ok(result)) => {
-                let metrics = match result {
+            (Action::Read { path }, Ok(result)) => {
+                let read = match result {
                     Response::Object(list) => Ok(Arc::new(list.clone())),
                     Response::ReadFailed(cause) => Err(cause.clone()),
                     _ => return None,
                 };
-                let history = self.states.get(key).unwrap_or_default().history;
-                self.states.set(key, Some(HpaState { metrics: Some(metrics), history }));
+                let mut state = self.states.get(key).unwrap_or_default();
+                if path.ends_with("/scale") {
+                    (state.scale, state.is_scale_fresh) = (read.ok(), true);
+                } else {
+                    state.metrics = Some(read);
+                }
+                self.states.set(key, Some(state));
                 None
             }
             (Action::Patch { subresource: "scale", patch, .. }, Err(ActionError::Failed { message, .. })) => {

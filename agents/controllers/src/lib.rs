@@ -110,7 +110,10 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
         Arc::new(volumes::ephemeral::EphemeralVolumeController::new(informers)),
         Arc::new(volumes::attach_detach::VolumeAttacher::new(informers)),
         Arc::new(volumes::attach_detach::AttachedVolumes::new(informers)),
-        Arc::new(horizontal_pod_autoscaler::HorizontalPodAutoscalerController::new(informers)),
+        Arc::new(horizontal_pod_autoscaler::HorizontalPodAutoscalerController::new(
+            informers,
+            monitors.clone(),
+        )),
         Arc::new(leader_lease::LeaderLeaseController::new(informers, member)),
         Arc::new(garbage_collector::GarbageCollector::new(monitors)),
         Arc::new(pod_gc::PodGcController::new(informers)),

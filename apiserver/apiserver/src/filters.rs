@@ -24,6 +24,7 @@ use tower::ServiceExt;
 use self::authentication::Peer;
 use crate::audit::AuditContext;
 use crate::backends::Backends;
+use crate::custom_resources;
 use crate::extension::Extension;
 use crate::flow_control::{Account, tenant_of};
 use crate::metrics::RequestLabels;
@@ -213,14 +214,19 @@ impl FilterChain {
         }
     }
 
-    async fn handle(&self, call: ApiCall, request: Request<Body>) -> HandlerResult {
+    async fn handle(&self, mut call: ApiCall, request: Request<Body>) -> HandlerResult {
         if let Some(remote) = self.server.aggregator.route(&call.info.path) {
             return Box::pin(remote.proxy(&self.server.webhook_client, &self.server.tasks, &call, request))
                 .await;
         }
+        let caught_up = custom_resources::catch_up(&self.server, &mut call).await;
         if call.info.is_resource {
             let handler = |request| self.backends.serve(&self.server, &call, request);
-            return cost::charged(&self.server, &call, request, handler).await;
+            return match cost::charged(&self.server, &call, request, handler).await {
+                // A client that took a stale 404 for the truth might delete the object's dependents.
+                Err(error) if error.code == 404 => caught_up.and(Err(error)),
+                result => result,
+            };
         }
         let Ok(response) = self.routes.clone().oneshot(request).await;
         Ok(response)

@@ -26,6 +26,7 @@ mod audit;
 mod authorizer_cache;
 mod backends;
 mod bootstrap;
+mod custom_resources;
 mod discovery;
 mod dynamic_admission;
 mod extension;

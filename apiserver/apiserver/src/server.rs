@@ -23,6 +23,7 @@ use crate::authorizer_cache::AuthorizerCache;
 use crate::backends::Backends;
 use crate::backends::catalog::CatalogBackend;
 use crate::backends::metrics_api::{self, MetricsBackend};
+use crate::custom_resources::{self, CustomResources};
 use crate::dynamic_admission::DynamicAdmission;
 use crate::extension::Extension;
 use crate::filters::FilterChain;
@@ -132,6 +133,7 @@ impl ApiServer {
             authenticator: Authenticator::new(verifier, lookup.clone())
                 .with_external(config.token_authenticators),
             authorizer_chain: config.authorizer_chain,
+            custom_resources: CustomResources::default(),
             authorizer: AuthorizerCache::default(),
             admission: config.admission,
             dynamic_admission: DynamicAdmission::new(),
@@ -173,6 +175,7 @@ impl ApiServer {
                 server.tasks.stop.run_until_cancelled(server.flow_control.run(&server.registry)).await;
             }
         });
+        custom_resources::spawn(&server);
         tasks.spawn({
             let server = Arc::clone(&server);
             async move {

@@ -14,6 +14,7 @@ use store_api::StoreHandle;
 use crate::aggregator::Aggregator;
 use crate::audit::AuditSink;
 use crate::authorizer_cache::AuthorizerCache;
+use crate::custom_resources::CustomResources;
 use crate::dynamic_admission::DynamicAdmission;
 use crate::flow_control::FlowControl;
 use crate::health::Readiness;
@@ -32,6 +33,7 @@ pub(crate) struct ServerState {
     pub(crate) authenticator: Authenticator,
     pub(crate) authorizer: AuthorizerCache,
     pub(crate) authorizer_chain: Option<Arc<dyn AuthorizerChain>>,
+    pub(crate) custom_resources: CustomResources,
     pub(crate) admission: Admission,
     pub(crate) dynamic_admission: DynamicAdmission,
     pub(crate) webhook_client: Arc<WebhookClient>,

@@ -289,10 +289,11 @@ fn check_names(kind: &Kind) -> Result<(), CatalogError> {
 }
 
 /// Checks that `kind` can read the objects stored by the versions that it replaces. The scope determines their
-/// keys, and they do not record the version in which they were written.
+/// keys, and only the objects of a CRD record the version in which they were written.
 fn check_replacement(kind: &Kind, previous: &[Arc<Kind>]) -> Result<(), CatalogError> {
     let resource = kind.group_resource();
-    let converts = |kind: &Kind| !matches!(kind.conversion, Conversion::TypeMetaOnly);
+    let converts =
+        |kind: &Kind| kind.definition.is_none() && !matches!(kind.conversion, Conversion::TypeMetaOnly);
     let is_incompatible = previous.iter().filter(|old| is_version_of(old, &resource)).any(|old| {
         old.scope != kind.scope || (old.storage != kind.storage && (converts(old) || converts(kind)))
     });

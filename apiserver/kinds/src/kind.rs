@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::conversion::{Conversion, ConversionError, Direction};
+use crate::custom_resource::Definition;
 use crate::name_rule::NameRule;
 use crate::schema::OpenApiSource;
 use crate::selectable_field::SelectableField;
@@ -71,6 +72,11 @@ pub struct Kind {
     pub protobuf: bool,
     /// What does not happen, although objects of this kind ask for it. `None` if the kind has its full effect.
     pub not_enforced: Option<&'static str>,
+    /// The `Warning` header for every request, if this version is deprecated.
+    pub deprecation_warning: Option<String>,
+    /// The CustomResourceDefinition that defines the kind, if any. Objects of such a kind record their version in
+    /// the store, and are pruned and defaulted when they are read.
+    pub definition: Option<Arc<Definition>>,
     pub(crate) schema: OwnedSchema,
     pub(crate) openapi: OpenApiSource,
     pub(crate) strategy: Arc<dyn Strategy>,
@@ -128,6 +134,8 @@ pub enum Deletion {
     /// The object remains until `spec.finalizers` is empty, as a Namespace does while its contents are
     /// deleted.
     FinalizeContents,
+    /// The object remains until the objects that it defines are deleted, as a CustomResourceDefinition does.
+    FinalizeInstances,
 }
 
 /// The default treatment of an object's dependents on deletion.
@@ -237,13 +245,36 @@ impl Kind {
 
     /// Converts objects of this version to the storage version.
     pub async fn convert_to_storage(&self, objects: &mut [Value]) -> Result<(), ConversionError> {
-        self.conversion.convert(objects, Direction::ToStorage, &self.storage).await
+        self.conversion.convert(objects, Direction::ToStorage, &self.storage).await?;
+        self.prune_converted(objects);
+        Ok(())
+    }
+
+    /// Returns whether an object reads exactly as it is stored, apart from its type and resourceVersion.
+    pub fn reads_as_stored(&self) -> bool {
+        self.gvk == self.storage && self.definition.is_none()
+    }
+
+    fn prune_converted(&self, objects: &mut [Value]) {
+        let Some(definition) = &self.definition else { return };
+        for object in objects {
+            definition.prune(object);
+        }
     }
 
     /// Converts stored objects to this version. Each object must carry the `apiVersion` in which it was
     /// stored.
     pub async fn convert_from_storage(&self, objects: &mut [Value]) -> Result<(), ConversionError> {
-        self.conversion.convert(objects, Direction::FromStorage, &self.gvk).await
+        if let Some(definition) = &self.definition {
+            objects.iter_mut().for_each(|object| definition.coerce(object));
+        }
+        let api_version = self.api_version();
+        let changes_version = objects.iter().any(|object| object["apiVersion"] != api_version);
+        self.conversion.convert(objects, Direction::FromStorage, &self.gvk).await?;
+        if changes_version {
+            self.prune_converted(objects);
+        }
+        Ok(())
     }
 
     /// Converts one object to the storage version. Fails if that requires an external converter.

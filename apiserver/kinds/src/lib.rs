@@ -34,6 +34,7 @@ mod builtin;
 mod builtin_kind;
 mod catalog;
 mod conversion;
+pub mod custom_resource;
 mod field_ref;
 mod generic;
 mod json;

@@ -44,7 +44,16 @@ fn hash(catalog: &Catalog, group_version: &GroupVersion) -> String {
     (include_str!("../facts/resources.txt"), include_str!("../facts/schema.txt")).hash(&mut hasher);
     for kind in catalog.in_group_version(group_version) {
         if let OpenApiSource::Custom { hash, .. } = &kind.openapi {
-            (&kind.gvk, &kind.plural, kind.namespaced(), &kind.verbs, &kind.subresources, hash)
+            kind.selectable_fields.iter().for_each(|field| field.label().hash(&mut hasher));
+            (
+                &kind.gvk,
+                &kind.list_kind,
+                &kind.plural,
+                kind.namespaced(),
+                &kind.verbs,
+                &kind.subresources,
+                hash,
+            )
                 .hash(&mut hasher);
         }
     }

@@ -103,7 +103,7 @@ pub fn add_standard_fields(table: &mut SchemaTable) -> Vec<Field> {
 }
 
 /// Returns a schema that checks the standard fields and preserves all others.
-pub(crate) fn schemaless() -> OwnedSchema {
+pub(crate) fn schemaless() -> &'static OwnedSchema {
     static SCHEMALESS: LazyLock<OwnedSchema> = LazyLock::new(|| {
         let mut table = SchemaTable::new();
         let fields = add_standard_fields(&mut table).into();
@@ -112,7 +112,12 @@ pub(crate) fn schemaless() -> OwnedSchema {
             table.add(SchemaNode::Object(ObjectSchema { fields, additional, ..ObjectSchema::default() }));
         OwnedSchema::new(Arc::new(table), root)
     });
-    SCHEMALESS.clone()
+    &SCHEMALESS
+}
+
+/// Returns the schema of `ObjectMeta`.
+pub(crate) fn object_meta_schema() -> apimachinery::Schema<'static> {
+    schemaless().schema().field("metadata").expect("invariant: metadata is a standard field")
 }
 
 /// Adds every definition of `generator` to `table` and returns the IDs by definition name.

@@ -3,7 +3,8 @@
 //! A stored value is compact JSON with sorted keys, except that `metadata` comes first. It omits `apiVersion`
 //! and `kind` (implied by the key) and `metadata.resourceVersion` (the revision of the write, which is known
 //! only after the commit). Every value starts with [`HEAD`], so a response is produced by writing the three
-//! missing fields and copying the remaining bytes, without decoding.
+//! missing fields and copying the remaining bytes, without decoding. Custom objects are the exception:
+//! they end with their `apiVersion`, and are always decoded.
 //!
 //! The encoding is canonical: equal objects have equal bytes, which is how no-op updates are detected.
 
@@ -32,6 +33,14 @@ impl StoredObject {
     /// Encodes `value` at `revision`. Revision 0 marks an object that has not been persisted.
     pub fn new(value: &Value, revision: Revision) -> StoredObject {
         StoredObject { body: encode(value), revision }
+    }
+
+    /// Records the version of a custom object, whose storage version can change. Such an object must be decoded
+    /// rather than copied to a response.
+    pub(crate) fn with_api_version(self, api_version: &Value) -> StoredObject {
+        let open = self.body.strip_suffix(b"}").expect("invariant: an encoded object ends with a brace");
+        let body = [open, format!(",\"apiVersion\":{api_version}}}").as_bytes()].concat();
+        StoredObject { body: body.into(), ..self }
     }
 
     /// Wraps a key-value read from the store.

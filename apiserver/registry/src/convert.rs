@@ -34,9 +34,10 @@ fn parse(kind: &Kind, stored: &StoredObject) -> Result<Value, ApiError> {
 pub(crate) async fn from_storage(kind: &Kind, objects: &mut [Value]) -> Result<(), ApiError> {
     let api_version = kind.storage.group_version().to_string();
     for value in objects.iter_mut() {
-        object::set_type_meta(value, &api_version, &kind.storage.kind);
+        let recorded = kind.definition.as_ref().and(value["apiVersion"].as_str()).map(str::to_owned);
+        object::set_type_meta(value, recorded.as_ref().unwrap_or(&api_version), &kind.storage.kind);
     }
-    if kind.gvk != kind.storage {
+    if !kind.reads_as_stored() {
         kind.convert_from_storage(objects).await?;
     }
     Ok(())
@@ -44,10 +45,11 @@ pub(crate) async fn from_storage(kind: &Kind, objects: &mut [Value]) -> Result<(
 
 /// Converts an object from the version of `kind` to the storage version and encodes it.
 pub(crate) async fn encode(kind: &Kind, value: &Value, revision: Revision) -> Result<StoredObject, ApiError> {
-    if kind.gvk == kind.storage {
+    if kind.reads_as_stored() {
         return Ok(StoredObject::new(value, revision));
     }
     let mut value = value.clone();
     kind.convert_to_storage(slice::from_mut(&mut value)).await?;
-    Ok(StoredObject::new(&value, revision))
+    let stored = StoredObject::new(&value, revision);
+    Ok(if kind.definition.is_some() { stored.with_api_version(&value["apiVersion"]) } else { stored })
 }

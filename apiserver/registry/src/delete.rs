@@ -13,7 +13,6 @@ use crate::admission::{AdmissionHook, Change};
 use crate::codec::StoredObject;
 use crate::convert;
 use crate::deletion::{self, DeletePlan};
-use crate::hooks::SideOps;
 use crate::options::{DeleteOptions, ListOptions};
 use crate::registry::{
     ATTEMPTS_MAX, CommitOutcome, KeyState, Registry, RequestContext, key_of, namespace_of,
@@ -94,7 +93,7 @@ impl Registry {
                     value: stored.body().clone(),
                     lease: self.lease_for(kind).await?,
                 };
-                (false, op, stored, SideOps::default())
+                (false, op, stored, self.definition_guard(kind, None)?)
             }
         };
         if context.dry_run {

@@ -5,6 +5,7 @@
 //! sets `deletionTimestamp`, and the update that clears the last finalizer removes the object
 //! ([`removes_object`]).
 
+mod custom_resource_definition;
 mod finalizers;
 mod graceful;
 mod namespace;
@@ -23,6 +24,7 @@ pub(crate) fn plan(kind: &Kind, current: &Value, options: &DeleteOptions, now: T
     match kind.deletion {
         Deletion::Immediate => finalizers::plan(current, options, policy, now),
         Deletion::Graceful => graceful::plan(current, options, policy, now),
+        Deletion::FinalizeInstances => custom_resource_definition::plan(current, options, policy, now),
         Deletion::FinalizeContents => namespace::plan(current, options, policy, now),
     }
 }

@@ -161,8 +161,13 @@ impl Registry {
     ) -> Result<SideOps, ApiError> {
         match self.hooks.get(&kind.storage_resource()) {
             Some(hook) => hook.before_commit(&self.hook_context(), old, new),
-            None => Ok(SideOps::default()),
+            None => self.definition_guard(kind, new.as_deref().filter(|_| old.is_none())),
         }
+    }
+
+    /// Returns the preconditions on the CustomResourceDefinition of `kind`, if it has one.
+    pub(crate) fn definition_guard(&self, kind: &Kind, created: Option<&Value>) -> Result<SideOps, ApiError> {
+        resources::custom_resource_definition::definition_guard(&self.hook_context(), kind, created)
     }
 
     /// Returns the store lease to attach to an object of `kind`, or lease 0 (none) if the kind has no TTL.

@@ -141,7 +141,7 @@ impl SelectorAttributes {
                 return Ok(None);
             }
         };
-        if kind.gvk != kind.storage {
+        if !kind.reads_as_stored() {
             convert::from_storage(kind, std::slice::from_mut(&mut object)).await?;
         }
         let labels =

@@ -194,7 +194,8 @@ impl Registry {
         if deletion::removes_object(kind, &old, &new) {
             return Ok(Decision::Remove { last: new });
         }
-        if new == old {
+        // A custom object may read as unchanged, yet be stored in an older version or without newer defaults.
+        if new == old && kind.definition.is_none() {
             return Ok(Decision::Unchanged);
         }
         Ok(Decision::Write { object: new, old, change })

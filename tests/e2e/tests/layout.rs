@@ -26,7 +26,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("apimachinery", &["resources"]),
     ("cron", &[]),
     ("cel", &["resources", "apimachinery"]),
-    ("kinds", &["resources", "apimachinery", "cron"]),
+    ("kinds", &["resources", "apimachinery", "cel", "cron"]),
     ("auth", &["apimachinery"]),
     ("admission", &["resources", "apimachinery", "auth"]),
     ("registry", &["store-api", "apimachinery", "kinds", "auth"]),

@@ -87,6 +87,13 @@ impl ResourceMonitors {
         self.state.lock().monitors.get(group_resource).cloned()
     }
 
+    /// Returns the monitored resource of a group and kind.
+    pub fn resource_of(&self, group: &str, kind: &str) -> Option<ApiResource> {
+        let state = self.state.lock();
+        let mut resources = state.monitors.values().map(|monitor| &monitor.resource);
+        resources.find(|resource| resource.group == group && resource.kind == kind).cloned()
+    }
+
     /// Requests an early discovery round, and returns the first round that starts after this call.
     pub fn refresh(&self) -> Round {
         let next = Round(self.state.lock().last_started.0 + 1);

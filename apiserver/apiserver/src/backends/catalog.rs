@@ -46,7 +46,7 @@ impl ApiBackend for CatalogBackend {
         if !path_matches_scope(&resource, info) {
             return Err(ApiError::no_such_path());
         }
-        if let Some(warning) = overrides.policy.deprecation_warning {
+        if let Some(warning) = overrides.policy.deprecation_warning.or(kind.deprecation_warning.as_deref()) {
             call.warn(warning);
         }
         if matches!(info.verb.as_str(), "create" | "update" | "patch")

@@ -60,7 +60,11 @@ pub(crate) fn check(
     let Some(schema) = resource.call.catalog.body_schema(kind) else {
         return Err(ApiError::internal(format_args!("no schema found for {kind}")));
     };
-    let checked = decode::check_and_prune(value, duplicates, schema, validation.unwrap_or_default());
+    let definition = resource.kind.definition.as_ref().filter(|_| *kind == resource.kind.gvk);
+    let mut issues = definition.map(|definition| definition.prune(value)).unwrap_or_default();
+    issues.extend_from_slice(duplicates);
+    let schema = definition.map_or(schema, |definition| definition.decoding_schema());
+    let checked = decode::check_and_prune(value, &issues, schema, validation.unwrap_or_default());
     for warning in checked.map_err(|reason| reject(value, reason))? {
         resource.call.warn(warning);
     }

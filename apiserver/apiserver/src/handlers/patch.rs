@@ -1,6 +1,7 @@
 //! The `patch` verb: JSON patch, JSON merge patch, strategic merge patch and server-side apply.
 
 use admission::Operation;
+use apimachinery::decode::FieldValidation;
 use apimachinery::patch::{apply, json_patch, merge_patch, strategic};
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupVersionKind, Path, object, time};
 use axum::body::Body;
@@ -13,8 +14,8 @@ use serde_json::{Value, json};
 use crate::handlers::admit::RequestAdmission;
 use crate::handlers::decode;
 use crate::handlers::scope::ResourceRequest;
-use crate::request::body;
 use crate::request::negotiate::{self, Encoding};
+use crate::request::{body, duplicate_keys};
 use crate::response::HandlerResult;
 use crate::response::encode::Encoder;
 
@@ -45,11 +46,16 @@ impl Patch {
         match media_type.as_str() {
             JSON_PATCH => Ok(Patch::Json(json(&bytes)?)),
             MERGE_PATCH => Ok(Patch::Merge(json(&bytes)?)),
+            // Custom resources declare no patch strategies.
+            other if resource.kind.definition.is_some() && other != APPLY_YAML => {
+                Err(ApiError::unsupported_media_type(&[JSON_PATCH, MERGE_PATCH, APPLY_YAML]))
+            }
             STRATEGIC_PATCH => Ok(Patch::Strategic(json(&bytes)?)),
             APPLY_YAML => {
                 let config = body::parse_value(&bytes, Encoding::Yaml).map_err(|error| {
                     ApiError::bad_request(format!("error decoding YAML: {}", error.message))
                 })?;
+                check_duplicate_keys(resource, &bytes)?;
                 Patch::apply(resource, config)
             }
             _ => {
@@ -148,6 +154,25 @@ impl Patch {
         }
         Ok(new)
     }
+}
+
+/// Reports the duplicate keys of an apply configuration as `fieldValidation` asks.
+fn check_duplicate_keys(resource: &ResourceRequest<'_>, body: &[u8]) -> Result<(), ApiError> {
+    let validation =
+        resource.call.query.get("fieldValidation").and_then(FieldValidation::parse).unwrap_or_default();
+    // JSON is written by programs, and parsing it a second time would slow down most apply requests.
+    if validation == FieldValidation::Ignore || body.starts_with(b"{") {
+        return Ok(());
+    }
+    let duplicates = duplicate_keys::find(body);
+    if validation == FieldValidation::Strict && !duplicates.is_empty() {
+        return Err(ApiError::bad_request(format!(
+            "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  {}",
+            duplicates.join("\n  ")
+        )));
+    }
+    duplicates.into_iter().for_each(|duplicate| resource.call.warn(duplicate));
+    Ok(())
 }
 
 /// Formats a value like Go's `%v`.

@@ -74,7 +74,7 @@ impl Encoder {
 
     /// Returns whether stored bytes can be copied to the response without decoding.
     fn splices(&self) -> bool {
-        self.format == Format::JSON && self.kind.gvk == self.kind.storage
+        self.format == Format::JSON && self.kind.reads_as_stored()
     }
 
     /// Encodes a stored object.
@@ -195,6 +195,8 @@ impl Encoder {
                     let item = match self.format.view {
                         View::Table => self.row(value),
                         View::Metadata => partial(&value),
+                        // Upstream omits the type only from the items of built-in kinds.
+                        View::Full if self.kind.definition.is_some() => value,
                         View::Full => {
                             object::clear_type_meta(&mut value);
                             value
@@ -264,7 +266,7 @@ impl Encoder {
                 return Ok(());
             }
         };
-        if self.format.view == View::Full && self.kind.gvk == self.kind.storage {
+        if self.format.view == View::Full && self.kind.reads_as_stored() {
             out.extend_from_slice(b"{\"type\":\"");
             out.extend_from_slice(name.as_bytes());
             out.extend_from_slice(b"\",\"object\":");

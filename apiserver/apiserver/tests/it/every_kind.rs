@@ -14,7 +14,7 @@ use http::Method;
 use kinds::{Catalog, Kind};
 use serde_json::{Value, json};
 
-use crate::api::{Api, Lines};
+use crate::api::{Api, Lines, eventually};
 
 const NAMESPACE: &str = "kinds";
 const MERGE: &str = "application/merge-patch+json";
@@ -244,9 +244,17 @@ impl<'a> KindTest<'a> {
             terminating["spec"]["finalizers"] = json!([]);
             self.api.put(&format!("{}/finalize", self.path), &terminating).await.expect(200);
         }
+        self.wait_for_cleanup().await;
         let gone = self.api.get(&self.path).await.expect(404);
         let resource = self.kind.group_resource();
         assert_eq!(gone["message"], format!("{resource} {:?} not found", self.name()));
+    }
+
+    /// Waits for the server to remove its own finalizer, if the kind has one.
+    async fn wait_for_cleanup(&self) {
+        if self.kind.deletion == kinds::Deletion::FinalizeInstances {
+            eventually("the cleanup", async || self.api.get(&self.path).await.code == 404).await;
+        }
     }
 
     async fn delete_collection(&self) {
@@ -257,6 +265,7 @@ impl<'a> KindTest<'a> {
         self.api.delete(&format!("{}?{query}no", self.collection)).await.expect(200);
         self.get().await;
         self.api.delete(&format!("{}?{query}yes", self.collection)).await.expect(200);
+        self.wait_for_cleanup().await;
         let left = self.api.get(&self.path).await;
         if left.code == 404 {
             return;

@@ -14,6 +14,7 @@ mod client_certificates;
 mod conversion;
 mod cost;
 mod crud;
+mod custom_resources;
 mod deletion;
 mod discovery;
 mod dynamic_kinds;

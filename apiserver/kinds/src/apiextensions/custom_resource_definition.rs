@@ -1,10 +1,13 @@
-//! CustomResourceDefinition (CRD): defaults, `status.storedVersions` and validation of names and versions.
+//! CustomResourceDefinition (CRD): defaults, `status.storedVersions` and validation.
 //!
 //! The upstream counterpart is `k8s.io/apiextensions-apiserver/pkg/registry/customresourcedefinition`.
 
+mod schema;
+mod versions;
+
 use std::collections::BTreeSet;
 
-use apimachinery::{FieldError, FieldErrors, names};
+use apimachinery::{FieldError, FieldErrors, Path, names, object};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Value, json};
 
@@ -12,16 +15,19 @@ use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_user_metadata;
 use crate::json::{Fields, ensure_object, field, list, set_if_absent, set_if_zero, text};
+use crate::kind::Deletion;
 use crate::name_rule::NameRule;
 use crate::strategy::Strategy;
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CustomResourceDefinition>(|kind| {
-    kind.not_enforced("its resources are not served")
+    kind.deletion(Deletion::FinalizeInstances)
         .generation(true)
         .unconditional_update(false)
         .name_rule(NameRule::FromSpec)
         .strategy(CustomResourceDefinitionStrategy)
 });
+
+const APPROVAL: &str = "api-approved.kubernetes.io";
 
 struct CustomResourceDefinitionStrategy;
 
@@ -61,7 +67,7 @@ impl Strategy for CustomResourceDefinitionStrategy {
         restore_user_metadata(new, old);
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
         let (group, plural) = (spec.get("group"), spec.get2("names", "plural"));
         group.require_name(errors, names::dns1123_subdomain);
@@ -85,16 +91,33 @@ impl Strategy for CustomResourceDefinitionStrategy {
                 errors.push_invalid(&kind.path, kind.text(), messages);
             }
         }
-        let versions = spec.get("versions");
-        if versions.items().iter().filter(|version| version.get("storage").is_true()).count() != 1 {
-            versions.invalid(errors, "must have exactly one version marked as storage version");
+        let (kind, list_kind) = (spec.get2("names", "kind"), spec.get2("names", "listKind"));
+        if !kind.is_zero() && kind.text() == list_kind.text() {
+            list_kind.invalid(errors, "kind and listKind may not be the same");
         }
-        for version in versions.items() {
-            version.get("name").require_name(errors, names::dns1035_label);
-            let schema = version.get2("schema", "openAPIV3Schema");
-            if schema.is_absent() {
-                schema.required(errors, "");
-            }
+        for alias in
+            ["shortNames", "categories"].into_iter().flat_map(|name| spec.get2("names", name).items())
+        {
+            alias.require_name(errors, names::dns1035_label);
+        }
+        versions::validate(&spec.get("versions"), errors);
+        versions::validate_conversion(&spec.get("conversion"), errors);
+        let preserves = spec.get("preserveUnknownFields");
+        if preserves.is_true() && !old.is_some_and(|old| old.get2("spec", "preserveUnknownFields").is_true())
+        {
+            let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in \
+                          spec.versions[*].schema instead";
+            preserves.invalid(errors, detail);
+        }
+        match old {
+            None => validate_approval(object, errors),
+            Some(_) => versions::validate_stored(object, errors),
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        if new.value["status"]["storedVersions"] != old.value["status"]["storedVersions"] {
+            versions::validate_stored(new, errors);
         }
     }
 
@@ -102,9 +125,35 @@ impl Strategy for CustomResourceDefinitionStrategy {
         let (after, before) = (new.get("spec"), old.get("spec"));
         after.get("group").require_unchanged(&before.get("group"), errors);
         after.get2("names", "plural").require_unchanged(&before.get2("names", "plural"), errors);
+        if object::annotation(new.value, APPROVAL) != object::annotation(old.value, APPROVAL) {
+            validate_approval(new, errors);
+        }
         if old.has_condition("Established") {
             after.get("scope").require_unchanged(&before.get("scope"), errors);
             after.get2("names", "kind").require_unchanged(&before.get2("names", "kind"), errors);
+        }
+    }
+}
+
+/// Requires the approval annotation in the groups that belong to the Kubernetes project (KEP-2337).
+fn validate_approval(crd: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let group = format!(".{}", crd.get2("spec", "group").text());
+    if !group.ends_with(".k8s.io") && !group.ends_with(".kubernetes.io") {
+        return;
+    }
+    let path = Path::new("metadata").child("annotations").key(APPROVAL);
+    let detail = |form: &str| {
+        format!(
+            "protected groups must have approval annotation {APPROVAL:?}{form}, see \
+             https://github.com/kubernetes/enhancements/pull/1111"
+        )
+    };
+    match object::annotation(crd.value, APPROVAL).unwrap_or_default() {
+        "" => errors.push(FieldError::required(&path, detail(""))),
+        value if value.starts_with("unapproved") || value.contains("://") => {}
+        value => {
+            let form = r#" with either a URL or a reason starting with "unapproved""#;
+            errors.push(FieldError::invalid(&path, value, detail(form)));
         }
     }
 }

@@ -48,8 +48,12 @@ impl Kind {
             ttl: None,
             protobuf: false,
             not_enforced: None,
-            schema: schema::schemaless(),
-            openapi: custom_openapi(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})),
+            deprecation_warning: None,
+            definition: None,
+            schema: schema::schemaless().clone(),
+            openapi: custom_openapi(Arc::new(
+                json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
+            )),
             strategy: Arc::new(PlainStrategy),
             gvk,
         })
@@ -126,7 +130,11 @@ impl KindBuilder {
 
     /// Sets the OpenAPI v3 schema published for the kind. `apiVersion`, `kind` and `metadata` are added to
     /// it.
-    pub fn openapi_schema(mut self, schema: Value) -> Self {
+    pub fn openapi_schema(self, schema: Value) -> Self {
+        self.shared_openapi_schema(Arc::new(schema))
+    }
+
+    pub(crate) fn shared_openapi_schema(mut self, schema: Arc<Value>) -> Self {
         self.0.openapi = custom_openapi(schema);
         self
     }
@@ -207,8 +215,8 @@ impl KindBuilder {
     }
 }
 
-fn custom_openapi(schema: Value) -> OpenApiSource {
+fn custom_openapi(schema: Arc<Value>) -> OpenApiSource {
     let mut hasher = DefaultHasher::new();
     schema.hash(&mut hasher);
-    OpenApiSource::Custom { schema: Arc::new(schema), hash: hasher.finish() }
+    OpenApiSource::Custom { schema, hash: hasher.finish() }
 }

@@ -45,7 +45,11 @@ impl Kind {
             restore_field(new, old, "status");
         }
         self.strategy.prepare_for_update(new, old);
-        if self.generation {
+        if self.definition.is_some() {
+            // Unlike in built-in kinds, an empty value differs from an absent one.
+            let is_changed = !self.spec_fields(new).eq(self.spec_fields(old));
+            object::set_generation(new, object::generation(old) + i64::from(is_changed));
+        } else if self.generation {
             update_generation(new, old, self.strategy.generation_metadata());
             // Without a status subresource, the status of a custom resource counts as part of its spec.
             if !self.has_status() && new.get("status") != old.get("status") {

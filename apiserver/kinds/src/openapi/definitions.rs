@@ -5,10 +5,12 @@ use k8s_openapi as k8s;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::json::ensure_object;
+use crate::json::{ensure_object, entries};
 use crate::kind::Kind;
 use crate::schema::facts::{Facts, FieldFacts};
 use crate::schema::{ApiType, DELETE_OPTIONS, OBJECT_META, OpenApiSource, QUANTITY, definition_name};
+
+const LIST_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
 
 /// The OpenAPI version of a document.
 #[derive(Clone, Copy, PartialEq)]
@@ -40,7 +42,10 @@ impl Dialect {
                 OpenApiSource::Custom { schema, .. } => {
                     generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta>();
                     let name = custom_definition_name(&kind.gvk);
-                    custom.push((name.clone(), self.custom_definition(schema)));
+                    generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ListMeta>();
+                    let list = kind.group_version().with_kind(&kind.list_kind);
+                    custom.push((name.clone(), self.custom_definition(kind, schema)));
+                    custom.push((custom_definition_name(&list), self.list_definition(&list, kind, &name)));
                     name
                 }
             };
@@ -62,20 +67,55 @@ impl Dialect {
     }
 
     /// Returns the definition of a kind that is not built in: its schema plus the standard fields.
-    fn custom_definition(self, schema: &Value) -> Value {
+    fn custom_definition(self, kind: &Kind, schema: &Value) -> Value {
+        let mut schema = schema.clone();
+        if self == Self::V2 {
+            reduce_to_v2(&mut schema);
+        }
         let mut definition = schema.as_object().cloned().unwrap_or_default();
+        if !kind.selectable_fields.is_empty() {
+            let fields = kind.selectable_fields.iter().map(|field| json!({"fieldPath": field.label()}));
+            definition.insert("x-kubernetes-selectable-fields".into(), fields.collect());
+        }
         let preserves_unknown = schema["x-kubernetes-preserve-unknown-fields"] == true;
         if self == Self::V2 && preserves_unknown {
-            // OpenAPI v2 clients reject every field that `properties` does not list.
-            definition.remove("properties");
+            definition.insert("type".into(), json!("object"));
         } else if let Some(properties) = ensure_object(&mut definition, &["properties"]) {
-            let mut metadata = json!({"$ref": OBJECT_META});
-            self.rewrite_references(&mut metadata);
-            properties.insert("apiVersion".into(), json!({"type": "string"}));
-            properties.insert("kind".into(), json!({"type": "string"}));
-            properties.insert("metadata".into(), metadata);
+            properties.extend(self.standard_properties(OBJECT_META, "Standard object's metadata."));
         }
         Value::Object(definition)
+    }
+
+    fn list_definition(self, list: &GroupVersionKind, kind: &Kind, item: &str) -> Value {
+        let mut properties = self.standard_properties(LIST_META, "Standard list metadata.");
+        let description = format!("List of {}.", kind.plural);
+        let items =
+            json!({"type": "array", "description": description, "items": {"$ref": self.reference(item)}});
+        properties.insert("items".into(), items);
+        json!({
+            "description": format!("{} is a list of {}", list.kind, kind.gvk.kind),
+            "type": "object",
+            "required": ["items"],
+            "properties": properties,
+            "x-kubernetes-group-version-kind": [gvk_json(list)],
+        })
+    }
+
+    fn standard_properties(self, metadata_type: &str, description: &str) -> Map<String, Value> {
+        let mut metadata = json!({"$ref": metadata_type, "description": description});
+        self.rewrite_references(&mut metadata);
+        let string = |description: &str| json!({"type": "string", "description": description});
+        Map::from_iter([
+            (
+                "apiVersion".into(),
+                string("APIVersion defines the versioned schema of this representation of an object."),
+            ),
+            (
+                "kind".into(),
+                string("Kind is a string value representing the REST resource this object represents."),
+            ),
+            ("metadata".into(), metadata),
+        ])
     }
 
     fn complete(self, name: &str, schema: &mut Value, facts: &Facts) {
@@ -141,6 +181,33 @@ impl Dialect {
                 fields.insert("oneOf".into(), json!([{"type": "integer"}, {"type": "string"}]))
             }
         };
+    }
+}
+
+/// Removes what OpenAPI v2 cannot express, and whatever would then make a client reject a valid object.
+fn reduce_to_v2(schema: &mut Value) {
+    let is_opaque = |schema: &Value| schema["nullable"] == true;
+    let nullable: Vec<String> = entries(schema, &["properties"])
+        .filter(|(_, field)| is_opaque(field))
+        .map(|(name, _)| name.into())
+        .collect();
+    // Clients reject null values of a declared type, and every field that `properties` does not list.
+    let is_open = is_opaque(schema) || schema["x-kubernetes-preserve-unknown-fields"] == true;
+    let Some(fields) = schema.as_object_mut() else { return };
+    fields.retain(|keyword, _| match keyword.as_str() {
+        "allOf" | "anyOf" | "oneOf" | "not" | "nullable" | "default" => false,
+        "type" | "items" | "properties" => !is_open,
+        _ => true,
+    });
+    for (keyword, value) in fields {
+        match (keyword.as_str(), value) {
+            ("required", Value::Array(names)) => {
+                names.retain(|name| !nullable.iter().any(|other| name == other))
+            }
+            ("properties", Value::Object(properties)) => properties.values_mut().for_each(reduce_to_v2),
+            ("items" | "additionalProperties", inner) => reduce_to_v2(inner),
+            _ => {}
+        }
     }
 }
 

@@ -204,7 +204,7 @@
       webhooks[0].timeoutSeconds: Invalid value: 31: the timeout value must be between 1 and 30 seconds
   updates: []
 - kind: apiextensions.k8s.io/v1 CustomResourceDefinition
-  state: stored but has no effect
+  state: done
   defaults:
   - given: {spec: {names: {kind: Widget}}}
     becomes: {spec: {conversion: {strategy: None}, names: {kind: Widget, listKind: WidgetList, singular: widget}}}

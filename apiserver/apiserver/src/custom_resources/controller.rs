@@ -1,0 +1,114 @@
+//! Establishes CRDs whose names were not accepted when they were written, and deletes the objects of terminating
+//! CRDs. The upstream counterparts are the naming and finalizer controllers in
+//! `k8s.io/apiextensions-apiserver/pkg/controller`.
+//!
+//! The leader lease holder acts on each change. The other masters pick up what it leaves, as it does if it runs an
+//! earlier release. Every write is conditional on the CRD's identity, so concurrent passes do no harm.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use apimachinery::{ApiError, object};
+use futures::{StreamExt, stream};
+use kinds::Catalog;
+use kinds::custom_resource::{CLEANUP_FINALIZER, definitions_resource, set_condition};
+use registry::{DeleteOptions, ListOptions, NoAdmission, RequestContext, Update, UpdatePart};
+use serde_json::Value;
+use store_api::{Author, WriteContext};
+
+use super::Loaded;
+use crate::state::ServerState;
+
+/// Interval between passes while no CRD changes, such as while objects wait for their own finalizers.
+const RESYNC: Duration = Duration::from_secs(2);
+/// Number of CRDs handled at a time, and the time that each gets in one pass.
+const CONCURRENCY: usize = 8;
+const PASS_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) async fn run(server: &Arc<ServerState>) {
+    let state = &server.custom_resources;
+    loop {
+        let is_changed = tokio::time::timeout(RESYNC, state.changed.notified()).await.is_ok();
+        if is_changed && server.store.leader_lease().is_some_and(|lease| !lease.is_self) {
+            continue;
+        }
+        let pending: Vec<Arc<Loaded>> = state
+            .loaded
+            .read()
+            .values()
+            .filter(|crd| crd.needs_names || crd.needs_cleanup)
+            .cloned()
+            .collect();
+        stream::iter(pending).for_each_concurrent(CONCURRENCY, |crd| reconcile(server, crd)).await;
+    }
+}
+
+async fn reconcile(server: &ServerState, crd: Arc<Loaded>) {
+    let work = async {
+        if crd.needs_cleanup {
+            return finalize(server, &crd).await;
+        }
+        // The registry resolves this condition in the same write, which is a no-op if the conflict remains.
+        let request = |crd: &mut Value| set_condition(crd, "NamesAccepted", ["Unknown", "", ""], "");
+        update(server, &crd, UpdatePart::Status, request).await
+    };
+    if let Ok(Err(error)) = tokio::time::timeout(PASS_TIMEOUT, work).await
+        && error.code != 404
+    {
+        tracing::warn!(name = crd.name, %error, "failed to reconcile CustomResourceDefinition; retrying");
+    }
+}
+
+async fn finalize(server: &ServerState, crd: &Loaded) -> Result<(), ApiError> {
+    if let Some(kind) = &crd.storage {
+        let (context, all) = (context(server, "deletecollection"), ListOptions::default());
+        server
+            .registry
+            .delete_collection(&context, kind, "", &all, &DeleteOptions::default(), &NoAdmission)
+            .await?;
+        if !server.registry.list(kind, "", &ListOptions { limit: 1, ..all }).await?.items.is_empty() {
+            return Ok(());
+        }
+    }
+    let release = |crd: &mut Value| {
+        let others: Vec<String> =
+            object::finalizers(crd).filter(|name| *name != CLEANUP_FINALIZER).map(str::to_owned).collect();
+        object::set_finalizers(crd, others);
+    };
+    update(server, crd, UpdatePart::Main, release).await
+}
+
+async fn update(
+    server: &ServerState,
+    crd: &Loaded,
+    part: UpdatePart,
+    edit: fn(&mut Value),
+) -> Result<(), ApiError> {
+    let (catalog, resource) = (Catalog::builtin(), definitions_resource());
+    let kind =
+        catalog.stored_kind(&resource.group, &resource.resource).expect("invariant: CRDs are built in");
+    let change = |current: &Value| {
+        if object::uid(current) != crd.uid {
+            return Err(ApiError::not_found(&resource, &crd.name));
+        }
+        let mut new = current.clone();
+        edit(&mut new);
+        Ok(new)
+    };
+    let subresource = if part == UpdatePart::Status { "status" } else { "" };
+    let update = Update { namespace: "", name: &crd.name, subresource, part, change: &change };
+    // Field tracking is skipped: its timestamp would turn every retry into a write.
+    let context = RequestContext { is_apply: true, ..context(server, "update") };
+    server.registry.update(&context, kind, &update, &NoAdmission).await.map(drop)
+}
+
+fn context(server: &ServerState, verb: &str) -> RequestContext {
+    let author = Author {
+        user: "system:apiserver".to_owned(),
+        verb: verb.to_owned(),
+        field_manager: "kube-apiserver".to_owned(),
+        request_id: server.registry.new_uid(),
+    };
+    let write = WriteContext { author, fence: None };
+    RequestContext { write, now: server.registry.now(), dry_run: false, is_apply: false }
+}

@@ -1,0 +1,336 @@
+//! The kinds that a CustomResourceDefinition (CRD) defines, and their strategy. The upstream counterparts are
+//! `pkg/apiserver` and `pkg/registry/customresource` in `k8s.io/apiextensions-apiserver`.
+//!
+//! Pruning, defaulting and validation read the CRD's OpenAPI schema directly, and share it with the OpenAPI
+//! documents. Patterns and CEL rules are compiled on first use. No code here assumes that the schema is valid,
+//! because earlier releases stored CRDs without checking it.
+
+pub(crate) mod coercion;
+mod formats;
+pub(crate) mod json_path;
+mod merge_schema;
+pub(crate) mod pattern;
+pub(crate) mod rules;
+pub(crate) mod structural;
+pub(crate) mod validation;
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+
+use apimachinery::schema::{DecodeIssue, Schema};
+use apimachinery::{FieldError, FieldErrors, GroupResource, GroupVersionKind, Path, object, time};
+use serde_json::{Value, json};
+
+use self::json_path::JsonPath;
+use self::pattern::Patterns;
+use self::rules::Rules;
+use self::structural::Structural;
+use self::validation::Validator;
+use crate::conversion::{Conversion, Converter};
+use crate::field_ref::FieldRef;
+use crate::generic::prepare::restore_user_metadata;
+use crate::json::{Fields, at, list, text};
+use crate::kind::{Kind, ScalePaths};
+use crate::selectable_field::SelectableField;
+use crate::strategy::Strategy;
+use crate::table::{Column, Row, human_duration};
+
+/// The finalizer that keeps a CRD until its objects have been deleted.
+pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+/// Returns the resource of CRDs.
+pub fn definitions_resource() -> GroupResource {
+    GroupResource::new("apiextensions.k8s.io", "customresourcedefinitions")
+}
+
+/// Returns the status of a CRD's condition, or the empty string.
+pub fn condition_status<'a>(crd: &'a Value, name: &str) -> &'a str {
+    Row { object: crd, now: 0 }.condition(name)
+}
+
+/// Sets a condition of a CRD. Its transition time is `now` only if its status changes.
+pub fn set_condition(crd: &mut Value, name: &str, [status, reason, message]: [&str; 3], now: &str) {
+    let mut conditions = list(crd, &["status", "conditions"]).to_vec();
+    let mut new = json!({
+        "type": name, "status": status, "reason": reason, "message": message, "lastTransitionTime": now,
+    });
+    match conditions.iter_mut().find(|condition| condition["type"] == name) {
+        Some(old) => {
+            if old["status"] == status && old["lastTransitionTime"].is_string() {
+                new["lastTransitionTime"] = old["lastTransitionTime"].take();
+            }
+            *old = new;
+        }
+        None => conditions.push(new),
+    }
+    crd["status"]["conditions"] = Value::Array(conditions);
+}
+
+/// What all versions of a custom resource share.
+#[derive(Debug)]
+pub struct Definition {
+    /// The name of the CRD.
+    pub name: String,
+    /// The store revision at which the CRD was created, which tells it from others of the same name.
+    pub created_at: u64,
+    /// The latest revision of the CRD that was found not to be terminating, so that it need not be decoded for
+    /// every create.
+    pub active_at: AtomicU64,
+    /// The schema of each version, served or not, by `apiVersion`.
+    schemas: HashMap<String, Arc<Value>>,
+}
+
+impl Definition {
+    fn schema_of(&self, object: &Value) -> Option<Structural<'_>> {
+        self.schemas.get(object::api_version(object)).map(|schema| Structural(schema))
+    }
+
+    /// Returns the schema for decoding a request body. It covers only the standard fields, since a mismatch
+    /// elsewhere is an error of validation.
+    pub fn decoding_schema(&self) -> Schema<'static> {
+        crate::schema::schemaless().schema()
+    }
+
+    /// Removes the fields that the schema of the object's version does not declare, and returns them.
+    pub fn prune(&self, object: &mut Value) -> Vec<DecodeIssue> {
+        match (self.schema_of(object), object.as_object_mut()) {
+            (Some(schema), Some(fields)) => coercion::prune_resource(schema, fields),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Prunes and defaults an object by the schema of its version.
+    pub(crate) fn coerce(&self, object: &mut Value) {
+        if let (Some(schema), Some(fields)) = (self.schema_of(object), object.as_object_mut()) {
+            coercion::coerce_resource(schema, fields);
+        }
+    }
+}
+
+/// The kinds that one CRD defines.
+#[derive(Debug)]
+pub struct DefinedKinds {
+    /// The served versions.
+    pub served: Vec<Kind>,
+    /// The storage version, which need not be served.
+    pub storage: Option<Kind>,
+}
+
+/// Builds the kinds of a CRD under its accepted names. `webhook` converts between versions, if the CRD asks for
+/// that.
+pub fn kinds_of(mut crd: Value, created_at: u64, webhook: Option<Arc<dyn Converter>>) -> DefinedKinds {
+    let group = text(&crd, &["spec", "group"]).to_owned();
+    let versions = crd.pointer_mut("/spec/versions").and_then(Value::as_array_mut);
+    let schemas = versions.into_iter().flatten().map(|version| {
+        let schema = version.pointer_mut("/schema/openAPIV3Schema").map(Value::take).unwrap_or_default();
+        (format!("{group}/{}", text(version, &["name"])), Arc::new(schema))
+    });
+    let schemas = schemas.collect();
+    let name = object::name(&crd).to_owned();
+    let definition = Arc::new(Definition { name, created_at, active_at: AtomicU64::new(0), schemas });
+    let conversion = webhook.map_or(Conversion::TypeMetaOnly, Conversion::External);
+    let versions = list(&crd, &["spec", "versions"]);
+    let mut defined = DefinedKinds { served: Vec::new(), storage: None };
+    let Some(storage) = versions.iter().find(|version| version["storage"] == true) else { return defined };
+    for version in versions.iter().filter(|version| version["served"] == true || version["storage"] == true) {
+        let mut kind = kind_of(&crd, version, &definition);
+        text(storage, &["name"]).clone_into(&mut kind.storage.version);
+        kind.conversion = conversion.clone();
+        if version["storage"] == true {
+            defined.storage = Some(kind.clone());
+        }
+        if version["served"] == true {
+            defined.served.push(kind);
+        }
+    }
+    defined
+}
+
+fn kind_of(crd: &Value, version: &Value, definition: &Arc<Definition>) -> Kind {
+    let (spec, names) = (&crd["spec"], at(crd, &["status", "acceptedNames"]));
+    let strings = |field: &str| list(names, &[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
+    let gvk = GroupVersionKind::new(text(spec, &["group"]), text(version, &["name"]), text(names, &["kind"]));
+    let schema = definition.schemas.get(&gvk.group_version().to_string()).cloned().unwrap_or_default();
+    let scale = version["subresources"].get("scale").map(|scale| {
+        let path = |field: &str| Some(scale[field].as_str()?.trim_start_matches('.').to_owned());
+        ScalePaths {
+            spec_replicas: path("specReplicasPath").unwrap_or_default(),
+            status_replicas: path("statusReplicasPath").unwrap_or_default(),
+            selector: path("labelSelectorPath").filter(|path| !path.is_empty()),
+        }
+    });
+    let selectable = list(version, &["selectableFields"]).iter();
+    let selectable = selectable.map(|field| text(field, &["jsonPath"]).trim_start_matches('.'));
+    // The plural comes from the spec, where it is immutable and tied to the CRD's name, since it selects the store
+    // keys.
+    let mut builder = Kind::builder(gvk, text(spec, &["names", "plural"]))
+        .short_names(&strings("shortNames"))
+        .categories(&strings("categories"))
+        .schema(merge_schema::build(Structural(&schema)))
+        .shared_openapi_schema(Arc::clone(&schema))
+        .selectable_fields(selectable.map(SelectableField::new))
+        .strategy(CustomResourceStrategy {
+            schema,
+            patterns: Patterns::default(),
+            rules: OnceLock::new(),
+            scale: scale.clone(),
+            columns: printer_columns(version),
+        });
+    if let Some(singular) = names["singular"].as_str() {
+        builder = builder.singular(singular);
+    }
+    if let Some(list_kind) = names["listKind"].as_str() {
+        builder = builder.list_kind(list_kind);
+    }
+    if spec["scope"] == "Cluster" {
+        builder = builder.cluster_scoped();
+    }
+    if version["subresources"]["status"].is_object() {
+        builder = builder.status_subresource();
+    }
+    if let Some(paths) = scale {
+        builder = builder.scale_subresource(paths);
+    }
+    let mut kind = builder.build();
+    // Upstream lists the verbs of custom resources in this order.
+    kind.verbs = vec!["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
+    kind.definition = Some(Arc::clone(definition));
+    kind.deprecation_warning = (version["deprecated"] == true).then(|| {
+        let custom = version["deprecationWarning"].as_str().map(str::to_owned);
+        custom.unwrap_or_else(|| default_deprecation_warning(&kind.gvk, list(spec, &["versions"])))
+    });
+    kind
+}
+
+/// Recommends the most preferred served version that is newer than `gvk` and not deprecated, if there is one.
+fn default_deprecation_warning(gvk: &GroupVersionKind, versions: &[Value]) -> String {
+    use crate::catalog::version_priority;
+    let GroupVersionKind { group, version, kind } = gvk;
+    let successor = versions
+        .iter()
+        .filter(|other| other["served"] == true && other["deprecated"] != true)
+        .map(|other| text(other, &["name"]))
+        .filter(|other| version_priority(other) > version_priority(version))
+        .max_by_key(|other| version_priority(other));
+    let advice = successor.map(|other| format!("; use {group}/{other} {kind}")).unwrap_or_default();
+    format!("{group}/{version} {kind} is deprecated{advice}")
+}
+
+fn printer_columns(version: &Value) -> Vec<(Column, Option<JsonPath>)> {
+    let age = [json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"})];
+    let declared = list(version, &["additionalPrinterColumns"]);
+    let to_column = |column: &Value| {
+        let owned = |field: &str| text(column, &[field]).to_owned();
+        let path = text(column, &["jsonPath"]);
+        let description = match owned("description") {
+            empty if empty.is_empty() => {
+                format!("Custom resource definition column (in JSONPath format): {path}")
+            }
+            given => given,
+        };
+        let definition = Column {
+            name: owned("name").into(),
+            column_type: owned("type").into(),
+            format: owned("format").into(),
+            description: description.into(),
+            priority: column["priority"].as_i64().and_then(|n| n.try_into().ok()).unwrap_or(0),
+        };
+        (definition, JsonPath::parse(path))
+    };
+    if declared.is_empty() { &age[..] } else { declared }.iter().map(to_column).collect()
+}
+
+/// The strategy of one version of a custom resource.
+struct CustomResourceStrategy {
+    schema: Arc<Value>,
+    patterns: Patterns,
+    rules: OnceLock<Rules>,
+    scale: Option<ScalePaths>,
+    columns: Vec<(Column, Option<JsonPath>)>,
+}
+
+impl CustomResourceStrategy {
+    fn validator<'a>(&'a self, errors: &'a mut FieldErrors) -> Validator<'a> {
+        Validator { patterns: &self.patterns, errors }
+    }
+
+    fn check_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
+        self.validator(errors).check_root(Structural(&self.schema), new, old);
+        self.check_scale_and_rules(new, old, errors);
+    }
+
+    fn check_scale_and_rules(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
+        for path in self.scale.iter().flat_map(|scale| [&scale.spec_replicas, &scale.status_replicas]) {
+            let Some(replicas) = object::get_path(new, path) else { continue };
+            let detail = match replicas.as_i64() {
+                Some(count) if count > i32::MAX.into() => "should be less than or equal to 2147483647",
+                Some(0..) => continue,
+                _ => "should be a non-negative integer",
+            };
+            errors.push(FieldError::invalid(&Path::new(&format!(".{path}")), replicas.clone(), detail));
+        }
+        let schema = Structural(&self.schema);
+        // Errors in the rules themselves were reported when the CRD was written.
+        let rules = self.rules.get_or_init(|| Rules::compile(schema, &Path::root(), &mut FieldErrors::new()));
+        rules.check(schema, new, old, errors);
+    }
+}
+
+impl Strategy for CustomResourceStrategy {
+    fn set_defaults(&self, object: &mut Fields) {
+        // Pruning here also covers the fields that mutating admission has added.
+        coercion::coerce_resource(Structural(&self.schema), object);
+    }
+
+    fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
+        restore_user_metadata(new, old);
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        if old.is_none() {
+            self.check_object(object.value, None, errors);
+        }
+    }
+
+    fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        self.check_object(new.value, Some(old.value), errors);
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        if let (Some(schema), Some(status)) =
+            (Structural(&self.schema).field("status"), new.value.get("status"))
+        {
+            self.validator(errors).check_field("status", schema, status, old.value.get("status"));
+        }
+        self.check_scale_and_rules(new.value, Some(old.value), errors);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        [Column::name()].into_iter().chain(self.columns.iter().map(|(column, _)| column.clone())).collect()
+    }
+
+    fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let cells = self.columns.iter().map(|(column, path)| {
+            let value = path.as_ref().and_then(|path| path.first(row.object));
+            value.map_or(Value::Null, |value| cell(&column.column_type, value, row.now))
+        });
+        [row.name()].into_iter().chain(cells).collect()
+    }
+}
+
+/// Converts a value to a cell of the column's type, or to null if it does not fit.
+fn cell(column_type: &str, value: &Value, now: i64) -> Value {
+    match (column_type, value) {
+        (_, Value::Null) => Value::Null,
+        ("string", Value::String(_)) | ("boolean", Value::Bool(_)) | ("number", Value::Number(_)) => {
+            value.clone()
+        }
+        ("string", other) => other.to_string().into(),
+        ("integer", Value::Number(number)) => json!(number.as_i64().or(number.as_f64().map(|n| n as i64))),
+        ("date", Value::String(text)) => {
+            time::parse_time(text).map_or("<invalid>".into(), |then| human_duration(now - then).into())
+        }
+        _ => Value::Null,
+    }
+}
