@@ -8,7 +8,6 @@ mod authentication_trust;
 mod autoregister;
 mod availability;
 mod remote;
-mod writer;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,10 +22,10 @@ use store_api::{Watch, WatchRequest};
 
 pub use self::authentication_trust::FrontProxy;
 pub(crate) use self::remote::Remote;
-use self::writer::API_SERVICES;
 use crate::dynamic_admission::configuration::ConfigurationCache;
 use crate::tasks::Tasks;
 use crate::webhook_client::WebhookClient;
+use crate::writer::API_SERVICES;
 
 /// Interval between syncs when no APIService changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -112,7 +111,7 @@ impl Aggregator {
         let services = self.services.current(&self.registry).await?;
         self.route_to(&services);
         // There are no APIServices until bootstrap has created the namespaces.
-        if writer::is_leader(&self.registry) && !services.is_empty() {
+        if crate::writer::is_leader(&self.registry) && !services.is_empty() {
             autoregister::sync(&self.registry, &services).await?;
             self.publish_trust().await?;
         }

@@ -7,10 +7,12 @@
 //! - No lock is held while a webhook is called.
 //! - Requests for admission configuration are exempt, so a broken configuration can always be removed.
 
+mod activation;
 pub(crate) mod configuration;
 pub(crate) mod context;
 pub(crate) mod match_conditions;
 pub(crate) mod matching;
+pub(crate) mod policy;
 pub(crate) mod reinvocation;
 mod review;
 mod webhook;
@@ -31,7 +33,9 @@ pub(crate) struct DynamicAdmission {
 
 impl DynamicAdmission {
     pub(crate) fn new() -> DynamicAdmission {
-        DynamicAdmission { plugins: vec![Box::new(webhook::Webhooks::new())] }
+        DynamicAdmission {
+            plugins: vec![Box::new(policy::Policies::new()), Box::new(webhook::Webhooks::new())],
+        }
     }
 
     /// Runs one round of the mutating step of each plugin.
@@ -55,10 +59,11 @@ impl DynamicAdmission {
         context: &AdmissionContext<'_>,
         request: &AdmissionRequest,
     ) -> Result<(), ApiError> {
-        if request.gvr.group != GROUP {
-            for plugin in &self.plugins {
-                plugin.validate(context, request).await?;
-            }
+        if request.gvr.group == GROUP {
+            return policy::authorize_params(context, request).await;
+        }
+        for plugin in &self.plugins {
+            plugin.validate(context, request).await?;
         }
         Ok(())
     }

@@ -48,6 +48,7 @@ mod server;
 mod state;
 mod tasks;
 mod webhook_client;
+mod writer;
 
 pub use aggregator::FrontProxy;
 pub use audit::{AuditPolicy, AuditPolicyError, AuditSink};

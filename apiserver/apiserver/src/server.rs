@@ -134,7 +134,7 @@ impl ApiServer {
                 .with_external(config.token_authenticators),
             authorizer_chain: config.authorizer_chain,
             custom_resources: CustomResources::default(),
-            authorizer: AuthorizerCache::default(),
+            authorizer: Arc::new(AuthorizerCache::default()),
             admission: config.admission,
             dynamic_admission: DynamicAdmission::new(),
             aggregator: Aggregator::new(
@@ -180,6 +180,13 @@ impl ApiServer {
             let server = Arc::clone(&server);
             async move {
                 server.tasks.stop.run_until_cancelled(Box::pin(server.aggregator.run())).await;
+            }
+        });
+        tasks.spawn({
+            let server = Arc::clone(&server);
+            async move {
+                let checks = crate::dynamic_admission::policy::check_types(&server.registry);
+                server.tasks.stop.run_until_cancelled(Box::pin(checks)).await;
             }
         });
         tasks.spawn(bootstrap::run(Arc::clone(&server), tasks.stop.clone()));

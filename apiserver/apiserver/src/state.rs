@@ -31,7 +31,7 @@ pub(crate) struct ServerState {
     pub(crate) registry: Arc<Registry>,
     pub(crate) store: StoreHandle,
     pub(crate) authenticator: Authenticator,
-    pub(crate) authorizer: AuthorizerCache,
+    pub(crate) authorizer: Arc<AuthorizerCache>,
     pub(crate) authorizer_chain: Option<Arc<dyn AuthorizerChain>>,
     pub(crate) custom_resources: CustomResources,
     pub(crate) admission: Admission,

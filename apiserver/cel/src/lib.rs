@@ -44,6 +44,7 @@ pub use bindings::Bindings;
 pub use decl::{Decl, escape};
 pub use library::authz::{AccessCheck, Authorizer, Decision, Principal};
 pub use meter::EvalError;
+pub use parser::is_identifier;
 pub use program::{Budget, CompileError, Env, Output, Program};
 pub use types::{Fields, Type};
 

@@ -41,6 +41,11 @@ const PRECEDENCE: [&[&str]; 5] =
 
 type Parsed<T = Expr> = Result<T, Issue>;
 
+/// Returns whether `name` can name a variable.
+pub fn is_identifier(name: &str) -> bool {
+    apimachinery::names::c_identifier(name).is_empty() && !RESERVED.contains(&name)
+}
+
 pub(crate) fn parse(source: &str) -> Parsed {
     let size = source.chars().count();
     if size > MAX_CODE_POINTS {

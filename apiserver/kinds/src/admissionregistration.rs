@@ -5,6 +5,7 @@
 mod admission_policy;
 mod admission_policy_binding;
 mod match_resources;
+pub(crate) mod policy_expressions;
 mod webhook_configuration;
 
 use crate::builtin_kind::BuiltinKind;

@@ -71,6 +71,7 @@ mod resource;
 mod scheduling;
 mod storage;
 
+pub use admissionregistration::policy_expressions::{Expression, ExpressionError, PolicyExpressions};
 pub use catalog::{Catalog, CatalogError, SharedCatalog, version_priority};
 pub use conversion::{Conversion, ConversionError, Converter};
 pub use field_ref::FieldRef;

@@ -30,7 +30,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("auth", &["apimachinery"]),
     ("admission", &["resources", "apimachinery", "auth"]),
     ("registry", &["store-api", "apimachinery", "kinds", "auth"]),
-    ("apiserver", &["store-api", "apimachinery", "kinds", "auth", "admission", "registry"]),
+    ("apiserver", &["store-api", "apimachinery", "kinds", "auth", "admission", "registry", "cel"]),
     ("client", &["resources"]),
     ("network", &[]),
     ("scheduler", &["client"]),

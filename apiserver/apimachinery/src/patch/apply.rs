@@ -154,6 +154,27 @@ pub fn apply(
     Ok(merged)
 }
 
+/// Merges a configuration into an object without tracking ownership, as a mutating admission policy does. It may
+/// not set an atomic value, which would discard the parts that it does not mention.
+pub fn merge_unowned(live: &Value, config: &Value, schema: Schema<'_>) -> Result<Value, String> {
+    if let Some(issue) = schema.unknown_fields(config).first() {
+        return Err(format!(
+            "failed to convert patch object to typed object: .{}: field not declared in schema",
+            issue.path
+        ));
+    }
+    typed::field_set(config, schema)
+        .map_err(|reason| format!("failed to convert patch object to typed object: {reason}"))?;
+    let atomic = typed::atomic_paths(config, Some(schema), "");
+    if !atomic.is_empty() {
+        return Err(format!(
+            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
+            atomic.join(", ")
+        ));
+    }
+    Ok(typed::merge(live, config, schema))
+}
+
 /// Updates `metadata.managedFields` of `new` after a create (`old` is `None`), an update, or a patch other
 /// than an apply.
 ///

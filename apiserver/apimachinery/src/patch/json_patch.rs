@@ -229,7 +229,15 @@ fn missing(op: &str, path: &str) -> PatchError {
 }
 
 fn test_failed(path: &str) -> PatchError {
-    PatchError::Unprocessable(format!("testing value {path} failed: test failed"))
+    PatchError::Unprocessable(format!("testing value {path}{TEST_FAILED}"))
+}
+
+/// The end of the message for a `test` operation that does not hold.
+const TEST_FAILED: &str = " failed: test failed";
+
+/// Returns whether a patch failed because a `test` operation does not hold.
+pub fn is_failed_test(error: &PatchError) -> bool {
+    matches!(error, PatchError::Unprocessable(reason) if reason.ends_with(TEST_FAILED))
 }
 
 #[cfg(test)]

@@ -256,6 +256,23 @@ fn by_element<'v>(
     found
 }
 
+/// Returns the paths of the lists, maps and structs in `value` that its schema declares atomic.
+pub(super) fn atomic_paths(value: &Value, schema: Option<Schema<'_>>, path: &str) -> Vec<String> {
+    match (shape(value, schema), schema.map(Schema::node)) {
+        (_, None | Some(SchemaNode::Any)) => Vec::new(),
+        (Shape::Fields, _) => fields_of(Some(value))
+            .flat_map(|(name, value)| atomic_paths(value, field(schema, name), &format!("{path}.{name}")))
+            .collect(),
+        (Shape::Items(_), _) => items_of(Some(value))
+            .iter()
+            .enumerate()
+            .flat_map(|(index, value)| atomic_paths(value, item(schema), &format!("{path}[{index}]")))
+            .collect(),
+        (Shape::Leaf, _) if value.is_object() || value.is_array() => vec![path.to_owned()],
+        (Shape::Leaf, _) => Vec::new(),
+    }
+}
+
 /// Merges `new` into `old`.
 pub(super) fn merge(old: &Value, new: &Value, schema: Schema<'_>) -> Value {
     merge_values(old, new, Some(schema))

@@ -5,7 +5,7 @@ use apimachinery::ApiError;
 use registry::{Registry, UpdatePart};
 use serde_json::{Value, json};
 
-use super::writer::Writer;
+use crate::writer::Writer;
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "extension-apiserver-authentication";

@@ -11,7 +11,7 @@ use registry::Registry;
 use serde_json::{Value, json};
 
 use super::availability;
-use super::writer::{API_SERVICES, Writer};
+use crate::writer::{API_SERVICES, Writer};
 
 /// Marks an APIService as registered at startup (`onstart`) or for as long as a CRD serves it (`true`).
 const MANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::remote::{Documents, Remote, set_identity};
-use super::writer::{API_SERVICES, Writer, is_leader};
 use crate::webhook_client::WebhookClient;
 use crate::webhook_client::service_resolver::Unresolved;
+use crate::writer::{API_SERVICES, Writer, is_leader};
 
 /// Interval between checks of the Service's endpoints, and between probes of an unavailable server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

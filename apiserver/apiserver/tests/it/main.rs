@@ -5,6 +5,7 @@ mod api;
 mod https_server;
 mod store;
 
+mod admission_policies;
 mod aggregation;
 mod audit;
 mod audit_policy;

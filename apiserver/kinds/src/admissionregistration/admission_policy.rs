@@ -1,29 +1,32 @@
 //! ValidatingAdmissionPolicy (KEP-3488) and MutatingAdmissionPolicy (KEP-3962): defaults, validation and
-//! printer columns. CEL expressions are required but not compiled.
+//! printer columns.
 
-use apimachinery::{FieldErrors, names};
+use std::collections::HashSet;
+
+use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::admissionregistration::v1::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
 use serde_json::{Value, json};
 
-use crate::admissionregistration::match_resources::{set_match_defaults, validate_resource_rules};
+use crate::admissionregistration::match_resources::{
+    set_match_defaults, validate_match_resources, validate_mutable_operations,
+};
+use crate::admissionregistration::policy_expressions::PolicyExpressions;
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_absent, text};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
+const MATCH_CONDITIONS_MAX: usize = 64;
+const AUDIT_ANNOTATIONS_MAX: usize = 20;
+const VALUE_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
+
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingAdmissionPolicy>(|kind| {
-    kind.not_enforced("admission policies are not evaluated")
-        .generation(true)
-        .unconditional_update(false)
-        .strategy(ValidatingPolicyStrategy)
+    kind.generation(true).unconditional_update(false).strategy(ValidatingPolicyStrategy)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPolicy>(|kind| {
-    kind.not_enforced("admission policies are not evaluated")
-        .generation(true)
-        .unconditional_update(false)
-        .strategy(MutatingPolicyStrategy)
+    kind.generation(true).unconditional_update(false).strategy(MutatingPolicyStrategy)
 });
 
 struct ValidatingPolicyStrategy;
@@ -36,9 +39,10 @@ impl Strategy for ValidatingPolicyStrategy {
         }
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
         validate_common_spec(&spec, errors);
+        validate_expressions(object, old, errors);
         let checks = spec.get("validations");
         if checks.len() + spec.get("auditAnnotations").len() == 0 {
             let detail = "validations or auditAnnotations must contain at least one item";
@@ -46,8 +50,9 @@ impl Strategy for ValidatingPolicyStrategy {
             spec.get("auditAnnotations").required(errors, detail);
         }
         for check in checks.items() {
-            require_expression(&check, "expression is not specified", errors);
+            validate_validation(&check, errors);
         }
+        validate_audit_annotations(object, errors);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -69,20 +74,26 @@ impl Strategy for MutatingPolicyStrategy {
         }
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
         validate_common_spec(&spec, errors);
+        validate_expressions(object, old, errors);
+        validate_mutable_operations(&spec.get("matchConstraints"), errors);
         if spec.get("mutations").is_empty() {
             spec.get("mutations").required(errors, "mutations must contain at least one item");
         }
         for mutation in spec.get("mutations").items() {
             let kind = mutation.get("patchType");
             kind.require_one_of(errors, &["ApplyConfiguration", "JSONPatch"]);
-            let patch = match kind.text() {
-                "ApplyConfiguration" => mutation.get("applyConfiguration"),
-                "JSONPatch" => mutation.get("jsonPatch"),
+            let (patch, other) = match kind.text() {
+                "ApplyConfiguration" => (mutation.get("applyConfiguration"), "jsonPatch"),
+                "JSONPatch" => (mutation.get("jsonPatch"), "applyConfiguration"),
                 _ => continue,
             };
+            if !mutation.get(other).is_absent() {
+                let detail = format!("must not be specified when patchType is {}", kind.text());
+                errors.push_invalid(&mutation.get(other).path, &format!("{{{other}}}"), [detail]);
+            }
             if patch.is_absent() {
                 patch.required(errors, &format!("must be specified when patchType is {}", kind.text()));
             } else {
@@ -108,7 +119,7 @@ fn validate_common_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if matched.is_absent() {
         matched.required(errors, "");
     } else {
-        validate_resource_rules(&matched.get("resourceRules"), errors);
+        validate_match_resources(&matched, errors);
         if matched.get("resourceRules").is_empty() {
             matched.get("resourceRules").required(errors, "");
         }
@@ -116,6 +127,99 @@ fn validate_common_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for condition in spec.get("matchConditions").items() {
         condition.get("name").require_name(errors, names::qualified_name);
         require_expression(&condition, "", errors);
+    }
+    let conditions = spec.get("matchConditions");
+    if conditions.len() > MATCH_CONDITIONS_MAX {
+        errors.push(FieldError::too_many(&conditions.path, conditions.len(), MATCH_CONDITIONS_MAX));
+    }
+    require_unique(&conditions, "name", errors);
+    validate_param_kind(&spec.get("paramKind"), errors);
+    for variable in spec.get("variables").items() {
+        let name = variable.get("name");
+        if name.text().trim().is_empty() {
+            name.required(errors, "name is not specified");
+        } else if !cel::is_identifier(name.text()) {
+            name.invalid(errors, "must be a valid CEL identifier");
+        }
+        require_expression(&variable, "expression is not specified", errors);
+    }
+}
+
+/// Compiles the expressions, unless the spec is unchanged: a policy that an earlier release stored without
+/// compiling it must still accept changes to its metadata.
+fn validate_expressions(policy: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    if old.is_none_or(|old| old.value["spec"] != policy.value["spec"]) {
+        PolicyExpressions::compile(policy.value).validate(errors);
+    }
+}
+
+fn require_unique(list: &FieldRef<'_>, field: &str, errors: &mut FieldErrors) {
+    let mut seen = HashSet::new();
+    for key in list.items().iter().map(|item| item.get(field)) {
+        if !key.is_zero() && !seen.insert(key.text()) {
+            errors.push(FieldError::duplicate(&key.path, key.text()));
+        }
+    }
+}
+
+fn validate_param_kind(param_kind: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if param_kind.is_absent() {
+        return;
+    }
+    let (api_version, kind) = (param_kind.get("apiVersion"), param_kind.get("kind"));
+    if api_version.require(errors) {
+        let (group, version) = api_version.text().split_once('/').unwrap_or(("", api_version.text()));
+        if !group.is_empty() {
+            errors.push_invalid(&api_version.path, group, names::dns1123_subdomain(group));
+        }
+        if version.is_empty() {
+            api_version.invalid(errors, "version must be specified");
+        } else {
+            errors.push_invalid(&api_version.path, version, names::dns1035_label(version));
+        }
+    }
+    let violations = names::dns1035_label(&kind.text().to_lowercase());
+    if kind.require(errors) && !violations.is_empty() {
+        kind.invalid(
+            errors,
+            &format!("may have mixed case, but should otherwise match: {}", violations.join(",")),
+        );
+    }
+}
+
+fn validate_validation(validation: &FieldRef<'_>, errors: &mut FieldErrors) {
+    require_expression(validation, "expression is not specified", errors);
+    let message = validation.get("message");
+    for text in [&validation.get("messageExpression"), &message] {
+        if !text.is_zero() && text.text().trim().is_empty() {
+            text.invalid(errors, "must be non-empty if specified");
+        }
+    }
+    if message.text().trim().contains(['\n', '\r']) {
+        message.invalid(errors, "must not contain line breaks");
+    }
+    if !validation.get("reason").is_absent() {
+        validation.get("reason").one_of(errors, &["Forbidden", "Invalid", "RequestEntityTooLarge"]);
+    }
+}
+
+fn validate_audit_annotations(policy: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let annotations = policy.get2("spec", "auditAnnotations");
+    if annotations.len() > AUDIT_ANNOTATIONS_MAX {
+        annotations
+            .invalid(errors, &format!("must not have more than {AUDIT_ANNOTATIONS_MAX} auditAnnotations"));
+    }
+    require_unique(&annotations, "key", errors);
+    for annotation in annotations.items() {
+        let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
+        let published = format!("{}/{}", policy.get2("metadata", "name").text(), key.text());
+        errors.push_invalid(&key.path, &published, names::qualified_name(&published));
+        match value.text().trim().len() {
+            0 => value.required(errors, "valueExpression is not specified"),
+            1..=VALUE_EXPRESSION_BYTES_MAX => {}
+            _ => value
+                .required(errors, &format!("must not exceed {VALUE_EXPRESSION_BYTES_MAX} bytes in length")),
+        }
     }
 }
 

@@ -1,13 +1,17 @@
 //! ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding: defaults, validation and printer
 //! columns.
 
-use apimachinery::{FieldErrors, names};
+use std::collections::HashSet;
+
+use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicyBinding,
 };
 use serde_json::{Value, json};
 
-use crate::admissionregistration::match_resources::{set_match_defaults, validate_resource_rules};
+use crate::admissionregistration::match_resources::{
+    set_match_defaults, validate_match_resources, validate_mutable_operations,
+};
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::Fields;
@@ -15,17 +19,11 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingAdmissionPolicyBinding>(|kind| {
-    kind.not_enforced("admission policies are not evaluated")
-        .generation(true)
-        .unconditional_update(false)
-        .strategy(BindingStrategy::Validating)
+    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Validating)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPolicyBinding>(|kind| {
-    kind.not_enforced("admission policies are not evaluated")
-        .generation(true)
-        .unconditional_update(false)
-        .strategy(BindingStrategy::Mutating)
+    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Mutating)
 });
 
 enum BindingStrategy {
@@ -43,6 +41,8 @@ impl Strategy for BindingStrategy {
         validate_binding_spec(&spec, errors);
         if matches!(self, Self::Validating) {
             validate_actions(&spec.get("validationActions"), errors);
+        } else {
+            validate_mutable_operations(&spec.get("matchResources"), errors);
         }
     }
 
@@ -60,7 +60,7 @@ impl Strategy for BindingStrategy {
 
 fn validate_binding_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     spec.get("policyName").require_name(errors, names::dns1123_subdomain);
-    validate_resource_rules(&spec.get2("matchResources", "resourceRules"), errors);
+    validate_match_resources(&spec.get("matchResources"), errors);
     let parameter = spec.get("paramRef");
     if parameter.is_absent() {
         return;
@@ -74,6 +74,10 @@ fn validate_binding_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
         }
         _ => {}
     }
+    errors.push_invalid(&name.path, name.text(), names::path_segment_name(name.text()));
+    if !selector.is_absent() {
+        selector.selector(errors);
+    }
     parameter.get("parameterNotFoundAction").require_one_of(errors, &["Deny", "Allow"]);
 }
 
@@ -81,7 +85,16 @@ fn validate_actions(actions: &FieldRef<'_>, errors: &mut FieldErrors) {
     if actions.is_empty() {
         actions.required(errors, "at least one validation action is required");
     }
+    let mut seen = HashSet::new();
     for action in actions.items() {
         action.one_of(errors, &["Audit", "Deny", "Warn"]);
+        if !seen.insert(action.text()) {
+            errors.push(FieldError::duplicate(&action.path, action.text()));
+        }
+    }
+    if seen.contains("Deny") && seen.contains("Warn") {
+        let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
+                      response and headers serves no purpose)";
+        actions.invalid(errors, detail);
     }
 }

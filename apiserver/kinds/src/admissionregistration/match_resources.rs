@@ -21,6 +21,28 @@ pub(crate) fn set_match_defaults(type_name: &str, fields: &mut Fields) {
     }
 }
 
+/// Validates the `MatchResources` of a policy or a binding, if present.
+pub(super) fn validate_match_resources(matched: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if matched.is_absent() {
+        return;
+    }
+    matched.get("matchPolicy").one_of(errors, &["Equivalent", "Exact"]);
+    matched.get("namespaceSelector").selector(errors);
+    matched.get("objectSelector").selector(errors);
+    validate_resource_rules(&matched.get("resourceRules"), errors);
+    validate_resource_rules(&matched.get("excludeResourceRules"), errors);
+}
+
+/// Rejects rules for DELETE in a `MatchResources`, since a deletion has no object to mutate.
+pub(super) fn validate_mutable_operations(matched: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let rules = matched.get("resourceRules");
+    for operation in rules.items().iter().flat_map(|rule| rule.get("operations").items()) {
+        operation
+            .with_path(rules.path.child("operations"))
+            .one_of(errors, &["*", "CONNECT", "CREATE", "UPDATE"]);
+    }
+}
+
 /// Validates a list of `RuleWithOperations`.
 pub(crate) fn validate_resource_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
     for rule in rules.items() {

@@ -87,7 +87,6 @@
       rules[0].nonResourceURLs: Invalid value: ["/"]: namespaced rules cannot apply to non-resource URLs
   updates: []
 - kind: admissionregistration.k8s.io/v1 MutatingAdmissionPolicy
-  state: stored but has no effect
   defaults:
   - given: &policy {spec: {matchConstraints: {resourceRules: [{}]}}}
     becomes: &completed
@@ -110,7 +109,6 @@
       spec.mutations: Required value: mutations must contain at least one item
   updates: []
 - kind: admissionregistration.k8s.io/v1 MutatingAdmissionPolicyBinding
-  state: stored but has no effect
   defaults:
   - given: {spec: {matchResources: {}}}
     becomes: {spec: {matchResources: {matchPolicy: Equivalent, namespaceSelector: {}, objectSelector: {}}}}
@@ -151,7 +149,6 @@
       webhooks[0].clientConfig: Required value: exactly one of url or service is required
   updates: []
 - kind: admissionregistration.k8s.io/v1 ValidatingAdmissionPolicy
-  state: stored but has no effect
   defaults:
   - given: *policy
     becomes: *completed
@@ -166,9 +163,13 @@
   - with: {spec: {validations: [{expression: ""}]}}
     errors: |
       spec.validations[0].expression: Required value: expression is not specified
+  - with: {spec: {variables: [{name: a-b, expression: "1"}], validations: [{expression: object.ok}, {expression: nope}]}}
+    errors: |
+      spec.variables[0].name: Invalid value: "a-b": must be a valid CEL identifier
+      spec.validations[0].expression: Invalid value: "object.ok": must evaluate to bool but got dyn
+      spec.validations[1].expression: Invalid value: "nope": compilation failed: ERROR: <input>:1:1: undeclared reference...
   updates: []
 - kind: admissionregistration.k8s.io/v1 ValidatingAdmissionPolicyBinding
-  state: stored but has no effect
   defaults:
   - given: {spec: {matchResources: {}}}
     becomes: {spec: {matchResources: {matchPolicy: Equivalent, namespaceSelector: {}, objectSelector: {}}}}

@@ -1,4 +1,4 @@
-//! The aggregator's reads and writes. They bypass admission, like those of bootstrap.
+//! The reads and writes of the API server's own controllers. They bypass admission, like those of bootstrap.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use serde_json::Value;
 use store_api::{Author, WriteContext};
 
 /// Group and resource of APIServices.
-pub(super) const API_SERVICES: (&str, &str) = ("apiregistration.k8s.io", "apiservices");
+pub(crate) const API_SERVICES: (&str, &str) = ("apiregistration.k8s.io", "apiservices");
 
-pub(super) fn is_leader(registry: &Registry) -> bool {
+pub(crate) fn is_leader(registry: &Registry) -> bool {
     registry.store().leader_lease().is_some_and(|lease| lease.is_self)
 }
 
 /// Access to the objects of one resource.
-pub(super) struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     registry: &'a Registry,
     kind: Arc<Kind>,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         registry: &'a Registry,
         (group, resource): (&str, &str),
     ) -> Result<Writer<'a>, ApiError> {
@@ -42,7 +42,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Reads an object from local state.
-    pub(super) async fn get(&self, namespace: &str, name: &str) -> Result<Option<Value>, ApiError> {
+    pub(crate) async fn get(&self, namespace: &str, name: &str) -> Result<Option<Value>, ApiError> {
         match self.registry.get(&self.kind, namespace, name, ReadAt::Any).await {
             Err(error) if error.code == 404 => Ok(None),
             stored => registry::decode(&self.kind, &stored?).await.map(Some),
@@ -50,7 +50,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Creates an object, unless another master was faster.
-    pub(super) async fn create(&self, new: Value) -> Result<(), ApiError> {
+    pub(crate) async fn create(&self, new: Value) -> Result<(), ApiError> {
         let (context, namespace) = (self.context("create"), object::namespace(&new).to_owned());
         match self.registry.create(&context, &self.kind, &namespace, new, &NoAdmission).await {
             Err(error) if error.code != 409 => Err(error),
@@ -59,7 +59,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Applies `change` to the latest state of `known`, unless it leaves `known` as it is.
-    pub(super) async fn update(
+    pub(crate) async fn update(
         &self,
         known: &Value,
         part: UpdatePart,
@@ -84,7 +84,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Deletes a cluster-scoped object, provided that it has not changed.
-    pub(super) async fn delete(&self, known: &Value) -> Result<(), ApiError> {
+    pub(crate) async fn delete(&self, known: &Value) -> Result<(), ApiError> {
         let resource_version = Some(object::resource_version(known).to_owned());
         let options = registry::DeleteOptions { resource_version, ..Default::default() };
         let (context, name) = (self.context("delete"), object::name(known));
