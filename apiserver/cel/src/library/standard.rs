@@ -4,6 +4,9 @@ use super::operators::narrow;
 use crate::meter::{Meter, Outcome, failure};
 use crate::value::Val;
 
+/// The start of the year 1, which is Go's zero time.
+const ZERO_TIME: i64 = -62_135_596_800;
+
 pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
     let unparsable = || failure(format!("type conversion error from 'string' to '{name}'"));
     let truncate = |value: f64| value.is_finite().then_some(value as i128);
@@ -56,6 +59,7 @@ fn is_zero(value: &Val<'_>) -> bool {
             true
         }
         Val::String(_) | Val::Bytes(_) => value.byte_len() == 0,
+        Val::Timestamp(time) => time.as_second() == ZERO_TIME,
         Val::List(list) => list.len() == 0,
         Val::Map(map) => map.len() == 0,
         _ => false,

@@ -32,6 +32,11 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
         }
         ("indexOf", [Val::String(part)]) => position(text, text.find(&**part)),
         ("lastIndexOf", [Val::String(part)]) => position(text, text.rfind(&**part)),
+        ("indexOf" | "lastIndexOf", [Val::String(_), Val::Int(from @ 0..)])
+            if offset(text, *from).is_err() =>
+        {
+            Val::Int(-1)
+        }
         ("indexOf", [Val::String(part), Val::Int(from)]) => {
             let from = offset(text, *from)?;
             position(text, text[from..].find(&**part).map(|found| from + found))
@@ -156,7 +161,7 @@ fn clause(verb: char, precision: usize, value: &Val<'_>, meter: &mut Meter) -> O
         ('x', Val::Bytes(bytes), _) => hex::encode(bytes),
         ('X', ..) => clause('x', precision, value, meter)?.to_ascii_uppercase(),
         ('f', Val::Double(value), _) => format!("{value:.precision$}"),
-        ('e', Val::Double(value), _) => format!("{value:.precision$e}"),
+        ('e', Val::Double(value), _) => scientific(*value, precision),
         _ => {
             return Err(failure(format!(
                 "error during formatting: clause %{verb} cannot format a value of type {}",
@@ -164,6 +169,17 @@ fn clause(verb: char, precision: usize, value: &Val<'_>, meter: &mut Meter) -> O
             )));
         }
     })
+}
+
+/// Formats a number for `%e` as upstream's English locale does, with a superscript exponent.
+fn scientific(value: f64, precision: usize) -> String {
+    let plain = format!("{value:.precision$e}");
+    let Some((mantissa, exponent)) = plain.split_once('e') else { return plain };
+    let sign = if exponent.starts_with('-') { "⁻" } else { "" };
+    let raise = |digit: char| "⁰¹²³⁴⁵⁶⁷⁸⁹".chars().nth(digit.to_digit(10)? as usize);
+    let digits: String =
+        format!("{:0>2}", exponent.trim_start_matches('-')).chars().filter_map(raise).collect();
+    format!("{mantissa}×10{sign}{digits}")
 }
 
 /// Formats a value for `%s`. Strings inside a list or a map are quoted.
