@@ -5,20 +5,25 @@ use std::sync::Arc;
 
 use admission::AdmissionRequest;
 use apimachinery::ApiError;
-use auth::{Attributes, ResourceTarget, Target, UserInfo};
+use auth::{Attributes, AuthorizerChain, ResourceTarget, Target, UserInfo};
 use cel::{AccessCheck, Bindings, Decision, Principal};
+use jiff::Timestamp;
 use serde_json::Value;
+use tokio::runtime::Handle;
 
 use super::context::AdmissionContext;
 use super::matching::Match;
 use crate::authorizer_cache::AuthorizerCache;
 
-/// Owns its values, so that it can move to a blocking thread.
+/// Owns its values, so that it can move to a blocking thread. It must be used on one, because an authorization
+/// check may wait for a webhook.
 pub(super) struct Activation {
     request: Value,
     object: Value,
     old_object: Value,
     authorizer: Arc<AuthorizerCache>,
+    chain: Option<Arc<dyn AuthorizerChain>>,
+    now: Timestamp,
     principal: Principal,
     resource: AccessCheck,
 }
@@ -36,6 +41,8 @@ impl Activation {
             old_object: review["oldObject"].take(),
             request: review,
             authorizer: Arc::clone(&context.server.authorizer),
+            chain: context.server.authorizer_chain.clone(),
+            now: context.call.now,
             principal: Principal { name, uid, groups, extra },
             resource: AccessCheck {
                 group: request.gvr.group.clone(),
@@ -78,7 +85,11 @@ impl cel::Authorizer for Activation {
         let target = check.path.as_deref().map_or(Target::Resource(resource), Target::Path);
         let attributes =
             Attributes { user: &UserInfo { name, uid, groups, extra }, verb: &check.verb, target };
-        let decision = self.authorizer.read().authorize(&attributes);
+        let built_in = self.authorizer.read().authorize(&attributes);
+        let decision = match &self.chain {
+            Some(chain) => Handle::current().block_on(chain.authorize(&attributes, built_in, self.now)),
+            None => built_in,
+        };
         Decision { allowed: decision.allowed(), reason: decision.reason().to_owned(), error: None }
     }
 }

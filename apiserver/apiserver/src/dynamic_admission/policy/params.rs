@@ -84,6 +84,23 @@ async fn read(
     Ok(found)
 }
 
+/// Returns whether the requesting user may read objects of the `paramKind` in the spec of a policy.
+async fn may_read(
+    context: &AdmissionContext<'_>,
+    policy: &Value,
+    verb: &str,
+    namespace: &str,
+    name: &str,
+) -> bool {
+    // What cannot be resolved yet could become any resource.
+    let (group, version) =
+        if policy["paramKind"].is_null() { ("*", "*") } else { group_version(&policy["paramKind"]) };
+    let resource = kind(&context.call.catalog, policy).ok().flatten().map_or("*", |kind| &kind.plural);
+    let target = ResourceTarget { group, version, resource, namespace, name, ..ResourceTarget::default() };
+    let attributes = Attributes { user: &context.call.user, verb, target: Target::Resource(target) };
+    context.server.authorize(&attributes).await.allowed()
+}
+
 /// Rejects a policy or a binding whose author may not read its parameters, which its messages could reveal.
 pub(crate) async fn authorize(
     context: &AdmissionContext<'_>,
@@ -95,19 +112,9 @@ pub(crate) async fn authorize(
     if spec[field].is_null() || (spec[field] == old[field] && spec["policyName"] == old["policyName"]) {
         return Ok(());
     }
-    let allows = |policy: &Value, verb: &str, namespace: &str, name: &str| {
-        // What cannot be resolved yet could become any resource.
-        let (group, version) =
-            if policy["paramKind"].is_null() { ("*", "*") } else { group_version(&policy["paramKind"]) };
-        let resource = kind(&context.call.catalog, policy).ok().flatten().map_or("*", |kind| &kind.plural);
-        let target =
-            ResourceTarget { group, version, resource, namespace, name, ..ResourceTarget::default() };
-        let attributes = Attributes { user: &request.user, verb, target: Target::Resource(target) };
-        context.server.authorizer.read().authorize(&attributes).allowed()
-    };
     let (user, reference) = (&request.user.name, &spec[field]);
     let detail = if field == "paramKind" {
-        if allows(spec, "get", "*", "*") {
+        if may_read(context, spec, "get", "*", "*").await {
             return Ok(());
         }
         let (kind, api_version) = (text(&reference["kind"]), text(&reference["apiVersion"]));
@@ -125,7 +132,7 @@ pub(crate) async fn authorize(
             .unwrap_or_default();
         let name = text(&reference["name"]);
         let verb = if name.is_empty() { "list" } else { "get" };
-        if allows(&policy["spec"], verb, text(&reference["namespace"]), name) {
+        if may_read(context, &policy["spec"], verb, text(&reference["namespace"]), name).await {
             return Ok(());
         }
         format!("user {user} does not have \"{verb}\" permission on the object referenced by paramRef")
