@@ -28,6 +28,7 @@ mod convert;
 mod create;
 mod delete;
 mod deletion;
+pub mod encryption;
 pub mod environment;
 
 mod history;

@@ -2,4 +2,5 @@
 
 pub(crate) mod admin;
 pub(crate) mod api_server;
+pub(crate) mod secrets_encrypt;
 pub(crate) mod store_gateway;

@@ -10,6 +10,7 @@ mod history;
 mod master;
 mod member;
 mod recover;
+mod secrets_encrypt;
 mod sim;
 mod snapshot;
 mod status;
@@ -48,6 +49,7 @@ pub(crate) enum Command {
     Store(Box<store::StoreCommandArgs>),
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    SecretsEncrypt(secrets_encrypt::SecretsEncrypt),
     Get(get::Get),
     History(history::History),
     Diff(diff::Diff),
@@ -75,6 +77,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Store(entry) => store::run(&entry)?,
         Command::Recover(recover) => recover::run(&recover)?,
         Command::Bench(command) => return bench::run(&command),
+        Command::SecretsEncrypt(command) => current_thread_runtime()?.block_on(secrets_encrypt::run(&command))?,
         Command::Get(options) => current_thread_runtime()?.block_on(get::run(&options))?,
         Command::History(options) => current_thread_runtime()?.block_on(history::run(&options))?,
         Command::Diff(options) => return Ok(current_thread_runtime()?.block_on(diff::run(&options))),

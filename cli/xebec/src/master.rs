@@ -8,4 +8,5 @@ pub(crate) mod join_endpoint;
 pub(crate) mod kubelet_dialer;
 pub(crate) mod readiness;
 pub(crate) mod runtimes;
+pub(crate) mod secrets_encryption;
 pub(crate) mod snapshot_endpoint;

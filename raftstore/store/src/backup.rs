@@ -164,6 +164,11 @@ impl Backup {
         self.0.revision
     }
 
+    /// Returns the live keys and their values, in key order.
+    pub fn key_values(&self) -> &[store_api::KeyValue] {
+        &self.0.kvs
+    }
+
     /// Returns the number of keys.
     pub fn key_count(&self) -> usize {
         self.0.kvs.len()

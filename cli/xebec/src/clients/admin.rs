@@ -76,7 +76,7 @@ impl Admin {
     }
 
     /// Creates a client for `urls` with the admin certificate in `pki`.
-    fn new(pki: &Path, urls: impl Iterator<Item = String>) -> Result<Admin> {
+    pub(crate) fn new(pki: &Path, urls: impl Iterator<Item = String>) -> Result<Admin> {
         let admin = x509::read_pair(&pki.join("admin.crt"), &pki.join("admin.key"))?;
         let ca_pem = files::read_to_string(&pki.join("ca.crt"))?;
         let servers = urls.map(|url| Ok(url.parse()?)).collect::<Result<_>>()?;
@@ -170,6 +170,20 @@ impl Admin {
         ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
         let response: Value = serde_json::from_slice(&body)?;
         response["covers"].as_u64().context("the snapshot response has no log index")
+    }
+
+    /// Posts JSON to the master at `url` and returns the body of a successful response.
+    pub(crate) async fn post(&self, url: &str, path: &str, body: Vec<u8>) -> Result<Bytes> {
+        let mut request = get(&url.parse()?, path)?;
+        *request.method_mut() = Method::POST;
+        request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/json"));
+        *request.body_mut() = body.into();
+        let (status, body) = self.send(request).await?;
+        if !status.is_success() {
+            let error: Value = serde_json::from_slice(&body).unwrap_or_default();
+            bail!("{status}: {}", error["message"].as_str().unwrap_or_default());
+        }
+        Ok(body)
     }
 
     /// Lists all Nodes through the master at `url`.

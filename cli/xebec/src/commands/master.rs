@@ -27,6 +27,7 @@ use crate::master::audit_log::{AuditLog, Limits};
 use crate::master::etcd_api;
 use crate::master::readiness;
 use crate::master::runtimes::{Runtimes, tune_process};
+use crate::master::secrets_encryption::SecretsEncryption;
 use crate::{files, process};
 
 /// Run a master, either standalone or from a configuration written by `xebec up`.
@@ -148,7 +149,8 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
-    let server = start_api_server(config, &store, audit.as_ref().map(AuditLog::sink)).await?;
+    let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
+    let server = start_api_server(config, &store, encryption.clone(), audit.as_ref().map(AuditLog::sink)).await?;
     let etcd = match args.etcd {
         true => Some(etcd_api::start(config, &store).await.with_context(|| listen_error_context(config))?),
         false => None,
@@ -163,6 +165,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
         exit = store.wait() => Some(exit),
+        never = encryption.maintain() => match never {},
         never = readiness::announce(store.handle(), &config.member) => match never {},
     };
     agents.stop().await;

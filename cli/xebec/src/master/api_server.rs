@@ -14,9 +14,11 @@ use store::Store;
 
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
 use crate::bootstrap::worker_join::JOIN_PATH;
+use crate::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
 use crate::files;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
+use crate::master::secrets_encryption::SecretsEncryption;
 use crate::master::snapshot_endpoint::{SNAPSHOT_PATH, SnapshotHandler};
 use crate::pki::{front_proxy, x509};
 
@@ -27,6 +29,7 @@ const DRAIN: Duration = Duration::from_secs(2);
 pub(crate) async fn start_api_server(
     config: &MasterConfig,
     store: &Store,
+    encryption: Arc<SecretsEncryption>,
     audit: Option<Arc<dyn AuditSink>>,
 ) -> Result<ApiServer> {
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
@@ -45,7 +48,7 @@ pub(crate) async fn start_api_server(
                 .context("apiserver.key is not a PEM private key")?,
             client_authorities: certificates(&ca)?,
         },
-        store: store.handle(),
+        store: encryption.store(),
         kinds: kinds::SharedCatalog::default(),
         environment: Arc::new(SystemEnvironment),
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
@@ -54,6 +57,7 @@ pub(crate) async fn start_api_server(
         admission: admission::Admission::new(),
         service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
         extensions: vec![
+            Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
             Extension { path: JOIN_PATH, handler: Arc::new(JoinHandler::new(config, store.handle())?) },
             Extension {
                 path: SNAPSHOT_PATH,

@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 
 use crate::files;
 use crate::networking::Networking;
-use crate::pki::kubeconfig;
+use crate::pki::{encryption_keys, kubeconfig};
 use crate::pki::x509::{
     self, CA_LIFETIME, CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject, is_due,
 };
@@ -50,6 +50,10 @@ pub(crate) struct MasterNames<'a> {
 impl ClusterCas {
     /// Loads the CAs and the ServiceAccount signing key from `pki`, generating any that are missing.
     pub(crate) fn load_or_create(pki: &Path, now: OffsetDateTime) -> Result<ClusterCas> {
+        // Only a new cluster gets a random key: the masters of an existing one would each generate their own.
+        if !pki.join("ca.key").exists() && !pki.join("ca.crt").exists() {
+            encryption_keys::add(pki, encryption_keys::generate())?;
+        }
         let ca = CertificateAuthority::load_or_create(pki, "ca", "xebec-ca", now)?;
         let peer_ca = CertificateAuthority::load_or_create(pki, "peer-ca", "xebec-peer-ca", now)?;
         let etcd_ca = CertificateAuthority::load_or_create(pki, ETCD_CA, "xebec-etcd-ca", now)?;

@@ -15,6 +15,7 @@ use crate::bootstrap::restore::{restore_local_cluster, restore_standalone_master
 use crate::commands::snapshot::backup_file::BackupFile;
 use crate::commands::store::serve::StoreArgs;
 use crate::flags::point_in_time::{self, PointInTime};
+use crate::pki::encryption_keys;
 
 /// Create a new cluster from a backup.
 ///
@@ -55,6 +56,19 @@ async fn newest_revision_in(dir: &Path) -> Result<Revision> {
     Ok(newest)
 }
 
+/// Fails unless the masters in `dir` can decrypt the Secrets in `backup`.
+fn check_keys(backup: &Backup, dir: &Path) -> Result<()> {
+    let cluster_dir = ClusterDir::new(dir)?;
+    let pki = if cluster_dir.cluster().exists() { cluster_dir.pki() } else { multi_host::shared_dir(dir) };
+    // A directory that belongs to no cluster is rejected later, with better advice.
+    if !pki.exists() {
+        return Ok(());
+    }
+    let keyring = encryption_keys::load(&pki)?;
+    let verified = backup.key_values().iter().try_for_each(|kv| keyring.verify(kv));
+    verified.with_context(|| format!("nothing was restored: the keys in {} do not fit the backup", pki.display()))
+}
+
 /// Reads a backup as of an earlier point in time, and returns the revision that it corresponds to.
 async fn read_at(file: &Path, at: PointInTime) -> Result<(Revision, Backup)> {
     let bytes = fs::read(file).with_context(|| format!("failed to read {}", file.display()))?;
@@ -85,6 +99,7 @@ impl Restore {
             }
         };
         if let Some(dir) = &self.dir {
+            check_keys(&backup, dir)?;
             // The masters may already have been restored from this backup, which bumped their revision.
             backup.advance_to(newest_revision_in(dir).await?);
         }

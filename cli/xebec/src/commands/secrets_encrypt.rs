@@ -1,0 +1,155 @@
+//! `xebec secrets-encrypt`: shows and changes how Secrets are encrypted at rest. The counterpart is `k3s
+//! secrets-encrypt`.
+
+use std::io::{Write, stdout};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::{Args, Subcommand};
+use futures::future::join_all;
+use registry::encryption::{DataKeyId, Policy, RootKeyId};
+
+use crate::clients::admin::{Admin, Masters};
+use crate::clients::secrets_encrypt::{Report, Request, call};
+use crate::pki::encryption_keys;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time without progress after which the command stops waiting for re-encryption.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Show or change how Secrets are encrypted at rest.
+#[derive(Args, Debug)]
+pub(crate) struct SecretsEncrypt {
+    /// Directory of a master or of an `xebec up` cluster.
+    #[arg(long, global = true, default_value = "/var/lib/xebec")]
+    dir: PathBuf,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Subcommand, Debug)]
+enum Action {
+    /// Print the active key, the number of Secrets under each key, and the root keys of each master.
+    Status,
+    /// Switch to a new data key and re-encrypt all Secrets.
+    RotateKeys {
+        /// Also replace the root key. Every master must be running, and the key file must be backed up again.
+        #[arg(long)]
+        root: bool,
+    },
+    /// Encrypt all Secrets. This is the default.
+    Enable,
+    /// Store all Secrets as plaintext, as a downgrade to a release without encryption requires.
+    Disable,
+}
+
+/// Runs `xebec secrets-encrypt`.
+pub(crate) async fn run(command: &SecretsEncrypt) -> Result<()> {
+    let masters = Masters::load(&command.dir)?;
+    let admin = masters.admin()?;
+    let (url, report) = first_report(&admin, &masters.urls, &Request::Status).await?;
+    let local_root = *report.root_keys.first().context("the master has no root key")?;
+    let current = report.policy.map_or(DataKeyId { root: local_root, generation: 0 }, |policy| policy.key);
+    let next = |root| DataKeyId { root, generation: current.generation.saturating_add(1) };
+    let is_enabled = report.policy.is_some_and(|policy| policy.enabled);
+    let policy = match command.action {
+        Action::Status => return print_status(&admin, &report).await,
+        Action::Disable => Policy { enabled: false, key: current },
+        Action::Enable if is_enabled => Policy { enabled: true, key: current },
+        Action::Enable => {
+            require_on_all(&admin, &report, &Request::Status, current.root).await?;
+            Policy { enabled: true, key: next(current.root) }
+        }
+        Action::RotateKeys { root } => {
+            ensure!(is_enabled, "encryption is not enabled; run `xebec secrets-encrypt enable` first");
+            let root = if root { distribute_root_key(&admin, &report).await? } else { current.root };
+            Policy { enabled: true, key: next(root) }
+        }
+    };
+    call(&admin, &url, &Request::SetPolicy { policy, expected: report.revision }).await?;
+    let report = wait_for_reencryption(&admin, &report.masters).await?;
+    print_status(&admin, &report).await
+}
+
+/// Sends `request` to all masters and returns the URL and the report of the first one that responded.
+async fn first_report(
+    admin: &Admin,
+    masters: &[(String, String)],
+    request: &Request,
+) -> Result<(String, Report)> {
+    let reports = join_all(masters.iter().map(|(_, url)| call(admin, url, request))).await;
+    let mut last = anyhow!("the cluster has no masters");
+    for ((_, url), report) in masters.iter().zip(reports) {
+        match report {
+            Ok(report) => return Ok((url.clone(), report)),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
+
+/// Sends `request` to one master after the other and fails unless each of them then has `root`.
+async fn require_on_all(admin: &Admin, cluster: &Report, request: &Request, root: RootKeyId) -> Result<()> {
+    for (name, url) in &cluster.masters {
+        let report = call(admin, url, request).await.with_context(|| {
+            format!("the active key is unchanged: every master must be running this release, but {name} is not")
+        })?;
+        ensure!(
+            report.root_keys.contains(&root),
+            "{name} lacks root key {root}; copy `encryption-keys` from another master"
+        );
+    }
+    Ok(())
+}
+
+/// Generates a root key and stores it on every master, including any that joins meanwhile.
+async fn distribute_root_key(admin: &Admin, cluster: &Report) -> Result<RootKeyId> {
+    let key = encryption_keys::generate();
+    let request = Request::AddRootKey { key: key.to_hex() };
+    require_on_all(admin, cluster, &request, key.id()).await?;
+    let (_, latest) = first_report(admin, &cluster.masters, &Request::Status).await?;
+    require_on_all(admin, &latest, &request, key.id()).await?;
+    writeln!(stdout(), "added root key {}; back up `encryption-keys` again", key.id())?;
+    Ok(key.id())
+}
+
+async fn wait_for_reencryption(admin: &Admin, masters: &[(String, String)]) -> Result<Report> {
+    let (mut fewest, mut progressed) = (u64::MAX, Instant::now());
+    loop {
+        match first_report(admin, masters, &Request::Reencrypt).await {
+            Ok((_, report)) if report.usage.pending == 0 => return Ok(report),
+            Ok((_, report)) if report.usage.pending < fewest => {
+                (fewest, progressed) = (report.usage.pending, Instant::now());
+            }
+            _ => ensure!(
+                progressed.elapsed() < STALL_TIMEOUT,
+                "the policy is changed, but re-encryption makes no progress; the masters keep trying, and the \
+                 log of the leader lease holder has the reason"
+            ),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn print_status(admin: &Admin, report: &Report) -> Result<()> {
+    let mut lines = match report.policy {
+        Some(Policy { enabled: true, key }) => {
+            vec!["Encryption Status: Enabled".to_owned(), format!("Active Key: {key} (AES-256-GCM)")]
+        }
+        Some(_) => vec!["Encryption Status: Disabled".to_owned()],
+        None => vec!["Encryption Status: Waiting until every master runs this release".to_owned()],
+    };
+    lines.push(format!("Secrets to rewrite: {}", report.usage.pending));
+    lines.push(format!("Secrets in plaintext: {}", report.usage.plaintext));
+    lines.extend(report.usage.encrypted.iter().map(|(key, count)| format!("Secrets under {key}: {count}")));
+    let reports = join_all(report.masters.iter().map(|(_, url)| call(admin, url, &Request::Status))).await;
+    for ((name, _), report) in report.masters.iter().zip(reports) {
+        let keys = match report {
+            Ok(report) => report.root_keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+            Err(error) => format!("unknown ({error:#})"),
+        };
+        lines.push(format!("Root keys of {name}: {keys}"));
+    }
+    Ok(writeln!(stdout(), "{}", lines.join("\n"))?)
+}

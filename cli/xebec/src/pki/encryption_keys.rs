@@ -1,0 +1,54 @@
+//! The file `encryption-keys` in the PKI directory: the root keys for Secrets at rest, one per line, oldest
+//! first. The upstream counterpart is the `EncryptionConfiguration` file.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use registry::encryption::{Keyring, RootKey};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::files;
+
+const FILE: &str = "encryption-keys";
+
+/// Returns a new random root key.
+pub(crate) fn generate() -> RootKey {
+    RootKey::new(rand::random())
+}
+
+/// Loads the root keys. A cluster that an earlier release created has no file. Its masters cannot agree on a
+/// random key, so the last key of every keyring is derived from the peer CA's key, which they all have.
+pub(crate) fn load(pki: &Path) -> Result<Keyring> {
+    let mut roots = read(pki)?;
+    let initial = roots.first().map(RootKey::id);
+    let path = pki.join("peer-ca.key");
+    let peer_ca = PrivateKeyDer::from_pem_slice(files::read_to_string(&path)?.as_bytes())
+        .with_context(|| format!("{} is not a PEM private key", path.display()))?;
+    roots.push(RootKey::derived_from(peer_ca.secret_der()));
+    Ok(Keyring { roots, initial })
+}
+
+/// Durably appends `key` to the file unless it is there already.
+pub(crate) fn add(pki: &Path, key: RootKey) -> Result<()> {
+    let mut keys = read(pki)?;
+    if keys.iter().any(|known| known.id() == key.id()) {
+        return Ok(());
+    }
+    keys.push(key);
+    let text: String = keys.iter().map(|key| format!("{} # {}\n", key.to_hex(), key.id())).collect();
+    files::write_secret(&pki.join(FILE), text.as_bytes())
+}
+
+fn read(pki: &Path) -> Result<Vec<RootKey>> {
+    let path = pki.join(FILE);
+    if !path.try_exists().with_context(|| format!("failed to read {}", path.display()))? {
+        return Ok(Vec::new());
+    }
+    let text = files::read_to_string(&path)?;
+    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).zip(1..);
+    lines
+        .filter(|(line, _)| !line.is_empty())
+        .map(|(line, number)| line.parse().with_context(|| format!("{}, line {number}", path.display())))
+        .collect()
+}
