@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use crate::table::{Figure, print};
-use crate::up::{Cluster, resident_mib, with_cluster};
+use crate::up::{Cluster, master_resident_mib, resident_mib, with_cluster};
 
 const MIB: f64 = 1_048_576.0;
 const UNIT: &str = "MiB";
@@ -39,17 +39,15 @@ fn measure(options: &Footprint, cluster: &Cluster<'_>) -> Result<Vec<Figure>> {
     std::thread::sleep(Duration::from_secs(options.rest));
     let status = cluster.status()?;
     let mut figures = Vec::new();
-    let mut memory = |name: &str, pid: u64, bound: f64| -> Result<()> {
-        let what = format!("{name}, idle RSS");
-        figures.push(Figure::within(what, resident_mib(pid)?, UNIT, bound));
-        Ok(())
+    let mut memory = |name: &str, mib: f64, bound: f64| {
+        figures.push(Figure::within(format!("{name}, idle RSS"), mib, UNIT, bound));
     };
     for member in status["members"].as_array().into_iter().flatten() {
         let pid = member["pid"].as_u64().context("status has no PID for a member")?;
-        memory(member["name"].as_str().unwrap_or("master"), pid, MASTER_BUDGET_MIB)?;
+        memory(member["name"].as_str().unwrap_or("master"), master_resident_mib(pid)?, MASTER_BUDGET_MIB);
     }
     for worker in 1..=options.workers {
-        memory(&format!("worker-{worker}"), cluster.worker_pid(worker)?, WORKER_BUDGET_MIB)?;
+        memory(&format!("worker-{worker}"), resident_mib(cluster.worker_pid(worker)?)?, WORKER_BUDGET_MIB);
     }
     figures.push(Figure::within("xebec up to Ready", cluster.ready.as_secs_f64(), "s", 8.0));
     let bytes = fs::metadata(std::env::current_exe()?)?.len() as f64;

@@ -1,5 +1,5 @@
-//! A loopback client for agents that run inside a master. It calls the API server's handler chain without a
-//! socket.
+//! A loopback client for the agents of a master. It reaches the API server's handler chain through a private
+//! service instead of a listener.
 
 use std::task::{Context, Poll};
 

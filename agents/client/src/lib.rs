@@ -2,7 +2,7 @@
 //! `k8s.io/client-go`.
 //!
 //! - Connections: [`tls`], [`transport`], [`in_process`], [`discovery`] and [`leader_election`].
-//! - Reconcile loops: [`informer`], [`workqueue`], [`event_recorder`] and [`event_queue`].
+//! - Reconcile loops: [`informer`], [`workqueue`], [`quarantine`], [`event_recorder`] and [`event_queue`].
 //! - Rules on which several agents must agree (`k8s.io/component-helpers`): [`quantity`], [`pod_resources`],
 //!   [`quota`], [`node_selector`], [`node_fit`] and [`volume_claims`].
 //!
@@ -26,6 +26,7 @@ pub mod node_fit;
 pub mod node_selector;
 pub mod pod_resources;
 pub mod quantity;
+pub mod quarantine;
 pub mod quota;
 mod resource_views;
 pub mod tls;

@@ -16,7 +16,7 @@ use client::kube::{self, Client, ResourceExt};
 use client::volume_claims::{SELECTED_NODE, annotation, claim_names, is_bound, volume_name};
 use client::{
     Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, catch_panic,
-    event_queue, while_held,
+    event_queue, quarantine, while_held,
 };
 use http::Request;
 use jiff::Timestamp;
@@ -156,6 +156,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     let (events, writer) = event_queue::channel(Recorder::new(client.clone(), NAME, ""));
     let mut tasks = JoinSet::new();
     tasks.spawn(writer.run());
+    let recorder = Recorder::new(client.clone(), NAME, "");
     let mut scheduler = Scheduler {
         caches,
         state,
@@ -167,7 +168,18 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     };
     loop {
         let taken = queue.take().await;
-        if catch_panic(scheduler.schedule_one(taken.key())).await.is_err() {
+        let key = &taken.key().key;
+        let pod = scheduler
+            .caches
+            .pods
+            .get(key)
+            .map(|pod| ObjectReference { resource_version: pod.resource_version(), ..reference(&pod) });
+        let guarded =
+            quarantine::guard(NAME, key, pod, &recorder, Box::pin(scheduler.schedule_one(taken.key())));
+        let outcome = catch_panic(guarded).await;
+        if matches!(outcome, Ok(None)) {
+            queue.add_after(taken.key().clone(), quarantine::RECHECK_DELAY);
+        } else if outcome.is_err() {
             tracing::error!(pod = %taken.key().key, "scheduling attempt panicked; will retry");
             queue.back_off(taken.key(), BACKOFF_MIN, BACKOFF_MAX);
             queue.add_after(taken.key().clone(), UNSCHEDULABLE_RETRY);

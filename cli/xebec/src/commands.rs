@@ -2,6 +2,7 @@
 
 mod bench;
 mod check;
+mod controllers;
 mod diff;
 mod down;
 mod drill;
@@ -41,6 +42,8 @@ pub(crate) enum Command {
     Down(down::Down),
     Status(status::Status),
     Master(master::MasterArgs),
+    #[command(hide = true)]
+    Controllers(controllers::Controllers),
     #[command(subcommand)]
     Member(member::MemberCommand),
     Worker(Box<worker::WorkerArgs>),
@@ -70,6 +73,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Down(down) => down::run(&down)?,
         Command::Status(status) => return status::run(&status),
         Command::Master(master) => master::run(&master)?,
+        Command::Controllers(command) => controllers::run(&command)?,
         Command::Member(command) => member::run(&command)?,
         Command::Worker(worker) => worker::run(&worker)?,
         Command::Token(command) => token::run(&command)?,
@@ -77,7 +81,9 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Store(entry) => store::run(&entry)?,
         Command::Recover(recover) => recover::run(&recover)?,
         Command::Bench(command) => return bench::run(&command),
-        Command::SecretsEncrypt(command) => current_thread_runtime()?.block_on(secrets_encrypt::run(&command))?,
+        Command::SecretsEncrypt(command) => {
+            current_thread_runtime()?.block_on(secrets_encrypt::run(&command))?
+        }
         Command::Get(options) => current_thread_runtime()?.block_on(get::run(&options))?,
         Command::History(options) => current_thread_runtime()?.block_on(history::run(&options))?,
         Command::Diff(options) => return Ok(current_thread_runtime()?.block_on(diff::run(&options))),

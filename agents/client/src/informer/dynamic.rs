@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::core::ObjectMeta;
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +27,19 @@ impl DynamicInformer {
     /// Returns the number of cached objects in a namespace.
     pub fn count_in(&self, namespace: &str) -> usize {
         self.store.list_in(namespace).len()
+    }
+
+    /// Returns a reference to the cached object with this key, without its `apiVersion` and `kind`.
+    pub fn reference(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        let object = self.store.get(key)?;
+        let meta = object.metadata();
+        Some(ObjectReference {
+            namespace: meta.namespace.clone(),
+            name: meta.name.clone(),
+            uid: meta.uid.clone(),
+            resource_version: meta.resource_version.clone(),
+            ..ObjectReference::default()
+        })
     }
 
     /// Returns whether the cache holds the object with this key and UID, and it is not being deleted.

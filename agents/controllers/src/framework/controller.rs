@@ -34,7 +34,8 @@ pub trait Controller: Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Returns the caches that plans read. The controller starts only once they have reached the leader lease's
-    /// revision, and a key is not synced again until they reflect its previous writes.
+    /// revision, and a key is not synced again until they reflect its previous writes. The first cache that
+    /// holds a key provides the object that [`client::quarantine`] names.
     fn caches(&self) -> Vec<CacheRef>;
 
     /// Returns the cache for `target` if it was started at run time and so is not in [`Controller::caches`].

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::{DynamicInformer, Kind};
+use client::k8s_openapi::api::core::v1::ObjectReference;
 use client::{Informer, ObjectKey};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -46,17 +47,33 @@ pub struct CacheRef {
     group: String,
     plural: String,
     cache: Arc<dyn Cache>,
+    /// The `apiVersion`, the `kind` and the objects of a typed informer.
+    typed: Option<Arc<(String, String, DynamicInformer)>>,
 }
 
 impl CacheRef {
     /// Creates a handle to the cache of a typed informer.
     pub fn new<K: Kind>(informer: &Informer<K>) -> CacheRef {
-        CacheRef::dynamic(&K::group(&()), &K::plural(&()), informer.to_dynamic())
+        let typed = (K::api_version(&()).into_owned(), K::kind(&()).into_owned(), informer.to_dynamic());
+        let untyped = CacheRef::dynamic(&K::group(&()), &K::plural(&()), informer.to_dynamic());
+        CacheRef { typed: Some(Arc::new(typed)), ..untyped }
     }
 
     /// Creates a handle to the cache of a dynamic informer.
     pub fn dynamic(group: &str, plural: &str, informer: DynamicInformer) -> CacheRef {
-        CacheRef { group: group.to_owned(), plural: plural.to_owned(), cache: Arc::new(informer) }
+        CacheRef {
+            group: group.to_owned(),
+            plural: plural.to_owned(),
+            cache: Arc::new(informer),
+            typed: None,
+        }
+    }
+
+    /// Returns a reference to the object with this key, if this is a typed cache that holds it.
+    pub(super) fn reference(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        let (api_version, kind, objects) = self.typed.as_deref()?;
+        let untyped = objects.reference(key)?;
+        Some(ObjectReference { api_version: Some(api_version.clone()), kind: Some(kind.clone()), ..untyped })
     }
 
     pub(super) fn synced_version(&self) -> u64 {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::kube::Client;
-use client::{HeldLease, ObjectKey, Recorder, catch_panic, while_held};
+use client::{HeldLease, ObjectKey, Recorder, catch_panic, quarantine, while_held};
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -75,7 +75,7 @@ async fn run_term(controller: Arc<dyn Controller>, queue: Queue, client: Client,
         workers.spawn(async move {
             loop {
                 let item = term.queue.take().await;
-                if catch_panic(term.sync(item.key())).await.is_err() {
+                if catch_panic(term.sync_unless_set_aside(item.key())).await.is_err() {
                     let (controller, key) = (term.controller.name(), item.key());
                     tracing::error!(controller, %key, "sync panicked; retrying");
                     term.queue.retry(key.clone());
@@ -98,6 +98,14 @@ struct Term {
 }
 
 impl Term {
+    async fn sync_unless_set_aside(&self, key: &ObjectKey) {
+        let object = self.caches.iter().find_map(|cache| cache.reference(key));
+        let guarded = quarantine::guard(self.controller.name(), key, object, &self.recorder, self.sync(key));
+        if guarded.await.is_none() {
+            self.queue.add_after(key.clone(), quarantine::RECHECK_DELAY);
+        }
+    }
+
     async fn sync(&self, key: &ObjectKey) {
         if !self.expectations.are_satisfied(key) {
             self.queue.add_after(key.clone(), CACHE_POLL_INTERVAL);

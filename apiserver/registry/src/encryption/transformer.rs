@@ -37,7 +37,9 @@ impl Transformer {
         let stopped = |error: &dyn std::error::Error| WriteError::Stopped(error.to_string());
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             match op {
-                Op::Put { key, value, .. } | Op::Update { key, value: Some(value), .. } if is_covered(key) => {
+                Op::Put { key, value, .. } | Op::Update { key, value: Some(value), .. }
+                    if is_covered(key) =>
+                {
                     let active = self.encryption.active_key().map_err(|error| stopped(&error))?;
                     *value = self.encryption.encrypt(active, key, value).map_err(|error| stopped(&error))?;
                 }

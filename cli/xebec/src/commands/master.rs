@@ -21,7 +21,7 @@ use crate::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions}
 use crate::bootstrap::wiped_master_rejoin;
 use crate::flags::networking::NetworkingArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
-use crate::master::agents::Agents;
+use crate::master::agents::{self, Agents};
 use crate::master::api_server::start_api_server;
 use crate::master::audit_log::{AuditLog, Limits};
 use crate::master::etcd_api;
@@ -45,6 +45,10 @@ pub(crate) struct MasterArgs {
     /// This grants full read and write access and bypasses API server authorization.
     #[arg(long)]
     etcd: bool,
+    /// Memory in MiB above which the process of the scheduler and the controllers is restarted [default: a
+    /// quarter of the host's memory, at least 512].
+    #[arg(long, value_name = "MIB", env = "XEBEC_CONTROLLER_MEMORY_LIMIT", value_parser = clap::value_parser!(u64).range(1..))]
+    controller_memory_limit: Option<u64>,
     #[command(flatten)]
     audit: AuditLogArgs,
     #[command(flatten)]
@@ -150,21 +154,28 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         _ = interrupt.recv() => return Ok(()),
     };
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
-    let server = start_api_server(config, &store, encryption.clone(), audit.as_ref().map(AuditLog::sink)).await?;
+    let server =
+        start_api_server(config, &store, encryption.clone(), audit.as_ref().map(AuditLog::sink)).await?;
     let etcd = match args.etcd {
         true => Some(etcd_api::start(config, &store).await.with_context(|| listen_error_context(config))?),
         false => None,
     };
-    let grace = args.nodes.node_monitor_grace_period;
-    let agents = {
+    let memory_limit = args.controller_memory_limit.map(|mib| mib.saturating_mul(1 << 20));
+    let settings = agents::Settings {
+        master: config.clone(),
+        node_monitor_grace: args.nodes.node_monitor_grace_period,
+        memory_limit: memory_limit.unwrap_or_else(agents::default_memory_limit),
+    };
+    let mut agents = {
         // Tasks spawned while this guard is held run on the agents' runtime.
         let _guard = runtimes.agents.enter();
-        Agents::start(config, &server, store.handle(), grace)?
+        Agents::start(settings, &server, store.handle())?
     };
     let exit = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
         exit = store.wait() => Some(exit),
+        never = agents.supervise() => match never {},
         never = encryption.maintain() => match never {},
         never = readiness::announce(store.handle(), &config.member) => match never {},
     };

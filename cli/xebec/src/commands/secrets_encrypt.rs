@@ -93,7 +93,9 @@ async fn first_report(
 async fn require_on_all(admin: &Admin, cluster: &Report, request: &Request, root: RootKeyId) -> Result<()> {
     for (name, url) in &cluster.masters {
         let report = call(admin, url, request).await.with_context(|| {
-            format!("the active key is unchanged: every master must be running this release, but {name} is not")
+            format!(
+                "the active key is unchanged: every master must be running this release, but {name} is not"
+            )
         })?;
         ensure!(
             report.root_keys.contains(&root),

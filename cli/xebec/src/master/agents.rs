@@ -1,48 +1,58 @@
-//! Runs the scheduler and the controllers inside a master. The store's leader lease replaces the leader
-//! election of kube-scheduler and kube-controller-manager.
+//! Runs the scheduler and the controllers of a master in a supervised child process, so that their failure costs
+//! neither a Raft vote nor an API server (ADR 8). The store's leader lease replaces the leader election of
+//! kube-scheduler and kube-controller-manager.
+
+pub(crate) mod child;
+mod gateway;
+mod protocol;
+mod supervisor;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use apiserver::ApiServer;
-use auth::UserInfo;
-use client::{HeldLease, Informers};
-use controllers::ControllersConfig;
-use controllers::certificates::CertificateController;
-use controllers::kubernetes_service::{self, KubernetesServiceController};
+use client::HeldLease;
+use client::quarantine::Strikes;
+use controllers::kubernetes_service;
 use store::{Member, StoreHandle};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::files;
 use crate::master::join_endpoint::master_names;
 use crate::master::readiness;
-use crate::networking::{API_PORT, NODE_CIDR_PREFIX};
-use crate::pki::csr_signer::CsrSigner;
-use crate::pki::x509::{self, CertificateAuthority};
+use crate::networking::API_PORT;
+use gateway::Gateway;
+pub(crate) use protocol::Settings;
+use protocol::View;
+use supervisor::Supervisor;
 
 /// The interval at which a master without the leader lease rechecks it, in addition to change notifications.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The lowest default memory limit of the controller process.
+const DEFAULT_MEMORY_LIMIT_MIN: u64 = 512 << 20;
+
+/// Returns the default memory limit of the controller process: a quarter of the host's memory.
+pub(crate) fn default_memory_limit() -> u64 {
+    (supervisor::proc_bytes("/proc/meminfo", "MemTotal:").unwrap_or(0) / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
+}
 
 /// The scheduler and controllers. Every master keeps their informer caches warm, but they only act on the
 /// master that holds the leader lease.
 pub(crate) struct Agents {
     tasks: JoinSet<()>,
-    informers: Arc<Informers>,
+    supervisor: Supervisor,
 }
 
 impl Agents {
-    pub(crate) fn start(
-        config: &MasterConfig,
-        server: &ApiServer,
-        store: StoreHandle,
-        node_monitor_grace: Duration,
-    ) -> Result<Agents> {
+    /// Starts the master's own tasks on the current runtime, which will also serve the controller process.
+    pub(crate) fn start(settings: Settings, server: &ApiServer, store: StoreHandle) -> Result<Agents> {
+        let config = &settings.master;
         let mut tasks = JoinSet::new();
         let (sender, lease) = watch::channel(None);
         let leader = store.clone();
@@ -50,49 +60,33 @@ impl Agents {
         tasks.spawn(multi_host::sync_master_list(config.pki.clone(), store.clone()));
         tasks.spawn(multi_host::renew_admin_periodically(config.pki.clone()));
 
-        // Reads need no fence, and all agents in the process share one set of informers.
-        let reader = server.in_process(component(auth::CONTROLLER_MANAGER));
-        let informers = Arc::new(Informers::new(client::in_process::client(reader, None)));
-        tasks.spawn(activate_informers(informers.clone(), lease.clone()));
-        let fenced = |name: &'static str| {
-            let service = server.in_process(component(name));
-            Arc::new(move |held: HeldLease| client::in_process::client(service.clone(), Some(held.term)))
-        };
-        tasks.spawn(scheduler::run(scheduler::SchedulerConfig {
-            informers: informers.clone(),
-            client: fenced(auth::SCHEDULER),
-            lease: lease.clone(),
-        }));
-        let controllers_config = ControllersConfig {
-            root_ca_pem: files::read_to_string(&config.pki.join("ca.crt"))?,
-            pod_cidr: config.networking.pod_cidr.clone(),
-            node_mask: NODE_CIDR_PREFIX,
-            service_cidr: config.networking.service_cidr.clone(),
-            node_monitor_grace,
-            member: config.member.name.clone(),
-        };
-        let mut all = controllers::all(&informers, controllers_config);
-        let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
-        let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
-        let members = store.clone();
-        all.push(Arc::new(CertificateController::new(&informers, signer, move || master_names(&members))));
         let (found, live) = watch::channel(BTreeSet::new());
+        let members = store.clone();
         // Only the lease holder publishes the endpoints, so the other masters do not probe.
-        let masters = move || match held_lease(&store) {
-            Some(_) => endpoints(store.status().members.iter().map(|(member, _)| member)),
+        let masters = move || match held_lease(&members) {
+            Some(_) => endpoints(members.status().members.iter().map(|(member, _)| member)),
             None => Vec::new(),
         };
         let ca_pem = files::read_to_string(&config.pki.join("ca.crt"))?;
         let is_ready = move |master| readiness::is_ready(master, ca_pem.clone());
         tasks.spawn(kubernetes_service::probe_masters(masters, is_ready, found));
-        all.push(Arc::new(KubernetesServiceController::new(&informers, live, API_PORT)));
-        tasks.spawn(controllers::run(all, fenced(auth::CONTROLLER_MANAGER), lease));
-        Ok(Agents { tasks, informers })
+
+        let view = watch::Sender::new(View::default());
+        tasks.spawn(update_view(store.clone(), lease, live, view.clone()));
+        let (gateway, runtime) = (Gateway::new(server, view.subscribe()), Handle::current());
+        let supervisor =
+            Supervisor { settings, store, gateway, runtime, view, strikes: Strikes::default(), child: None };
+        Ok(Agents { tasks, supervisor })
+    }
+
+    /// Keeps the controller process running. Must be polled on the main thread.
+    pub(crate) async fn supervise(&mut self) -> Infallible {
+        self.supervisor.run().await
     }
 
     pub(crate) async fn stop(mut self) {
+        self.supervisor.kill().await;
         self.tasks.shutdown().await;
-        self.informers.stop().await;
     }
 }
 
@@ -101,10 +95,6 @@ fn endpoints<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<SocketAddrV4>
     let urls = members.filter_map(|member| member.client_url.parse::<http::Uri>().ok());
     let addresses = urls.filter_map(|url| url.host()?.parse::<Ipv4Addr>().ok());
     addresses.filter(|ip| !ip.is_loopback()).map(|ip| SocketAddrV4::new(ip, API_PORT)).collect()
-}
-
-fn component(name: &str) -> UserInfo {
-    UserInfo { name: name.to_owned(), groups: vec![auth::AUTHENTICATED.to_owned()], ..UserInfo::default() }
 }
 
 /// Returns the leader lease if this member holds it.
@@ -134,19 +124,34 @@ async fn follow_lease(
     }
 }
 
-/// Activates the informer caches only while this master holds the leader lease, since nothing reads them
-/// otherwise. Returns when `lease` is closed.
-async fn activate_informers(informers: Arc<Informers>, mut lease: watch::Receiver<Option<HeldLease>>) {
+/// Keeps `view` up to date and logs changes of the leader lease. Returns when a source is closed.
+async fn update_view(
+    store: StoreHandle,
+    mut lease: watch::Receiver<Option<HeldLease>>,
+    mut ready: watch::Receiver<BTreeSet<Ipv4Addr>>,
+    view: watch::Sender<View>,
+) {
     let mut previous_term = None;
     loop {
-        let term = lease.borrow_and_update().map(|held| held.term);
+        let held = *lease.borrow_and_update();
+        let term = held.map(|held| held.term);
         match (std::mem::replace(&mut previous_term, term), term) {
-            (_, Some(term)) => tracing::info!(term, "leader lease acquired"),
+            (previous, Some(term)) if previous != Some(term) => tracing::info!(term, "leader lease acquired"),
             (Some(term), None) => tracing::info!(term, "leader lease lost"),
-            (None, None) => {}
+            _ => {}
         }
-        informers.set_active(term.is_some()).await;
-        if lease.changed().await.is_err() {
+        let (ready_masters, master_names) = (ready.borrow_and_update().clone(), master_names(&store));
+        view.send_modify(|view| {
+            view.lease = held.map(|held| (held.term, held.since_resource_version));
+            (view.ready_masters, view.master_names) = (ready_masters, master_names);
+        });
+        let changed = tokio::select! {
+            changed = lease.changed() => changed,
+            changed = ready.changed() => changed,
+            // Membership changes are not signaled.
+            () = tokio::time::sleep(LEASE_POLL_INTERVAL) => Ok(()),
+        };
+        if changed.is_err() {
             return;
         }
     }

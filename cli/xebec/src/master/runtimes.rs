@@ -8,16 +8,16 @@ use tokio::runtime::{Builder, Runtime};
 /// The nice value of a master. It keeps API requests and Raft heartbeats responsive when workers and their
 /// containers share the host.
 const PRIORITY: i32 = -10;
-/// The nice value of the scheduler and controller thread.
-const AGENTS_PRIORITY: i32 = 0;
+/// The nice value of the controller process and of the thread that serves it.
+pub(crate) const AGENTS_PRIORITY: i32 = 0;
 
 /// Runtimes that are kept separate from the API server's.
 pub(crate) struct Runtimes {
     /// The store's thread. A write passes through a dozen small tasks, which work stealing would move between
     /// cores. A separate thread also keeps heartbeats from waiting behind the encoding of a large list.
     pub(crate) store: Runtime,
-    /// The scheduler and controller thread, which has a lower priority so that it does not delay API
-    /// requests.
+    /// The thread that serves the requests of the scheduler and the controllers. It has a lower priority so that
+    /// it does not delay other API requests.
     pub(crate) agents: Runtime,
 }
 
@@ -41,8 +41,7 @@ impl Runtimes {
 
 /// Disables transparent huge pages and raises the priority of this process. Call it before starting any thread.
 pub(crate) fn tune_process() {
-    // With transparent huge pages, RSS would grow in 2 MiB steps. Child processes would inherit this setting,
-    // but a master starts none.
+    // With transparent huge pages, RSS would grow in 2 MiB steps. The controller process inherits this.
     if let Err(error) = set_thp_disable(true) {
         tracing::debug!(%error, "failed to disable transparent huge pages");
     }

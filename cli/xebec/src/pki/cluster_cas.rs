@@ -11,10 +11,10 @@ use time::OffsetDateTime;
 
 use crate::files;
 use crate::networking::Networking;
-use crate::pki::{encryption_keys, kubeconfig};
 use crate::pki::x509::{
     self, CA_LIFETIME, CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject, is_due,
 };
+use crate::pki::{encryption_keys, kubeconfig};
 
 /// The interval at which callers should run [`renew_admin`].
 pub(crate) const ADMIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);

@@ -66,7 +66,8 @@ fn check_keys(backup: &Backup, dir: &Path) -> Result<()> {
     }
     let keyring = encryption_keys::load(&pki)?;
     let verified = backup.key_values().iter().try_for_each(|kv| keyring.verify(kv));
-    verified.with_context(|| format!("nothing was restored: the keys in {} do not fit the backup", pki.display()))
+    verified
+        .with_context(|| format!("nothing was restored: the keys in {} do not fit the backup", pki.display()))
 }
 
 /// Reads a backup as of an earlier point in time, and returns the revision that it corresponds to.

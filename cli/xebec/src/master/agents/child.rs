@@ -1,0 +1,174 @@
+//! The controller process: the scheduler and all controllers on one thread. The upstream counterparts are
+//! kube-scheduler and kube-controller-manager.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail};
+use client::kube::Client;
+use client::kube::client::Body;
+use client::{HeldLease, Informers, quarantine};
+use controllers::ControllersConfig;
+use controllers::certificates::CertificateController;
+use controllers::kubernetes_service::KubernetesServiceController;
+use http::uri::{Authority, Scheme};
+use http::{Request, Uri};
+use http_body_util::BodyExt;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustix::process::{
+    Resource, Rlimit, Signal, set_parent_process_death_signal, setpriority_process, setrlimit,
+};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tower::BoxError;
+
+use super::protocol::{self, Settings, View};
+use crate::files;
+use crate::master::runtimes::AGENTS_PRIORITY;
+use crate::networking::{API_PORT, NODE_CIDR_PREFIX};
+use crate::pki::csr_signer::CsrSigner;
+use crate::pki::x509::{self, CertificateAuthority};
+use crate::process::current_thread_runtime;
+
+/// The address space that the allocator may reserve without using it.
+const RESERVED_BYTES: u64 = 2 << 30;
+
+/// Runs the controller process of the master that started it. Returns only on failure.
+pub(crate) fn run() -> Result<()> {
+    let settings = std::env::var(protocol::SETTINGS_VARIABLE).context("only a master starts this command")?;
+    let settings: Settings = serde_json::from_str(&settings)?;
+    confine(settings.memory_limit)?;
+    quarantine::set_journal(io::stdout().as_fd().try_clone_to_owned()?.into());
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    current_thread_runtime()?.block_on(serve(settings, socket))
+}
+
+/// Ties this process to its master and makes it the first to yield CPU and memory.
+fn confine(memory_limit: u64) -> Result<()> {
+    // If the master is already dead, the first heartbeat fails instead.
+    set_parent_process_death_signal(Some(Signal::KILL)).context("failed to set the parent death signal")?;
+    // The master enforces the limit by polling. This stops an allocation that is too fast for that.
+    let data = Some(memory_limit.saturating_mul(2).saturating_add(RESERVED_BYTES));
+    let results = [
+        (
+            "RLIMIT_DATA",
+            setrlimit(Resource::Data, Rlimit { current: data, maximum: data }).map_err(Into::into),
+        ),
+        ("priority", setpriority_process(None, AGENTS_PRIORITY).map_err(Into::into)),
+        ("name", nix::sys::prctl::set_name(c"xebec-control").map_err(Into::into)),
+        ("oom_score_adj", std::fs::write("/proc/self/oom_score_adj", "1000")),
+    ];
+    for (attribute, result) in results {
+        if let Err(error) = result {
+            tracing::debug!(attribute, %error, "failed to set process attribute");
+        }
+    }
+    Ok(())
+}
+
+async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
+    let (master, connection) = Builder::new(TokioExecutor::new())
+        .initial_stream_window_size(protocol::STREAM_WINDOW)
+        .initial_connection_window_size(protocol::CONNECTION_WINDOW)
+        .max_header_list_size(protocol::HEADER_BYTES_MAX)
+        .handshake(TokioIo::new(tokio::net::UnixStream::from_std(socket)?))
+        .await?;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
+        if let Err(error) = connection.await {
+            tracing::warn!(%error, "connection to the master failed");
+        }
+    });
+    let (lease_sender, lease) = watch::channel(None);
+    let (names_sender, names) = watch::channel(Vec::new());
+    let (ready_sender, ready) = watch::channel(Default::default());
+
+    // Reads need no fence, and all agents share one set of informers.
+    let informers = Arc::new(Informers::new(api_client(&master, protocol::CONTROLLER_MANAGER, None)));
+    tasks.spawn(activate_informers(informers.clone(), lease.clone()));
+    let fenced = |component: &'static str| {
+        let master = master.clone();
+        Arc::new(move |held: HeldLease| api_client(&master, component, Some(held.term)))
+    };
+    tasks.spawn(scheduler::run(scheduler::SchedulerConfig {
+        informers: informers.clone(),
+        client: fenced(protocol::SCHEDULER),
+        lease: lease.clone(),
+    }));
+    let config = &settings.master;
+    let controllers_config = ControllersConfig {
+        root_ca_pem: files::read_to_string(&config.pki.join("ca.crt"))?,
+        pod_cidr: config.networking.pod_cidr.clone(),
+        node_mask: NODE_CIDR_PREFIX,
+        service_cidr: config.networking.service_cidr.clone(),
+        node_monitor_grace: settings.node_monitor_grace,
+        member: config.member.name.clone(),
+    };
+    let mut all = controllers::all(&informers, controllers_config);
+    let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
+    let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
+    all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
+    all.push(Arc::new(KubernetesServiceController::new(&informers, ready, API_PORT)));
+    tasks.spawn(controllers::run(all, fenced(protocol::CONTROLLER_MANAGER), lease));
+
+    let apply = |view: View| {
+        quarantine::set_aside(view.set_aside);
+        publish(&names_sender, view.master_names);
+        publish(&ready_sender, view.ready_masters);
+        let held = |(term, since_resource_version)| HeldLease { term, since_resource_version };
+        publish(&lease_sender, view.lease.map(held));
+    };
+    tokio::select! {
+        Err(error) = send_heartbeats(master.clone(), apply) => Err(error.context("lost the master")),
+        ended = tasks.join_next() => bail!("a task of the controller process ended: {ended:?}"),
+    }
+}
+
+fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    if *sender.borrow() != value {
+        sender.send_replace(value);
+    }
+}
+
+/// Sends heartbeats and passes each response to `apply`. It shares the controllers' thread, so the heartbeats
+/// stop when one of them spins or blocks.
+async fn send_heartbeats(mut master: SendRequest<Body>, apply: impl Fn(View)) -> Result<Infallible> {
+    let mut seen = serde_json::to_vec(&View::default())?;
+    loop {
+        let request = Request::post(format!("http://{}/", protocol::SUPERVISOR)).body(Body::from(seen))?;
+        seen = master.send_request(request).await?.into_body().collect().await?.to_bytes().into();
+        apply(serde_json::from_slice(&seen)?);
+    }
+}
+
+/// Creates an API client with the identity of `component`.
+fn api_client(master: &SendRequest<Body>, component: &'static str, fence: Option<u64>) -> Client {
+    let master = master.clone();
+    let service = tower::service_fn(move |mut request: Request<Body>| {
+        let mut master = master.clone();
+        async move {
+            let mut uri = request.uri().clone().into_parts();
+            (uri.scheme, uri.authority) = (Some(Scheme::HTTP), Some(Authority::from_static(component)));
+            *request.uri_mut() = Uri::from_parts(uri)?;
+            Ok::<_, BoxError>(master.send_request(request).await?)
+        }
+    });
+    client::in_process::client(service, fence)
+}
+
+/// Activates the informer caches only while the master holds the leader lease, since nothing reads them
+/// otherwise. Returns when `lease` is closed.
+async fn activate_informers(informers: Arc<Informers>, mut lease: watch::Receiver<Option<HeldLease>>) {
+    loop {
+        let is_held = lease.borrow_and_update().is_some();
+        informers.set_active(is_held).await;
+        if lease.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The master's end of the connection to its controller process. See [`super::protocol`].
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use apiserver::{ApiServer, InProcess};
+use auth::UserInfo;
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Either, Full, Limited};
+use hyper::body::Incoming;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+use tower::{BoxError, ServiceExt};
+
+use super::protocol::{self, View};
+
+const HEARTBEAT_BYTES_MAX: usize = 4 << 20;
+
+/// Passes the API requests of the controller process to the filter chain, and responds to its heartbeats.
+pub(super) struct Gateway {
+    scheduler: InProcess,
+    controller_manager: InProcess,
+    view: watch::Receiver<View>,
+    has_heartbeat: AtomicBool,
+}
+
+impl Gateway {
+    pub(super) fn new(server: &ApiServer, view: watch::Receiver<View>) -> Arc<Gateway> {
+        let client = |name: &str| {
+            let groups = vec![auth::AUTHENTICATED.to_owned()];
+            server.in_process(UserInfo { name: name.to_owned(), groups, ..UserInfo::default() })
+        };
+        Arc::new(Gateway {
+            scheduler: client(auth::SCHEDULER),
+            controller_manager: client(auth::CONTROLLER_MANAGER),
+            view,
+            has_heartbeat: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns whether a heartbeat has arrived since the last call.
+    pub(super) fn take_heartbeat(&self) -> bool {
+        self.has_heartbeat.swap(false, Ordering::Relaxed)
+    }
+
+    /// Serves one controller process on `runtime` until it closes `socket` or the handle is dropped.
+    pub(super) fn serve(
+        self: Arc<Self>,
+        socket: UnixStream,
+        runtime: &Handle,
+    ) -> io::Result<AbortOnDropHandle<hyper::Result<()>>> {
+        let _guard = runtime.enter();
+        socket.set_nonblocking(true)?;
+        let service = service_fn(move |request: Request<Incoming>| {
+            let gateway = self.clone();
+            async move {
+                let api = match request.uri().host() {
+                    Some(protocol::SCHEDULER) => gateway.scheduler.clone(),
+                    Some(protocol::CONTROLLER_MANAGER) => gateway.controller_manager.clone(),
+                    _ => return Ok(Response::new(Either::Right(gateway.heartbeat(request).await?))),
+                };
+                Ok::<_, BoxError>(api.oneshot(request).await?.map(Either::Left))
+            }
+        });
+        let connection = Builder::new(TokioExecutor::new())
+            .initial_stream_window_size(protocol::STREAM_WINDOW)
+            .initial_connection_window_size(protocol::CONNECTION_WINDOW)
+            .max_header_list_size(protocol::HEADER_BYTES_MAX)
+            // There is one watch per resource, and losing the lease cancels all writes at once.
+            .max_concurrent_streams(None)
+            .max_pending_accept_reset_streams(usize::from(u16::MAX))
+            .max_local_error_reset_streams(None)
+            .auto_date_header(false)
+            .serve_connection(TokioIo::new(tokio::net::UnixStream::from_std(socket)?), service);
+        Ok(AbortOnDropHandle::new(runtime.spawn(connection)))
+    }
+
+    async fn heartbeat(&self, request: Request<Incoming>) -> Result<Full<Bytes>, BoxError> {
+        self.has_heartbeat.store(true, Ordering::Relaxed);
+        let body = Limited::new(request.into_body(), HEARTBEAT_BYTES_MAX).collect().await?.to_bytes();
+        let seen: View = serde_json::from_slice(&body)?;
+        let mut view = self.view.clone();
+        let changed = async { view.wait_for(|view| *view != seen).await.map(drop) };
+        tokio::time::timeout(protocol::HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(()))?;
+        let current = serde_json::to_vec(&*self.view.borrow())?;
+        Ok(Full::from(current))
+    }
+}
