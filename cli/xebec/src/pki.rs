@@ -2,8 +2,8 @@
 
 pub(crate) mod cluster_cas;
 pub(crate) mod csr_signer;
-pub(crate) mod front_proxy;
 pub(crate) mod encryption_keys;
+pub(crate) mod front_proxy;
 pub(crate) mod join_token;
 pub(crate) mod kubeconfig;
 pub(crate) mod node_cert_rotation;

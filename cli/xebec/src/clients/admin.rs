@@ -24,6 +24,8 @@ use crate::pki::x509;
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 const POLL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than a master waits for a write and a read, so that its own error arrives.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The masters of a cluster and the location of the admin credentials.
 #[derive(Debug)]
@@ -87,8 +89,12 @@ impl Admin {
     }
 
     async fn send(&self, request: Request<Bytes>) -> Result<(StatusCode, Bytes)> {
+        self.send_within(request, REQUEST_TIMEOUT).await
+    }
+
+    async fn send_within(&self, request: Request<Bytes>, timeout: Duration) -> Result<(StatusCode, Bytes)> {
         let pending = request_once(&self.tls, None, request, RESPONSE_BYTES_MAX);
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, pending).await.context("request timed out")?;
+        let response = tokio::time::timeout(timeout, pending).await.context("request timed out")?;
         response.map_err(|error| anyhow!("{error}"))
     }
 
@@ -178,7 +184,7 @@ impl Admin {
         *request.method_mut() = Method::POST;
         request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/json"));
         *request.body_mut() = body.into();
-        let (status, body) = self.send(request).await?;
+        let (status, body) = self.send_within(request, WRITE_TIMEOUT).await?;
         if !status.is_success() {
             let error: Value = serde_json::from_slice(&body).unwrap_or_default();
             bail!("{status}: {}", error["message"].as_str().unwrap_or_default());
