@@ -10,7 +10,8 @@
 mod activation;
 pub(crate) mod configuration;
 pub(crate) mod context;
-pub(crate) mod match_conditions;
+mod cost_limit;
+mod match_conditions;
 pub(crate) mod matching;
 pub(crate) mod policy;
 pub(crate) mod reinvocation;

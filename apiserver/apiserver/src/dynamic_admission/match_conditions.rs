@@ -1,27 +1,28 @@
-//! The `matchConditions` of a webhook. The upstream counterpart is `plugin/webhook/matchconditions`.
+//! The `matchConditions` of a webhook or a policy. The upstream counterpart is `plugin/webhook/matchconditions`.
 
-use admission::AdmissionRequest;
-use apimachinery::ApiError;
-use serde_json::Value;
+use cel::Bindings;
+use kinds::Expression;
 
-use super::context::AdmissionContext;
-use super::matching::{Match, items};
+use super::cost_limit::Meter;
 
-/// CEL expressions that must all hold.
-pub(crate) struct MatchConditions(usize);
-
-impl MatchConditions {
-    pub(crate) fn compile(conditions: &Value) -> MatchConditions {
-        MatchConditions(items(conditions).count())
+/// Returns whether all conditions hold. One that does not hold overrides the errors of the others.
+pub(super) fn hold(
+    conditions: &[Expression],
+    bindings: &Bindings<'_>,
+    meter: &Meter,
+) -> Result<bool, String> {
+    let (mut budget, mut errors) = (meter.budget(cel::MATCH_CONDITIONS_COST_BUDGET), Vec::new());
+    for condition in conditions {
+        match meter.eval(condition, bindings, &mut budget) {
+            Ok(result) if result.as_bool() == Some(false) => return Ok(false),
+            Ok(_) => {}
+            Err(error) => errors.push(error),
+        }
     }
-
-    /// Returns whether all conditions hold. The inner error is subject to the failure policy.
-    pub(crate) async fn evaluate(
-        &self,
-        _context: &AdmissionContext<'_>,
-        _request: &AdmissionRequest,
-        _found: &Match,
-    ) -> Result<Result<bool, String>, ApiError> {
-        Ok(if self.0 == 0 { Ok(true) } else { Err("match conditions are not supported".to_owned()) })
+    errors.dedup();
+    match errors.len() {
+        0 => Ok(true),
+        1 => Err(errors.remove(0)),
+        _ => Err(format!("[{}]", errors.join(", "))),
     }
 }

@@ -9,14 +9,16 @@ use apimachinery::patch::json_patch;
 use apimachinery::{ApiError, names, object};
 use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
+use kinds::Expression;
 use serde_json::{Value, json};
 
+use super::activation::Activation;
 use super::configuration::ConfigurationCache;
 use super::context::{AdmissionContext, DynamicPlugin};
-use super::match_conditions::MatchConditions;
+use super::cost_limit::CostLimiter;
 use super::matching::{Match, Matcher, items};
 use super::reinvocation::Reinvocation;
-use super::{GROUP, review};
+use super::{GROUP, match_conditions, review};
 use crate::webhook_client::WebhookConfig;
 
 /// Number of validating webhooks that one request calls at the same time. Each call holds a copy of the object.
@@ -26,6 +28,7 @@ const CONCURRENT_CALLS_MAX: usize = 32;
 pub(super) struct Webhooks {
     mutating: ConfigurationCache<Vec<Webhook>>,
     validating: ConfigurationCache<Vec<Webhook>>,
+    limiter: CostLimiter,
 }
 
 struct Webhook {
@@ -34,7 +37,7 @@ struct Webhook {
     name: String,
     configuration: String,
     matcher: Matcher,
-    conditions: MatchConditions,
+    conditions: Arc<[Expression]>,
     client: WebhookConfig,
     review_version: String,
     timeout: Duration,
@@ -47,6 +50,7 @@ impl Webhooks {
         Webhooks {
             mutating: ConfigurationCache::new(GROUP, "mutatingwebhookconfigurations", compile),
             validating: ConfigurationCache::new(GROUP, "validatingwebhookconfigurations", compile),
+            limiter: CostLimiter::new(),
         }
     }
 }
@@ -60,7 +64,7 @@ fn compile(configuration: &Value) -> Vec<Webhook> {
             name: webhook["name"].as_str().unwrap_or_default().to_owned(),
             configuration: object::name(configuration).to_owned(),
             matcher: Matcher::new(webhook, Some(&webhook["rules"])),
-            conditions: MatchConditions::compile(&webhook["matchConditions"]),
+            conditions: Expression::of_webhook(webhook).into(),
             client: WebhookConfig::from_client_config(&webhook["clientConfig"]),
             review_version: format!("admission.k8s.io/{version}"),
             timeout: Duration::from_secs(webhook["timeoutSeconds"].as_u64().unwrap_or(10)),
@@ -84,7 +88,7 @@ impl DynamicPlugin for Webhooks {
             if !reinvocation.should_invoke(&webhook.id) {
                 continue;
             }
-            let Some(found) = webhook.select(context, request).await? else { continue };
+            let Some(found) = webhook.select(context, request, &self.limiter).await? else { continue };
             let key =
                 format!("mutation.webhook.admission.k8s.io/round_{}_index_{index}", reinvocation.round());
             let changed = webhook.mutate(context, request, &found, &key).await;
@@ -105,7 +109,7 @@ impl DynamicPlugin for Webhooks {
         let configurations = self.validating.current(&context.server.registry).await?;
         let mut calls = Vec::new();
         for webhook in flatten(&configurations) {
-            let Some(found) = webhook.select(context, request).await? else { continue };
+            let Some(found) = webhook.select(context, request, &self.limiter).await? else { continue };
             let key = format!("validating.webhook.admission.k8s.io/round_0_index_{}", calls.len());
             calls.push(async move {
                 webhook.call(context, &found.review(request).await?, false, &key).await.map(drop)
@@ -127,9 +131,18 @@ impl Webhook {
         &self,
         context: &AdmissionContext<'_>,
         request: &AdmissionRequest,
+        limiter: &CostLimiter,
     ) -> Result<Option<Match>, ApiError> {
         let Some(found) = self.matcher.matches(context, request).await? else { return Ok(None) };
-        match self.conditions.evaluate(context, request, &found).await? {
+        if self.conditions.is_empty() {
+            return Ok(Some(found));
+        }
+        let (activation, conditions) =
+            (Activation::new(context, request, &found).await?, Arc::clone(&self.conditions));
+        match limiter
+            .run(move |meter| match_conditions::hold(&conditions, &activation.bindings(), meter))
+            .await?
+        {
             Ok(holds) => Ok(holds.then_some(found)),
             Err(_) if self.fails_open => Ok(None),
             Err(reason) => Err(ApiError::forbidden(&request.group_resource(), &request.name, reason)),

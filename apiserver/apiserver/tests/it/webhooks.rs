@@ -263,3 +263,45 @@ async fn waiting_for_a_webhook_blocks_no_other_write_and_retries_repeat_no_call(
     }
     assert_eq!(cluster.take_calls().0.len(), 1 + 8);
 }
+
+#[tokio::test]
+async fn match_conditions_choose_the_requests() {
+    let cluster = Cluster::start().await;
+    let hook = |policy: &str, expressions: &[&str]| {
+        let condition = |(index, text)| json!({"name": format!("c{index}"), "expression": text});
+        let conditions: Value = expressions.iter().enumerate().map(condition).collect();
+        cluster.hook("deny", "configmaps", json!({"failurePolicy": policy, "matchConditions": conditions}))
+    };
+    let authorized = "authorizer.requestResource.check('create').allowed()";
+    for (policy, expressions, code, calls) in [
+        ("Fail", ["object.metadata.name == 'x'", authorized], 403, 1),
+        ("Fail", ["object.absent == 1", "request.name != 'x'"], 201, 0),
+        ("Fail", ["object.absent == 1", "true"], 403, 0),
+        ("Ignore", ["object.absent == 1", "true"], 201, 0),
+    ] {
+        cluster.configure("mutating", &[hook(policy, &expressions)]).await;
+        cluster.api.post(&format!("{CONFIG_MAPS}?dryRun=All"), &config_map("x")).await.expect(code);
+        assert_eq!(cluster.take_calls().0.len(), calls, "{policy} {expressions:?}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_configurations_are_rejected() {
+    let cluster = Cluster::start().await;
+    let url = |url: &str| json!({"clientConfig": {"service": null, "url": url}});
+    let rule = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["pods/*", "pods/log"]});
+    for (fields, expected) in [
+        (json!({"matchConditions": [{"name": "c", "expression": "... [] bad"}]}), "compilation failed"),
+        (json!({"matchConditions": [{"name": "c", "expression": "1"}]}), "must evaluate to bool"),
+        (url("http://example.com"), "'https' is the only allowed URL scheme"),
+        (url("https://example.com?a=b"), "query parameters are not permitted"),
+        (json!({"clientConfig": {"service": {"path": "/a//b"}}}), "segment[1] may not be empty"),
+        (json!({"rules": [rule]}), "if 'pods/*' is present, must not specify pods/log"),
+    ] {
+        let configuration =
+            json!({"metadata": {"name": "x"}, "webhooks": [cluster.hook("a", "pods", fields)]});
+        let path = format!("{CONFIGURATIONS}/validatingwebhookconfigurations");
+        let status = cluster.api.post(&path, &configuration).await.expect(422);
+        assert!(status["message"].as_str().is_some_and(|message| message.contains(expected)), "{status}");
+    }
+}

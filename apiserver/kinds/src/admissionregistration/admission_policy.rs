@@ -124,15 +124,7 @@ fn validate_common_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
             matched.get("resourceRules").required(errors, "");
         }
     }
-    for condition in spec.get("matchConditions").items() {
-        condition.get("name").require_name(errors, names::qualified_name);
-        require_expression(&condition, "", errors);
-    }
-    let conditions = spec.get("matchConditions");
-    if conditions.len() > MATCH_CONDITIONS_MAX {
-        errors.push(FieldError::too_many(&conditions.path, conditions.len(), MATCH_CONDITIONS_MAX));
-    }
-    require_unique(&conditions, "name", errors);
+    validate_match_conditions(&spec.get("matchConditions"), errors);
     validate_param_kind(&spec.get("paramKind"), errors);
     for variable in spec.get("variables").items() {
         let name = variable.get("name");
@@ -160,6 +152,18 @@ fn require_unique(list: &FieldRef<'_>, field: &str, errors: &mut FieldErrors) {
             errors.push(FieldError::duplicate(&key.path, key.text()));
         }
     }
+}
+
+/// Validates the match conditions of a policy or a webhook, without compiling them.
+pub(super) fn validate_match_conditions(conditions: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for condition in conditions.items() {
+        condition.get("name").require_name(errors, names::qualified_name);
+        require_expression(&condition, "", errors);
+    }
+    if conditions.len() > MATCH_CONDITIONS_MAX {
+        errors.push(FieldError::too_many(&conditions.path, conditions.len(), MATCH_CONDITIONS_MAX));
+    }
+    require_unique(conditions, "name", errors);
 }
 
 fn validate_param_kind(param_kind: &FieldRef<'_>, errors: &mut FieldErrors) {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::field_ref::FieldRef;
 
-/// An expression of a policy.
+/// An expression of a policy or a webhook.
 pub struct Expression {
     /// The path of its field, such as `spec.validations[0].expression`.
     pub field: apimachinery::Path,
@@ -40,6 +40,26 @@ enum Wanted {
 }
 
 impl Expression {
+    /// Compiles the match conditions of a webhook.
+    pub fn of_webhook(webhook: &Value) -> Vec<Expression> {
+        Expression::of_webhook_conditions(&FieldRef::root(webhook).get("matchConditions"))
+    }
+
+    pub(super) fn of_webhook_conditions(conditions: &FieldRef<'_>) -> Vec<Expression> {
+        let env = request_env(&Decl::dynamic()).authorizer();
+        let compile = |item: &FieldRef<'_>| Expression::compile(&item.get("expression"), &env, Wanted::Bool);
+        conditions.items().iter().map(compile).collect()
+    }
+
+    /// Reports an expression that does not compile. A blank one is reported as missing elsewhere.
+    pub(super) fn validate(&self, errors: &mut FieldErrors) {
+        if let Err(error) = &self.program
+            && !self.source.trim().is_empty()
+        {
+            errors.push_invalid(&self.field, &self.source, [error.to_string()]);
+        }
+    }
+
     fn compile(field: &FieldRef<'_>, env: &Env, wanted: Wanted) -> Expression {
         let program = env.compile(field.text()).map_err(ExpressionError::Compile).and_then(|program| {
             let found = program.result_type();
@@ -57,6 +77,15 @@ impl Expression {
         });
         Expression { field: field.path.clone(), source: field.text().to_owned(), program }
     }
+}
+
+/// Declares the variables that describe a request.
+fn request_env(object: &Decl) -> Env {
+    Env::new()
+        .variable("object", object.clone())
+        .variable("oldObject", object.clone())
+        .variable("request", Decl::admission_request())
+        .variable("namespaceObject", Decl::namespace())
 }
 
 /// The expressions of a ValidatingAdmissionPolicy or a MutatingAdmissionPolicy, in the order of its lists.
@@ -82,11 +111,7 @@ impl PolicyExpressions {
     /// Compiles the expressions of `policy` for objects and parameters of the given types.
     pub fn compile_typed(policy: &Value, object: &Decl, params: &Decl) -> PolicyExpressions {
         let spec = FieldRef::root(policy).get("spec");
-        let mut env = Env::new()
-            .variable("object", object.clone())
-            .variable("oldObject", object.clone())
-            .variable("request", Decl::admission_request())
-            .variable("namespaceObject", Decl::namespace());
+        let mut env = request_env(object);
         if !spec.get("paramKind").is_absent() {
             env = env.variable("params", params.clone());
         }
@@ -138,16 +163,12 @@ impl PolicyExpressions {
         self.validations.iter().flat_map(|(check, message)| Some(check).into_iter().chain(message))
     }
 
-    /// Reports the expressions that do not compile. Blank ones are reported as missing elsewhere.
+    /// Reports the expressions that do not compile.
     pub(super) fn validate(&self, errors: &mut FieldErrors) {
         let variables = self.variables.iter().map(|(_, expression)| expression);
         let all = self.match_conditions.iter().chain(variables).chain(self.validation_expressions());
         for expression in all.chain(&self.audit_annotations).chain(&self.mutations) {
-            if let Err(error) = &expression.program
-                && !expression.source.trim().is_empty()
-            {
-                errors.push_invalid(&expression.field, &expression.source, [error.to_string()]);
-            }
+            expression.validate(errors);
         }
     }
 }

@@ -8,7 +8,9 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 use serde_json::{Value, json};
 
+use crate::admissionregistration::admission_policy::validate_match_conditions;
 use crate::admissionregistration::match_resources::{set_match_defaults, validate_resource_rules};
+use crate::admissionregistration::policy_expressions::Expression;
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_absent};
@@ -81,6 +83,11 @@ impl Strategy for WebhookConfigurationStrategy {
             hook.get("namespaceSelector").selector(errors);
             hook.get("objectSelector").selector(errors);
             validate_client_config(&hook.get("clientConfig"), errors);
+            let conditions = hook.get("matchConditions");
+            validate_match_conditions(&conditions, errors);
+            for expression in Expression::of_webhook_conditions(&conditions) {
+                expression.validate(errors);
+            }
         }
     }
 

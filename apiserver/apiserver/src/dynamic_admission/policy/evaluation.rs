@@ -1,30 +1,21 @@
 //! Runs the expressions of one invocation of a policy, off the async runtime.
-//!
-//! An evaluation is first tried with a small budget, which is enough for most policies. If that runs out, it is
-//! repeated with the full budget, but only a few at a time. Expensive policies therefore use bounded CPU and memory,
-//! and they delay no request that needs only cheap ones.
 
-use std::cell::Cell;
 use std::sync::Arc;
 
 use admission::{AdmissionRequest, View};
 use apimachinery::{ApiError, GroupResource};
-use cel::{Bindings, Budget, EvalError, Output};
+use cel::{Bindings, Budget, Output};
 use kinds::Expression;
 use serde_json::Value;
-use tokio::sync::Semaphore;
 
 use super::{Invocation, Policy};
 use crate::dynamic_admission::activation::Activation;
 use crate::dynamic_admission::context::AdmissionContext;
-
-/// The budget of the first try.
-const CHEAP_COST_MAX: u64 = 20_000;
-/// The number of evaluations that may run with the full budget at the same time.
-const EXPENSIVE_MAX: usize = 2;
+use crate::dynamic_admission::cost_limit::{CostLimiter, Meter};
+use crate::dynamic_admission::match_conditions;
 
 pub(super) struct Evaluations {
-    expensive: Arc<Semaphore>,
+    limiter: CostLimiter,
 }
 
 struct Input {
@@ -36,7 +27,7 @@ struct Input {
 
 impl Evaluations {
     pub(super) fn new() -> Evaluations {
-        Evaluations { expensive: Arc::new(Semaphore::new(EXPENSIVE_MAX)) }
+        Evaluations { limiter: CostLimiter::new() }
     }
 
     /// Calls `work`, which must have no side effects, with the variables of an invocation.
@@ -61,23 +52,7 @@ impl Evaluations {
             namespace,
             params: invocation.params.clone(),
         };
-        let first_try = tokio::task::spawn_blocking(move || {
-            let evaluator = Evaluator::new(&input, CHEAP_COST_MAX);
-            let result = Some(work(&evaluator)).filter(|_| !evaluator.ran_out.get());
-            drop(evaluator);
-            (result, input, work)
-        });
-        let (input, work) = match first_try.await.map_err(ApiError::internal)? {
-            (Some(result), ..) => return Ok(result),
-            (None, input, work) => (input, work),
-        };
-        let permit = Arc::clone(&self.expensive).acquire_owned().await.map_err(ApiError::internal)?;
-        let second_try = tokio::task::spawn_blocking(move || {
-            // The thread holds the permit, because it continues even if the request is canceled.
-            let _permit = permit;
-            work(&Evaluator::new(&input, u64::MAX))
-        });
-        second_try.await.map_err(ApiError::internal)
+        self.limiter.run(move |meter| work(&Evaluator::new(&input, meter))).await
     }
 }
 
@@ -87,12 +62,11 @@ pub(super) struct Evaluator<'a> {
     /// The object in the version that the policy matched.
     pub(super) object: &'a Value,
     bindings: Bindings<'a>,
-    cost_max: u64,
-    ran_out: Cell<bool>,
+    meter: &'a Meter,
 }
 
 impl<'a> Evaluator<'a> {
-    fn new(input: &'a Input, cost_max: u64) -> Evaluator<'a> {
+    fn new(input: &'a Input, meter: &'a Meter) -> Evaluator<'a> {
         let mut bindings = input
             .activation
             .bindings()
@@ -103,46 +77,20 @@ impl<'a> Evaluator<'a> {
                 bindings = bindings.composited(name, program);
             }
         }
-        Evaluator {
-            policy: &input.policy,
-            object: input.activation.object(),
-            bindings,
-            cost_max,
-            ran_out: Cell::new(false),
-        }
+        Evaluator { policy: &input.policy, object: input.activation.object(), bindings, meter }
     }
 
     pub(super) fn budget(&self, total: u64) -> Budget {
-        Budget::new(total.min(self.cost_max))
+        self.meter.budget(total)
     }
 
     /// Returns the result of an expression, or the message for its failure.
     pub(super) fn eval(&self, expression: &Expression, budget: &mut Budget) -> Result<Output, String> {
-        let program = expression.program.as_ref().map_err(|error| format!("compilation error: {error}"))?;
-        program.eval(&self.bindings, budget).map_err(|error| {
-            if error == EvalError::BudgetExhausted {
-                self.ran_out.set(true);
-                return error.to_string();
-            }
-            format!("expression '{}' resulted in error: {error}", expression.source)
-        })
+        self.meter.eval(expression, &self.bindings, budget)
     }
 
-    /// Returns whether all match conditions hold. One that does not hold overrides the errors of the others.
+    /// Returns whether all match conditions hold.
     pub(super) fn matches(&self) -> Result<bool, String> {
-        let (mut budget, mut errors) = (self.budget(cel::MATCH_CONDITIONS_COST_BUDGET), Vec::new());
-        for condition in &self.policy.expressions.match_conditions {
-            match self.eval(condition, &mut budget) {
-                Ok(result) if result.as_bool() == Some(false) => return Ok(false),
-                Ok(_) => {}
-                Err(error) => errors.push(error),
-            }
-        }
-        errors.dedup();
-        match errors.len() {
-            0 => Ok(true),
-            1 => Err(errors.remove(0)),
-            _ => Err(format!("[{}]", errors.join(", "))),
-        }
+        match_conditions::hold(&self.policy.expressions.match_conditions, &self.bindings, self.meter)
     }
 }
