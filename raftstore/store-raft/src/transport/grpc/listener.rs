@@ -1,8 +1,9 @@
 //! The peer listener: accepts connections from other members and dispatches their calls.
 
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ use crate::transport::grpc::tls::{PeerAuth, member_of};
 
 /// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Connection limit, far above what a cluster needs. Further connections are closed immediately.
+/// Connection limit, far above what a cluster needs. A further connection displaces a handshake, or is closed.
 const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of concurrent calls per connection.
 const CALLS_MAX: u32 = 4096;
@@ -89,8 +90,34 @@ impl PeerListener {
     }
 }
 
+/// The connections that have not authenticated yet, oldest first. Dropping a sender closes its connection.
+#[derive(Default)]
+struct Handshakes(Vec<(IpAddr, oneshot::Sender<()>)>);
+
+impl Handshakes {
+    /// Adds a connection, which stays until it drops the receiver.
+    fn add(&mut self, address: IpAddr) -> oneshot::Receiver<()> {
+        let (sender, displaced) = oneshot::channel();
+        self.0.retain(|(_, sender)| !sender.is_closed());
+        self.0.push((address, sender));
+        displaced
+    }
+
+    /// Closes the oldest connection of the address that has the most, so that a flood cannot lock out members.
+    fn displace(&mut self) -> bool {
+        self.0.retain(|(_, sender)| !sender.is_closed());
+        let mut counts = HashMap::<IpAddr, usize>::new();
+        for (address, _) in &self.0 {
+            *counts.entry(*address).or_default() += 1;
+        }
+        let oldest = self.0.iter().enumerate().rev().max_by_key(|(_, (address, _))| counts[address]);
+        oldest.map(|(index, _)| index).map(|index| self.0.remove(index)).is_some()
+    }
+}
+
 async fn accept(net: TonicNet, listener: TcpListener, mut stopped: oneshot::Receiver<()>) {
     let mut connections = JoinSet::new();
+    let mut handshakes = Handshakes::default();
     loop {
         while connections.try_join_next().is_some() {}
         let accepted = tokio::select! {
@@ -98,8 +125,10 @@ async fn accept(net: TonicNet, listener: TcpListener, mut stopped: oneshot::Rece
             _ = &mut stopped => break,
         };
         match accepted {
-            Ok((stream, from)) if connections.len() < CONNECTIONS_MAX => {
-                connections.spawn(serve(net.clone(), stream, from));
+            Ok((stream, from)) if connections.len() < CONNECTIONS_MAX || handshakes.displace() => {
+                connections.spawn(serve(net.clone(), stream, from, handshakes.add(from.ip())));
+                // Lets a displaced connection close its socket before the next one is accepted.
+                tokio::task::yield_now().await;
             }
             Ok((_, from)) => tracing::warn!(%from, "rejected peer connection: too many connections"),
             Err(error) => {
@@ -113,18 +142,25 @@ async fn accept(net: TonicNet, listener: TcpListener, mut stopped: oneshot::Rece
 }
 
 /// Authenticates and serves one connection.
-async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr) {
+async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr, displaced: oneshot::Receiver<()>) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%from, %error, "failed to set TCP_NODELAY on peer connection");
         return;
     }
     let (tls, named) = match &net.inner.auth {
-        PeerAuth::Plain => return serve_calls(net, None, from, stream).await,
+        PeerAuth::Plain => {
+            drop(displaced);
+            return serve_calls(net, None, from, stream).await;
+        }
         PeerAuth::Member(tls) => (tls.server.clone(), true),
         PeerAuth::Ca(tls) => (tls.server.clone(), false),
     };
     let handshake = TlsAcceptor::from(tls).accept(stream);
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+    let handshake = tokio::select! {
+        handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => handshake,
+        _ = displaced => return,
+    };
+    let stream = match handshake {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
             tracing::debug!(%from, %error, "peer TLS handshake failed");

@@ -145,6 +145,23 @@ async fn calls_succeed_and_reconnect_after_connection_loss() {
 }
 
 #[tokio::test]
+async fn idle_connections_do_not_lock_out_members() {
+    let ca = Ca::new();
+    let one = TonicNet::new(MemberId(1), ca.tls(&ca, 1));
+    let two = TonicNet::new(MemberId(2), ca.tls(&ca, 2));
+    two.serve(Arc::new(Echo));
+    let listener = two.listen(any_port()).await.expect("a listener");
+    let mut idle = Vec::new();
+    for _ in 0..270 {
+        idle.push(tokio::net::TcpStream::connect(listener.address()).await.expect("a connection"));
+        tokio::task::yield_now().await;
+    }
+    let to = at(2, listener.address());
+    assert_eq!(call(&one, &to, PeerMethod::Vote, 1).await.as_deref(), Ok("1 Vote 1"));
+    listener.shutdown().await;
+}
+
+#[tokio::test]
 async fn goaway_replaces_the_connection_and_keeps_calls_in_flight() {
     let listener = tokio::net::TcpListener::bind(any_port()).await.expect("a listener");
     let to = at(2, listener.local_addr().expect("an address"));
