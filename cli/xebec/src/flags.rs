@@ -1,6 +1,7 @@
 //! Flag groups and value parsers that several subcommands share.
 
 pub(crate) mod duration;
+pub(crate) mod identity;
 pub(crate) mod kubeconfig;
 pub(crate) mod networking;
 pub(crate) mod node_monitor;

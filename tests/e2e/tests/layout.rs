@@ -31,6 +31,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("admission", &["resources", "apimachinery", "auth"]),
     ("registry", &["store-api", "apimachinery", "kinds", "auth"]),
     ("apiserver", &["store-api", "apimachinery", "kinds", "auth", "admission", "registry", "cel"]),
+    ("identity", &["auth", "cel"]),
     ("client", &["resources"]),
     ("network", &[]),
     ("scheduler", &["client"]),

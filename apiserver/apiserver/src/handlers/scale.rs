@@ -19,14 +19,15 @@ use crate::response::{HandlerResult, encode};
 
 pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
     let mut scale = scale_of(resource.kind, &resource.read(resource.kind, resource.name()).await?)?;
-    if resource.call.format()?.view == View::Table {
-        scale = table(&scale, resource.call.now);
+    let format = resource.call.format()?;
+    if format.view == View::Table {
+        scale = table(&scale, format.meta_version, resource.call.now);
     }
     Ok(encode::plain(resource.call, StatusCode::OK, &scale))
 }
 
 /// Builds the Table that `kubectl get --subresource=scale` prints.
-fn table(scale: &Value, now: Timestamp) -> Value {
+fn table(scale: &Value, api_version: &str, now: Timestamp) -> Value {
     let headings = [("Name", "string"), ("Desired", "integer"), ("Available", "integer"), ("Age", "string")];
     let definitions = headings.map(
         |(name, cells)| json!({"name": name, "type": cells, "format": "", "description": "", "priority": 0}),
@@ -36,12 +37,12 @@ fn table(scale: &Value, now: Timestamp) -> Value {
     let age = created.map(|created| kinds::table::human_duration(now.as_second() - created));
     json!({
         "kind": "Table",
-        "apiVersion": "meta.k8s.io/v1",
+        "apiVersion": api_version,
         "metadata": {"resourceVersion": metadata["resourceVersion"]},
         "columnDefinitions": definitions,
         "rows": [{
             "cells": [metadata["name"], scale["spec"]["replicas"], scale["status"]["replicas"], age],
-            "object": {"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata},
+            "object": {"kind": "PartialObjectMetadata", "apiVersion": api_version, "metadata": metadata},
         }],
     })
 }

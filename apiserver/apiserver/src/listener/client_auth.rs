@@ -48,7 +48,7 @@ impl ClientVerifier {
         let (leaf, intermediates) = chain.split_first()?;
         Some(match self.verify_chain(leaf, intermediates, now.as_second()) {
             Ok(()) => ClientCertificate::read(leaf),
-            Err(error) => ClientCertificate::untrusted(error),
+            Err(error) => ClientCertificate::read(leaf).untrusted(error),
         })
     }
 

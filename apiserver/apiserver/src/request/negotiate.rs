@@ -49,11 +49,14 @@ pub(crate) struct Format {
     pub(crate) encoding: Encoding,
     /// Object representation.
     pub(crate) view: View,
+    /// The `apiVersion` of a Table or of PartialObjectMetadata.
+    pub(crate) meta_version: &'static str,
 }
 
 impl Format {
     /// Plain JSON.
-    pub(crate) const JSON: Format = Format { encoding: Encoding::Json, view: View::Full };
+    pub(crate) const JSON: Format =
+        Format { encoding: Encoding::Json, view: View::Full, meta_version: "meta.k8s.io/v1" };
 }
 
 /// One media range of an `Accept` header.
@@ -131,12 +134,16 @@ pub(crate) fn negotiate_among(
         let Some(encoding) = range.encoding() else { continue };
         let view = match (range.get("as"), range.get("g"), range.get("v")) {
             ("", _, _) => View::Full,
-            ("Table", "meta.k8s.io", "v1") => View::Table,
-            ("PartialObjectMetadata" | "PartialObjectMetadataList", "meta.k8s.io", "v1") => View::Metadata,
+            ("Table", "meta.k8s.io", "v1" | "v1beta1") => View::Table,
+            ("PartialObjectMetadata" | "PartialObjectMetadataList", "meta.k8s.io", "v1" | "v1beta1") => {
+                View::Metadata
+            }
             _ => continue,
         };
         if can_show(view) {
-            return Ok(Format { encoding, view });
+            let is_beta = view != View::Full && range.get("v") == "v1beta1";
+            let meta_version = if is_beta { "meta.k8s.io/v1beta1" } else { Format::JSON.meta_version };
+            return Ok(Format { encoding, view, meta_version });
         }
     }
     Err(ApiError::not_acceptable(&SERVED))
@@ -196,16 +203,18 @@ mod tests {
 
     #[test]
     fn first_supported_format_is_chosen() {
-        let table = Format { encoding: Encoding::Json, view: View::Table };
+        let table = Format { view: View::Table, ..Format::JSON };
         check("application/json;as=Table;v=v1;g=meta.k8s.io,application/json", Some(table));
-        check("application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json", Some(Format::JSON));
+        let beta = Format { meta_version: "meta.k8s.io/v1beta1", ..table };
+        check("application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json", Some(beta));
+        check("application/json;as=Table;v=v2;g=meta.k8s.io,application/json", Some(Format::JSON));
         check("application/vnd.kubernetes.protobuf,application/json", Some(Format::JSON));
         check("application/vnd.kubernetes.protobuf", None);
-        check("application/yaml", Some(Format { encoding: Encoding::Yaml, view: View::Full }));
+        check("application/yaml", Some(Format { encoding: Encoding::Yaml, ..Format::JSON }));
         check("application/yaml;q=0.1, */*", Some(Format::JSON));
         check(
             "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1",
-            Some(Format { encoding: Encoding::Json, view: View::Metadata }),
+            Some(Format { view: View::Metadata, ..Format::JSON }),
         );
     }
 

@@ -93,7 +93,7 @@ impl Encoder {
     pub(crate) fn value(&self, code: StatusCode, value: Value) -> Response<Body> {
         let value = match self.format.view {
             View::Full => value,
-            View::Metadata => partial(&value),
+            View::Metadata => self.partial(&value),
             View::Table => {
                 let metadata = json!({"resourceVersion": object::resource_version(&value)});
                 self.table(metadata, vec![self.row(value)], true)
@@ -119,7 +119,7 @@ impl Encoder {
         let (mut envelope, field) = match self.format.view {
             View::Table => (self.table(metadata, Vec::new(), true), "rows"),
             View::Metadata => (
-                json!({"kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1", "metadata": metadata}),
+                json!({"kind": "PartialObjectMetadataList", "apiVersion": self.format.meta_version, "metadata": metadata}),
                 "items",
             ),
             View::Full => (
@@ -194,7 +194,7 @@ impl Encoder {
                 for mut value in registry::decode_all(&self.kind, batch).await? {
                     let item = match self.format.view {
                         View::Table => self.row(value),
-                        View::Metadata => partial(&value),
+                        View::Metadata => self.partial(&value),
                         // Upstream omits the type only from the items of built-in kinds.
                         View::Full if self.kind.definition.is_some() => value,
                         View::Full => {
@@ -277,7 +277,7 @@ impl Encoder {
         let value = registry::decode(&self.kind, stored).await?;
         let value = match self.format.view {
             View::Full => value,
-            View::Metadata => partial(&value),
+            View::Metadata => self.partial(&value),
             View::Table => {
                 let metadata = json!({"resourceVersion": object::resource_version(&value)});
                 self.table(metadata, vec![self.row(value)], first)
@@ -296,9 +296,9 @@ impl Encoder {
             View::Full => json!({
                 "kind": self.kind.gvk.kind, "apiVersion": self.kind.api_version(), "metadata": metadata,
             }),
-            View::Metadata => partial(&json!({"metadata": metadata})),
+            View::Metadata => self.partial(&json!({"metadata": metadata})),
             View::Table => {
-                let row = json!({"cells": [], "object": partial(&json!({"metadata": metadata}))});
+                let row = json!({"cells": [], "object": self.partial(&json!({"metadata": metadata}))});
                 self.table(json!({"resourceVersion": revision.to_string()}), vec![row], false)
             }
         }
@@ -324,7 +324,7 @@ impl Encoder {
         };
         let mut table = json!({
             "kind": "Table",
-            "apiVersion": "meta.k8s.io/v1",
+            "apiVersion": self.format.meta_version,
             "metadata": metadata,
             "columnDefinitions": columns,
         });
@@ -333,12 +333,20 @@ impl Encoder {
         table
     }
 
+    fn partial(&self, value: &Value) -> Value {
+        json!({
+            "kind": "PartialObjectMetadata",
+            "apiVersion": self.format.meta_version,
+            "metadata": value.get("metadata").cloned().unwrap_or_else(|| json!({})),
+        })
+    }
+
     fn row(&self, value: Value) -> Value {
         let cells = self.kind.cells(&value, self.now);
         let condition = self.kind.row_condition(&value);
         let object = match self.include {
             IncludeObject::None => Value::Null,
-            IncludeObject::Metadata => partial(&value),
+            IncludeObject::Metadata => self.partial(&value),
             IncludeObject::Object => value,
         };
         let mut row = json!({"cells": cells});
@@ -379,14 +387,6 @@ fn write_event(name: &str, object: &Value, out: &mut Vec<u8>) {
     out.extend_from_slice(b"\",\"object\":");
     out.extend_from_slice(&object::canonical_bytes(object));
     out.extend_from_slice(b"}\n");
-}
-
-fn partial(value: &Value) -> Value {
-    json!({
-        "kind": "PartialObjectMetadata",
-        "apiVersion": "meta.k8s.io/v1",
-        "metadata": value.get("metadata").cloned().unwrap_or_else(|| json!({})),
-    })
 }
 
 /// Encodes a `Status` or another document that has no Table or metadata form.

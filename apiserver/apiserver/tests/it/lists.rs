@@ -134,3 +134,11 @@ async fn large_responses_are_compressed_if_the_client_accepts_gzip() {
     assert_eq!(large.headers.get("content-encoding").and_then(|v| v.to_str().ok()), Some("gzip"));
     assert!(large.bytes.len() < 10_000);
 }
+
+#[tokio::test]
+async fn table_has_the_requested_version() {
+    let api = Api::start().await;
+    let accept = [("accept", "application/json;as=Table;v=v1beta1;g=meta.k8s.io")];
+    let table = api.send(http::Method::GET, "/api/v1/namespaces", &accept, "").await.expect(200);
+    assert_eq!([&table["apiVersion"], &table["rows"][0]["object"]["apiVersion"]], ["meta.k8s.io/v1beta1"; 2]);
+}

@@ -41,7 +41,7 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// Parses a DER certificate whose chain has been verified.
+    /// Parses a DER certificate without verifying its chain; see [`ClientCertificate::untrusted`].
     pub fn read(der: &[u8]) -> ClientCertificate {
         match X509Certificate::from_der(der) {
             Ok((_, certificate)) => {
@@ -61,12 +61,9 @@ impl ClientCertificate {
         self.valid.end().saturating_sub(now.as_second())
     }
 
-    /// Stands for a certificate whose chain failed verification. It identifies no user.
-    pub fn untrusted(reason: impl std::fmt::Display) -> ClientCertificate {
-        ClientCertificate {
-            valid: i64::MIN..=i64::MAX,
-            user: Err(CertificateError::Untrusted(reason.to_string())),
-        }
+    /// Marks the certificate as having failed verification, so that it identifies no user.
+    pub fn untrusted(self, reason: impl std::fmt::Display) -> ClientCertificate {
+        ClientCertificate { user: Err(CertificateError::Untrusted(reason.to_string())), ..self }
     }
 
     /// Returns the certificate's user. Validity is checked on every call because a connection can outlive its

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use apiserver::AuditPolicy;
 use clap::Args;
 use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
@@ -19,6 +20,7 @@ use tokio_util::context::TokioContext;
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
 use crate::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions};
 use crate::bootstrap::wiped_master_rejoin;
+use crate::flags::identity::IdentityArgs;
 use crate::flags::networking::NetworkingArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
 use crate::master::agents::{self, Agents};
@@ -51,6 +53,8 @@ pub(crate) struct MasterArgs {
     controller_memory_limit: Option<u64>,
     #[command(flatten)]
     audit: AuditLogArgs,
+    #[command(flatten)]
+    identity: Box<IdentityArgs>,
     #[command(flatten)]
     nodes: NodeMonitorArgs,
 }
@@ -99,6 +103,9 @@ struct AuditLogArgs {
     /// Write audit events to this file. Auditing is disabled if unset.
     #[arg(long, value_name = "FILE")]
     audit_log_path: Option<PathBuf>,
+    /// Audit Policy file. Without one, writes and exec, attach and port-forward are logged at level Metadata.
+    #[arg(long, value_name = "FILE", requires = "audit_log_path")]
+    audit_policy_file: Option<PathBuf>,
     /// Maximum number of days to keep rotated audit log files; 0 means no limit.
     #[arg(long, value_name = "DAYS", default_value_t = 30)]
     audit_log_maxage: u64,
@@ -118,7 +125,12 @@ impl AuditLogArgs {
             backups: self.audit_log_maxbackup,
             age: Duration::from_secs(self.audit_log_maxage.saturating_mul(24 * 3600)),
         };
-        self.audit_log_path.as_deref().map(|path| AuditLog::open(path, limits)).transpose()
+        let policy = self.audit_policy_file.as_deref().map(|path| {
+            AuditPolicy::parse(&files::read_to_string(path)?)
+                .with_context(|| format!("invalid --audit-policy-file {}", path.display()))
+        });
+        let policy = policy.transpose()?;
+        self.audit_log_path.as_deref().map(|path| AuditLog::open(path, limits, policy)).transpose()
     }
 }
 
@@ -147,6 +159,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let audit = args.audit.open()?;
+    let identity = args.identity.load().await?;
     let store = tokio::select! {
         started = TokioContext::new(wiped_master_rejoin::start_member(config), runtimes.store.handle().clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.
@@ -155,7 +168,8 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
     };
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
     let server =
-        start_api_server(config, &store, encryption.clone(), audit.as_ref().map(AuditLog::sink)).await?;
+        start_api_server(config, &store, encryption.clone(), audit.as_ref().map(AuditLog::sink), &identity)
+            .await?;
     let etcd = match args.etcd {
         true => Some(etcd_api::start(config, &store).await.with_context(|| listen_error_context(config))?),
         false => None,
@@ -177,6 +191,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         exit = store.wait() => Some(exit),
         never = agents.supervise() => match never {},
         never = encryption.maintain() => match never {},
+        never = identity.reload() => match never {},
         never = readiness::announce(store.handle(), &config.member) => match never {},
     };
     agents.stop().await;

@@ -16,6 +16,7 @@ use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
 use crate::bootstrap::worker_join::JOIN_PATH;
 use crate::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
 use crate::files;
+use crate::flags::identity::Identity;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
 use crate::master::secrets_encryption::SecretsEncryption;
@@ -31,6 +32,7 @@ pub(crate) async fn start_api_server(
     store: &Store,
     encryption: Arc<SecretsEncryption>,
     audit: Option<Arc<dyn AuditSink>>,
+    identity: &Identity,
 ) -> Result<ApiServer> {
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
     let api_ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
@@ -52,9 +54,9 @@ pub(crate) async fn start_api_server(
         kinds: kinds::SharedCatalog::default(),
         environment: Arc::new(SystemEnvironment),
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
-        token_authenticators: Vec::new(),
-        authorizer_chain: None,
-        admission: admission::Admission::new(),
+        token_authenticators: identity.token_authenticators.clone(),
+        authorizer_chain: identity.authorizer_chain.clone(),
+        admission: admission::Admission::new().with_pod_security(identity.pod_security.clone()),
         service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
         extensions: vec![
             Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },

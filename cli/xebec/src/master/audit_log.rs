@@ -13,48 +13,60 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result};
-use apiserver::AuditSink;
+use apiserver::{AuditPolicy, AuditSink};
 use async_trait::async_trait;
 use jiff::Timestamp;
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// The capacity of the event queue.
 const QUEUE_CAPACITY: usize = 4096;
+/// The total size of the queued events, which may include request and response bodies.
+const QUEUE_BYTES: u32 = 32 << 20;
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 enum Message {
-    Event(Vec<u8>),
+    Event(Vec<u8>, OwnedSemaphorePermit),
     Stop,
 }
 
 /// An open audit log and its writer thread.
 pub(crate) struct AuditLog {
-    sender: mpsc::Sender<Message>,
+    sink: Arc<Sink>,
     writer: JoinHandle<()>,
 }
 
-struct Sink(mpsc::Sender<Message>);
+struct Sink {
+    sender: mpsc::Sender<Message>,
+    free_bytes: Arc<Semaphore>,
+    policy: Option<AuditPolicy>,
+}
 
 #[async_trait]
 impl AuditSink for Sink {
     async fn record(&self, event: Value) {
         let mut line = event.to_string().into_bytes();
         line.push(b'\n');
+        let bytes = u32::try_from(line.len()).unwrap_or(u32::MAX).min(QUEUE_BYTES);
+        let Ok(permit) = Arc::clone(&self.free_bytes).acquire_many_owned(bytes).await else { return };
         // The receiver is only dropped during shutdown.
-        let _ = self.0.send(Message::Event(line)).await;
+        let _ = self.sender.send(Message::Event(line, permit)).await;
+    }
+
+    fn policy(&self) -> Option<&AuditPolicy> {
+        self.policy.as_ref()
     }
 }
 
 impl AuditLog {
     /// Opens the log file and starts the writer thread.
-    pub(crate) fn open(path: &Path, limits: Limits) -> Result<AuditLog> {
+    pub(crate) fn open(path: &Path, limits: Limits, policy: Option<AuditPolicy>) -> Result<AuditLog> {
         let mut log = LogFile::open(path.to_owned(), limits)
             .with_context(|| format!("failed to open audit log {}", path.display()))?;
         let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
         let writer = std::thread::Builder::new().name("audit-log".to_owned()).spawn(move || {
             let mut last_error_log: Option<Instant> = None;
-            while let Some(Message::Event(line)) = receiver.blocking_recv() {
+            while let Some(Message::Event(line, _permit)) = receiver.blocking_recv() {
                 if let Err(error) = log.write(&line)
                     && last_error_log.is_none_or(|at| at.elapsed() > ERROR_LOG_INTERVAL)
                 {
@@ -63,17 +75,18 @@ impl AuditLog {
                 }
             }
         })?;
-        Ok(AuditLog { sender, writer })
+        let free_bytes = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
+        Ok(AuditLog { sink: Arc::new(Sink { sender, free_bytes, policy }), writer })
     }
 
     /// Returns the sink that the API server sends events to.
     pub(crate) fn sink(&self) -> Arc<dyn AuditSink> {
-        Arc::new(Sink(self.sender.clone()))
+        self.sink.clone()
     }
 
     /// Flushes the queued events and stops the writer thread.
     pub(crate) async fn stop(self) {
-        let _ = self.sender.send(Message::Stop).await;
+        let _ = self.sink.sender.send(Message::Stop).await;
         let _ = tokio::task::spawn_blocking(move || self.writer.join()).await;
     }
 }
@@ -232,7 +245,7 @@ mod tests {
         let dir = temp_dir("flush");
         let path = dir.join("logs").join("audit.log");
         let limits = Limits { bytes: 100 << 20, backups: 10, age: Duration::from_secs(30 * 24 * 3600) };
-        let log = AuditLog::open(&path, limits).expect("open log");
+        let log = AuditLog::open(&path, limits, None).expect("open log");
         let sink = log.sink();
         for number in 0..100 {
             sink.record(json!({ "number": number })).await;

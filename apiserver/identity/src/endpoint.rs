@@ -1,0 +1,79 @@
+//! A URL that responds with JSON, with the credentials and CAs for reaching it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use http::header::{ACCEPT, CONTENT_TYPE};
+use http::{Method, Request, Uri};
+use http_body_util::{BodyExt, Limited};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use serde_json::Value;
+use tokio::sync::Semaphore;
+
+use crate::config::ConfigError;
+
+const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
+/// Calls in progress. Further ones wait, within their timeout.
+const CALLS_MAX: usize = 64;
+
+pub(crate) struct Endpoint {
+    client: kube::Client,
+    url: Uri,
+    calls: Semaphore,
+}
+
+impl Endpoint {
+    /// Trusts the DER certificates `authorities`, or the system's CAs if there are none.
+    pub(crate) fn new(url: Uri, authorities: &[Vec<u8>]) -> Result<Endpoint, ConfigError> {
+        let mut config = kube::Config::new(url);
+        config.root_cert = (!authorities.is_empty()).then(|| authorities.to_vec());
+        Endpoint::with_config(config)
+    }
+
+    /// Uses the current context of a kubeconfig file, whose `server` is the complete URL.
+    pub(crate) async fn from_kubeconfig(path: &Path) -> Result<Endpoint, ConfigError> {
+        let failed = |error| ConfigError::new(error).at(path.display());
+        let file = Kubeconfig::read_from(path).map_err(failed)?;
+        let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
+        Endpoint::with_config(config.map_err(failed)?)
+    }
+
+    fn with_config(mut config: kube::Config) -> Result<Endpoint, ConfigError> {
+        // The client appends each request's path to its base URL, which would add a slash.
+        let url = config.cluster_url.clone();
+        let mut base = url.clone().into_parts();
+        base.path_and_query = Some(http::uri::PathAndQuery::from_static("/"));
+        config.cluster_url = Uri::from_parts(base).map_err(ConfigError::new)?;
+        config.proxy_url = None;
+        config.default_retry = false;
+        let client = kube::Client::try_from(config).map_err(ConfigError::new)?;
+        Ok(Endpoint { client, url, calls: Semaphore::new(CALLS_MAX) })
+    }
+
+    /// Sends a POST with `body`, or a GET without one.
+    pub(crate) async fn call(&self, body: Option<&Value>, timeout: Duration) -> Result<Value, String> {
+        match tokio::time::timeout(timeout, self.exchange(body)).await {
+            Ok(result) => result.map_err(|error| format!("request to {} failed: {error}", self.url)),
+            Err(_) => Err(format!("request to {} timed out after {timeout:?}", self.url)),
+        }
+    }
+
+    async fn exchange(
+        &self,
+        body: Option<&Value>,
+    ) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> {
+        let _permit = self.calls.acquire().await?;
+        let request = Request::builder()
+            .method(if body.is_some() { Method::POST } else { Method::GET })
+            .uri(self.url.path_and_query().map_or("/", |path| path.as_str()))
+            .header(ACCEPT, "application/json")
+            .header(CONTENT_TYPE, "application/json")
+            .body(body.map(Value::to_string).unwrap_or_default().into_bytes().into())?;
+        let response = self.client.send(request).await?;
+        if !response.status().is_success() {
+            return Err(format!("status {}", response.status()).into());
+        }
+        let bytes = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await?.to_bytes();
+        Ok(serde_json::from_slice(&bytes)?)
+    }
+}
