@@ -40,6 +40,21 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("proxy", &["client", "network"]),
     ("checker", &[]),
     ("sim", &["store-api", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
+    (
+        "fuzz",
+        &[
+            "store",
+            "store-api",
+            "store-env",
+            "store-log",
+            "store-mvcc",
+            "kinds",
+            "auth",
+            "admission",
+            "registry",
+            "apiserver",
+        ],
+    ),
     ("drill", &["client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
     // Also measures replicas directly, without the gRPC layer.
