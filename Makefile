@@ -8,6 +8,11 @@ KUBECTL := $(CARGO_TARGET_DIR)/kubectl
 
 # Parts of `make acceptance` to run; empty means all.
 PARTS ?=
+# A regular expression that selects among the tests of `make conformance`; empty means all.
+FOCUS ?=
+# Targets of `make fuzz`, and the time for each; empty means all.
+TARGETS ?=
+FUZZ_SECONDS ?= 300
 RUNS ?= 5
 BENCH_DIR ?= $(CARGO_TARGET_DIR)/bench-etcd
 BENCH_FLAGS ?= --minutes 55
@@ -15,7 +20,7 @@ BENCH_FLAGS ?= --minutes 55
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build lint check test acceptance bench-etcd registry audit
+.PHONY: up down build lint check test acceptance conformance fuzz bench-etcd registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -49,6 +54,17 @@ test: lint
 acceptance: build
 	@.ci/packages test
 	XEBEC=$(XEBEC) tests/e2e/scripts/acceptance $(PARTS)
+
+# Upstream's conformance suite against the release build; reports go to target/conformance/. The images are local
+# stand-ins unless REAL_IMAGES=1.
+conformance: build
+	@.ci/packages conformance
+	XEBEC=$(XEBEC) tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
+
+# Fuzzes the decoders that outsiders reach; corpora and findings go to target/fuzz/.
+fuzz:
+	@.ci/packages fuzz
+	tests/e2e/scripts/fuzz $(CARGO_TARGET_DIR) $(FUZZ_SECONDS) $(TARGETS)
 
 # Benchmarks the store against etcd, RUNS times each. Resumable: repeat it until it reports no missing part.
 bench-etcd: build
