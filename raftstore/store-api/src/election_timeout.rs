@@ -42,6 +42,12 @@ pub fn recommended(counters: &StoreCounters) -> u32 {
     millis.clamp(DEFAULT_MILLIS, *MILLIS_RANGE.end())
 }
 
+/// Returns whether a timeout of `running` milliseconds is too short, given the [`recommended`] one. That is
+/// the case once a round trip and an fsync take a fifth of it, because heartbeats then begin to time out.
+pub fn is_too_short(running: u32, recommended: u32) -> bool {
+    recommended > DEFAULT_MILLIS && recommended / 2 > running
+}
+
 /// Returns the upper bound of the bucket that contains the 99th percentile.
 fn p99(histogram: &HistogramSnapshot) -> Duration {
     let rank = (histogram.count * 99).div_ceil(100);

@@ -9,6 +9,7 @@ use store_env::Env;
 use crate::leadership::catch_up::VoteGuard;
 use crate::leadership::election_timeout::ElectionTimeouts;
 use crate::leadership::status::Leadership;
+use crate::leadership::timeout_override::Promises;
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::membership::change::MembershipChanger;
 use crate::read::linearizable::ReadBarrier;
@@ -28,6 +29,7 @@ pub(crate) struct Components<E: Env> {
     pub(crate) reads: Arc<ReadBarrier<E>>,
     pub(crate) leadership: Arc<Leadership<E>>,
     pub(crate) votes: VoteGuard<E>,
+    pub(crate) promises: Arc<Promises<E>>,
     pub(crate) timeouts: Arc<ElectionTimeouts<E>>,
     pub(crate) changer: Arc<MembershipChanger<E>>,
     pub(crate) leases: LeaseKeeper<E>,

@@ -1,5 +1,6 @@
 //! Replica configuration: identity, timeouts, quotas, retention and snapshot policy.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +10,7 @@ use store_log::LogConfig;
 use store_mvcc::ArchiveConfig;
 
 use crate::encoding::envelope::FEATURE_LEVEL;
+use crate::error::StartError;
 
 /// The configuration of one member.
 #[derive(Clone, Debug)]
@@ -37,6 +39,8 @@ pub struct ReplicaConfig {
     /// Raft timeouts, which must be the same on all members. If the cluster has changed its election timeout,
     /// that value takes precedence and the related timeouts are scaled in proportion.
     pub timings: Timings,
+    /// Timeouts of this member alone, which take precedence over `timings` and over the cluster's setting.
+    pub timeout_override: Option<TimeoutOverride>,
     /// Write-ahead log (WAL) settings.
     pub log: LogConfig,
     /// Snapshot settings.
@@ -69,6 +73,7 @@ impl ReplicaConfig {
             bootstrap: true,
             feature_level: FEATURE_LEVEL,
             timings: Timings::default(),
+            timeout_override: None,
             log: LogConfig::default(),
             snapshots: SnapshotConfig::default(),
             quota_bytes: 2 << 30,
@@ -151,6 +156,61 @@ impl Timings {
             election_max: Duration::from_millis(millis.into()),
             ..self.clone()
         }
+    }
+
+    /// Returns these timings with the election timeout of `timeouts`.
+    ///
+    /// openraft uses its heartbeat interval as the timeout of a heartbeat too, so a short interval would rule
+    /// out a distant member. It therefore gets the longest round trip with which a lease can be held, and
+    /// [`crate::leadership::timeout_override::send_heartbeats`] keeps the requested interval.
+    pub(crate) fn with_override(&self, timeouts: TimeoutOverride) -> Timings {
+        let election = timeouts.election;
+        Timings {
+            heartbeat: election / 3,
+            election_min: election * 3 / 8,
+            election_max: election,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the timeout for an operation that takes a few round trips: `on_lan`, or the election timeout if
+    /// that is longer.
+    pub(crate) fn scaled(&self, on_lan: Duration) -> Duration {
+        on_lan.max(self.election_max)
+    }
+}
+
+/// The election timeout and heartbeat interval of one member. The etcd counterparts are `--election-timeout`
+/// and `--heartbeat-interval`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeoutOverride {
+    pub(crate) election: Duration,
+    pub(crate) heartbeat: Duration,
+}
+
+impl TimeoutOverride {
+    /// Valid election timeouts, in milliseconds. The upper limit is etcd's.
+    pub(crate) const MILLIS_RANGE: RangeInclusive<u32> = 50..=50_000;
+
+    /// Validates timeouts in milliseconds. A missing one follows from the other by etcd's default ratio of ten.
+    /// Returns `None` if both are missing.
+    pub fn from_millis(election: Option<u32>, heartbeat: Option<u32>) -> Result<Option<Self>, StartError> {
+        let derived = heartbeat.map(|heartbeat| heartbeat.saturating_mul(10).max(DEFAULT_MILLIS));
+        let Some(election) = election.or(derived) else { return Ok(None) };
+        let heartbeat = heartbeat.unwrap_or(election / 10);
+        let (min, max) = Self::MILLIS_RANGE.into_inner();
+        if !Self::MILLIS_RANGE.contains(&election) {
+            let reason = format!("the election timeout must be between {min} and {max} ms, got {election}");
+            return Err(StartError::Config(reason));
+        }
+        if !(1..=election / 5).contains(&heartbeat) {
+            return Err(StartError::Config(format!(
+                "the heartbeat interval must be between 1 ms and a fifth of the election timeout of {election} \
+                 ms, got {heartbeat}"
+            )));
+        }
+        let [election, heartbeat] = [election, heartbeat].map(|millis| Duration::from_millis(millis.into()));
+        Ok(Some(TimeoutOverride { election, heartbeat }))
     }
 }
 
@@ -249,6 +309,21 @@ mod tests {
             let Timings { heartbeat, election_min, election_max, .. } = timings.with_election(millis);
             // openraft has millisecond resolution.
             assert!(heartbeat.as_millis() < election_min.as_millis() && election_min < election_max);
+        }
+    }
+
+    #[test]
+    fn override_is_completed_and_validated() {
+        let millis = |election, heartbeat| {
+            let timeouts = TimeoutOverride::from_millis(election, heartbeat).ok()?;
+            Some(timeouts.map(|timeouts| (timeouts.election.as_millis(), timeouts.heartbeat.as_millis())))
+        };
+        assert_eq!(millis(None, None), Some(None));
+        assert_eq!(millis(Some(1500), None), Some(Some((1500, 150))));
+        assert_eq!(millis(None, Some(100)), Some(Some((1000, 100))));
+        assert_eq!(millis(Some(500), Some(100)), Some(Some((500, 100))));
+        for (election, heartbeat) in [(499, 100), (1000, 0), (50_001, 100), (0, 0)] {
+            assert_eq!(millis(Some(election), Some(heartbeat)), None, "{election} and {heartbeat}");
         }
     }
 

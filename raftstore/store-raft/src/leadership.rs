@@ -7,4 +7,5 @@ pub(crate) mod election_timeout;
 pub(crate) mod leader_lease;
 pub(crate) mod monitor;
 pub(crate) mod status;
+pub(crate) mod timeout_override;
 pub(crate) mod transfer;

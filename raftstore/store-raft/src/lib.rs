@@ -60,7 +60,7 @@ mod store_leases;
 pub mod transport;
 mod write;
 
-pub use config::{ReplicaConfig, Retention, SnapshotConfig, Timings};
+pub use config::{ReplicaConfig, Retention, SnapshotConfig, TimeoutOverride, Timings};
 pub use encoding::rpc::ClusterInfo;
 pub use error::{StartError, TransferError};
 pub use replica::Replica;

@@ -21,6 +21,7 @@ use crate::leadership::election_timeout::ElectionTimeouts;
 use crate::leadership::leader_lease::LeaseTracker;
 use crate::leadership::monitor::{self, MembershipSender};
 use crate::leadership::status::Leadership;
+use crate::leadership::timeout_override::{self, Promises};
 use crate::leadership::transfer;
 use crate::local_store::LocalStore;
 use crate::maintenance::disk_health::DiskMonitor;
@@ -29,7 +30,7 @@ use crate::membership::change::MembershipChanger;
 use crate::membership::feature_negotiation;
 use crate::read::linearizable::{ReadBarrier, ReadRequests};
 use crate::state::ReplicaState;
-use crate::storage::data_dir::{check_contradicted, check_identity, check_quarantine};
+use crate::storage::data_dir::{self, check_contradicted, check_identity, check_quarantine};
 use crate::storage::log_store::LogStore;
 use crate::storage::{OpenedStorage, Storage};
 use crate::store_leases::expiry;
@@ -69,6 +70,25 @@ impl<E: Env> Replica<E> {
         if let Some(profile) = profile {
             config.timings = config.timings.with_election(profile.election_millis);
         }
+        let cluster_timeout = config.timings.election_max;
+        if let Some(timeouts) = config.timeout_override {
+            tracing::info!(
+                election_timeout = ?timeouts.election,
+                heartbeat_interval = ?timeouts.heartbeat,
+                ?cluster_timeout,
+                "overriding the cluster's election timeout on this member"
+            );
+            config.timings = config.timings.with_override(timeouts);
+        }
+        config.timings.transfer_timeout = config.timings.transfer_timeout.max(config.timings.heartbeat * 3);
+        let mut promised = data_dir::read_promise(&env).await?;
+        let earlier_timeout = promised.max(cluster_timeout);
+        if config.timings.election_max > earlier_timeout {
+            promised = config.timings.election_max;
+            let saved = data_dir::save_promise(&env, promised).await;
+            saved
+                .map_err(|source| StartError::Io { what: "failed to record the election timeout", source })?;
+        }
         let raft_config = raft_config(&config)?;
         let OpenedStorage { storage, machine, boot, has_run_before, is_empty, mut must_catch_up } =
             Storage::open(&env, &config, history).await?;
@@ -92,11 +112,15 @@ impl<E: Env> Replica<E> {
         let mut tracker = LeaseTracker::new(config.member.id, config.timings.lease());
         if has_run_before {
             tracker.record_leader_contact(env.now());
+            if earlier_timeout > config.timings.election_max {
+                tracker.promise(env.now(), earlier_timeout);
+            }
         }
         let (queue, proposals) = ProposalQueue::new();
         let context = Arc::new(ClientContext {
             env: env.clone(),
             config: config.clone(),
+            cluster_timeout,
             snapshots: storage.snapshots.clone(),
             progress: storage.progress.clone(),
             membership: MembershipSender::default(),
@@ -112,7 +136,7 @@ impl<E: Env> Replica<E> {
 
         let state = Arc::new(ReplicaState::new(env, config, storage, raft));
         let profile_version = profile.map_or(0, |profile| profile.version);
-        let (components, reads) = assemble(&state, &context, voting, boot, profile_version);
+        let (components, reads) = assemble(&state, &context, voting, boot, profile_version, promised);
         state.env.net().serve(Arc::new(PeerHandler::new(&components)));
         if is_empty && state.config.bootstrap && stage == Stage::Done {
             bootstrap::initialize(&state).await.map_err(StartError::Raft)?;
@@ -122,6 +146,11 @@ impl<E: Env> Replica<E> {
             tasks.push(spawn(&components, |c| async move {
                 bootstrap::run(&c.state, &c.votes).await;
                 c.votes.run().await;
+            }));
+        }
+        if let Some(timeouts) = state.config.timeout_override {
+            tasks.push(spawn(&components, move |c| async move {
+                timeout_override::send_heartbeats(&c.leadership, timeouts.heartbeat).await;
             }));
         }
         Ok(Replica { components, tasks: Mutex::new(tasks) })
@@ -205,6 +234,7 @@ fn assemble<E: Env>(
     voting: Voting,
     boot: u64,
     profile_version: u64,
+    promised: Duration,
 ) -> (Arc<Components<E>>, ReadRequests) {
     let quota = Arc::new(Quota::new(state.clone()));
     let batcher =
@@ -213,7 +243,13 @@ fn assemble<E: Env>(
     let (reads, requests) = ReadBarrier::new(state.clone());
     let reads = Arc::new(reads);
     let leadership = Arc::new(Leadership::new(state.clone(), context.tracker.clone()));
-    let timeouts = Arc::new(ElectionTimeouts::new(leadership.clone(), proposer.clone(), profile_version));
+    let promises = Arc::new(Promises::new(leadership.clone(), context.cluster_timeout, promised));
+    let timeouts = Arc::new(ElectionTimeouts::new(
+        leadership.clone(),
+        proposer.clone(),
+        promises.clone(),
+        profile_version,
+    ));
     let components = Components {
         state: state.clone(),
         forwarded: context.forwarded.clone(),
@@ -226,6 +262,7 @@ fn assemble<E: Env>(
         batcher,
         reads,
         leadership,
+        promises,
         timeouts,
     };
     (Arc::new(components), requests)

@@ -9,6 +9,7 @@ mod feature_levels;
 mod key_history;
 mod lost_messages;
 mod membership;
+mod peer_identity;
 mod storage;
 mod writes;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use store_api::{Member, MemberId};
 use store_raft::transport::grpc::{ListenError, PeerTls, TonicNet};
-use store_raft::{ReplicaConfig, Retention};
+use store_raft::{ReplicaConfig, Retention, TimeoutOverride};
 
 use crate::backup::RestoredState;
 use crate::bootstrap::cluster::Cluster;
@@ -56,6 +56,7 @@ pub struct Builder {
     snapshot_count: Option<u64>,
     snapshot_catchup_entries: Option<u64>,
     feature_level: Option<u32>,
+    timeout_override: Option<TimeoutOverride>,
 }
 
 #[derive(Clone)]
@@ -79,6 +80,7 @@ impl Store {
             snapshot_count: None,
             snapshot_catchup_entries: None,
             feature_level: None,
+            timeout_override: None,
         }
     }
 }
@@ -165,6 +167,13 @@ impl Builder {
     /// a rollback possible. Defaults to the highest level of this release.
     pub fn feature_level(mut self, level: u32) -> Builder {
         self.feature_level = Some(level);
+        self
+    }
+
+    /// Makes this member use its own election timeout and heartbeat interval instead of the cluster's. This needs
+    /// no quorum, and is safe even if members disagree.
+    pub fn timeouts(mut self, timeouts: TimeoutOverride) -> Builder {
+        self.timeout_override = Some(timeouts);
         self
     }
 
@@ -322,6 +331,7 @@ impl Builder {
         let mut config = ReplicaConfig::new(cluster_id, member, members);
         config.bootstrap = plan.initialize;
         config.updatable_addresses = plan.updatable_addresses;
+        config.timeout_override = self.timeout_override;
         config.retention.clone_from(&self.retention);
         if let Some(bytes) = self.quota_bytes {
             config.quota_bytes = bytes;

@@ -13,6 +13,7 @@ pub mod remote;
 mod replica;
 mod txn;
 
+pub use store_api::election_timeout::is_too_short as is_election_timeout_too_short;
 pub use store_api::status::MemberKind;
 pub use store_api::{
     ChangeError, Consistency, Event, EventKind, Key, KeyRange, KeyValue, LeaderLease, LeaseTtl, LogIndex,
@@ -20,7 +21,7 @@ pub use store_api::{
     StoreLeaseId, StoreStatus, Term, TxnResult, Value, Watch, WatchError, WatchItem, WriteError, WrittenAt,
 };
 pub use store_raft::transport::grpc::{ANONYMOUS, ListenError, PeerTls, TlsError, peer_name};
-pub use store_raft::{Retention, StartError};
+pub use store_raft::{Retention, StartError, TimeoutOverride};
 
 pub use crate::bootstrap::cluster::{Bootstrap, Cluster};
 pub use crate::bootstrap::provisioned::{ProvisionedCluster, allow_bootstrap};

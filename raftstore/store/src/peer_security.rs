@@ -27,11 +27,9 @@ impl PeerSecurity {
         })
     }
 
-    /// Returns the credentials for calls made before any member ID is known. Peers are verified by host name.
+    /// Returns the credentials for calls made before any member ID is known. A peer whose ID is not known
+    /// either is verified by host name.
     pub(crate) fn anonymous_auth(&self) -> Result<PeerAuth, Error> {
-        Ok(match self.member_auth(ANONYMOUS)? {
-            PeerAuth::Member(tls) => PeerAuth::Ca(tls),
-            auth => auth,
-        })
+        self.member_auth(ANONYMOUS)
     }
 }

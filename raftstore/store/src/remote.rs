@@ -1,5 +1,7 @@
 //! Membership operations from outside the cluster, over the peer protocol.
 
+use futures::StreamExt;
+use futures::stream::FuturesOrdered;
 use store_api::{Member, MemberId};
 use store_raft::ClusterInfo;
 use store_raft::transport::grpc::{self, PeerAuth, PeerTls};
@@ -18,7 +20,7 @@ impl RemoteCluster {
     /// If the cluster uses [`Builder::per_member_tls`](crate::Builder::per_member_tls), the certificate must be
     /// issued for [`ANONYMOUS`](crate::ANONYMOUS).
     pub async fn connect(tls: PeerTls, peer_addresses: &[String]) -> Result<RemoteCluster, Error> {
-        let auth = PeerAuth::Ca(tls);
+        let auth = PeerAuth::for_certificate(tls);
         let info = first_cluster_info(&auth, peer_addresses).await?;
         Ok(RemoteCluster { auth, info })
     }
@@ -35,11 +37,16 @@ impl RemoteCluster {
     }
 }
 
-/// Queries `addresses` in order and returns the first non-empty membership.
+/// Returns the first non-empty membership in the order of `addresses`. They are queried concurrently, so that the
+/// timeouts of unreachable hosts do not add up.
 pub(crate) async fn first_cluster_info(auth: &PeerAuth, addresses: &[String]) -> Result<ClusterInfo, Error> {
     let mut failures = Vec::new();
+    let mut replies = FuturesOrdered::new();
     for address in addresses {
-        match grpc::fetch_cluster_info(auth.clone(), address).await {
+        replies.push_back(async move { (address, grpc::fetch_cluster_info(auth.clone(), address).await) });
+    }
+    while let Some((address, reply)) = replies.next().await {
+        match reply {
             Ok(info) if info.members.is_empty() => failures.push(format!("{address} has no members yet")),
             Ok(info) => return Ok(info),
             Err(error) => failures.push(error),

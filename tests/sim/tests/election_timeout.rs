@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sim::env::{self, Crash, SimEnv, World, WorldConfig};
+use sim::env::{self, Crash, NetConfig, SimEnv, World, WorldConfig};
 use store_api::{
     Command, Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Txn, WriteContext,
     election_timeout,
 };
-use store_raft::{Replica, ReplicaConfig};
+use store_raft::{Replica, ReplicaConfig, TimeoutOverride};
 use tokio::sync::oneshot;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -31,12 +31,54 @@ struct Run {
 struct Cluster {
     world: World,
     runs: BTreeMap<MemberId, Run>,
+    /// The overriding election timeout in milliseconds with which a member starts next.
+    overrides: BTreeMap<MemberId, u32>,
 }
 
 impl Cluster {
+    /// Starts all members, the first ones with `overrides`.
+    fn new(world: &World, overrides: &[u32]) -> Cluster {
+        let overrides = world.members().into_iter().zip(overrides.iter().copied()).collect();
+        let mut cluster = Cluster { world: world.clone(), runs: BTreeMap::new(), overrides };
+        world.members().into_iter().for_each(|id| cluster.start(id));
+        cluster
+    }
+
+    fn holder(&self) -> Option<MemberId> {
+        let mut leases = self.stores().filter_map(|store| store.leader_lease());
+        leases.find(|lease| lease.is_self).map(|lease| lease.holder.id)
+    }
+
+    /// Polls for `duration`, and returns the holders of the leader lease that were seen.
+    async fn observe(&mut self, duration: Duration) -> BTreeSet<Option<MemberId>> {
+        let (end, mut holders) = (self.world.now() + duration, BTreeSet::new());
+        while self.world.now() < end {
+            self.poll();
+            holders.insert(self.holder());
+            self.world.sleep(POLL_INTERVAL).await;
+        }
+        holders
+    }
+
+    /// Polls until a member other than `except` holds the leader lease.
+    async fn next_holder(&mut self, except: Option<MemberId>) -> MemberId {
+        loop {
+            self.observe(POLL_INTERVAL).await;
+            if let Some(holder) = self.holder().filter(|holder| Some(*holder) != except) {
+                return holder;
+            }
+        }
+    }
+
+    fn others(&self, id: MemberId) -> Vec<MemberId> {
+        self.world.members().into_iter().filter(|other| *other != id).collect()
+    }
+
     fn start(&mut self, id: MemberId) {
         let members = self.world.members().into_iter().map(|id| self.world.member(id)).collect();
-        let config = ReplicaConfig::new("simulated", self.world.member(id), members);
+        let mut config = ReplicaConfig::new("simulated", self.world.member(id), members);
+        config.timeout_override =
+            TimeoutOverride::from_millis(self.overrides.get(&id).copied(), None).expect("a valid timeout");
         let (started, starting) = oneshot::channel();
         let (shut_down, stopped) = oneshot::channel();
         drop(self.world.start(id, move |env| async move {
@@ -93,8 +135,7 @@ impl Cluster {
 
 async fn change(world: World) {
     let mut rng = world.rng("profile");
-    let mut cluster = Cluster { world: world.clone(), runs: BTreeMap::new() };
-    world.members().into_iter().for_each(|id| cluster.start(id));
+    let mut cluster = Cluster::new(&world, &[]);
     let mut writes = Vec::new();
     for (expected, desired) in [(0, 700), (1, election_timeout::DEFAULT_MILLIS)] {
         let faults_end = world.now() + FAULT_DURATION;
@@ -151,5 +192,75 @@ async fn change(world: World) {
 fn election_timeout_change_keeps_leader_lease_exclusive() {
     for seed in 1..=2 {
         assert!(env::passes(WorldConfig::new(seed), change), "seed {seed}");
+    }
+}
+
+/// Isolates a leader with a long lease from followers that have, or restart with, a much shorter timeout.
+async fn disagree(world: World) {
+    let mut cluster = Cluster::new(&world, &[6000; 3]);
+    for restart_after_partition in [false, true] {
+        let leader = cluster.next_holder(None).await;
+        let followers = cluster.others(leader);
+        cluster.overrides = BTreeMap::from([(followers[0], 200)]);
+        if !restart_after_partition {
+            for id in &followers {
+                cluster.restart(*id, Crash::Power);
+            }
+            assert_eq!(cluster.observe(10 * WAIT).await, BTreeSet::from([Some(leader)]));
+        }
+        world.net().partition(&[leader], &followers);
+        if restart_after_partition {
+            for id in &followers {
+                cluster.restart(*id, Crash::Power);
+            }
+        }
+        cluster.next_holder(Some(leader)).await;
+        world.net().heal();
+        for id in world.members() {
+            cluster.overrides.insert(id, 6000);
+            cluster.restart(id, Crash::Process);
+        }
+        cluster.next_holder(None).await;
+        cluster.observe(2 * WAIT).await;
+    }
+}
+
+#[test]
+fn members_with_different_timeouts_keep_leader_lease_exclusive() {
+    for seed in 1..=2 {
+        let net = NetConfig { lost_one_in: 0, ..NetConfig::default() };
+        assert!(env::passes(WorldConfig { net, ..WorldConfig::new(seed) }, disagree), "seed {seed}");
+    }
+}
+
+/// Starts a cluster whose default timeout is too short for its network, and rescues it with an override.
+async fn far_apart(world: World) {
+    let mut cluster = Cluster::new(&world, &[]);
+    assert_eq!(cluster.observe(5 * WAIT).await, BTreeSet::from([None]));
+    for id in world.members() {
+        cluster.overrides.insert(id, 1500);
+        cluster.restart(id, Crash::Process);
+    }
+    let mut lost = None;
+    for _ in 0..2 {
+        let leader = cluster.next_holder(lost).await;
+        cluster.observe(2 * WAIT).await;
+        assert_eq!(cluster.observe(5 * WAIT).await, BTreeSet::from([Some(leader)]));
+        for id in world.members().into_iter().filter(|id| Some(*id) != lost) {
+            let put = Op::Put { key: Bytes::from("key"), value: Bytes::new(), lease: StoreLeaseId(0) };
+            let txn = Txn { success: vec![put], ..Txn::default() };
+            assert!(cluster.propose(id, Command::Txn(txn)).await, "a write through member {id}");
+        }
+        world.net().partition(&[leader], &cluster.others(leader));
+        lost = Some(leader);
+    }
+}
+
+#[test]
+fn override_needs_no_quorum_and_tolerates_a_failure_at_250_ms_round_trip_time() {
+    let delay = (Duration::from_millis(124), Duration::from_millis(126));
+    for seed in 1..=2 {
+        let net = NetConfig { delay, late_max: delay.1, lost_one_in: 0, ..NetConfig::default() };
+        assert!(env::passes(WorldConfig { net, ..WorldConfig::new(seed) }, far_apart), "seed {seed}");
     }
 }

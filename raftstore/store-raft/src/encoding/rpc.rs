@@ -64,7 +64,14 @@ pub(crate) struct Append {
     pub(crate) lease_left_ms: u64,
 }
 
-/// The reply to [`Append`].
+/// An [`Append`] whose acknowledgment promises to honor the leader's election timeout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TimedAppend {
+    pub(crate) election_millis: u32,
+    pub(crate) append: Append,
+}
+
+/// The reply to [`Append`] and [`TimedAppend`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendReply {
     Success,

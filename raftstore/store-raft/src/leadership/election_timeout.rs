@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use store_api::metrics::StoreCounters;
 use store_api::{Command, LogIndex, MemberId, Term, election_timeout};
 use store_env::{Env, PeerMethod, PeerNet};
 use tokio::sync::Notify;
@@ -26,6 +27,7 @@ use tokio::sync::Notify;
 use crate::config::ElectionProfile;
 use crate::encoding::rpc;
 use crate::leadership::status::Leadership;
+use crate::leadership::timeout_override::Promises;
 use crate::leadership::transfer;
 use crate::state::ReplicaState;
 use crate::storage::data_dir;
@@ -35,6 +37,8 @@ use crate::write::propose::Proposer;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum apply lag, in entries, at which a member counts as caught up.
 const LAG_MAX: u64 = 1_000;
+/// Number of round trips to a peer below which their latency is not judged.
+const SAMPLES_MIN: u64 = 20;
 
 /// A request for the version of the election timeout profile that a member is using.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +99,7 @@ pub(crate) struct ElectionTimeouts<E: Env> {
     state: Arc<ReplicaState<E>>,
     leadership: Arc<Leadership<E>>,
     proposer: Arc<Proposer<E>>,
+    promises: Arc<Promises<E>>,
     /// The profile version that this member runs; 0 if it has never adopted one.
     version: u64,
     /// Set when the leader asks this member to adopt the current profile.
@@ -103,12 +108,18 @@ pub(crate) struct ElectionTimeouts<E: Env> {
 }
 
 impl<E: Env> ElectionTimeouts<E> {
-    pub(crate) fn new(leadership: Arc<Leadership<E>>, proposer: Arc<Proposer<E>>, version: u64) -> Self {
+    pub(crate) fn new(
+        leadership: Arc<Leadership<E>>,
+        proposer: Arc<Proposer<E>>,
+        promises: Arc<Promises<E>>,
+        version: u64,
+    ) -> Self {
         let state = leadership.state.clone();
         ElectionTimeouts {
             state,
             leadership,
             proposer,
+            promises,
             version,
             adopt_requested: AtomicBool::new(false),
             restart: Notify::new(),
@@ -123,12 +134,32 @@ impl<E: Env> ElectionTimeouts<E> {
     /// Reconciles the election timeout until the replica stops. Runs in its own task, because polling peers
     /// can block.
     pub(crate) async fn run(&self) {
+        let mut has_warned = false;
         loop {
             if self.state.sleep_or_stop(INTERVAL).await.is_break() {
                 return;
             }
+            self.promises.update_record().await;
             self.reconcile().await;
+            has_warned = has_warned || self.warn_if_too_short();
         }
+    }
+
+    /// Logs a warning and returns true if the election timeout does not fit the measured network.
+    fn warn_if_too_short(&self) -> bool {
+        let mut peers = self.state.env.net().traffic();
+        peers.retain(|peer| peer.round_trips.count >= SAMPLES_MIN);
+        let recommended = election_timeout::recommended(&StoreCounters { peers, ..StoreCounters::default() });
+        let millis = self.state.config.timings.election_millis();
+        let is_too_short = election_timeout::is_too_short(millis, recommended);
+        if is_too_short {
+            tracing::warn!(
+                millis,
+                recommended,
+                "election timeout is too short for the round-trip time to a peer; raise --election-timeout"
+            );
+        }
+        is_too_short
     }
 
     /// Adopts the current profile if the leader asked for that and, on the leader, advances the rollout. Does
@@ -190,7 +221,7 @@ impl<E: Env> ElectionTimeouts<E> {
     fn current(&self) -> Option<ElectionProfile> {
         let setting = self.state.storage.reader.setting(election_timeout::CURRENT_SETTING);
         let election_millis = match setting.version {
-            0 => self.state.config.timings.election_millis(),
+            0 => u32::try_from(self.promises.cluster_timeout().as_millis()).ok()?,
             _ => election_timeout::decode(&setting)?,
         };
         Some(ElectionProfile { version: setting.version, election_millis })

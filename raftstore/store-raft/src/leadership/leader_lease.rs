@@ -22,6 +22,10 @@
 //! (see [`crate::leadership::election_timeout`]), so its lease lasts up to 3/4 of `V`'s `election_max`. In
 //! the first case, `V` still rejects votes for longer than that. In the second, `V` then waits for its full
 //! `election_max`.
+//!
+//! If a member's timeout is overridden, the earlier leader's may exceed `V`'s by any factor. `V` then promises,
+//! before it acknowledges, to behave in both cases as if it ran the leader's timeout
+//! ([`LeaseTracker::promise`]; see [`crate::leadership::timeout_override`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,6 +42,8 @@ pub(crate) struct LeaseTracker {
     voters: Vec<BTreeSet<MemberId>>,
     /// The last time this member acknowledged another leader. A restart counts as an acknowledgment.
     acknowledged: Option<BootInstant>,
+    /// The election timeouts, longer than its own, that this member has promised to honor, and when it last did.
+    promises: BTreeMap<Duration, BootInstant>,
     leading: Option<Leading>,
     /// The highest term in which this member has stepped down. Late acknowledgments up to this term are
     /// ignored.
@@ -63,6 +69,7 @@ impl LeaseTracker {
             lease,
             voters: Vec::new(),
             acknowledged: None,
+            promises: BTreeMap::new(),
             leading: None,
             stepped_down: Term(0),
             suspended: false,
@@ -104,6 +111,19 @@ impl LeaseTracker {
         self.acknowledged = Some(self.acknowledged.map_or(now, |before| before.max(now)));
     }
 
+    /// Promises to honor a leader's election `timeout` from `now` on.
+    pub(crate) fn promise(&mut self, now: BootInstant, timeout: Duration) {
+        self.promises.retain(|timeout, made| now < made.plus(*timeout));
+        let made = self.promises.entry(timeout).or_insert(now);
+        *made = (*made).max(now);
+    }
+
+    /// Returns the longest timeout whose promise has not run out. While there is one, this member must not vote.
+    pub(crate) fn longest_promise(&self, now: BootInstant) -> Option<Duration> {
+        let running = self.promises.iter().rfind(|(timeout, made)| now < made.plus(**timeout));
+        running.map(|(timeout, _)| *timeout)
+    }
+
     /// Gives up the lease in preparation for a leadership transfer.
     pub(crate) fn suspend(&mut self) {
         self.suspended = true;
@@ -123,8 +143,12 @@ impl LeaseTracker {
         if self.suspended {
             return None;
         }
-        let wait = if mixed_timeouts { self.lease * 2 } else { self.lease };
-        if self.acknowledged.is_some_and(|acknowledged| now < acknowledged.plus(wait)) {
+        let must_wait = |lease: Duration, since: BootInstant| {
+            now < since.plus(if mixed_timeouts { lease * 2 } else { lease })
+        };
+        if self.acknowledged.is_some_and(|acknowledged| must_wait(self.lease, acknowledged))
+            || self.promises.iter().any(|(timeout, made)| must_wait(*timeout / 2, *made))
+        {
             return None;
         }
         let sent = self.acknowledged_by_quorum(leading, now)?;
@@ -243,6 +267,21 @@ mod tests {
         tracker.record_ack(Term(2), MemberId(2), at(400));
         assert_eq!(tracker.held(at(549), true), None);
         assert!(tracker.held(at(550), true).is_some());
+    }
+
+    #[test]
+    fn promise_delays_votes_and_the_lease() {
+        let mut tracker = tracker();
+        let long = Duration::from_secs(2);
+        tracker.promise(at(100), long);
+        tracker.promise(at(200), long / 4);
+        tracker.record_ack(Term(2), MemberId(2), at(1050));
+        check_held(&tracker, 1099, None);
+        check_held(&tracker, 1100, Some(1275));
+        assert_eq!(
+            [300, 2099, 2100].map(|now| tracker.longest_promise(at(now))),
+            [Some(long), Some(long), None]
+        );
     }
 
     #[test]

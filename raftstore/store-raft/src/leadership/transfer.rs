@@ -34,7 +34,7 @@ pub(crate) async fn transfer_and_wait<E: Env>(
     if !started.is_ok_and(|started| started) {
         return Err(TransferError::NotLeader);
     }
-    let deadline = Deadline::<E>::after(TRANSFER_WAIT);
+    let deadline = Deadline::<E>::after(leadership.state.config.timings.scaled(TRANSFER_WAIT));
     loop {
         if leadership.state.leader().is_some_and(|now| now.term > leader.term) {
             return Ok(());

@@ -121,8 +121,8 @@ impl<E: Env> MembershipChanger<E> {
             return;
         }
         let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
-        let ended =
-            Deadline::<E>::after(FINISH_TIMEOUT).limit(self.state.raft.change_membership(no_change, false));
+        let ended = Deadline::<E>::after(self.state.config.timings.scaled(FINISH_TIMEOUT))
+            .limit(self.state.raft.change_membership(no_change, false));
         match ended.await {
             Some(Ok(_)) => tracing::info!("completed an interrupted membership change"),
             Some(Err(error)) => {

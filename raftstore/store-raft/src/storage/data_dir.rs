@@ -6,18 +6,20 @@
 //! | `log/` | the write-ahead log (WAL) |
 //! | `log.extent` | how far the WAL has reached, to detect the loss of its end |
 //! | `snapshots/` | snapshot files |
+//! | `promise` | the longest election timeout that the member has promised a leader to honor |
 //! | `quarantine` | present if the member diverged and must not start again |
 //! | `contradicted` | present if the cluster lost entries that this member has committed |
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use store_api::MemberId;
 use store_env::{Disk, DiskFile, Env, OpenMode};
 
-use crate::config::{ElectionProfile, ReplicaConfig};
+use crate::config::{ElectionProfile, ReplicaConfig, TimeoutOverride};
 use crate::encoding::codec::{self, CodecError};
 use crate::error::StartError;
 
@@ -120,13 +122,34 @@ pub(crate) async fn save_profile<E: Env>(
 async fn write<E: Env>(env: &E, identity: &Identity, profile: Option<ElectionProfile>) -> io::Result<()> {
     let body = encode(identity, profile);
     let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
+    replace(env, IDENTITY, bytes).await
+}
+
+/// Replaces the file `name` atomically and durably.
+async fn replace<E: Env>(env: &E, name: &str, bytes: Vec<u8>) -> io::Result<()> {
     let disk = env.disk();
-    let temporary = PathBuf::from(format!("{IDENTITY}.temporary"));
+    let temporary = PathBuf::from(format!("{name}.temporary"));
     let file = disk.open(&temporary, OpenMode::Write).await?;
     file.set_len(0).await?;
     file.write_at_and_sync(0, Bytes::from(bytes)).await?;
-    disk.rename(&temporary, Path::new(IDENTITY)).await?;
+    disk.rename(&temporary, Path::new(name)).await?;
     disk.sync_dir(Path::new("")).await
+}
+
+/// The file of [`crate::leadership::timeout_override`]. It contains a number of milliseconds.
+const PROMISE: &str = "promise";
+
+/// Records the election timeout that the member must honor after a restart.
+pub(crate) async fn save_promise<E: Env>(env: &E, timeout: Duration) -> io::Result<()> {
+    replace(env, PROMISE, timeout.as_millis().to_string().into_bytes()).await
+}
+
+/// Returns the value of [`save_promise`]: zero if there is none, and the longest possible one if it is damaged.
+pub(crate) async fn read_promise<E: Env>(env: &E) -> Result<Duration, StartError> {
+    let Some(text) = read_marker(env, PROMISE).await? else { return Ok(Duration::ZERO) };
+    let valid = TimeoutOverride::MILLIS_RANGE;
+    let millis = text.parse().ok().filter(|millis| valid.contains(millis)).unwrap_or(*valid.end());
+    Ok(Duration::from_millis(millis.into()))
 }
 
 /// Returns the total size of the files in `dir`, in bytes.

@@ -18,10 +18,10 @@ mod message;
 mod tls;
 mod traffic;
 
-pub use self::admin::{ANONYMOUS, add_learner, fetch_cluster_info, has_quorum, remove_member};
+pub use self::admin::{add_learner, fetch_cluster_info, has_quorum, remove_member};
 pub use self::client::TonicNet;
 pub use self::listener::{ListenError, PeerListener};
-pub use self::tls::{PeerAuth, PeerTls, TlsError, peer_name};
+pub use self::tls::{ANONYMOUS, PeerAuth, PeerTls, TlsError, peer_name};
 
 #[cfg(test)]
 mod tests;

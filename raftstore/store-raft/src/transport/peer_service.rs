@@ -12,17 +12,20 @@ use store_api::{Member, MemberId, Term};
 use store_env::{Env, PeerCallError, PeerMethod, PeerService};
 
 use crate::components::Components;
+use crate::config::TimeoutOverride;
 use crate::deadline::Deadline;
 use crate::encoding::codec::CodecError;
 use crate::encoding::raft_types::{Proposal, RaftLogId};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_id_from_stored};
 use crate::encoding::rpc::{
     self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, MembershipCall,
-    MembershipReply, SnapshotChunk, StatusReply, Transfer, TransferReply, VoteCall, VoteReply, refused,
+    MembershipReply, SnapshotChunk, StatusReply, TimedAppend, Transfer, TransferReply, VoteCall, VoteReply,
+    refused,
 };
 use crate::leadership::bootstrap;
 use crate::leadership::catch_up::Stage;
 use crate::maintenance::{contradiction, corruption_check};
+use crate::transport::grpc::ANONYMOUS;
 use crate::transport::snapshot_receiver::SnapshotReceiver;
 
 /// Upper bound on the timeout of a forwarded write.
@@ -48,24 +51,42 @@ impl<E: Env> PeerService for PeerHandler<E> {
         if let Some(reason) = replica.state.stop_reason() {
             return Err(refused(format!("replica has stopped: {reason}")));
         }
+        // Enough to join, repair or remove a member, but not to take part in consensus or to write.
+        let is_administrative =
+            matches!(method, PeerMethod::Introduce | PeerMethod::ReadIndex | PeerMethod::Membership);
+        if from == ANONYMOUS && !is_administrative {
+            return Err(refused(format!("a caller without a member ID cannot call {method:?}")));
+        }
         if matches!(method, PeerMethod::Forward | PeerMethod::ReadIndex) {
             replica.forwarded.record_client(from, replica.state.env.now());
         }
         match method {
-            PeerMethod::Append => append(&replica, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a)),
+            PeerMethod::Append => {
+                let timeout = replica.promises.cluster_timeout();
+                append(&replica, from, rpc::decode_call(&body)?, timeout).await.map(|a| rpc::encode(&a))
+            }
+            PeerMethod::TimedAppend => {
+                let call: TimedAppend = rpc::decode_call(&body)?;
+                if !TimeoutOverride::MILLIS_RANGE.contains(&call.election_millis) {
+                    return Err(refused("election timeout is out of range"));
+                }
+                let timeout = Duration::from_millis(call.election_millis.into());
+                append(&replica, from, call.append, timeout).await.map(|a| rpc::encode(&a))
+            }
             PeerMethod::Vote => {
-                vote(&replica, rpc::decode_call(&body)?, false).await.map(|a| rpc::encode(&a))
+                vote(&replica, from, rpc::decode_call(&body)?, false).await.map(|a| rpc::encode(&a))
             }
             PeerMethod::PreVote => {
-                vote(&replica, rpc::decode_call(&body)?, true).await.map(|a| rpc::encode(&a))
+                vote(&replica, from, rpc::decode_call(&body)?, true).await.map(|a| rpc::encode(&a))
             }
             PeerMethod::Snapshot => {
                 let chunk: SnapshotChunk = rpc::decode_call(&body)?;
+                check_sender(from, chunk.vote)?;
                 check_leader(&replica, chunk.vote, [chunk.last].into_iter()).await?;
                 self.snapshots.receive(&replica.state, from, chunk).await.map(|a| rpc::encode(&a))
             }
             PeerMethod::TransferLeader => {
-                transfer(&replica, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a))
+                transfer(&replica, from, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a))
             }
             PeerMethod::Forward => match rpc::decode_call(&body)? {
                 Forward::Propose { proposal, timeout_ms } => {
@@ -114,6 +135,14 @@ impl<E: Env> PeerService for PeerHandler<E> {
     }
 }
 
+/// Checks that the leader or candidate that a message names is the member that the transport authenticated.
+fn check_sender(from: MemberId, vote: VoteWire) -> Result<(), PeerCallError> {
+    if vote.member == from {
+        return Ok(());
+    }
+    Err(refused(format!("member {from} cannot act as member {}", vote.member)))
+}
+
 /// Checks that it is safe to accept data from a `leader` whose log has entries at `positions`.
 async fn check_leader<E: Env>(
     replica: &Components<E>,
@@ -127,11 +156,19 @@ async fn check_leader<E: Env>(
     contradiction::check_entries(&replica.state, leader, positions).await
 }
 
-async fn append<E: Env>(replica: &Components<E>, call: Append) -> Result<AppendReply, PeerCallError> {
+/// Handles an append from a leader whose lease relies on the election `timeout`.
+async fn append<E: Env>(
+    replica: &Components<E>,
+    from: MemberId,
+    call: Append,
+    timeout: Duration,
+) -> Result<AppendReply, PeerCallError> {
+    check_sender(from, call.vote)?;
     let positions: Vec<_> =
         call.previous.into_iter().chain(call.entries.iter().map(|entry| entry.at)).collect();
     let last = positions.last().copied();
     check_leader(replica, call.vote, positions.into_iter()).await?;
+    replica.promises.make(timeout).map_err(|reason| refused(format!("member cannot follow: {reason}")))?;
     let entries: Result<Vec<_>, CodecError> = call.entries.into_iter().map(EntryWire::into_entry).collect();
     let request = AppendEntriesRequest {
         vote: call.vote.vote(),
@@ -162,17 +199,24 @@ async fn append<E: Env>(replica: &Components<E>, call: Append) -> Result<AppendR
 
 async fn vote<E: Env>(
     replica: &Components<E>,
+    from: MemberId,
     call: VoteCall,
     pre: bool,
 ) -> Result<VoteReply, PeerCallError> {
+    check_sender(from, call.vote)?;
+    let cannot_vote = |reason| refused(format!("member cannot vote: {reason}"));
+    // A leader gives up its lease before a transfer.
+    let check_promises = || if call.transfer { Ok(()) } else { replica.promises.allow_vote() };
     let last = call.last.map(PositionWire::log_id);
     let allowed = replica.votes.allows(last.as_ref());
-    allowed.map_err(|reason| refused(format!("member cannot vote: {reason}")))?;
+    allowed.and_then(|()| check_promises()).map_err(cannot_vote)?;
     let request =
         VoteRequest { vote: call.vote.vote(), last_log_id: last, leadership_transfer: call.transfer };
     let response =
         if pre { replica.state.raft.pre_vote(request).await } else { replica.state.raft.vote(request).await };
     let response = response.map_err(|error| refused(error.to_string()))?;
+    // An append may have overtaken this request.
+    check_promises().map_err(cannot_vote)?;
     Ok(VoteReply {
         vote: VoteWire::of(&response.vote),
         granted: response.vote_granted,
@@ -180,7 +224,12 @@ async fn vote<E: Env>(
     })
 }
 
-async fn transfer<E: Env>(replica: &Components<E>, call: Transfer) -> Result<TransferReply, PeerCallError> {
+async fn transfer<E: Env>(
+    replica: &Components<E>,
+    from: MemberId,
+    call: Transfer,
+) -> Result<TransferReply, PeerCallError> {
+    check_sender(from, call.from)?;
     let last = call.last.map(PositionWire::log_id);
     let allowed = replica.votes.allows(last.as_ref());
     if call.to == replica.state.config.member.id {

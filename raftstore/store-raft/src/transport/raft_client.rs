@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use store_api::{LogIndex, Member, MemberId, Term};
-use store_env::{DiskFile, Env, PeerCallError, PeerMethod, PeerNet};
+use store_env::{BootInstant, DiskFile, Env, PeerCallError, PeerMethod, PeerNet};
 use tokio::sync::watch;
 
 use crate::config::ReplicaConfig;
@@ -26,8 +26,8 @@ use crate::deadline::Deadline;
 use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot, StoredMembership};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
 use crate::encoding::rpc::{
-    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, Transfer, TransferReply, VoteCall,
-    VoteReply,
+    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, TimedAppend, Transfer, TransferReply,
+    VoteCall, VoteReply,
 };
 use crate::leadership::leader_lease::LeaseTracker;
 use crate::leadership::monitor::MembershipSender;
@@ -49,11 +49,16 @@ const FULL_MESSAGE_BYTES: usize = 128 << 10;
 /// Number of consecutive timeouts of one snapshot chunk after which the transfer is handed back to openraft.
 const CHUNK_TIMEOUTS_MAX: u32 = 5;
 
+/// Time for which a peer that rejected a timed append is sent plain ones.
+const TIMED_APPEND_RETRY: Duration = Duration::from_secs(1);
+
 /// The state that the Raft clients share with the rest of the replica. openraft needs the clients at startup,
 /// before the replica's other components exist.
 pub(crate) struct ClientContext<E: Env> {
     pub(crate) env: E,
     pub(crate) config: Arc<ReplicaConfig>,
+    /// The election timeout that this member would run without an override.
+    pub(crate) cluster_timeout: Duration,
     pub(crate) snapshots: SnapshotStore<E>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) membership: MembershipSender,
@@ -72,6 +77,8 @@ pub(crate) struct RaftClient<E: Env> {
     context: Arc<ClientContext<E>>,
     to: Member,
     membership: watch::Receiver<Arc<StoredMembership>>,
+    /// The time until which appends are plain, because the peer rejected a timed one.
+    plain_until: BootInstant,
 }
 
 impl<E: Env> RaftNetworkFactory<Config<E>> for RaftClients<E> {
@@ -82,6 +89,7 @@ impl<E: Env> RaftNetworkFactory<Config<E>> for RaftClients<E> {
             context: self.context.clone(),
             to: self.context.config.resolve_member(MemberId(target), &node.0),
             membership: self.context.membership.subscribe(),
+            plain_until: BootInstant::default(),
         }
     }
 }
@@ -106,6 +114,24 @@ impl<E: Env> RaftClient<E> {
     ) -> Result<A, PeerCallError> {
         let reply = self.context.env.net().call(&self.to, method, rpc::encode(message), timeout).await?;
         rpc::decode_reply(&reply)
+    }
+
+    /// Sends an append. Returns the reply and the election timeout that an acknowledgment promises to honor.
+    async fn send_append(
+        &mut self,
+        mut append: Append,
+        timeout: Duration,
+    ) -> Result<(AppendReply, Duration), PeerCallError> {
+        let config = &self.context.config;
+        if config.timeout_override.is_some() && self.context.env.now() >= self.plain_until {
+            let timed = TimedAppend { election_millis: config.timings.election_millis(), append };
+            match self.call(PeerMethod::TimedAppend, &timed, timeout).await {
+                Err(PeerCallError::Refused(_)) => append = timed.append,
+                reply => return Ok((reply?, config.timings.election_max)),
+            }
+            self.plain_until = self.context.env.now().plus(TIMED_APPEND_RETRY);
+        }
+        Ok((self.call(PeerMethod::Append, &append, timeout).await?, self.context.cluster_timeout))
     }
 
     fn failed(&self, error: PeerCallError, action: RPCTypes, timeout: Duration) -> RPCError<Config<E>> {
@@ -304,12 +330,14 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
             committed: rpc.leader_commit.as_ref().map(PositionWire::of),
             lease_left_ms: self.context.tracker.lock().remaining(sent).as_millis() as u64,
         };
-        let reply: AppendReply = self
-            .call(PeerMethod::Append, &append, timeout)
+        let (reply, promised) = self
+            .send_append(append, timeout)
             .await
             .map_err(|error| self.failed(error, RPCTypes::AppendEntries, timeout))?;
         if !matches!(reply, AppendReply::HigherVote(_)) {
-            self.context.tracker.lock().record_ack(term, self.to.id, sent);
+            // Backdate the acknowledgment if it does not cover a whole lease.
+            let uncovered = self.context.config.timings.lease().saturating_sub(promised / 2);
+            self.context.tracker.lock().record_ack(term, self.to.id, sent.minus(uncovered));
         }
         Ok(match reply {
             AppendReply::Success => AppendEntriesResponse::Success,

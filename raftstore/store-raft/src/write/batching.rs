@@ -105,7 +105,7 @@ impl<E: Env> Batcher<E> {
                 in_flight.push(self.append_entry(taken).await);
                 taken = rest;
             }
-            let deadline = Deadline::<E>::after(ROUND_TIMEOUT);
+            let deadline = Deadline::<E>::after(self.state.config.timings.scaled(ROUND_TIMEOUT));
             for (applied, replies) in in_flight {
                 let timed_out = || ForwardReply::Unknown("timed out waiting for commit".to_owned());
                 let reply = deadline.limit(applied).await.unwrap_or_else(timed_out);

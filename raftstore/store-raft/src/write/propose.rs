@@ -132,7 +132,7 @@ impl<E: Env> Proposer<E> {
             };
             match attempt {
                 // The earlier copy may itself have used up the space, so wait for its result.
-                Attempt::Rejected(_) if maybe_appended.is_some() => delay = FORWARD_TIMEOUT,
+                Attempt::Rejected(_) if maybe_appended.is_some() => delay = self.forward_timeout(),
                 Attempt::Outcome(_) | Attempt::Rejected(_) | Attempt::Expired => break attempt,
                 Attempt::NotProposed { leader: named } => leader = named.or(leader),
                 Attempt::Unknown(reason) => maybe_appended = Some(reason),
@@ -161,7 +161,7 @@ impl<E: Env> Proposer<E> {
         let author =
             store_api::Author { user: "system:store".into(), verb: verb.into(), ..Default::default() };
         let context = WriteContext { author, fence: Some(term) };
-        let deadline = Deadline::<E>::after(FORWARD_TIMEOUT);
+        let deadline = Deadline::<E>::after(self.forward_timeout());
         let envelope = self.envelope(command, context)?;
         let proposal = self.encode(&envelope)?;
         let mut pending = self.state.storage.progress.register(envelope.id.sequence);
@@ -174,6 +174,10 @@ impl<E: Env> Proposer<E> {
             }
             Attempt::Unknown(reason) => Err(WriteError::Unknown(reason)),
         }
+    }
+
+    fn forward_timeout(&self) -> Duration {
+        self.state.config.timings.scaled(FORWARD_TIMEOUT)
     }
 
     fn envelope(&self, command: Command, context: WriteContext) -> Result<Envelope, WriteError> {
@@ -231,7 +235,7 @@ impl<E: Env> Proposer<E> {
         let Some(leader) = self.state.leader().filter(|leader| !leader.is_self) else {
             return Attempt::NotProposed { leader: None };
         };
-        let timeout = deadline.left().min(FORWARD_TIMEOUT);
+        let timeout = deadline.left().min(self.forward_timeout());
         let timeout_ms = timeout.as_millis() as u64;
         let call = Forward::Propose { proposal: proposal.bytes.clone(), timeout_ms };
         let call =

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::encoding::rpc::{self, ClusterInfo, MembershipCall, MembershipReply, ReadIndexReply};
 use crate::transport::grpc::client::{TonicNet, connect};
 use crate::transport::grpc::message::Call;
-use crate::transport::grpc::tls::PeerAuth;
+use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth};
 
 /// Timeout for fetching cluster information.
 const CLUSTER_INFO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,13 +20,11 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying after every member has been tried.
 const CHANGE_RETRY: Duration = Duration::from_millis(200);
-/// The member ID used by a caller that has no ID or does not know it.
-pub const ANONYMOUS: MemberId = MemberId(0);
 
 /// Fetches the cluster ID and member list from the member at `address`, without requiring a member ID.
 ///
-/// If members authenticate with per-member certificates, `auth` must hold the certificate of [`ANONYMOUS`]
-/// and be [`PeerAuth::Ca`], because the ID of the responding member is not known either.
+/// If members authenticate with per-member certificates, `auth` must hold the certificate of [`ANONYMOUS`].
+/// The responding member is verified by host name, because its ID is not known either.
 pub async fn fetch_cluster_info(auth: PeerAuth, address: &str) -> Result<ClusterInfo, String> {
     let connection = connect(auth, ANONYMOUS, address).await?;
     let call = Call::new(ANONYMOUS, ANONYMOUS, PeerMethod::Introduce, Bytes::new());

@@ -188,7 +188,17 @@ impl PeerNet for TonicNet {
             match &called {
                 Ok(Ok(reply)) => {
                     counts.add_bytes(sent, reply.len());
-                    counts.round_trips.observe(started.elapsed());
+                    // These wait for a quorum or carry bulk data, so they say little about the link.
+                    let is_long = matches!(
+                        method,
+                        PeerMethod::Forward
+                            | PeerMethod::ReadIndex
+                            | PeerMethod::Membership
+                            | PeerMethod::Snapshot
+                    );
+                    if !is_long {
+                        counts.round_trips.observe(started.elapsed());
+                    }
                 }
                 _ => drop(counts.failures.fetch_add(1, Ordering::Relaxed)),
             }

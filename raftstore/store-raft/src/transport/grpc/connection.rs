@@ -17,12 +17,16 @@ use tokio_rustls::TlsConnector;
 use tonic::Status;
 
 use crate::transport::grpc::message::{Call, PATH, Reply, framed, received};
-use crate::transport::grpc::tls::{PeerAuth, host_name, peer_name, server_name};
+use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth, host_name, peer_name, server_name};
 
-/// Timeout for connecting, including the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval and timeout of keepalive pings.
-const KEEPALIVE: Duration = Duration::from_secs(1);
+/// Timeout of the TCP handshake, which takes one round trip. A new attempt is as quick as a retransmitted SYN.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of the TLS handshake.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval of keepalive pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout of a keepalive ping. On a distant link, it can wait many round trips behind a snapshot chunk.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// HTTP/2 flow control windows, per stream and per connection.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
@@ -55,22 +59,26 @@ impl Drop for Connection {
 
 impl Connection {
     pub(crate) async fn open(auth: PeerAuth, to: MemberId, address: &str) -> Result<Connection, String> {
-        let open = async {
-            let stream = TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
-            stream.set_nodelay(true).map_err(|error| error.to_string())?;
+        let timed_out = |limit: Duration| format!("{address}: connect timed out after {limit:?}");
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
+            .await
+            .map_err(|_| timed_out(CONNECT_TIMEOUT))?
+            .map_err(|error| format!("{address}: {error}"))?;
+        stream.set_nodelay(true).map_err(|error| error.to_string())?;
+        let secure = async {
             let (tls, name) = match auth {
                 PeerAuth::Plain => return Ok(Box::new(stream) as Box<dyn PeerStream>),
-                PeerAuth::Member(tls) => (tls, server_name(to)),
-                PeerAuth::Ca(tls) => (tls, host_name(address)?),
+                PeerAuth::Member(tls) if to != ANONYMOUS => (tls, server_name(to)),
+                PeerAuth::Member(tls) | PeerAuth::Ca(tls) => (tls, host_name(address)?),
             };
             let secured = TlsConnector::from(tls.client).connect(name, stream).await;
             secured
                 .map(|stream| Box::new(stream) as Box<dyn PeerStream>)
                 .map_err(|error| format!("{address}: TLS handshake failed: {}", tls_failure(&error)))
         };
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, open)
+        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, secure)
             .await
-            .map_err(|_| format!("{address}: connect timed out after {CONNECT_TIMEOUT:?}"))??;
+            .map_err(|_| timed_out(HANDSHAKE_TIMEOUT))??;
         let (send, mut connection) = Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -155,8 +163,8 @@ async fn read_reply(response: ResponseFuture) -> Result<Reply, String> {
 /// Sends keepalive pings and completes when one fails or times out.
 pub(crate) async fn keepalive_failure(mut pings: PingPong) {
     loop {
-        tokio::time::sleep(KEEPALIVE).await;
-        let reply = tokio::time::timeout(KEEPALIVE, pings.ping(Ping::opaque())).await;
+        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+        let reply = tokio::time::timeout(KEEPALIVE_TIMEOUT, pings.ping(Ping::opaque())).await;
         if !matches!(reply, Ok(Ok(_))) {
             return;
         }

@@ -24,13 +24,11 @@ use tonic::Status;
 
 use crate::transport::grpc::client::TonicNet;
 use crate::transport::grpc::connection::{
-    CONNECTION_WINDOW_BYTES, FRAME_BYTES, STREAM_WINDOW_BYTES, keepalive_failure,
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES, HANDSHAKE_TIMEOUT, STREAM_WINDOW_BYTES, keepalive_failure,
 };
 use crate::transport::grpc::message::{Call, PATH, Reply, framed, method, received};
 use crate::transport::grpc::tls::{PeerAuth, member_of};
 
-/// Timeout of the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connection limit, far above what a cluster needs. A further connection displaces a handshake, or is closed.
 const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of concurrent calls per connection.

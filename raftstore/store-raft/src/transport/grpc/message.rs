@@ -109,7 +109,7 @@ impl Reply {
 }
 
 /// The wire number of each method. Numbers are never reused.
-const METHODS: [(u32, PeerMethod); 14] = [
+const METHODS: [(u32, PeerMethod); 15] = [
     (1, PeerMethod::Append),
     (2, PeerMethod::Vote),
     (3, PeerMethod::PreVote),
@@ -124,6 +124,7 @@ const METHODS: [(u32, PeerMethod); 14] = [
     (12, PeerMethod::StateHash),
     (13, PeerMethod::Profile),
     (14, PeerMethod::Voters),
+    (15, PeerMethod::TimedAppend),
 ];
 
 fn number(method: PeerMethod) -> u32 {

@@ -89,7 +89,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of attempts when connecting times out.
 const TRIES: u32 = 20;
 
-/// Makes a call, retrying on connect timeouts. That timeout is only 500 ms, and a loaded test machine can
+/// Makes a call, retrying on connect timeouts. That timeout is only a second, and a loaded test machine can
 /// stall for longer.
 async fn call_with_retry(
     net: &TonicNet,

@@ -10,6 +10,8 @@ use store_api::MemberId;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const SUFFIX: &str = ".peer.xebec";
+/// The member ID used by a caller that has no ID or does not know it.
+pub const ANONYMOUS: MemberId = MemberId(0);
 
 /// Returns the DNS name that identifies a member in its peer certificate.
 pub fn peer_name(id: MemberId) -> String {
@@ -21,6 +23,8 @@ pub fn peer_name(id: MemberId) -> String {
 pub struct PeerTls {
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
+    /// Whether the certificate contains a [`peer_name`].
+    names_member: bool,
 }
 
 /// The way peers authenticate each other.
@@ -33,6 +37,13 @@ pub enum PeerAuth {
     Ca(PeerTls),
     /// Plain TCP without authentication, for members on a single machine.
     Plain,
+}
+
+impl PeerAuth {
+    /// Returns [`PeerAuth::Member`] if the certificate contains a [`peer_name`], and otherwise [`PeerAuth::Ca`].
+    pub fn for_certificate(tls: PeerTls) -> PeerAuth {
+        if tls.names_member { PeerAuth::Member(tls) } else { PeerAuth::Ca(tls) }
+    }
 }
 
 impl From<PeerTls> for PeerAuth {
@@ -72,6 +83,7 @@ impl PeerTls {
         }
         let roots = Arc::new(roots);
         let chain = read("the peer certificate", certificate)?;
+        let names_member = chain.first().and_then(member_of).is_some();
         let key = || {
             PrivateKeyDer::from_pem_slice(key)
                 .map_err(|source| TlsError::Pem { what: "the peer private key", source })
@@ -95,7 +107,7 @@ impl PeerTls {
             .map_err(|error| unusable(&error))?;
         server.alpn_protocols = vec![b"h2".to_vec()];
         client.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(PeerTls { client: Arc::new(client), server: Arc::new(server) })
+        Ok(PeerTls { client: Arc::new(client), server: Arc::new(server), names_member })
     }
 }
 
