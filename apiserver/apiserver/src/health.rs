@@ -17,12 +17,15 @@ use crate::response;
 
 /// Maximum time for a linearizable read before the server is reported as not ready.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(800);
+/// Upper limit of that time for distant masters, where it follows the election timeout.
+const DISTANT_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the result of a quorum probe is cached.
 const QUORUM_MAX_AGE: Duration = Duration::from_millis(800);
 
 /// State of the readiness checks.
 pub(crate) struct Readiness {
     store: StoreHandle,
+    quorum_timeout: Duration,
     bootstrapped: AtomicBool,
     /// Time and result of the last quorum probe. The lock makes concurrent callers share one probe.
     quorum: Mutex<Option<(Instant, Result<(), String>)>>,
@@ -30,7 +33,9 @@ pub(crate) struct Readiness {
 
 impl Readiness {
     pub(crate) fn new(store: StoreHandle) -> Readiness {
-        Readiness { store, bootstrapped: AtomicBool::new(false), quorum: Mutex::new(None) }
+        let election_timeout = Duration::from_millis(store.status().election_millis.into());
+        let quorum_timeout = election_timeout.clamp(QUORUM_TIMEOUT, DISTANT_QUORUM_TIMEOUT);
+        Readiness { store, quorum_timeout, bootstrapped: AtomicBool::new(false), quorum: Mutex::new(None) }
     }
 
     /// Checks that a linearizable read succeeds. The result is cached for [`QUORUM_MAX_AGE`].
@@ -41,8 +46,8 @@ impl Readiness {
         {
             return result.clone();
         }
-        let probe = self.store.barrier(Consistency::Linearizable, QUORUM_TIMEOUT);
-        let result = match tokio::time::timeout(QUORUM_TIMEOUT, probe).await {
+        let probe = self.store.barrier(Consistency::Linearizable, self.quorum_timeout);
+        let result = match tokio::time::timeout(self.quorum_timeout, probe).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err("no quorum: linearizable read timed out".to_owned()),

@@ -8,3 +8,4 @@ pub(crate) mod node_monitor;
 pub(crate) mod object;
 pub(crate) mod point_in_time;
 pub(crate) mod store_endpoint;
+pub(crate) mod timeouts;

@@ -2,6 +2,7 @@
 
 pub(crate) mod agents;
 pub(crate) mod api_server;
+pub(crate) mod api_watchdog;
 pub(crate) mod audit_log;
 pub(crate) mod etcd_api;
 pub(crate) mod join_endpoint;

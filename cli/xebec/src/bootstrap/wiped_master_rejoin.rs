@@ -10,11 +10,12 @@ use anyhow::{Error, Result, anyhow};
 use store::{MemberId, Store};
 
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
+use crate::flags::timeouts::TimeoutArgs;
 use crate::pki::peer_tls::{peer_tls, tls_config};
 use crate::pki::x509;
 
 /// Starts the master's store member. If the master has no data, this waits until another master responds.
-pub(crate) async fn start_member(config: &MasterConfig) -> Result<Store> {
+pub(crate) async fn start_member(config: &MasterConfig, timeouts: &TimeoutArgs) -> Result<Store> {
     x509::ensure_signed(&config.dir.join("peer.crt"), &config.pki.join("peer-ca.crt"))?;
     x509::ensure_signed(&config.dir.join("apiserver.crt"), &config.pki.join("ca.crt"))?;
     let address = config.peer_address()?;
@@ -27,7 +28,7 @@ pub(crate) async fn start_member(config: &MasterConfig) -> Result<Store> {
             peer_tls(&pki_dir, id, address.ip())
         }
     };
-    let builder = config.store_builder(&config.data_dir()).listen_peers(address);
+    let builder = timeouts.apply(config.store_builder(&config.data_dir()))?.listen_peers(address);
     let started = builder.per_member_tls(move |id| Ok(load_tls(id)?)).start().await;
     started.map_err(|error| explain(config, error))
 }

@@ -154,6 +154,13 @@ impl Admin {
         Ok((!status.is_success()).then_some(reason))
     }
 
+    /// Succeeds if the master at `url` completes a linearizable read, which takes a quorum.
+    pub(crate) async fn confirm_quorum(&self, url: &str) -> Result<()> {
+        let (status, body) = self.send(get(&url.parse()?, "/api/v1/namespaces/default")?).await?;
+        ensure!(status.is_success() || status == StatusCode::NOT_FOUND, "{}", String::from_utf8_lossy(&body));
+        Ok(())
+    }
+
     /// Returns the leader lease as seen by the master at `url`.
     pub(crate) async fn leader(&self, url: &str) -> Result<Leader> {
         let (status, body) = self.send(get(&url.parse()?, LEADER_PATH)?).await?;

@@ -23,8 +23,10 @@ use crate::bootstrap::wiped_master_rejoin;
 use crate::flags::identity::IdentityArgs;
 use crate::flags::networking::NetworkingArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
+use crate::flags::timeouts::TimeoutArgs;
 use crate::master::agents::{self, Agents};
 use crate::master::api_server::start_api_server;
+use crate::master::api_watchdog::ApiWatchdog;
 use crate::master::audit_log::{AuditLog, Limits};
 use crate::master::etcd_api;
 use crate::master::readiness;
@@ -57,6 +59,8 @@ pub(crate) struct MasterArgs {
     identity: Box<IdentityArgs>,
     #[command(flatten)]
     nodes: NodeMonitorArgs,
+    #[command(flatten)]
+    timeouts: TimeoutArgs,
 }
 
 /// Flags for a standalone master, which is one that `xebec up` does not manage.
@@ -161,7 +165,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
     let audit = args.audit.open()?;
     let identity = args.identity.load().await?;
     let store = tokio::select! {
-        started = TokioContext::new(wiped_master_rejoin::start_member(config), runtimes.store.handle().clone()) => started?,
+        started = TokioContext::new(wiped_master_rejoin::start_member(config, &args.timeouts), runtimes.store.handle().clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
@@ -185,6 +189,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         let _guard = runtimes.agents.enter();
         Agents::start(settings, &server, store.handle())?
     };
+    let watchdog = ApiWatchdog::start(config, store.client(), runtimes.store.handle())?;
     let exit = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
@@ -194,6 +199,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         never = identity.reload() => match never {},
         never = readiness::announce(store.handle(), &config.member) => match never {},
     };
+    watchdog.stop().await;
     agents.stop().await;
     if let Some(etcd) = etcd {
         etcd.shutdown().await;

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -80,6 +82,7 @@ pub(crate) fn run(status: &Status) -> Result<ExitCode> {
     let (verdict, reasons) = verdict::judge(&report);
     report["verdict"] = json!(verdict.name());
     report["reasons"] = json!(reasons);
+    report["warnings"] = json!(verdict::warnings(&report));
     match status.output {
         Some(Output::Json) => writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?,
         output => out.write_all(render(&report, output == Some(Output::Wide)).as_bytes())?,
@@ -100,7 +103,11 @@ async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
         }
         (member, lease)
     });
-    let responses: Vec<(Value, Value)> = join_all(queries).await;
+    // Readiness is cached and a lease outlasts its quorum, so only a read that starts now proves a quorum.
+    let reads: FuturesUnordered<_> = masters.urls.iter().map(|(_, url)| admin.confirm_quorum(url)).collect();
+    let confirmed = timeout_at(deadline, reads.any(|read| std::future::ready(read.is_ok())));
+    let (responses, confirmed): (Vec<(Value, Value)>, _) = tokio::join!(join_all(queries), confirmed);
+    let has_quorum = confirmed == Ok(true) || nodes.initialized();
     let newest = responses.iter().filter_map(|(member, _)| member["revision"].as_u64()).max().unwrap_or(0);
     let members: Vec<Value> = responses
         .iter()
@@ -116,12 +123,13 @@ async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
     let lease = responses
         .into_iter()
         .map(|(_, lease)| lease)
-        .filter(|lease| lease["self"] == true)
+        .filter(|lease| has_quorum && lease["self"] == true)
         .max_by_key(|lease| lease["term"].as_u64());
     let summary = |node: &Value| json!({"name": node["metadata"]["name"], "ready": is_ready(node)});
     let nodes: Option<Vec<Value>> = nodes.get().map(|nodes| nodes.iter().map(summary).collect());
     Ok(json!({
         "cluster": masters.cluster,
+        "quorum": has_quorum,
         "members": members,
         "leaderLease": lease.map(|lease| json!({
             "holder": lease["holder"],
@@ -246,6 +254,8 @@ fn render(report: &Value, wide: bool) -> String {
     lines.extend([String::new(), format!("verdict: {}", text(&report["verdict"]))]);
     let reasons = report["reasons"].as_array().into_iter().flatten();
     lines.extend(reasons.map(|reason| format!("  {}", text(reason))));
+    let warnings = report["warnings"].as_array().into_iter().flatten();
+    lines.extend(warnings.map(|warning| format!("warning: {}", text(warning))));
     lines.join("\n") + "\n"
 }
 
@@ -268,6 +278,31 @@ fn mean_sync(member: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bootstrap::multi_host::{self, NewCluster, SetupOptions};
+    use crate::networking::Networking;
+
+    /// A listener that never accepts looks like a host that is powered off: nothing ever comes back.
+    #[tokio::test(start_paused = true)]
+    async fn silent_masters_mean_no_quorum_within_three_seconds() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let new_cluster = Some(NewCluster {
+            masters: vec!["a=10.0.0.1".parse().expect("NAME=ADDRESS")],
+            networking: Networking::for_tests(),
+        });
+        let options =
+            SetupOptions { name: "a".to_owned(), dir: dir.path().to_owned(), address: None, new_cluster };
+        multi_host::prepare(&options, time::OffsetDateTime::now_utc())?;
+        let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let url = format!("https://{}", silent.local_addr()?);
+        let urls = ["a", "b", "c"].map(|name| (name.to_owned(), url.clone())).to_vec();
+        let masters = Masters { urls, ..Masters::load(dir.path())? };
+
+        let started = Instant::now();
+        let report = report(&ClusterDir::new(dir.path())?, &masters).await?;
+        assert!(started.elapsed() < Duration::from_secs(3));
+        assert_eq!(verdict::judge(&report).0, verdict::Verdict::NoQuorum, "{report}");
+        Ok(())
+    }
 
     #[test]
     fn wide_output_adds_columns_that_are_blank_for_unreachable_masters() {

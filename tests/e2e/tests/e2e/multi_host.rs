@@ -231,9 +231,29 @@ fn recover_from_two_lost_hosts(dir: &Path, hosts: &[Host], kubectl: &Kubectl) ->
         })
     };
     wait_for_voters(3)?;
+    let start_fourth = || master(dir, "master-4", &hosts[2], &["--address", hosts[2].address()]);
+    drop(running.pop());
+    eventually("the stopped master is listed as unreachable", READY, || {
+        let members = xebec(&["member", "list", "--dir", &first])?.ok()?;
+        let is_dead = |line: &str| line.starts_with("master-4") && line.contains("unreachable");
+        ensure!(members.lines().any(is_dead), "{members}");
+        Ok(())
+    })?;
+    running.push(start_fourth()?);
+    wait_for_voters(3)?;
     xebec(&["member", "remove", "master-4", "--dir", &first])?.ok()?;
     drop(running.pop());
     wait_for_voters(2)?;
+
+    let log = dir.join("master-4.log");
+    fs::remove_file(&log)?;
+    let _removed = start_fourth()?;
+    let logged = eventually("the removed master reports that it cannot serve", 2 * READY, || {
+        let logged = fs::read_to_string(&log)?;
+        ensure!(logged.contains("master cannot serve"), "{logged}");
+        Ok(logged)
+    })?;
+    ensure!(!logged.contains("master is serving"), "{logged}");
     Ok(running)
 }
 

@@ -26,9 +26,7 @@ impl Verdict {
 pub(super) fn judge(report: &Value) -> (Verdict, Vec<String>) {
     let list = |field: &str| report[field].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut reasons: Vec<String> = list("members").iter().filter_map(master_problem).collect();
-    // Readiness includes a linearizable read, so either of these proves a quorum.
-    let has_holder = !report["leaderLease"].is_null();
-    if !has_holder && !list("members").iter().any(|member| member["ready"] == true) {
+    if report["quorum"] != true {
         reasons.push(
             "to restore the quorum, start the stopped masters or repair the network between them; if most \
              masters are permanently lost, stop the others and run `xebec recover --plan`"
@@ -36,7 +34,7 @@ pub(super) fn judge(report: &Value) -> (Verdict, Vec<String>) {
         );
         return (Verdict::NoQuorum, reasons);
     }
-    if !has_holder {
+    if report["leaderLease"].is_null() {
         reasons.push("no reachable master holds the leader lease".to_owned());
     }
     if report["nodes"].is_null() {
@@ -45,6 +43,30 @@ pub(super) fn judge(report: &Value) -> (Verdict, Vec<String>) {
     let unready = list("nodes").iter().filter(|node| node["ready"] != true);
     reasons.extend(unready.map(|node| format!("node {} is not ready", text(&node["name"]))));
     (if reasons.is_empty() { Verdict::Healthy } else { Verdict::Degraded }, reasons)
+}
+
+/// Returns advice about election timeouts. It rests on measurements that a burst of load can distort, so it does
+/// not change the verdict.
+pub(super) fn warnings(report: &Value) -> Vec<String> {
+    let members = report["members"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let millis = |member: &Value, field: &str| u32::try_from(member[field].as_u64()?).ok();
+    let too_short = |member: &Value| {
+        let running = millis(member, "electionMilliseconds")?;
+        let recommended = millis(member, "recommendedElectionMilliseconds")?;
+        store::is_election_timeout_too_short(running, recommended).then(|| {
+            format!(
+                "the election timeout of {running} ms is too short for the network or disk latency that {} \
+                 measures; restart the masters one at a time with --election-timeout {recommended}",
+                text(&member["name"])
+            )
+        })
+    };
+    let mut warnings: Vec<String> = members.iter().filter_map(too_short).collect();
+    let running = members.iter().filter_map(|member| millis(member, "electionMilliseconds"));
+    if let Some((min, max)) = running.clone().min().zip(running.max()).filter(|(min, max)| min != max) {
+        warnings.push(format!("election timeouts range from {min} to {max} ms; use the same on all masters"));
+    }
+    warnings
 }
 
 fn master_problem(member: &Value) -> Option<String> {
@@ -70,6 +92,7 @@ mod tests {
     #[test]
     fn every_fault_changes_the_verdict_and_is_named() {
         let healthy = json!({
+            "quorum": true,
             "members": [
                 {"name": "a", "role": "Leader", "ready": true},
                 {"name": "b", "role": "Follower", "ready": true},
@@ -94,5 +117,21 @@ mod tests {
         let (verdict, reasons) =
             judge(&json!({"members": [{"name": "a", "role": "Leader", "ready": false}]}));
         assert!(verdict == Verdict::NoQuorum && reasons.concat().contains("xebec recover"), "{reasons:?}");
+        // Just after the quorum is lost, masters still report readiness and a lease.
+        let mut report = healthy;
+        report["quorum"] = json!(false);
+        assert_eq!(judge(&report).0, Verdict::NoQuorum);
+    }
+
+    #[test]
+    fn timeouts_that_are_too_short_or_differ_are_reported() {
+        let warn = |timeouts: &[(u32, u32)]| {
+            let member = |(running, recommended): &(u32, u32)| json!({"name": "a", "electionMilliseconds": running, "recommendedElectionMilliseconds": recommended});
+            warnings(&json!({"members": timeouts.iter().map(member).collect::<Vec<_>>()})).concat()
+        };
+        assert_eq!(warn(&[(330, 330), (330, 600)]), "");
+        assert_eq!(warn(&[(100, 330)]), "");
+        assert!(warn(&[(330, 1030)]).contains("--election-timeout 1030"));
+        assert!(warn(&[(330, 330), (1500, 330)]).contains("from 330 to 1500 ms"));
     }
 }

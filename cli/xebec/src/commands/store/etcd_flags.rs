@@ -17,7 +17,6 @@ const IGNORED_FLAGS: &[&str] = &[
     "backend-batch-interval",
     "backend-batch-limit",
     "backend-bbolt-freelist-type",
-    "election-timeout",
     "enable-grpc-gateway",
     "enable-log-rotation",
     "experimental-compact-hash-check-enabled",
@@ -31,7 +30,6 @@ const IGNORED_FLAGS: &[&str] = &[
     "grpc-keepalive-interval",
     "grpc-keepalive-min-time",
     "grpc-keepalive-timeout",
-    "heartbeat-interval",
     "initial-election-tick-advance",
     "log-level",
     "log-outputs",
@@ -163,10 +161,7 @@ impl IgnoredFlags {
     pub(crate) fn report(&self) {
         if !self.0.is_empty() {
             let flags = format!("--{}", self.0.join(" --"));
-            tracing::warn!(
-                flags,
-                "ignoring etcd flags that have no effect; use `xebec store profile` to set the election timeout"
-            );
+            tracing::warn!(flags, "ignoring etcd flags that have no effect");
         }
     }
 }

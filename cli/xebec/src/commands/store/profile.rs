@@ -15,7 +15,7 @@ use crate::output::{format, table};
 ///
 /// Shows the member's current timeout, the cluster's target, and a recommendation based on the member's
 /// measurements. The leader lease lasts half the election timeout. Members apply a change with a rolling
-/// restart, in several steps if the change is large.
+/// restart, in several steps if the change is large. A member started with --election-timeout keeps that value.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Profile {
     /// Set the election timeout of all members (e.g. 500ms).

@@ -16,6 +16,7 @@ use store::{Bootstrap, Builder, Cluster, Exit, PeerTls, Store};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::store::etcd_flags::{self, CompactionMode, IgnoredFlags, Url};
+use crate::flags::timeouts::TimeoutArgs;
 use crate::process;
 
 /// Flags of a store member. They are named after etcd's and read the same environment variables.
@@ -133,6 +134,8 @@ pub(crate) struct StoreArgs {
     #[arg(long)]
     worker_threads: Option<usize>,
     #[command(flatten)]
+    timeouts: TimeoutArgs,
+    #[command(flatten)]
     ignored_flags: IgnoredFlags,
 }
 
@@ -199,7 +202,7 @@ impl StoreArgs {
         let urls = Url::parse_all(&self.listen_peer_urls)?;
         let tls = urls.first().context("--listen-peer-urls must not be empty")?.tls;
         ensure!(urls.iter().all(|url| url.tls == tls), "--listen-peer-urls has both http and https");
-        let builder = Store::builder(self.data_dir());
+        let builder = self.timeouts.apply(Store::builder(self.data_dir()))?;
         let mut builder =
             if tls { builder.peer_tls(self.peer_tls()?) } else { builder.insecure_loopback_peers() };
         let cluster = if builder.has_data().await? { self.cluster()? } else { self.initial_cluster()? };
@@ -358,6 +361,22 @@ mod tests {
         let args = args(&["--data-dir", &dir.path().to_string_lossy()])?;
         let error = explain(&args, args.builder().await?.start().await.expect_err("etcd's data directory"));
         assert!(error.to_string().contains("xebec snapshot restore"), "{error}");
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn timeout_flags_take_effect_or_are_rejected() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let start = async |flags: &[&str]| {
+            let store = args(flags)?.timeouts.apply(Store::builder(dir.path()))?.start().await?;
+            let millis = store.status().election_millis;
+            store.shutdown().await;
+            anyhow::Ok(millis)
+        };
+        assert_eq!(start(&["--election-timeout", "1500", "--heartbeat-interval", "150"]).await?, 1500);
+        let error =
+            start(&["--election-timeout=400", "--heartbeat-interval=100"]).await.expect_err("too close");
+        assert!(format!("{error:#}").contains("a fifth of the election timeout"), "{error:#}");
         Ok(())
     }
 
