@@ -153,10 +153,13 @@ fn config(store: &Store) -> Result<ApiServerConfig> {
         kinds: kinds::SharedCatalog::default(),
         environment: Arc::new(SystemEnvironment),
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, Vec::new())?),
+        token_authenticators: Vec::new(),
+        authorizer_chain: None,
         admission: admission::Admission::new(),
         service_ranges: ServiceRanges { cidr: "10.96.0.0/16".parse()?, node_ports: 30000..=32767 },
         extensions: Vec::new(),
         nodes: None,
+        front_proxy: None,
         audit: None,
         drain: Duration::ZERO,
     })
