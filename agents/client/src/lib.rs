@@ -41,6 +41,7 @@ pub use k8s_openapi;
 pub use kube;
 pub use leader_election::runner::while_held;
 pub use leader_election::{HeldLease, Leader};
+pub use resources::zero_values;
 pub use tls::{ClientTls, Trust};
 pub use transport::{ConnectConfig, ConnectError, Connection};
 pub use workqueue::{WorkItem, Workqueue, catch_panic};

@@ -39,6 +39,7 @@ use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::keys_of;
 use crate::framework::key_state::KeyState;
 use crate::framework::resource_monitors::ResourceMonitors;
+use crate::util::stored_form::equivalent;
 use behavior::History;
 use custom_metrics::MetricError;
 use replica_calculator::{CalculatorInput, MetricGoal, Proposal, propose, samples};
@@ -520,7 +521,10 @@ impl HpaSync<'_> {
 
     /// Appends the status update last, because it reports the preceding actions.
     fn finish(mut self) -> Vec<Action> {
-        if Some(&self.status) != self.view.autoscaler.status.as_ref() {
+        let old = self.view.autoscaler.status.as_ref();
+        if !old
+            .is_some_and(|old| equivalent("autoscaling/v2.HorizontalPodAutoscalerStatus", old, &self.status))
+        {
             self.actions.push(Action::status(self.view.autoscaler, json!(self.status)));
         }
         self.actions

@@ -37,6 +37,7 @@ use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadContro
 use crate::util::pod::{
     count_i32, is_active, is_finished as pod_is_finished, is_ready, is_terminating, positive,
 };
+use crate::util::stored_form::equivalent;
 use indexes::Indexes;
 use outcome::{Outcome, is_finished};
 use pod_state::{completion_index, is_failed};
@@ -209,7 +210,7 @@ impl<'a> JobSync<'a> {
         }
         let mut actions = Vec::new();
         let status = self.finish_status();
-        if Some(&status) != self.job.status.as_ref() {
+        if !self.job.status.as_ref().is_some_and(|old| equivalent("batch/v1.JobStatus", old, &status)) {
             events.extend(outcome::finished_event(self.job, &status));
             actions.push(Action::status(self.job, json!(status)));
         }

@@ -4,4 +4,5 @@ pub mod burst;
 pub mod history;
 pub mod int_or_percent;
 pub mod pod;
+pub mod stored_form;
 pub mod template_hash;

@@ -119,5 +119,16 @@ pub(crate) fn builtin() -> ResourceTable {
     ] {
         table.entry(CORE, resource).policy.returns_deleted_object = true;
     }
+    for (group, resources) in [
+        (
+            "storage.k8s.io",
+            &["csidrivers", "csinodes", "storageclasses", "volumeattachments", "volumeattributesclasses"][..],
+        ),
+        ("resource.k8s.io", &["deviceclasses", "resourceclaims", "resourceclaimtemplates", "resourceslices"]),
+    ] {
+        for resource in resources {
+            table.entry(group, resource).policy.returns_deleted_object = true;
+        }
+    }
     table
 }

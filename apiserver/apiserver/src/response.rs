@@ -3,6 +3,7 @@
 
 pub(crate) mod delivery;
 pub(crate) mod encode;
+mod protobuf;
 mod yaml;
 
 use std::convert::Infallible;

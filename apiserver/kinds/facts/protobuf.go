@@ -18,6 +18,7 @@ import (
 	"strings"
 
 	apiextensions "k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/client-go/kubernetes/scheme"
 	apiregistration "k8s.io/kube-aggregator/pkg/apis/apiregistration/v1"
@@ -155,6 +156,12 @@ func main() {
 		}
 		walk(t)
 		kinds = append(kinds, fmt.Sprintf("%s %s %s", version, gvk.Kind, name(t)))
+	}
+	// Responses also contain these types, which belong to no API group.
+	for _, response := range []any{metav1.ListMeta{}, metav1.PartialObjectMetadata{}, metav1.Status{}} {
+		t := reflect.TypeOf(response)
+		walk(t)
+		kinds = append(kinds, fmt.Sprintf("* %s %s", t.Name(), name(t)))
 	}
 	sort.Strings(kinds)
 	out := os.Stdout

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 use apimachinery::schema::OwnedSchema;
 use apimachinery::{GroupVersion, GroupVersionKind};
+use resources::zero_values::GoType;
 
 use crate::builtin_kind::BuiltinKind;
 use crate::kind::builder::KindBuilder;
@@ -90,6 +91,7 @@ fn parse_resource(line: &str) -> Option<Kind> {
     kind.generation = false;
     kind.unconditional_update = true;
     kind.protobuf = true;
+    kind.go_type = Some(GoType::of_kind(&kind.api_version(), &kind.gvk.kind)?);
     Some(kind)
 }
 

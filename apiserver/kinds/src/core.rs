@@ -15,6 +15,7 @@ pub(crate) mod persistent_volume_claim;
 pub(crate) mod pod;
 pub(crate) mod pod_template;
 mod replication_controller;
+pub(crate) mod resource_list;
 mod resource_quota;
 mod secret;
 mod service;

@@ -126,6 +126,41 @@ impl<'a> FieldRef<'a> {
         !self.is_zero()
     }
 
+    /// Checks the value against a name syntax `rule` unless it is absent. Unlike
+    /// [`check_name`](Self::check_name), this rejects the empty string, which a pointer field can hold.
+    pub fn check_given_name(&self, errors: &mut FieldErrors, rule: fn(&str) -> Vec<String>) {
+        if !self.is_absent() {
+            errors.push_invalid(&self.path, self.text(), rule(self.text()));
+        }
+    }
+
+    /// Checks that the value is one of `allowed` unless it is absent. Unlike [`one_of`](Self::one_of), this
+    /// rejects the empty string.
+    pub fn given_one_of(&self, errors: &mut FieldErrors, allowed: &[&str]) {
+        if !self.is_absent() && !allowed.contains(&self.text()) {
+            errors.push(FieldError::not_supported(&self.path, self.value.clone(), allowed));
+        }
+    }
+
+    /// Checks that the value, if set, is within `low..=high`.
+    pub fn in_range(&self, errors: &mut FieldErrors, low: i64, high: i64) {
+        if self.int().is_some_and(|number| !(low..=high).contains(&number)) {
+            self.invalid(errors, &names::inclusive_range(low, high));
+        }
+    }
+
+    /// Checks that a list has at most `max` items.
+    pub fn at_most(&self, errors: &mut FieldErrors, max: usize) {
+        if self.len() > max {
+            errors.push(FieldError::too_many(&self.path, self.len(), max));
+        }
+    }
+
+    /// Reports the value as a duplicate.
+    pub fn duplicate(&self, errors: &mut FieldErrors) {
+        errors.push(FieldError::duplicate(&self.path, self.value.clone()));
+    }
+
     /// Checks the value, if set, against a name syntax `rule`.
     pub fn check_name(&self, errors: &mut FieldErrors, rule: fn(&str) -> Vec<String>) {
         if !self.is_zero() {

@@ -2,6 +2,7 @@
 //!
 //! The upstream counterparts are `BeforeCreate` and `BeforeUpdate` in `k8s.io/apiserver/pkg/registry/rest`.
 
+pub(crate) mod conditions;
 pub(crate) mod defaults;
 pub(crate) mod object_meta;
 pub(crate) mod prepare;

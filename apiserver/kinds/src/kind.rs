@@ -15,6 +15,7 @@ use std::time::Duration;
 use apimachinery::schema::{OwnedSchema, Schema};
 use apimachinery::{GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource, object};
 use jiff::Timestamp;
+use resources::zero_values::GoType;
 use serde_json::Value;
 
 use crate::conversion::{Conversion, ConversionError, Direction};
@@ -77,6 +78,8 @@ pub struct Kind {
     /// The CustomResourceDefinition that defines the kind, if any. Objects of such a kind record their version in
     /// the store, and are pruned and defaulted when they are read.
     pub definition: Option<Arc<Definition>>,
+    /// Upstream's Go type; `None` for a custom resource.
+    pub(crate) go_type: Option<GoType>,
     pub(crate) schema: OwnedSchema,
     pub(crate) openapi: OpenApiSource,
     pub(crate) strategy: Arc<dyn Strategy>,

@@ -4,7 +4,7 @@
 mod csi_driver;
 mod csi_node;
 mod csi_storage_capacity;
-mod names;
+pub(crate) mod names;
 mod storage_class;
 mod volume_attachment;
 mod volume_attributes_class;

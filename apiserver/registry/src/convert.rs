@@ -39,6 +39,7 @@ pub(crate) async fn from_storage(kind: &Kind, objects: &mut [Value]) -> Result<(
     }
     if !kind.reads_as_stored() {
         kind.convert_from_storage(objects).await?;
+        objects.iter_mut().for_each(|value| kind.normalize(value));
     }
     Ok(())
 }

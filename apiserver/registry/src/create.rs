@@ -40,6 +40,10 @@ impl Registry {
         clear_system_metadata(kind, namespace, &mut object);
         kind.apply_defaults(&mut object);
         check_weight(&object, None)?;
+        // Before admission, because the client does not own what admission and the strategy add.
+        if !context.is_apply {
+            track_fields(kind, context, "", None, &mut object);
+        }
         // These stay the same across attempts, so that admission can recognize a repeated request.
         let (uid, mut suffix) = (self.new_uid(), self.random_suffix(NAME_SUFFIX));
 
@@ -64,7 +68,7 @@ impl Registry {
             }
             let name = object::name(&object).to_owned();
             change.name.clone_from(&name);
-            let change = self.prepare_create(context, kind, change, object, admission).await?;
+            let change = self.prepare_create(kind, change, object, admission).await?;
             match self.try_create(context, kind, namespace, change, namespace_revision).await? {
                 Ok(stored) => return Ok(stored),
                 Err(CreateConflict::Name { .. }) if is_generated && names_left > 1 => {
@@ -83,7 +87,6 @@ impl Registry {
     /// Runs defaulting, validation and validating admission. Allocation happens later, in [`Registry::try_create`].
     async fn prepare_create(
         &self,
-        context: &RequestContext,
         kind: &Kind,
         mut change: Change,
         mut object: Value,
@@ -92,10 +95,8 @@ impl Registry {
         kind.apply_defaults(&mut object);
         check_weight(&object, None)?;
         kind.prepare_for_create(&mut object);
+        kind.normalize(&mut object);
         object::set_type_meta(&mut object, &kind.api_version(), &kind.gvk.kind);
-        if !context.is_apply {
-            track_fields(kind, context, "", None, &mut object);
-        }
         kind.validate_create(&object).aggregate(&kind.gvk.group_kind(), &change.name)?;
         change.object = Some(object);
         admission.validate(&mut change).await?;

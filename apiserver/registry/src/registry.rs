@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::patch::apply::Writer;
+use apimachinery::patch::apply::{Writer, track_create, track_update};
 use apimachinery::{ApiError, StatusReason, time, weight};
 use jiff::Timestamp;
 use kinds::{Kind, SharedCatalog};
@@ -253,7 +253,14 @@ pub(crate) fn track_fields(
         time: &stamp,
         reset_fields: reset_fields(kind, subresource),
     };
-    apimachinery::patch::apply::track_update(old, new, kind.schema(), writer);
+    match old {
+        Some(old) => track_update(old, new, kind.schema(), writer),
+        None => {
+            let mut zero = Value::Object(serde_json::Map::new());
+            kind.normalize(&mut zero);
+            track_create(&zero, new, kind.schema(), writer);
+        }
+    }
 }
 
 /// Returns the fields that writes through this subresource cannot set, and therefore must not gain ownership

@@ -1,6 +1,7 @@
 //! The update operation: an optimistic read-modify-write loop. The upstream counterparts are `Store.Update`
 //! and `GuaranteedUpdate`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use apimachinery::{ApiError, FieldError, FieldErrors, Path, object};
@@ -158,6 +159,11 @@ impl Registry {
         preserve_system_metadata(kind, &old, &mut new)?;
         kind.apply_defaults(&mut new);
         check_weight(&new, Some(&old))?;
+        // The client does not own what admission and the strategy add. Through a subresource, it owns only
+        // what remains after the strategy has restored the other fields.
+        if !context.is_apply && update.part == UpdatePart::Main {
+            track_fields(kind, context, update.subresource, Some(&old), &mut new);
+        }
 
         let mut change = Change {
             name: update.name.to_owned(),
@@ -177,7 +183,8 @@ impl Registry {
             UpdatePart::Status => kind.prepare_for_status_update(&mut new, old),
             UpdatePart::Exact => kind.prepare_for_subresource_update(update.subresource, &mut new, old),
         }
-        if !context.is_apply {
+        kind.normalize(&mut new);
+        if !context.is_apply && update.part != UpdatePart::Main {
             track_fields(kind, context, update.subresource, Some(old), &mut new);
         }
         let errors = match update.part {
@@ -195,7 +202,7 @@ impl Registry {
             return Ok(Decision::Remove { last: new });
         }
         // A custom object may read as unchanged, yet be stored in an older version or without newer defaults.
-        if new == old && kind.definition.is_none() {
+        if is_unchanged(&new, &old) && kind.definition.is_none() {
             return Ok(Decision::Unchanged);
         }
         Ok(Decision::Write { object: new, old, change })
@@ -205,6 +212,25 @@ impl Registry {
 enum Attempt {
     Done(StoredObject),
     Retry(KeyState),
+}
+
+/// Returns whether an update changes nothing but the timestamps in `managedFields`. This happens when a
+/// manager applies a value that is not stored as given, such as `hostNetwork: false`.
+fn is_unchanged(new: &Value, old: &Value) -> bool {
+    fn except<'a>(value: &'a Value, skipped: &'a str) -> impl Iterator<Item = (&'a String, &'a Value)> {
+        value.as_object().into_iter().flatten().filter(move |(name, _)| *name != skipped)
+    }
+    let same = |a: &Value, b: &Value, skipped: &str| except(a, skipped).eq(except(b, skipped));
+    let (after, before) = (object::managed_fields(new), object::managed_fields(old));
+    same(new, old, "metadata")
+        && same(&new["metadata"], &old["metadata"], "managedFields")
+        && after.len() == before.len()
+        && (after == before || {
+            // Entries are sorted by time, so their order may differ.
+            let before: HashSet<Vec<_>> =
+                before.iter().map(|entry| except(entry, "time").collect()).collect();
+            after.iter().all(|entry| before.contains(&except(entry, "time").collect::<Vec<_>>()))
+        })
 }
 
 /// Checks the resourceVersion precondition (optimistic concurrency control).

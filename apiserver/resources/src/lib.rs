@@ -6,6 +6,8 @@
 //! written once against the borrowed views in [`view`]. [`json`] implements the views for JSON, and the
 //! `client` crate implements them for the typed objects, so neither side converts an object.
 //!
+//! [`zero_values`] defines the stored form of built-in objects, which both sides compare.
+//!
 //! Every function is pure; the current time is passed in.
 //!
 //! ```
@@ -28,6 +30,7 @@ pub mod qos;
 pub mod quantity;
 pub mod quota;
 pub mod view;
+pub mod zero_values;
 
 pub use list::ResourceList;
 pub use qos::QosClass;

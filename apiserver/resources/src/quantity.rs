@@ -161,6 +161,12 @@ impl Quantity {
         i64::try_from(self.rounded(NANOS / 1000)).ok()
     }
 
+    /// Rounds away from zero to a whole number of thousandths.
+    #[must_use]
+    pub fn rounded_to_millis(&self) -> Self {
+        Self { nanos: self.rounded(NANOS / 1000).saturating_mul(NANOS / 1000), format: self.format }
+    }
+
     fn rounded(&self, unit: i128) -> i128 {
         self.nanos / unit + (self.nanos % unit).signum()
     }

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::strategy::{desired, max_surge};
 use crate::framework::action::{Action, Target};
 use crate::framework::controller_ref::controller_reference;
+use crate::util::stored_form::same_template;
 use crate::util::template_hash::template_hash;
 
 /// The label that distinguishes the pods of a Deployment's ReplicaSets.
@@ -91,7 +92,7 @@ pub fn has_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
         template
     };
     let own = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-    own.is_some_and(|own| without_hash(own) == without_hash(template))
+    own.is_some_and(|own| same_template(&without_hash(own), &without_hash(template)))
 }
 
 /// Returns the revision for the new ReplicaSet.

@@ -140,7 +140,7 @@ fn set(sync: &mut JobSync<'_>, type_: &str, status: &str, reason: &str, message:
         type_: type_.to_owned(),
         status: status.to_owned(),
         reason: Some(reason.to_owned()),
-        message: Some(message.to_owned()),
+        message: Some(message.to_owned()).filter(|message| !message.is_empty()),
         last_probe_time: Some(Time(now)),
         last_transition_time: Some(Time(now)),
     };
@@ -187,6 +187,8 @@ pub(super) fn record(sync: &mut JobSync<'_>, outcome: &Outcome, no_pending_remov
     let all_gone = sync.active.is_empty() && sync.terminating == 0;
     if was_recorded && no_pending_removals && all_counted && all_gone {
         set(sync, outcome.last(), "True", &outcome.reason, &outcome.message);
+        // A finished Job must have a start time, which suspension clears.
+        sync.status.start_time.get_or_insert(Time(sync.now));
         if outcome.success {
             sync.status.completion_time = Some(Time(sync.now));
         }

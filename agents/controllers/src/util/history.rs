@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::framework::action::{Action, ActionError, Response, Target};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
+use crate::util::stored_form::same_template;
 use crate::util::template_hash::hash;
 
 /// The label that identifies the revision a pod was created from.
@@ -63,7 +64,9 @@ pub fn current<O: Resource<DynamicType = ()>>(
     own.sort_by_key(|revision| (revision.revision, revision.metadata.name.clone()));
     let data = snapshot(template);
     let newest = own.last().map_or(0, |revision| revision.revision);
-    let equal = own.iter().rposition(|revision| template_of(revision).as_ref() == Some(template));
+    let equal = own
+        .iter()
+        .rposition(|revision| template_of(revision).is_some_and(|own| same_template(&own, template)));
     if let Some(position) = equal {
         let revision = own.remove(position);
         if revision.revision == newest {

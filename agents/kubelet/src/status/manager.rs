@@ -108,7 +108,8 @@ fn covers(old: &Value, new: &Value) -> bool {
                 let old = old.get(key).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
                 new.iter().all(|new| old.iter().any(|old| old["type"] == new["type"] && covers(old, new)))
             }
-            _ => old.get(key).is_some_and(|old| covers(old, new)),
+            // The API server omits empty strings and lists.
+            _ => old.get(key).map_or(new == "" || new == &json!([]), |old| covers(old, new)),
         }),
         (Value::Array(old), Value::Array(new)) => {
             old.len() == new.len() && old.iter().zip(new).all(|(old, new)| covers(old, new))

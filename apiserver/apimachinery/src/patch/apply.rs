@@ -175,15 +175,24 @@ pub fn merge_unowned(live: &Value, config: &Value, schema: Schema<'_>) -> Result
     Ok(typed::merge(live, config, schema))
 }
 
-/// Updates `metadata.managedFields` of `new` after a create (`old` is `None`), an update, or a patch other
-/// than an apply.
+/// Sets `metadata.managedFields` of a new object. `zero` is the zero value of its kind: the structs that it
+/// contains are always present, so the creator owns only their contents.
+pub fn track_create(zero: &Value, new: &mut Value, schema: Schema<'_>, writer: Writer<'_>) {
+    track(zero, true, new, schema, writer);
+}
+
+/// Updates `metadata.managedFields` of `new` after an update or a patch other than an apply.
 ///
 /// Omitting managedFields preserves them, and sending a single empty entry resets them. An object without
 /// managedFields is not tracked until its first apply.
-pub fn track_update(old: Option<&Value>, new: &mut Value, schema: Schema<'_>, writer: Writer<'_>) {
+pub fn track_update(old: &Value, new: &mut Value, schema: Schema<'_>, writer: Writer<'_>) {
+    track(old, false, new, schema, writer);
+}
+
+fn track(old: &Value, is_create: bool, new: &mut Value, schema: Schema<'_>, writer: Writer<'_>) {
     let sent = object::managed_fields(new);
     let reset = matches!(sent, [one] if one.as_object().is_some_and(serde_json::Map::is_empty));
-    let live = old.map(object::managed_fields).unwrap_or_default();
+    let live = object::managed_fields(old);
     // managedFields cannot be set through a subresource.
     let sent = if writer.subresource.is_empty() { managers::decode(sent) } else { None };
     let mut entries = match sent.filter(|entries| !entries.is_empty()) {
@@ -192,11 +201,10 @@ pub fn track_update(old: Option<&Value>, new: &mut Value, schema: Schema<'_>, wr
         None => managers::decode(live).unwrap_or_default(),
     };
     object::set_managed_fields(new, Vec::new());
-    if reset || (old.is_some() && entries.is_empty()) {
+    if reset || (!is_create && entries.is_empty()) {
         return;
     }
-    let empty = Value::Object(serde_json::Map::new());
-    let mut change = typed::compare(old.unwrap_or(&empty), new, schema);
+    let mut change = typed::compare(old, new, schema);
     change.each(|set| strip(set, writer.reset_fields));
     if !change.is_empty() {
         let changed = change.changed();
@@ -369,7 +377,10 @@ mod tests {
     }
 
     fn updated(old: Option<&Value>, mut new: Value, writer: Writer<'_>) -> Value {
-        track_update(old, &mut new, workload().schema(), writer);
+        match old {
+            Some(old) => track_update(old, &mut new, workload().schema(), writer),
+            None => track_create(&json!({"spec": {}}), &mut new, workload().schema(), writer),
+        }
         new
     }
 
@@ -488,7 +499,7 @@ mod tests {
         let again = apply(&live, &labels(json!({"a": "1"})), workload().schema(), later, false);
         assert_eq!(again.as_ref(), Ok(&live));
         let mut same = live.clone();
-        track_update(Some(&live), &mut same, workload().schema(), Writer { manager: "two", ..later });
+        track_update(&live, &mut same, workload().schema(), Writer { manager: "two", ..later });
         assert_eq!(same, live);
     }
 
@@ -506,7 +517,8 @@ mod tests {
 
     #[test]
     fn a_subresource_has_its_own_entry() {
-        let live = updated(None, json!({"spec": {"replicas": 1}}), writer("ctl"));
+        let mut live = updated(None, json!({"spec": {"replicas": 1}}), writer("ctl"));
+        live["status"] = json!({});
         let mut new = live.clone();
         new["status"] = json!({"ready": 1});
         let status = Writer { subresource: "status", reset_fields: &["spec"], ..writer("ctl") };

@@ -179,6 +179,8 @@ fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -
     let shape = match (old, new) {
         (None, None) => return result,
         (Some(old), Some(new)) if old == new => return result,
+        // A nil list or pointer is an empty container.
+        (Some(Value::Null), Some(one)) | (Some(one), Some(Value::Null)) => shape(one, schema),
         (Some(old), Some(new)) => common_shape(old, new, schema),
         (Some(one), None) | (None, Some(one)) => shape(one, schema),
     };
@@ -190,11 +192,7 @@ fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -
             for name in names {
                 let before = old.and_then(|value| value.get(name.as_str()));
                 let after = new.and_then(|value| value.get(name.as_str()));
-                let mut children = delta(before, after, field(schema, name));
-                if let (None, Some(after)) = (before, after) {
-                    children.added.member &= is_owned_itself(after, schema, name);
-                }
-                result.put(&field_element(name), children);
+                result.put(&field_element(name), delta(before, after, field(schema, name)));
             }
         }
         Shape::Items(list) => {
@@ -206,7 +204,8 @@ fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -
                 let children = match (before.map(Vec::as_slice), after.map(Vec::as_slice)) {
                     (Some([before]), Some([after])) => delta(Some(before), Some(after), schema),
                     (Some([before, ..]), None) => delta(Some(before), None, schema),
-                    (None, Some([after, ..])) => delta(None, Some(after), schema),
+                    (None, Some([after])) => delta(None, Some(after), schema),
+                    (None, Some(_)) => Delta { added: leaf(), ..Delta::default() },
                     (before, after) if before == after => Delta::default(),
                     // Items with duplicate keys are compared as a unit.
                     _ => Delta { modified: leaf(), ..Delta::default() },
@@ -225,22 +224,6 @@ fn delta(old: Option<&Value>, new: Option<&Value>, schema: Option<Schema<'_>>) -
 
 fn leaf() -> Node {
     Node { member: true, children: FieldSet::new() }
-}
-
-/// Returns whether an added field is owned itself, in addition to its contents. Structs that are always
-/// present in upstream's Go types, and required lists, are not.
-fn is_owned_itself(value: &Value, parent: Option<Schema<'_>>, name: &str) -> bool {
-    let Some(SchemaNode::Object(object)) = parent.map(Schema::node) else { return true };
-    let Some(known) = object.field(name) else { return true };
-    let child = field(parent, name);
-    match shape(value, child) {
-        Shape::Leaf => true,
-        Shape::Items(_) => !known.required || items_of(Some(value)).is_empty(),
-        Shape::Fields => {
-            value.as_object().is_some_and(Map::is_empty)
-                || !matches!(child.map(Schema::node), Some(SchemaNode::Object(_)))
-        }
-    }
 }
 
 fn by_element<'v>(

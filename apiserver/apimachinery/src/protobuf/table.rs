@@ -27,12 +27,12 @@ pub(super) struct Message {
     /// Whether the JSON form is the value of the last present field.
     pub(super) is_union: bool,
     /// Sorted by field number.
-    fields: Vec<Field>,
+    pub(super) fields: Vec<Field>,
 }
 
 #[derive(Debug)]
 pub(super) struct Field {
-    number: u32,
+    pub(super) number: u32,
     /// `None` for an inlined message.
     pub(super) name: Option<String>,
     pub(super) omit_empty: bool,

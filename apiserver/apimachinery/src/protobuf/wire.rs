@@ -93,3 +93,52 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 }
+
+/// A buffer of protobuf fields.
+#[derive(Default)]
+pub(super) struct Writer(pub(super) Vec<u8>);
+
+impl Writer {
+    pub(super) fn varint_field(&mut self, number: u32, value: u64) {
+        self.key(number, VARINT);
+        self.varint(value);
+    }
+
+    pub(super) fn fixed64_field(&mut self, number: u32, value: u64) {
+        self.key(number, FIXED64);
+        self.0.extend_from_slice(&value.to_le_bytes());
+    }
+
+    pub(super) fn bytes_field(&mut self, number: u32, bytes: &[u8]) {
+        self.bytes_header(number, bytes.len());
+        self.0.extend_from_slice(bytes);
+    }
+
+    /// Writes the tag and length of a length-delimited field.
+    pub(super) fn bytes_header(&mut self, number: u32, length: usize) {
+        self.key(number, BYTES);
+        self.varint(length as u64);
+    }
+
+    /// Writes a nested message. Its length is known only afterwards, so the header is moved in front of it.
+    pub(super) fn message(&mut self, number: u32, write_fields: impl FnOnce(&mut Self)) {
+        let start = self.0.len();
+        write_fields(self);
+        let end = self.0.len();
+        self.bytes_header(number, end - start);
+        let header = self.0.len() - end;
+        self.0[start..].rotate_right(header);
+    }
+
+    fn key(&mut self, number: u32, wire: u8) {
+        self.varint(u64::from(number) << 3 | u64::from(wire));
+    }
+
+    fn varint(&mut self, mut value: u64) {
+        while value >= 0x80 {
+            self.0.push(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.0.push(value as u8);
+    }
+}

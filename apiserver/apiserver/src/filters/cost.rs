@@ -34,7 +34,7 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
     let bytes = body_bytes + stored_bytes;
     let is_copied = !info.is_mutating()
         && info.subresource.is_empty()
-        && kind.is_none_or(|kind| kind.reads_as_stored())
+        && kind.is_none_or(|kind| kind.reads_as_stored() && call.protobuf_view(kind).is_none())
         && call.format().is_ok_and(|format| format == Format::JSON);
     let decoded_bytes = if is_copied { 0 } else { bytes };
     let _object_memory = account.reserve(Pool::Objects, decoded_bytes * MEMORY_PER_BYTE).await?;

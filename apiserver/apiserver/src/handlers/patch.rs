@@ -82,17 +82,20 @@ impl Patch {
             return Err(ApiError::bad_request("error decoding YAML: the configuration is not an object"));
         }
         let kind = resource.kind;
+        let body_kind =
+            kind.subresource(&resource.call.info.subresource).and_then(|found| found.kind.as_ref());
+        let expected = body_kind.unwrap_or(&kind.gvk);
         let (version, name) = (object::api_version(&config), object::kind(&config));
-        if version != kind.api_version() || name != kind.gvk.kind {
+        if version != expected.group_version().to_string() || name != expected.kind {
             return Err(ApiError::bad_request(format!(
                 "Incorrect version specified in apply patch. Specified patch version: {version}, {name}; expected: {}, {}",
-                kind.api_version(),
-                kind.gvk.kind
+                expected.group_version(),
+                expected.kind
             )));
         }
         // Undeclared fields cannot have an owner, so upstream rejects them regardless of `fieldValidation`.
-        apply::check_declared(&config, kind.schema())?;
-        decode::check(resource, &kind.gvk, &mut config, &[], &|config, reason| {
+        apply::check_declared(&config, resource.call.catalog.body_schema(expected).unwrap_or(kind.schema()))?;
+        decode::check(resource, expected, &mut config, &[], &|config, reason| {
             apply::untyped(config, reason).into()
         })?;
         Ok(Patch::Apply { config, force: resource.call.query.flag("force") })
@@ -149,6 +152,7 @@ impl Patch {
             return Err(ApiError::bad_request("a patch cannot change apiVersion or kind"));
         }
         self.check(resource, &resource.kind.gvk, &mut new)?;
+        decode::check_namespace(resource, &new)?;
         if object::name(&new) != object::name(current) {
             return decode::check_name(resource, &new).map(|()| new);
         }

@@ -7,19 +7,20 @@ use axum::body::Body;
 use http::StatusCode;
 use jiff::Timestamp;
 use kinds::Kind;
-use registry::{Update, UpdatePart};
+use registry::{RequestContext, Update, UpdatePart};
 use serde_json::{Value, json};
 
 use crate::handlers::admit::{Projection, RequestAdmission};
 use crate::handlers::decode;
 use crate::handlers::patch::Patch;
 use crate::handlers::scope::ResourceRequest;
-use crate::request::negotiate::View;
+use crate::request::negotiate::{Format, View};
 use crate::response::{HandlerResult, encode};
 
 pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
     let mut scale = scale_of(resource.kind, &resource.read(resource.kind, resource.name()).await?)?;
-    let format = resource.call.format()?;
+    let is_protobuf = resource.call.protobuf_view(resource.kind).is_some();
+    let format = if is_protobuf { Format::JSON } else { resource.call.format()? };
     if format.view == View::Table {
         scale = table(&scale, format.meta_version, resource.call.now);
     }
@@ -41,7 +42,7 @@ fn table(scale: &Value, api_version: &str, now: Timestamp) -> Value {
         "metadata": {"resourceVersion": metadata["resourceVersion"]},
         "columnDefinitions": definitions,
         "rows": [{
-            "cells": [metadata["name"], scale["spec"]["replicas"], scale["status"]["replicas"], age],
+            "cells": [metadata["name"], scale["spec"]["replicas"].as_i64().unwrap_or(0), scale["status"]["replicas"], age],
             "object": {"kind": "PartialObjectMetadata", "apiVersion": api_version, "metadata": metadata},
         }],
     })
@@ -56,19 +57,15 @@ pub(crate) async fn update(resource: &ResourceRequest<'_>, body: Body) -> Handle
 
 pub(crate) async fn patch(resource: &ResourceRequest<'_>, body: Body) -> HandlerResult {
     let patch = Patch::read(resource, body).await?;
+    if let Patch::Apply { config, force } = &patch {
+        return apply(resource, config, *force).await;
+    }
     let kind = scale_kind(resource.kind);
     let change = |current: &Value| -> Result<Value, ApiError> {
         let mut scale = match &patch {
-            Patch::Apply { .. } => {
-                return Err(ApiError::bad_request(
-                    "server-side apply is not supported for the scale subresource",
-                ));
-            }
             // A Scale has no lists, so a strategic merge patch is equivalent to a merge patch.
-            Patch::Strategic(changes) | Patch::Merge(changes) => {
-                apimachinery::patch::merge_patch::apply(current, changes)
-            }
-            Patch::Json(_) => patch.patched(resource, current)?,
+            Patch::Strategic(changes) => apimachinery::patch::merge_patch::apply(current, changes),
+            _ => patch.patched(resource, current)?,
         };
         patch.check(resource, &kind, &mut scale)?;
         decode::check_name(resource, &scale).map(|()| scale)
@@ -76,14 +73,30 @@ pub(crate) async fn patch(resource: &ResourceRequest<'_>, body: Body) -> Handler
     set(resource, &change).await
 }
 
+/// Applies a Scale as a configuration of the object itself, so that the replicas have the same owners through
+/// both endpoints.
+async fn apply(resource: &ResourceRequest<'_>, scale: &Value, force: bool) -> HandlerResult {
+    let paths = resource.kind.scale.as_ref().ok_or_else(ApiError::no_such_path)?;
+    if !object::name(scale).is_empty() {
+        decode::check_name(resource, scale)?;
+    }
+    let mut config = json!({"apiVersion": resource.kind.api_version(), "kind": resource.kind.gvk.kind});
+    copy_preconditions(scale, &mut config);
+    if let Some(replicas) = scale["spec"].get("replicas") {
+        set_path(&mut config, &paths.spec_replicas, replicas.clone())?;
+    }
+    let patch = Patch::Apply { config, force };
+    let context = RequestContext { is_apply: true, ..resource.context() };
+    write(resource, &context, &|current| patch.patched(resource, current)).await
+}
+
 /// Sets the object's replicas from the Scale that `change` computes from the current one.
 async fn set(
     resource: &ResourceRequest<'_>,
     change: &(dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync),
 ) -> HandlerResult {
-    let (server, kind) = (resource.server, resource.kind);
+    let kind = resource.kind;
     let paths = kind.scale.as_ref().ok_or_else(ApiError::no_such_path)?;
-    let context = resource.context();
     let change_object = |current: &Value| -> Result<Value, ApiError> {
         let scale = change(&scale_of(kind, current)?)?;
         let replicas = scale["spec"]["replicas"].as_i64().unwrap_or(0);
@@ -95,22 +108,35 @@ async fn set(
         }
         let mut object = current.clone();
         set_path(&mut object, &paths.spec_replicas, json!(replicas))?;
-        let version = object::resource_version(&scale);
-        if !version.is_empty() {
-            object::set_resource_version(&mut object, version);
-        }
-        let uid = object::uid(&scale);
-        if !uid.is_empty() {
-            object::set_uid(&mut object, uid);
-        }
+        copy_preconditions(&scale, &mut object);
         Ok(object)
     };
+    write(resource, &resource.context(), &change_object).await
+}
+
+fn copy_preconditions(scale: &Value, object: &mut Value) {
+    let (version, uid) = (object::resource_version(scale), object::uid(scale));
+    if !version.is_empty() {
+        object::set_resource_version(object, version);
+    }
+    if !uid.is_empty() {
+        object::set_uid(object, uid);
+    }
+}
+
+/// Updates the object and responds with its Scale.
+async fn write(
+    resource: &ResourceRequest<'_>,
+    context: &RequestContext,
+    change: &(dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync),
+) -> HandlerResult {
+    let (server, kind) = (resource.server, resource.kind);
     let update = Update {
         namespace: resource.namespace(),
         name: resource.name(),
         subresource: "scale",
         part: UpdatePart::Main,
-        change: &change_object,
+        change,
     };
     let admission_hook = RequestAdmission::new(resource, Operation::Update, None).through(Projection {
         gvk: scale_kind(kind),
@@ -120,7 +146,7 @@ async fn set(
             set_path(object, &paths.spec_replicas, json!(scale["spec"]["replicas"].as_i64().unwrap_or(0)))
         },
     });
-    let stored = server.registry.update(&context, kind, &update, &admission_hook).await?;
+    let stored = server.registry.update(context, kind, &update, &admission_hook).await?;
     let scale = scale_of(kind, &registry::decode(kind, &stored).await?)?;
     Ok(encode::plain(resource.call, StatusCode::OK, &scale))
 }
@@ -157,11 +183,12 @@ fn scale_of(kind: &Kind, object: &Value) -> Result<Value, ApiError> {
     if !selector.is_empty() {
         status["selector"] = json!(selector);
     }
+    let replicas = number(&paths.spec_replicas);
     Ok(json!({
         "apiVersion": "autoscaling/v1",
         "kind": "Scale",
         "metadata": metadata,
-        "spec": {"replicas": number(&paths.spec_replicas)},
+        "spec": if replicas == 0 { json!({}) } else { json!({"replicas": replicas}) },
         "status": status,
     }))
 }

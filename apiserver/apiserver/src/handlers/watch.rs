@@ -1,4 +1,4 @@
-//! The `watch` verb: streams newline-delimited events until the client disconnects, the watch times out, the
+//! The `watch` verb: streams events until the client disconnects, the watch times out, the
 //! kind is unregistered or replaced, the member loses its quorum, or the server shuts down.
 
 use std::convert::Infallible;
@@ -24,7 +24,7 @@ use crate::handlers::scope::ResourceRequest;
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::request::query::Query;
 use crate::response::HandlerResult;
-use crate::response::encode::{self, CHUNK_BYTES, Encoder};
+use crate::response::encode::{CHUNK_BYTES, Encoder};
 
 /// Request header that asks for a bookmark as soon as the store's revision advances. The scheduler and
 /// controllers send it because a new leader lease holder may act only when all its caches, including idle
@@ -62,10 +62,11 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
             () = quorum_lost, if needs_quorum => {}
         }
     };
+    let media_type = encoder.stream_media_type();
     let lines = encode_events(watch, encoder, Arc::clone(&server.metrics)).take_until(ended);
     let mut response = Response::new(Body::from_stream(batch(lines)));
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     Ok(response)
 }
@@ -107,7 +108,7 @@ fn encode_events(watch: ApiWatch, encoder: Encoder, metrics: Arc<Metrics>) -> im
             Ok((bytes, memory)) => Some((Chunk { bytes, memory }, Some(state))),
             Err(error) => {
                 let mut bytes = Vec::new();
-                encode::error_event(&error, &mut bytes);
+                state.encoder.error_event(&error, &mut bytes);
                 Some((Chunk { bytes, memory: Reservation::default() }, None))
             }
         }

@@ -14,7 +14,7 @@ use store_api::{Author, Term, WriteContext};
 
 use crate::flow_control::Account;
 use crate::request::info::RequestInfo;
-use crate::request::negotiate::{self, Format};
+use crate::request::negotiate::{self, Format, View};
 use crate::request::query::Query;
 
 /// Maximum number of warnings per response. Further warnings are dropped.
@@ -58,6 +58,12 @@ impl ApiCall {
     /// Negotiates the response format.
     pub(crate) fn format(&self) -> Result<Format, ApiError> {
         negotiate::negotiate(&self.headers)
+    }
+
+    /// Returns the requested view if objects of `kind` are to be sent as protobuf. Custom resources have a
+    /// protobuf encoding only for their metadata.
+    pub(crate) fn protobuf_view(&self, kind: &kinds::Kind) -> Option<View> {
+        negotiate::protobuf_view(&self.headers).filter(|view| kind.protobuf || *view == View::Metadata)
     }
 
     /// Validates the query parameters common to all writes. `errors` holds the caller's own findings, so that

@@ -149,6 +149,27 @@ pub(crate) fn negotiate_among(
     Err(ApiError::not_acceptable(&SERVED))
 }
 
+/// Returns the requested view if the client prefers protobuf to every text format.
+pub(crate) fn protobuf_view(headers: &HeaderMap) -> Option<View> {
+    for text in &media_ranges(headers) {
+        let range = MediaRange::parse(text);
+        match (range.media_type, range.get("as"), range.get("g"), range.get("v")) {
+            (protobuf::MEDIA_TYPE, "", _, _) => return Some(View::Full),
+            (
+                protobuf::MEDIA_TYPE,
+                "PartialObjectMetadata" | "PartialObjectMetadataList",
+                "meta.k8s.io",
+                "v1",
+            ) => {
+                return Some(View::Metadata);
+            }
+            _ if range.encoding().is_some() => break,
+            _ => {}
+        }
+    }
+    None
+}
+
 /// Returns whether the client prefers aggregated discovery.
 pub(crate) fn wants_aggregated_discovery(headers: &HeaderMap) -> bool {
     media_ranges(headers)

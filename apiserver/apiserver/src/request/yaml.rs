@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 128;
 const COPIED_WEIGHT: usize = 4 * 1024 * 1024;
 const COPIED_WEIGHT_PER_BYTE: usize = 16;
 
-/// Parses a single YAML document. The error says what is wrong and where.
+/// Parses the first YAML document, as upstream does. The error says what is wrong and where.
 pub(super) fn parse(body: &[u8]) -> Result<Value, String> {
     // Most apply requests are JSON, which is faster to parse as such.
     if body.starts_with(b"{")
@@ -34,6 +34,9 @@ pub(super) fn parse(body: &[u8]) -> Result<Value, String> {
     };
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| error.to_string())?;
+        if matches!(event, Event::DocumentEnd) {
+            break;
+        }
         let (line, column) = (span.start.line(), span.start.col() + 1);
         document.take(event).map_err(|reason| format!("{reason} at line {line} column {column}"))?;
     }
@@ -56,12 +59,13 @@ struct Collection {
     anchor: usize,
     /// In a mapping, the key whose value comes next.
     key: Option<String>,
+    /// Whether that key is the merge key, an unquoted `<<`.
+    is_merging: bool,
 }
 
 impl Document {
     fn take(&mut self, event: Event<'_>) -> Result<(), &'static str> {
         match event {
-            Event::DocumentStart(..) if self.root.is_some() => Err("more than one document"),
             Event::SequenceStart(_, anchor, _) => self.start(Value::Array(Vec::new()), anchor),
             Event::MappingStart(_, anchor, _) => self.start(Value::Object(Map::new()), anchor),
             Event::SequenceEnd | Event::MappingEnd => {
@@ -69,9 +73,10 @@ impl Document {
                 self.add(ended.value, ended.anchor)
             }
             Event::Scalar(text, style, anchor, tag) => {
-                let is_key =
-                    self.open.last().is_some_and(|open| open.value.is_object() && open.key.is_none());
-                let value = if is_key { Value::from(text) } else { scalar(&text, style, tag.as_deref())? };
+                if let Some(open) = self.open.last_mut().filter(|open| open.key.is_none()) {
+                    open.is_merging = text == "<<" && style == ScalarStyle::Plain;
+                }
+                let value = scalar(&text, style, tag.as_deref())?;
                 self.charge(weight::shallow(&value))?;
                 self.add(value, anchor)
             }
@@ -92,7 +97,7 @@ impl Document {
             return Err("exceeded max depth");
         }
         self.charge(weight::shallow(&value))?;
-        self.open.push(Collection { value, anchor, key: None });
+        self.open.push(Collection { value, anchor, key: None, is_merging: false });
         Ok(())
     }
 
@@ -108,6 +113,7 @@ impl Document {
         };
         match (&mut parent.value, parent.key.take(), value) {
             (Value::Array(items), _, value) => items.push(value),
+            (Value::Object(fields), Some(_), value) if parent.is_merging => merge(fields, value)?,
             (Value::Object(fields), Some(key), value) => drop(fields.insert(key, value)),
             (_, _, Value::Array(_) | Value::Object(_)) => return Err("a key must be a scalar"),
             (_, _, Value::String(key)) => parent.key = Some(key),
@@ -129,6 +135,18 @@ impl Document {
     }
 }
 
+/// Merges a mapping or a sequence of mappings, of which the first takes precedence, into `fields`.
+fn merge(fields: &mut Map<String, Value>, source: Value) -> Result<(), &'static str> {
+    let sources = if let Value::Array(items) = source { items } else { vec![source] };
+    for source in sources.into_iter().rev() {
+        let Value::Object(merged) = source else {
+            return Err("map merge requires map or sequence of maps as the value");
+        };
+        fields.extend(merged);
+    }
+    Ok(())
+}
+
 fn depth(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
@@ -137,7 +155,7 @@ fn depth(value: &Value) -> usize {
     }
 }
 
-/// Resolves a scalar by the core schema of YAML 1.2.
+/// Resolves a scalar by the rules of YAML 1.1, which upstream follows.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, &'static str> {
     let is_typed = match tag {
         None => style == ScalarStyle::Plain,
@@ -149,33 +167,39 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, &'
     Ok(match text {
         _ if !is_typed => Value::from(text),
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
-        "true" | "True" | "TRUE" => Value::Bool(true),
-        "false" | "False" | "FALSE" => Value::Bool(false),
+        "true" | "True" | "TRUE" | "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
+            Value::Bool(true)
+        }
+        "false" | "False" | "FALSE" | "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => {
+            Value::Bool(false)
+        }
         _ => number(text).map_or_else(|| Value::from(text), Value::Number),
     })
 }
 
 fn number(text: &str) -> Option<Number> {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    if !text.starts_with(|first: char| first.is_ascii_digit() || matches!(first, '+' | '-' | '.')) {
+        return None;
+    }
+    let text = text.replace('_', "");
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
     let (radix, digits) = match unsigned.split_at_checked(2) {
-        Some(("0x", digits)) => (16, digits),
-        Some(("0o", digits)) => (8, digits),
-        Some(("0b", digits)) => (2, digits),
+        Some(("0x" | "0X", digits)) => (16, digits),
+        Some(("0o" | "0O", digits)) => (8, digits),
+        Some(("0b" | "0B", digits)) => (2, digits),
+        _ if unsigned.starts_with('0') => (8, unsigned),
         _ => (10, unsigned),
     };
-    if digits.chars().all(|digit| digit.is_digit(radix)) {
-        // YAML 1.1 reads a leading zero as octal and 1.2 as decimal, so neither is assumed.
-        if radix == 10 && digits.len() > 1 && digits.starts_with('0') {
-            return None;
-        }
-        if let Ok(magnitude) = i128::from_str_radix(digits, radix)
-            && let Some(number) =
-                Number::from_i128(if text.starts_with('-') { -magnitude } else { magnitude })
-        {
-            return Some(number);
-        }
+    if digits.chars().all(|digit| digit.is_digit(radix))
+        && let Ok(magnitude) = i128::from_str_radix(digits, radix)
+        && let Some(number) = Number::from_i128(if text.starts_with('-') { -magnitude } else { magnitude })
+    {
+        return Some(number);
     }
-    text.parse().ok().and_then(Number::from_f64)
+    // Upstream converts YAML to JSON text, in which a whole number has no decimal point.
+    let float: f64 = text.parse().ok()?;
+    let whole = float as i64;
+    if whole as f64 == float && whole != i64::MAX { Some(whole.into()) } else { Number::from_f64(float) }
 }
 
 #[cfg(test)]
@@ -183,10 +207,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn yaml_1_1_is_resolved_as_upstream_does() {
+        let check = |text: &str, expected: &str| {
+            assert_eq!(parse(text.as_bytes()).expect(text).to_string(), expected);
+        };
+        check(
+            "[yes, Off, 'no', 0644, 089, 1_000, 1e3, 1:30]",
+            r#"[true,false,"no",420,89,1000,1000,"1:30"]"#,
+        );
+        check(
+            "a: &a {b: 1, c: 1}\nd: {<<: [{b: 2}, *a], '<<': 3}",
+            r#"{"a":{"b":1,"c":1},"d":{"<<":3,"b":2,"c":1}}"#,
+        );
+        check("on: 1\n---\nb: [", r#"{"true":1}"#);
+    }
+
+    #[test]
     fn documents_parse_as_with_yaml_serde() {
         let documents = [
             include_str!("../../../kinds/tests/objects.yaml"),
-            "[1, -1, +1, 0x1f, -0o17, 0b11, 007, 1.5, 1e3, .5, 1_000, 1.2.3, inf, nan, -x, 0x, 500m, yes]",
+            "[1, -1, +1, 0x1f, -0o17, 0b11, 1.5, .5, 1.2.3, inf, nan, -x, 0x, 500m, _1]",
             "a:\nb: ~\nc: 'null'\nd: !!str 1\ne: !!int '2'\nf: True\n80: g\nh: !!binary aGk=\n",
             "\u{feff}---\n# comment\na: |\n  x\n  y\nb: >-\n  x\n  y\nc: \"\\u00e9\\n\"\n...\n",
             "a: &a {b: &b [1]}\nc: [*a, *b]\nd: [\n1]\n",
@@ -197,7 +237,7 @@ mod tests {
             let expected: Value = yaml_serde::from_str(text.trim_start_matches('\u{feff}')).expect(text);
             assert_eq!(parse(text.as_bytes()), Ok(expected));
         }
-        for text in ["a: 1\n---\nb: 2", "&a [*a]", "*a", "? [a]\n: b", "a: !custom b", "a: [b"] {
+        for text in ["<<: 1", "&a [*a]", "*a", "? [a]\n: b", "a: !custom b", "a: [b"] {
             assert!(parse(text.as_bytes()).is_err(), "{text}");
         }
     }

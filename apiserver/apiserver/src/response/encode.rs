@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::protobuf::{MEDIA_TYPE, STREAM_MEDIA_TYPE};
 use apimachinery::{ApiError, object};
 use axum::body::Body;
 use bytes::Bytes;
@@ -20,13 +21,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::flow_control::{Account, LARGE_BYTES, Pool, Reservation};
 use crate::request::call::ApiCall;
-use crate::request::negotiate::{Encoding, Format, View};
-use crate::response::{self, HandlerResult};
+use crate::request::negotiate::{self, Encoding, Format, View};
+use crate::response::{self, HandlerResult, protobuf};
 
 /// Number of list items decoded and converted in one batch. The task yields to the runtime between batches.
 const DECODE_BATCH: usize = 64;
 /// Stored size of the list items that are encoded at a time. A longer list is streamed.
 const LIST_CHUNK_BYTES: usize = 128 * 1024;
+/// A protobuf list starts with its length and so is held in memory whole. Above this stored size, a client that
+/// also accepts JSON gets a streamed JSON list instead.
+const PROTOBUF_LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Approximate maximum size of a batch of watch events written as one chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -44,6 +48,9 @@ pub(crate) struct Encoder {
     kind: Arc<Kind>,
     account: Arc<Account>,
     format: Format,
+    /// Whether objects are sent as protobuf instead of in the text encoding of `format`.
+    is_protobuf: bool,
+    accepts_json: bool,
     include: IncludeObject,
     now: Timestamp,
 }
@@ -58,10 +65,16 @@ impl Encoder {
                 return Err(ApiError::bad_request(format!("unrecognized includeObject value: {other:?}")));
             }
         };
+        let protobuf_view = call.protobuf_view(kind);
         Ok(Encoder {
             kind: Arc::clone(kind),
             account: Arc::clone(&call.account),
-            format: call.format()?,
+            format: match protobuf_view {
+                Some(view) => Format { view, ..Format::JSON },
+                None => call.format()?,
+            },
+            is_protobuf: protobuf_view.is_some(),
+            accepts_json: call.format().is_ok_and(|format| format.encoding == Encoding::Json),
             include,
             now: call.now,
         })
@@ -74,7 +87,7 @@ impl Encoder {
 
     /// Returns whether stored bytes can be copied to the response without decoding.
     fn splices(&self) -> bool {
-        self.format == Format::JSON && self.kind.reads_as_stored()
+        self.format == Format::JSON && !self.is_protobuf && self.kind.reads_as_stored()
     }
 
     /// Encodes a stored object.
@@ -99,7 +112,8 @@ impl Encoder {
                 self.table(metadata, vec![self.row(value)], true)
             }
         };
-        response::value(code, &value, self.format.encoding)
+        let as_protobuf = if self.is_protobuf { protobuf::value(code, &value) } else { None };
+        as_protobuf.unwrap_or_else(|| response::value(code, &value, self.format.encoding))
     }
 
     /// Encodes one page of a list.
@@ -111,7 +125,33 @@ impl Encoder {
         if let Some(remaining) = page.remaining {
             metadata["remainingItemCount"] = json!(remaining);
         }
+        if self.is_protobuf {
+            let bytes: usize = page.items.iter().map(|item| item.body().len()).sum();
+            if bytes > PROTOBUF_LIST_BYTES_MAX && self.accepts_json {
+                return Encoder { is_protobuf: false, ..self.clone() }
+                    .streamed_list(metadata, &page.items)
+                    .await;
+            }
+            return self.account.run(bytes, self.protobuf_list(&metadata, &page.items)).await;
+        }
         self.streamed_list(metadata, &page.items).await
+    }
+
+    async fn protobuf_list(&self, metadata: &Value, items: &[StoredObject]) -> HandlerResult {
+        let own_version = self.kind.api_version();
+        let (api_version, kind, list_kind) = match self.format.view {
+            View::Metadata => ("meta.k8s.io/v1", "PartialObjectMetadata", "PartialObjectMetadataList"),
+            _ => (own_version.as_str(), self.kind.gvk.kind.as_str(), self.kind.list_kind.as_str()),
+        };
+        let list = kinds::protobuf::messages().encode_list(api_version, kind, metadata);
+        let mut list = list.ok_or_else(|| protobuf::unsupported(kind))?;
+        for chunk in list_chunks(items) {
+            for batch in chunk.chunks(DECODE_BATCH) {
+                registry::decode_all(&self.kind, batch).await?.iter().for_each(|item| list.push(item));
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(response::bytes(StatusCode::OK, MEDIA_TYPE, list.finish(api_version, list_kind)))
     }
 
     /// Encodes a list chunk by chunk as the client reads it.
@@ -262,11 +302,10 @@ impl Encoder {
             WatchEvent::Deleted(stored) => ("DELETED", stored),
             WatchEvent::Bookmark { revision, initial_events_end } => {
                 let object = self.bookmark(*revision, *initial_events_end);
-                write_event("BOOKMARK", &object, out);
-                return Ok(());
+                return self.write_event("BOOKMARK", &object, out);
             }
         };
-        if self.format.view == View::Full && self.kind.reads_as_stored() {
+        if self.format.view == View::Full && !self.is_protobuf && self.kind.reads_as_stored() {
             out.extend_from_slice(b"{\"type\":\"");
             out.extend_from_slice(name.as_bytes());
             out.extend_from_slice(b"\",\"object\":");
@@ -283,12 +322,34 @@ impl Encoder {
                 self.table(metadata, vec![self.row(value)], first)
             }
         };
-        write_event(name, &value, out);
+        self.write_event(name, &value, out)
+    }
+
+    fn write_event(&self, name: &str, object: &Value, out: &mut Vec<u8>) -> Result<(), ApiError> {
+        if self.is_protobuf {
+            return protobuf::write_event(name, object, out);
+        }
+        out.extend_from_slice(b"{\"type\":\"");
+        out.extend_from_slice(name.as_bytes());
+        out.extend_from_slice(b"\",\"object\":");
+        out.extend_from_slice(&object::canonical_bytes(object));
+        out.extend_from_slice(b"}\n");
         Ok(())
     }
 
+    /// Appends the `ERROR` event that terminates a watch.
+    pub(crate) fn error_event(&self, error: &ApiError, out: &mut Vec<u8>) {
+        self.write_event("ERROR", &error.to_status_value(), out)
+            .expect("invariant: a Status has every encoding");
+    }
+
+    /// Returns the `Content-Type` of a watch.
+    pub(crate) fn stream_media_type(&self) -> &'static str {
+        if self.is_protobuf { STREAM_MEDIA_TYPE } else { "application/json" }
+    }
+
     fn bookmark(&self, revision: Revision, initial_events_end: bool) -> Value {
-        let mut metadata = json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
+        let mut metadata = json!({"resourceVersion": revision.to_string()});
         if initial_events_end {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
@@ -376,21 +437,13 @@ fn list_chunks(items: &[StoredObject]) -> Vec<Vec<StoredObject>> {
     chunks
 }
 
-/// Appends the `ERROR` event that terminates a watch.
-pub(crate) fn error_event(error: &ApiError, out: &mut Vec<u8>) {
-    write_event("ERROR", &error.to_status_value(), out);
-}
-
-fn write_event(name: &str, object: &Value, out: &mut Vec<u8>) {
-    out.extend_from_slice(b"{\"type\":\"");
-    out.extend_from_slice(name.as_bytes());
-    out.extend_from_slice(b"\",\"object\":");
-    out.extend_from_slice(&object::canonical_bytes(object));
-    out.extend_from_slice(b"}\n");
-}
-
 /// Encodes a `Status` or another document that has no Table or metadata form.
 pub(crate) fn plain(call: &ApiCall, code: StatusCode, value: &Value) -> Response<Body> {
+    if negotiate::protobuf_view(&call.headers) == Some(View::Full)
+        && let Some(response) = protobuf::value(code, value)
+    {
+        return response;
+    }
     let encoding = call.format().map_or(Encoding::Json, |format| format.encoding);
     response::value(code, value, encoding)
 }

@@ -27,7 +27,7 @@ pub(crate) struct Api {
     pub(crate) catalog: SharedCatalog,
     /// Serving certificate.
     pub(crate) certificate: CertificateDer<'static>,
-    admin: InProcess,
+    pub(crate) admin: InProcess,
 }
 
 /// A response with its complete body.

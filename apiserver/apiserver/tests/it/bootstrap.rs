@@ -32,7 +32,7 @@ async fn startup_adds_missing_default_rules_and_keeps_custom_ones() {
     let rules = after["rules"].as_array().expect("rules");
     assert!(rules.contains(&extra), "{after}");
     assert!(rules.len() > node["rules"].as_array().map_or(0, Vec::len), "{after}");
-    assert_eq!(restarted.get(&format!("{ROLES}/system:discovery")).await.expect(200)["rules"], json!([]));
+    assert_eq!(restarted.get(&format!("{ROLES}/system:discovery")).await.expect(200)["rules"], json!(null));
     let binding = restarted.get(&format!("{BINDINGS}/system:discovery")).await.expect(200);
     assert_eq!(binding["subjects"][0]["name"], "system:authenticated");
     restarted.get(&format!("{ROLES}/edit")).await.expect(200);

@@ -41,7 +41,7 @@ async fn with_budget(api: &Api, name: &str, spec: Value, status: Value) {
 }
 
 fn allowing(allowed: i64) -> Value {
-    json!({"disruptionsAllowed": allowed, "currentHealthy": 2, "desiredHealthy": 2 - allowed, "expectedPods": 2})
+    json!({"disruptionsAllowed": allowed, "currentHealthy": 2, "desiredHealthy": (2 - allowed).max(0), "expectedPods": 2})
 }
 
 async fn evict(api: &Api, pod: &str, options: Value) -> crate::api::Reply {

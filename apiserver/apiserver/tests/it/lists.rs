@@ -100,7 +100,7 @@ async fn tables_and_metadata_are_views_of_the_same_objects() {
     );
     let yaml = api.send(Method::GET, CONFIG_MAPS, &[("accept", "application/yaml")], "").await;
     assert!(String::from_utf8_lossy(&yaml.bytes).contains("kind: ConfigMapList"));
-    let protobuf = [("accept", "application/vnd.kubernetes.protobuf")];
+    let protobuf = [("accept", "application/vnd.kubernetes.protobuf;as=Table;g=meta.k8s.io;v=v1")];
     api.send(Method::GET, CONFIG_MAPS, &protobuf, "").await.expect(406);
 }
 

@@ -155,7 +155,7 @@ fn template_with_claim_volumes(claims: &FieldRef<'_>, template: &Value) -> Value
         let claimed: BTreeSet<&str> = names.iter().copied().collect();
         volumes.retain(|volume| !claimed.contains(volume["name"].as_str().unwrap_or_default()));
         volumes.extend(
-            names
+            claimed
                 .iter()
                 .map(|name| serde_json::json!({"name": name, "persistentVolumeClaim": {"claimName": name}})),
         );

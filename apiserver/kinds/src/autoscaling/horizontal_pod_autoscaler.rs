@@ -7,6 +7,7 @@ mod conversion;
 
 use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::autoscaling::{v1, v2};
+use resources::Quantity;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
@@ -49,8 +50,21 @@ impl Strategy for AutoscalerStrategy {
         }
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         validate_autoscaler_spec(&object.get("spec"), errors);
+        let target = object.get2("spec", "scaleTargetRef");
+        let (version, kind) = (target.get("apiVersion"), target.get("kind").text());
+        let is_unchanged = old.map(|old| old.get2("spec", "scaleTargetRef")).is_some_and(|old| {
+            old.get("apiVersion").text() == version.text() && old.get("kind").text() == kind
+        });
+        let has_group = version.text().split_once('/').is_some_and(|(group, _)| !group.is_empty());
+        if !is_unchanged && !has_group && kind != "ReplicationController" {
+            errors.push(FieldError::invalid(
+                &version.path,
+                version.text(),
+                "apiVersion must specify API group",
+            ));
+        }
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -137,13 +151,13 @@ fn validate_scaling_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
         0..=WINDOW_SECONDS_MAX => {}
         _ => window.invalid(errors, &format!("must be less than or equal to {WINDOW_SECONDS_MAX}")),
     }
-    rules.get("selectPolicy").one_of(errors, &["Disabled", "Max", "Min"]);
+    rules.get("selectPolicy").given_one_of(errors, &["Disabled", "Max", "Min"]);
     let policies = rules.get("policies");
     if policies.is_empty() {
         policies.required(errors, "must specify at least one Policy");
     }
     for policy in policies.items() {
-        policy.get("type").one_of(errors, &["Percent", "Pods"]);
+        policy.get("type").given_one_of(errors, &["Percent", "Pods"]);
         for name in ["value", "periodSeconds"] {
             let amount = policy.get(name).int().unwrap_or(0);
             if amount <= 0 {
@@ -169,8 +183,49 @@ fn validate_resource_target(target: &FieldRef<'_>, errors: &mut FieldErrors) {
         }
         _ => {}
     }
+}
+
+fn validate_metric_target(target: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (kind, utilization) = (target.get("type"), target.get("averageUtilization"));
+    if kind.is_zero() {
+        kind.required(errors, "must specify a metric target type");
+    }
+    if !matches!(kind.text(), "Utilization" | "Value" | "AverageValue") {
+        kind.invalid(errors, "must be either Utilization, Value, or AverageValue");
+    }
+    for amount in [target.get("value"), target.get("averageValue")] {
+        if Quantity::from_value(amount.value).is_some_and(|amount| amount <= Quantity::ZERO) {
+            amount.invalid(errors, "must be positive");
+        }
+    }
     if utilization.int().is_some_and(|percent| percent < 1) {
         utilization.invalid(errors, "must be greater than 0");
+    }
+}
+
+/// Validates a metric of the custom or external metrics API. `field` is the name of `source`.
+fn validate_named_metric(field: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let name = source.get2("metric", "name");
+    if name.is_zero() {
+        name.required(errors, "must specify a metric name");
+    }
+    name.check_name(errors, names::path_segment_name);
+    let (value, average) = (source.get2("target", "value"), source.get2("target", "averageValue"));
+    match (field, value.is_absent(), average.is_absent()) {
+        ("pods", _, true) => average.required(errors, "must specify a positive target averageValue"),
+        ("object", true, true) => average.required(errors, "must set either a target value or averageValue"),
+        ("external", true, true) => {
+            average.required(errors, "must set either a target value for metric or a per-pod target");
+        }
+        ("external", false, false) => {
+            value.forbidden(errors, "may not set both a target value for metric and a per-pod target");
+        }
+        _ => {}
+    }
+    if field == "object" {
+        for name in ["kind", "name"] {
+            source.get2("describedObject", name).require_name(errors, names::path_segment_name);
+        }
     }
 }
 
@@ -200,8 +255,19 @@ fn validate_metric_source(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
         }
     }
     let source = metric.get(expected);
-    if expected.ends_with("esource") && !source.is_absent() {
-        validate_resource_target(&source.get("target"), errors);
+    if source.is_absent() {
+        return;
+    }
+    validate_metric_target(&source.get("target"), errors);
+    if !expected.ends_with("esource") {
+        return validate_named_metric(expected, &source, errors);
+    }
+    validate_resource_target(&source.get("target"), errors);
+    if source.get("name").is_zero() {
+        source.get("name").required(errors, "must specify a resource name");
+    }
+    if *expected == "containerResource" {
+        source.get("container").require_name(errors, names::dns1123_label);
     }
 }
 

@@ -3,6 +3,7 @@
 //! The upstream counterpart is `pkg/registry/batch/job`.
 
 mod policies;
+mod status;
 
 use apimachinery::{FieldError, FieldErrors, names, time};
 use k8s_openapi::api::batch::v1::Job;
@@ -62,6 +63,7 @@ impl Strategy for JobStrategy {
 
     fn prepare_for_create(&self, fields: &mut Fields) {
         generate_selector(fields);
+        default_labels_from_template(fields);
     }
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
@@ -106,6 +108,10 @@ impl Strategy for JobStrategy {
         ] {
             after.get(field).require_unchanged(&before.get(field), errors);
         }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        status::validate_job_status_update(new, old, errors);
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
@@ -237,7 +243,7 @@ pub(crate) fn validate_job_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
         }
     }
     let mode = spec.get("completionMode");
-    mode.one_of(errors, &["NonIndexed", "Indexed"]);
+    mode.given_one_of(errors, &["NonIndexed", "Indexed"]);
     let indexed = mode.text() == "Indexed";
     if indexed {
         validate_index_limits(spec, errors);

@@ -16,6 +16,7 @@ use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::{restore_all_except, restore_field};
 use crate::json::{at, by_key, ensure_object, list, text};
+use crate::name_rule::NameRule;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
 use crate::table::format::human_duration;
@@ -49,7 +50,8 @@ const KEY_USAGES: [&str; 23] = [
 ];
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CertificateSigningRequest>(|kind| {
-    kind.selectable_fields([SelectableField::new("spec.signerName")])
+    kind.name_rule(NameRule::PathSegment)
+        .selectable_fields([SelectableField::new("spec.signerName")])
         .strategy(CertificateSigningRequestStrategy)
 });
 
@@ -103,7 +105,7 @@ impl Strategy for CertificateSigningRequestStrategy {
         }
         let mut seen = BTreeSet::new();
         for usage in usages.items() {
-            usage.one_of(errors, &KEY_USAGES);
+            usage.given_one_of(errors, &KEY_USAGES);
             if seen.contains(&usage.text()) {
                 errors.push(FieldError::duplicate(&usage.path, usage.text()));
             }

@@ -84,7 +84,7 @@ pub(crate) fn validate_load_balancer_ingress(ingress: &FieldRef<'_>, errors: &mu
         let (ip, mode, hostname) = (entry.get("ip"), entry.get("ipMode"), entry.get("hostname"));
         if !ip.is_zero() {
             ip.ip(errors);
-            mode.one_of(errors, &["Proxy", "VIP"]);
+            mode.given_one_of(errors, &["Proxy", "VIP"]);
         } else if !mode.is_absent() {
             mode.forbidden(errors, "may not be specified when `ip` is not set");
         }

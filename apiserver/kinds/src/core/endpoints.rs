@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::builtin_kind::BuiltinKind;
 use crate::core::address::{PROTOCOLS, validate_endpoint_ip};
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, int, list, set_if_absent, text};
+use crate::json::{Fields, int, list, set_if_zero, text};
 use crate::strategy::Strategy;
 use crate::table::format::first_of;
 use crate::table::{Column, Row};
@@ -21,7 +21,7 @@ struct EndpointsStrategy;
 impl Strategy for EndpointsStrategy {
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
         if type_name == "EndpointPort" {
-            set_if_absent(fields, "protocol", "TCP");
+            set_if_zero(fields, "protocol", "TCP");
         }
     }
 
@@ -37,7 +37,7 @@ impl Strategy for EndpointsStrategy {
                     validate_endpoint_ip(&ip, found, errors);
                 }
                 address.get("hostname").check_name(errors, names::dns1123_label);
-                address.get("nodeName").check_name(errors, names::dns1123_subdomain);
+                address.get("nodeName").check_given_name(errors, names::dns1123_subdomain);
             }
             let ports = subset.get("ports");
             for port in ports.items() {
@@ -48,7 +48,7 @@ impl Strategy for EndpointsStrategy {
                 name.check_name(errors, names::dns1123_label);
                 port.get("port").port_number(errors);
                 port.get("protocol").require_one_of(errors, PROTOCOLS);
-                port.get("appProtocol").check_name(errors, names::qualified_name);
+                port.get("appProtocol").check_given_name(errors, names::qualified_name);
             }
         }
     }

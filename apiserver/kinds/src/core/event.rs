@@ -12,6 +12,7 @@ use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::{at, text};
 use crate::kind::GarbageCollectionPolicy;
+use crate::name_rule::NameRule;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row, format};
@@ -34,6 +35,7 @@ const FIELDS: EventFields = EventFields {
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Event>(|kind| {
     kind.create_on_update(true)
+        .name_rule(NameRule::PathSegment)
         .ttl(EVENT_TTL)
         .garbage_collection(GarbageCollectionPolicy::Unsupported)
         .selectable_fields([

@@ -8,6 +8,7 @@ use resources::Quantity;
 use serde_json::Value;
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::resource_list::validate_container_resource_name;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, ensure_object, field};
 use crate::strategy::Strategy;
@@ -48,6 +49,16 @@ impl Strategy for LimitRangeStrategy {
                 for name in ["default", "defaultRequest"] {
                     if !item.get(name).is_empty() {
                         item.get(name).forbidden(errors, "may not be specified when `type` is 'Pod'");
+                    }
+                }
+            }
+            validate_ratios(&item, errors);
+            for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
+                for (resource, amount) in item.get(list).entries() {
+                    if matches!(name, "Pod" | "Container") {
+                        validate_container_resource_name(resource, &amount, errors);
+                    } else {
+                        errors.push_invalid(&amount.path, resource, names::qualified_name(resource));
                     }
                 }
             }
@@ -96,6 +107,27 @@ impl Strategy for LimitRangeStrategy {
                     }
                 }
             }
+        }
+    }
+}
+
+/// Requires each `maxLimitRequestRatio` to be between 1 and `max / min`.
+fn validate_ratios(item: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let amount = |field: &FieldRef<'_>| {
+        Quantity::from_value(field.value).map(|amount| amount.millis() as f64 / 1000.0)
+    };
+    for (name, field) in item.get("maxLimitRequestRatio").entries() {
+        let Some(ratio) = amount(&field) else { continue };
+        if ratio < 1.0 {
+            field.invalid(errors, &format!("ratio {} is less than 1", field.text()));
+        }
+        if let (Some(max), Some(min)) = (amount(&item.get2("max", name)), amount(&item.get2("min", name)))
+            && ratio > max / min
+        {
+            field.invalid(
+                errors,
+                &format!("ratio {} is greater than max/min = {:.6}", field.text(), max / min),
+            );
         }
     }
 }

@@ -2,10 +2,13 @@
 //!
 //! The upstream counterpart is `pkg/registry/core/namespace`.
 
+use apimachinery::{FieldErrors, Path};
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::field_ref::FieldRef;
+use crate::generic::object_meta::validate_finalizers;
 use crate::generic::prepare::{restore_field, restore_generation};
 use crate::json::{Fields, ensure_object, set_if_zero};
 use crate::kind::Deletion;
@@ -51,6 +54,21 @@ impl Strategy for NamespaceStrategy {
         if subresource == "finalize" {
             restore_field(new, old, "status");
             restore_generation(new, old);
+        }
+    }
+
+    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        validate_finalizers(&object.get2("spec", "finalizers"), errors);
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let phase = new.get2("status", "phase").with_path(Path::new("status").child("Phase"));
+        let (expected, state) = match new.get2("metadata", "deletionTimestamp").is_absent() {
+            true => ("Active", "empty"),
+            false => ("Terminating", "not empty"),
+        };
+        if phase.text() != expected {
+            phase.invalid(errors, &format!("may only be '{expected}' if `deletionTimestamp` is {state}"));
         }
     }
 

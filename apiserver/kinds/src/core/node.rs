@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::core::address::validate_cidr;
+use crate::core::resource_list::validate_amount;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, entries, set_if_absent, text};
 use crate::selectable_field::SelectableField;
@@ -25,6 +26,9 @@ struct NodeStrategy;
 
 impl Strategy for NodeStrategy {
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        if type_name == "NodeSpec" {
+            sync_pod_cidrs(fields);
+        }
         if type_name == "NodeStatus"
             && let Some(capacity) = fields.get("capacity").filter(|value| !value.is_null()).cloned()
         {
@@ -39,10 +43,14 @@ impl Strategy for NodeStrategy {
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         validate_taints(&object.get2("spec", "taints"), errors);
-        for cidr in object.get2("spec", "podCIDRs").items() {
-            validate_cidr(&cidr, None, errors);
+        let (cidrs, mut families) = (object.get2("spec", "podCIDRs"), BTreeSet::new());
+        for cidr in cidrs.items() {
+            families.extend(validate_cidr(&cidr, None, errors).map(|net| net.addr().is_ipv4()));
         }
-        validate_addresses(&object.get("status"), errors);
+        if cidrs.len() > 1 && families.len() != cidrs.len() {
+            cidrs.invalid(errors, "may specify no more than one CIDR for each IP family");
+        }
+        validate_status(&object.get("status"), errors);
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -60,7 +68,7 @@ impl Strategy for NodeStrategy {
     }
 
     fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        validate_addresses(&new.get("status"), errors);
+        validate_status(&new.get("status"), errors);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -123,7 +131,23 @@ impl Strategy for NodeStrategy {
     }
 }
 
-fn validate_addresses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
+/// Keeps `podCIDR` equal to the first of `podCIDRs`. The singular field wins, because older clients know only
+/// that one.
+fn sync_pod_cidrs(spec: &mut Fields) {
+    let first = spec.get("podCIDRs").and_then(|cidrs| cidrs.get(0)).cloned();
+    match (spec.get("podCIDR").cloned(), first) {
+        (None, Some(first)) => spec.insert("podCIDR".into(), first),
+        (Some(primary), first) if first.as_ref() != Some(&primary) => {
+            spec.insert("podCIDRs".into(), json!([primary]))
+        }
+        _ => None,
+    };
+}
+
+fn validate_status(status: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for list in [status.get("capacity"), status.get("allocatable")] {
+        list.entries().iter().for_each(|(name, _)| validate_amount(name, &list.get(name), errors));
+    }
     let mut seen = HashSet::new();
     for address in status.get("addresses").items() {
         if !seen.insert(address.value) {

@@ -11,6 +11,7 @@ use crate::core::persistent_volume_claim::{
     format_access_modes, phase_or_terminating, set_pending_phase, validate_access_modes,
     validate_storage_size, validate_volume_mode_update,
 };
+use crate::core::pod::scheduling::validate_node_selector;
 use crate::core::pod::volume::validate_volume_source;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, semantic_eq, set_if_absent, set_if_zero, text};
@@ -61,6 +62,12 @@ impl Strategy for PersistentVolumeStrategy {
         spec.get("storageClassName").check_name(errors, names::dns1123_subdomain);
         spec.get("persistentVolumeReclaimPolicy").one_of(errors, &["Delete", "Recycle", "Retain"]);
         validate_single_source(&spec, errors);
+        let required = spec.get2("nodeAffinity", "required");
+        if !required.is_absent() {
+            validate_node_selector(&required, errors);
+        } else if !spec.get("nodeAffinity").is_absent() {
+            required.required(errors, "must specify required node constraints");
+        }
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -84,6 +91,14 @@ impl Strategy for PersistentVolumeStrategy {
         if !previous.is_absent() && !semantic_eq(affinity.value, previous.value) {
             affinity.invalid(errors, "field is immutable, except for updating from beta label to GA");
         }
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let warning = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the \
+            recommended approach is to use dynamic provisioning.";
+        Vec::from_iter(
+            (text(new, &["spec", "persistentVolumeReclaimPolicy"]) == "Recycle").then(|| warning.to_owned()),
+        )
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -146,15 +161,30 @@ fn sources<'a>(spec: &FieldRef<'a>) -> Vec<(&'a str, FieldRef<'a>)> {
         .collect()
 }
 
+fn validate_csi_source(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    source.get("volumeHandle").require(errors);
+    let secrets = [
+        "controllerPublishSecretRef",
+        "controllerExpandSecretRef",
+        "nodePublishSecretRef",
+        "nodeExpandSecretRef",
+    ];
+    for secret in secrets.map(|name| source.get(name)).iter().filter(|secret| !secret.is_absent()) {
+        secret.get("name").require_name(errors, names::dns1123_subdomain);
+        secret.get("namespace").require_name(errors, names::dns1123_label);
+    }
+}
+
 fn validate_single_source(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     match sources(spec).as_slice() {
         [] => spec.required(errors, "must specify a volume type"),
         [(kind, source), others @ ..] => {
             validate_volume_source(kind, source, errors);
-            if *kind == "local" {
-                source.get("path").require(errors);
+            if *kind == "csi" {
+                validate_csi_source(source, errors);
+            } else if *kind == "local" {
                 let affinity = spec.get("nodeAffinity");
-                if affinity.get("required").is_absent() {
+                if affinity.is_absent() {
                     affinity.required(errors, "Local volume requires node affinity");
                 }
             }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, ensure_object, semantic_eq, set_if_absent, set_if_zero};
+use crate::json::{Fields, ensure_object, semantic_eq, set_if_absent, set_if_zero, text};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
@@ -31,6 +31,20 @@ impl Strategy for PersistentVolumeClaimStrategy {
 
     fn prepare_for_create(&self, fields: &mut Fields) {
         fields.insert("status".into(), json!({"phase": "Pending"}));
+        if let Some(spec) = ensure_object(fields, &["spec"]) {
+            sync_data_sources(spec, false);
+        }
+    }
+
+    fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        // A claim that an earlier release stored with only one of the two fields stays as it is.
+        let count =
+            ["dataSource", "dataSourceRef"].iter().filter(|name| !old["spec"][name].is_null()).count();
+        if count != 1
+            && let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut)
+        {
+            sync_data_sources(spec, count > 0);
+        }
     }
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
@@ -153,7 +167,46 @@ pub(crate) fn validate_claim_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors)
     }
     validate_storage_size(&storage, errors);
     spec.get("storageClassName").check_name(errors, names::dns1123_subdomain);
+    spec.get("volumeAttributesClassName").check_name(errors, names::dns1123_subdomain);
     spec.get("selector").selector(errors);
+    let sources = [spec.get("dataSource"), spec.get("dataSourceRef")];
+    for source in sources.iter().filter(|source| !source.is_absent()) {
+        let (group, kind) = (source.get("apiGroup"), source.get("kind"));
+        source.get("name").require(errors);
+        kind.require(errors);
+        group.check_name(errors, names::dns1123_subdomain);
+        if group.is_zero() && kind.text() != "PersistentVolumeClaim" {
+            let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+            kind.with_path(source.path.clone()).invalid(errors, detail);
+        }
+    }
+    if sources.iter().all(|source| !source.is_absent()) && sources[0].value != sources[1].value {
+        sources[0].with_path(spec.path.clone()).invalid(errors, "must match dataSourceRef");
+    }
+}
+
+/// Copies `dataSource` to `dataSourceRef` or the reverse (KEP-1495). On its own, a new `dataSource` that is
+/// neither a claim nor a snapshot is dropped, as upstream does for backward compatibility.
+fn sync_data_sources(spec: &mut Fields, was_set: bool) {
+    match (spec.get("dataSource").cloned(), spec.get("dataSourceRef").cloned()) {
+        (Some(source), None) => {
+            let kind = (text(&source, &["apiGroup"]), text(&source, &["kind"]));
+            if was_set
+                || matches!(
+                    kind,
+                    ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
+                )
+            {
+                spec.insert("dataSourceRef".into(), source);
+            } else {
+                spec.remove("dataSource");
+            }
+        }
+        (None, Some(reference)) if text(&reference, &["namespace"]).is_empty() => {
+            spec.insert("dataSource".into(), reference);
+        }
+        _ => {}
+    }
 }
 
 /// Validates the access modes and the volume mode of a claim or a volume.
@@ -163,13 +216,16 @@ pub(crate) fn validate_access_modes(spec: &FieldRef<'_>, required_detail: &str, 
         modes.required(errors, required_detail);
     }
     // Upstream reports the path of the list, not of the item.
-    modes.items().iter().for_each(|mode| mode.with_path(modes.path.clone()).one_of(errors, ACCESS_MODES));
+    modes
+        .items()
+        .iter()
+        .for_each(|mode| mode.with_path(modes.path.clone()).given_one_of(errors, ACCESS_MODES));
     let (exclusive, others): (Vec<_>, Vec<_>) =
         modes.items().into_iter().partition(|mode| mode.text() == "ReadWriteOncePod");
     if !exclusive.is_empty() && !others.is_empty() {
         modes.forbidden(errors, "may not use ReadWriteOncePod with other access modes");
     }
-    spec.get("volumeMode").one_of(errors, &["Block", "Filesystem"]);
+    spec.get("volumeMode").given_one_of(errors, &["Block", "Filesystem"]);
 }
 
 /// Requires a storage size to be positive.

@@ -6,6 +6,8 @@
 mod columns;
 pub(crate) mod container;
 pub(crate) mod defaults;
+mod downward_api;
+mod env;
 mod ephemeral_containers;
 mod local_path;
 mod probe;
@@ -35,7 +37,7 @@ use crate::core::pod::validation::validate_pod;
 use crate::core::pod::warnings::pod_warnings;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::{restore_metadata_field, restore_user_metadata, update_generation};
-use crate::json::{Fields, at, ensure_object, list, text};
+use crate::json::{Fields, at, ensure_object, field, list, set_if_absent, text};
 use crate::kind::Deletion;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
@@ -65,10 +67,15 @@ impl Strategy for PodStrategy {
     }
 
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
+        // Templates do not get this default, because it would roll out those that were stored without it.
+        if type_name == "FileKeySelector" {
+            set_if_absent(fields, "optional", false);
+        }
         set_pod_spec_defaults(type_name, fields);
     }
 
     fn prepare_for_create(&self, fields: &mut Fields) {
+        scheduling::merge_label_keys(fields);
         let spec = fields.get("spec").unwrap_or(&Value::Null);
         let mut status = json!({"phase": "Pending", "qosClass": QosClass::of(&JsonPodSpec(spec)).as_str()});
         if !list(spec, &["schedulingGates"]).is_empty() {
@@ -91,18 +98,15 @@ impl Strategy for PodStrategy {
         if status.get("qosClass").is_none_or(Value::is_null) && !qos.is_null() {
             status.insert("qosClass".into(), qos);
         }
-        for (primary, all) in [("podIP", "podIPs"), ("hostIP", "hostIPs")] {
-            let first = status.get(all).and_then(|ips| ips.get(0)).and_then(|ip| ip.get("ip")).cloned();
-            match (status.get(primary).and_then(Value::as_str).map(str::to_owned), first) {
-                (Some(ip), None) if !ip.is_empty() && primary == "podIP" => {
-                    status.insert(all.into(), json!([{"ip": ip}]));
-                }
-                (None, Some(ip)) => {
-                    status.insert(primary.into(), ip);
-                }
-                _ => {}
+        // The singular field wins, because older clients know only that one.
+        let primary = field(status, "podIP").to_owned();
+        match status.get("podIPs").and_then(|ips| ips.pointer("/0/ip")).cloned() {
+            Some(first) if primary.is_empty() => status.insert("podIP".into(), first),
+            first if !primary.is_empty() && first.as_ref().is_none_or(|first| *first != primary) => {
+                status.insert("podIPs".into(), json!([{"ip": primary}]))
             }
-        }
+            _ => None,
+        };
     }
 
     fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {

@@ -110,12 +110,33 @@ pub(crate) fn validate_long_running_template(template: &FieldRef<'_>, owner: &st
     }
 }
 
-/// Rejects negative counters in the status of a workload.
+/// Rejects negative and inconsistent counters in the status of a workload.
 pub(crate) fn validate_workload_status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let status = object.get("status");
     for (name, value) in status.value.as_object().into_iter().flatten() {
         if value.is_i64() {
             status.get(name).non_negative(errors);
         }
+    }
+    // A DaemonSet counts nodes instead, and has none of these fields.
+    let count = |name: &str| status.get(name).int().unwrap_or(0);
+    let subsets =
+        ["updatedReplicas", "fullyLabeledReplicas", "currentReplicas", "readyReplicas", "availableReplicas"];
+    for name in
+        subsets.into_iter().filter(|name| count(name) > count("replicas") && !status.get(name).is_absent())
+    {
+        errors.push(FieldError::invalid(
+            &status.path.child(name),
+            count(name),
+            "cannot be greater than status.replicas",
+        ));
+    }
+    if count("availableReplicas") > count("readyReplicas") {
+        let path = status.path.child("availableReplicas");
+        errors.push(FieldError::invalid(
+            &path,
+            count("availableReplicas"),
+            "cannot be greater than readyReplicas",
+        ));
     }
 }

@@ -74,8 +74,9 @@ impl Strategy for ResourceQuotaStrategy {
         let names: Vec<&str> = listed.items().iter().map(FieldRef::text).collect();
         validate_scopes(&listed, &names, &spec, errors);
         let expressions = spec.get("scopeSelector").get("matchExpressions");
-        let selected: Vec<&str> =
+        let mut selected: Vec<&str> =
             expressions.items().iter().map(|item| item.get("scopeName").text()).collect();
+        selected.retain(|scope| SCOPES.contains(scope));
         validate_scopes(&expressions, &selected, &spec, errors);
         for expression in expressions.items() {
             // Upstream reports the path of the list, not of the item.
@@ -137,7 +138,9 @@ fn validate_scope_requirement(expression: &FieldRef<'_>, errors: &mut FieldError
     let (operator, values) = (expression.get("operator"), expression.get("values"));
     let takes_values =
         ["PriorityClass", "VolumeAttributesClass"].contains(&expression.get("scopeName").text());
-    if !takes_values && operator.text() != "Exists" {
+    if !SCOPES.contains(&expression.get("scopeName").text()) {
+        expression.get("scopeName").invalid(errors, "unsupported scope");
+    } else if !takes_values && operator.text() != "Exists" {
         let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
             ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, \
             ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";

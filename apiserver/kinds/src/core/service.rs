@@ -17,7 +17,7 @@ use crate::core::address::{
 use crate::core::service::prepare::{default_cluster_ips, preserve_allocated_values};
 use crate::core::service::validation::{validate_service, validate_service_update};
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, ensure_object, field, int, set_if_absent, set_if_zero, text};
+use crate::json::{Fields, ensure_object, field, int, list, set_if_absent, set_if_zero, text};
 use crate::name_rule::NameRule;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
@@ -110,6 +110,12 @@ impl Strategy for ServiceStrategy {
         } else {
             validate_load_balancer_ingress(&ingress, errors);
         }
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let has_external_ips = !list(new, &["spec", "externalIPs"]).is_empty();
+        let warning = "spec.externalIPs is deprecated and may no longer be implemented in some clusters";
+        Vec::from_iter(has_external_ips.then(|| warning.to_owned()))
     }
 
     fn columns(&self) -> Vec<Column> {

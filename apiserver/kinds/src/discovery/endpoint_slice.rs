@@ -20,6 +20,7 @@ const ENDPOINTS_MAX: usize = 1000;
 
 const ADDRESSES_MAX: usize = 100;
 
+const HINTS_MAX: usize = 8;
 const PORTS_MAX: usize = 20_000;
 
 pub(super) const KIND: BuiltinKind =
@@ -53,8 +54,8 @@ impl Strategy for EndpointSliceStrategy {
             if !seen.insert(name.text()) {
                 errors.push(FieldError::duplicate(&name.path, name.text()));
             }
-            port.get("protocol").require_one_of(errors, PROTOCOLS);
-            port.get("appProtocol").check_name(errors, names::qualified_name);
+            port.get("protocol").given_one_of(errors, PROTOCOLS);
+            port.get("appProtocol").check_given_name(errors, names::qualified_name);
         }
         let endpoints = object.get("endpoints");
         if endpoints.len() > ENDPOINTS_MAX {
@@ -71,8 +72,10 @@ impl Strategy for EndpointSliceStrategy {
             for address in addresses.items() {
                 validate_endpoint_address(family.text(), &addresses, &address, errors);
             }
-            endpoint.get("nodeName").check_name(errors, names::dns1123_subdomain);
-            endpoint.get("hostname").check_name(errors, names::dns1123_label);
+            validate_hints(&endpoint.get2("hints", "forZones"), names::label_value, errors);
+            validate_hints(&endpoint.get2("hints", "forNodes"), names::dns1123_subdomain, errors);
+            endpoint.get("nodeName").check_given_name(errors, names::dns1123_subdomain);
+            endpoint.get("hostname").check_given_name(errors, names::dns1123_label);
         }
     }
 
@@ -98,6 +101,17 @@ impl Strategy for EndpointSliceStrategy {
             json!(first_of(&all_addresses(row.list(&["endpoints"])), 3, "<unset>")),
             row.age(),
         ]
+    }
+}
+
+fn validate_hints(hints: &FieldRef<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+    hints.at_most(errors, HINTS_MAX);
+    let mut seen = BTreeSet::new();
+    for name in hints.items().iter().map(|hint| hint.get("name")) {
+        if !seen.insert(name.text()) {
+            name.duplicate(errors);
+        }
+        name.check_given_name(errors, rule);
     }
 }
 

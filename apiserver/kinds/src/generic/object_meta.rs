@@ -124,7 +124,8 @@ fn validate_owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_finalizers(finalizers: &FieldRef<'_>, errors: &mut FieldErrors) {
+/// Validates the finalizers of an object or of a Namespace's spec.
+pub(crate) fn validate_finalizers(finalizers: &FieldRef<'_>, errors: &mut FieldErrors) {
     const PLAIN: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
     for item in finalizers.items() {
         let name = item.text();

@@ -48,6 +48,7 @@ impl Kind {
             ttl: None,
             protobuf: false,
             not_enforced: None,
+            go_type: None,
             deprecation_warning: None,
             definition: None,
             schema: schema::schemaless().clone(),

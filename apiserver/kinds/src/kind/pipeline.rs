@@ -1,10 +1,11 @@
 //! The steps of the write pipeline: rules common to all kinds, combined with the kind's strategy.
 //!
 //! The registry runs them in this order: decode, apply defaults, admit, apply defaults again, prepare,
-//! validate. The upstream counterparts are `BeforeCreate` and `BeforeUpdate` in
+//! normalize, validate. The upstream counterparts are `BeforeCreate` and `BeforeUpdate` in
 //! `k8s.io/apiserver/pkg/registry/rest`.
 
 use apimachinery::{FieldErrors, object};
+use resources::zero_values::GoType;
 use serde_json::{Value, json};
 
 use crate::field_ref::FieldRef;
@@ -13,9 +14,22 @@ use crate::generic::{defaults, object_meta, required};
 use crate::kind::Kind;
 
 impl Kind {
-    /// Applies the defaults of the strategy and the schema. Idempotent.
+    /// Gives zero values the form that they have in upstream's Go types. In a custom resource, this applies
+    /// only to `metadata`.
+    pub fn normalize(&self, object: &mut Value) {
+        match (self.go_type, object.get_mut("metadata")) {
+            (Some(go_type), _) => go_type.normalize(object),
+            (None, Some(metadata)) => {
+                GoType::named("meta/v1.ObjectMeta").expect("invariant: a built-in type").normalize(metadata);
+            }
+            (None, None) => {}
+        }
+    }
+
+    /// Normalizes an object and applies the defaults of the strategy and the schema. Idempotent.
     pub fn apply_defaults(&self, object: &mut Value) {
-        defaults::apply(self.strategy.as_ref(), self.schema(), self.is_builtin(), object);
+        self.normalize(object);
+        defaults::apply(self.strategy.as_ref(), self.schema(), object);
     }
 
     /// Prepares a new object: clears its status and sets its generation to 1.
@@ -88,7 +102,7 @@ impl Kind {
             );
         }
         self.strategy.validate(&root, None, &mut errors);
-        required::check(self.schema(), self.is_builtin(), object, &mut errors);
+        self.check_required(object, &mut errors);
         errors
     }
 
@@ -105,7 +119,7 @@ impl Kind {
         }
         self.strategy.validate_update(&new_root, &old_root, &mut errors);
         if spec_changed {
-            required::check(self.schema(), self.is_builtin(), new, &mut errors);
+            self.check_required(new, &mut errors);
         }
         errors
     }
@@ -148,6 +162,14 @@ impl Kind {
     /// Returns the `Warning` header for a delete request that sets no propagation policy.
     pub fn default_propagation_warning(&self) -> Option<&str> {
         self.strategy.default_propagation_warning()
+    }
+
+    /// Enforces the `required` lists of a custom resource's schema. In a built-in type they only record the
+    /// absence of `omitempty`.
+    fn check_required(&self, object: &Value, errors: &mut FieldErrors) {
+        if !self.is_builtin() {
+            required::check(self.schema(), object, errors);
+        }
     }
 
     /// Returns the top-level fields other than metadata that the main resource can write.

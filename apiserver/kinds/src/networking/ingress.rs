@@ -102,7 +102,7 @@ fn validate_ingress_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
         tls.get("hosts").items().iter().for_each(|host| validate_host(host, errors));
         tls.get("secretName").check_name(errors, names::dns1123_subdomain);
     }
-    spec.get("ingressClassName").check_name(errors, names::dns1123_subdomain);
+    spec.get("ingressClassName").check_given_name(errors, names::dns1123_subdomain);
 }
 
 /// Validates a DNS name, which may be a wildcard.
@@ -110,13 +110,13 @@ fn validate_host(host: &FieldRef<'_>, errors: &mut FieldErrors) {
     if host.text().contains('*') {
         host.check_name(errors, names::wildcard_dns1123_subdomain);
     } else {
-        host.check_name(errors, names::dns1123_subdomain);
+        host.check_given_name(errors, names::dns1123_subdomain);
     }
 }
 
 fn validate_http_path(item: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (kind, path) = (item.get("pathType"), item.get("path"));
-    if kind.is_zero() {
+    if kind.is_absent() {
         kind.required(errors, "pathType must be specified");
         return;
     }
@@ -141,7 +141,7 @@ fn validate_http_path(item: &FieldRef<'_>, errors: &mut FieldErrors) {
                 path.invalid(errors, "must be an absolute path");
             }
         }
-        _ => kind.one_of(errors, &["Exact", "ImplementationSpecific", "Prefix"]),
+        _ => kind.given_one_of(errors, &["Exact", "ImplementationSpecific", "Prefix"]),
     }
     validate_backend(&item.get("backend"), errors);
 }
@@ -152,7 +152,11 @@ fn validate_backend(backend: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (service, resource) = (backend.get("service"), backend.get("resource"));
     match (!service.is_absent(), !resource.is_absent()) {
         (true, true) => report_invalid(errors, "cannot set both resource and service backends"),
-        (false, true) => {}
+        (false, true) => {
+            resource.get("apiGroup").check_given_name(errors, names::dns1123_subdomain);
+            resource.get("kind").require_name(errors, names::path_segment_name);
+            resource.get("name").require_name(errors, names::path_segment_name);
+        }
         (false, false) => report_invalid(errors, "resource or service backend is required"),
         (true, false) => {
             service.get("name").require_name(errors, names::dns1123_label);

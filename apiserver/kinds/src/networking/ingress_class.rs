@@ -36,15 +36,15 @@ impl Strategy for IngressClassStrategy {
         if parameters.is_absent() {
             return;
         }
-        parameters.get("apiGroup").check_name(errors, names::dns1123_subdomain);
+        parameters.get("apiGroup").check_given_name(errors, names::dns1123_subdomain);
         for name in ["kind", "name"] {
             parameters.get(name).require_name(errors, names::path_segment_name);
         }
         let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
-        scope.one_of(errors, &["Cluster", "Namespace"]);
+        scope.given_one_of(errors, &["Cluster", "Namespace"]);
         match (scope.text(), namespace.is_absent()) {
             ("Namespace", true) => namespace.required(errors, "`parameters.scope` is set to 'Namespace'"),
-            ("Namespace", false) => namespace.check_name(errors, names::dns1123_label),
+            ("Namespace", false) => namespace.check_given_name(errors, names::dns1123_label),
             ("Cluster", false) => namespace.forbidden(errors, "`parameters.scope` is set to 'Cluster'"),
             _ => {}
         }

@@ -51,7 +51,7 @@ impl Strategy for NetworkPolicyStrategy {
             types.invalid(errors, "may not specify more than two policyTypes");
             return;
         }
-        types.items().iter().for_each(|item| item.one_of(errors, &["Ingress", "Egress"]));
+        types.items().iter().for_each(|item| item.given_one_of(errors, &["Ingress", "Egress"]));
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -64,7 +64,7 @@ impl Strategy for NetworkPolicyStrategy {
 }
 
 fn validate_policy_port(item: &FieldRef<'_>, errors: &mut FieldErrors) {
-    item.get("protocol").one_of(errors, &["TCP", "UDP", "SCTP"]);
+    item.get("protocol").given_one_of(errors, &["TCP", "UDP", "SCTP"]);
     let (port, end) = (item.get("port"), item.get("endPort"));
     if port.is_absent() {
         if !end.is_absent() {

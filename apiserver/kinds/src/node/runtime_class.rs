@@ -6,8 +6,8 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::container::validate_resource_requirements;
 use crate::core::pod::scheduling::validate_tolerations;
+use crate::core::resource_list::{validate_container_resource_name, validate_requirements};
 use crate::field_ref::FieldRef;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
@@ -22,7 +22,11 @@ impl Strategy for RuntimeClassStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         object.get("handler").require_name(errors, names::dns1123_label);
         let overhead = json!({"limits": object.get2("overhead", "podFixed").value});
-        validate_resource_requirements(&FieldRef { value: &overhead, path: Path::new("overhead") }, errors);
+        validate_requirements(
+            &FieldRef { value: &overhead, path: Path::new("overhead") },
+            validate_container_resource_name,
+            errors,
+        );
         object.get2("scheduling", "nodeSelector").labels(errors);
         validate_tolerations(&object.get2("scheduling", "tolerations"), errors);
     }

@@ -8,11 +8,16 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
+use crate::generic::conditions::validate_conditions;
+use crate::name_rule::NameRule;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row, format};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<PodDisruptionBudget>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(PodDisruptionBudgetStrategy)
+    kind.generation(true)
+        .name_rule(NameRule::PathSegment)
+        .unconditional_update(false)
+        .strategy(PodDisruptionBudgetStrategy)
 });
 
 struct PodDisruptionBudgetStrategy;
@@ -29,7 +34,14 @@ impl Strategy for PodDisruptionBudgetStrategy {
             amount.at_most_100_percent(errors);
         }
         spec.get("selector").selector(errors);
-        spec.get("unhealthyPodEvictionPolicy").one_of(errors, &["AlwaysAllow", "IfHealthyBudget"]);
+        spec.get("unhealthyPodEvictionPolicy").given_one_of(errors, &["AlwaysAllow", "IfHealthyBudget"]);
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_conditions(&new.get2("status", "conditions"), errors);
+        for counter in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {
+            new.get2("status", counter).non_negative(errors);
+        }
     }
 
     fn columns(&self) -> Vec<Column> {

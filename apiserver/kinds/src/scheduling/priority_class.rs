@@ -43,7 +43,7 @@ impl Strategy for PriorityClassStrategy {
             let detail = format!("maximum allowed value of a user defined priority is {PRIORITY_MAX}");
             value.forbidden(errors, &detail);
         }
-        object.get("preemptionPolicy").one_of(errors, &["PreemptLowerPriority", "Never"]);
+        object.get("preemptionPolicy").require_one_of(errors, &["PreemptLowerPriority", "Never"]);
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {

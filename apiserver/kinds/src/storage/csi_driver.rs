@@ -1,14 +1,16 @@
 //! CSIDriver: defaults, validation and printer columns. The upstream counterpart is
 //! `pkg/registry/storage/csidriver`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldErrors, Path};
 use k8s_openapi::api::storage::v1::CSIDriver;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::volume::validate_token_expiration;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_absent, set_if_zero};
-use crate::storage::names::validate_driver_name;
 use crate::strategy::Strategy;
 use crate::table::format::join_strings;
 use crate::table::{Column, Row, format};
@@ -37,13 +39,19 @@ impl Strategy for CSIDriverStrategy {
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
-        validate_driver_name(&object.get2("metadata", "name"), errors);
+        let mut audiences = BTreeSet::new();
+        for request in spec.get("tokenRequests").items() {
+            if !audiences.insert(request.get("audience").text()) {
+                request.get("audience").duplicate(errors);
+            }
+            validate_token_expiration(&request.get("expirationSeconds"), errors);
+        }
         // Upstream reports the path of the list, not of the item.
         let modes = spec.get("volumeLifecycleModes");
         for mode in modes.items() {
-            mode.with_path(modes.path.clone()).one_of(errors, &["Persistent", "Ephemeral"]);
+            mode.with_path(modes.path.clone()).given_one_of(errors, &["Persistent", "Ephemeral"]);
         }
-        spec.get("fsGroupPolicy").one_of(errors, &["File", "None", "ReadWriteOnceWithFSType"]);
+        spec.get("fsGroupPolicy").given_one_of(errors, &["File", "None", "ReadWriteOnceWithFSType"]);
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use apimachinery::{FieldError, FieldErrors, Path};
+use apimachinery::{FieldError, FieldErrors, Path, names};
 use k8s_openapi::api::storage::v1::CSINode;
 use serde_json::{Value, json};
 
@@ -12,6 +12,8 @@ use crate::json::{by_key, list, semantic_eq};
 use crate::storage::names::validate_driver_name;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
+
+const NODE_ID_BYTES_MAX: usize = 256;
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSINode>(|kind| {
     kind.not_enforced("attach limits and CSI topology are ignored")
@@ -27,7 +29,21 @@ impl Strategy for CSINodeStrategy {
         let mut seen = BTreeSet::new();
         for driver in drivers.items() {
             validate_driver_name(&driver.get("name"), errors);
-            driver.get("nodeID").require(errors);
+            let id = driver.get("nodeID");
+            if id.require(errors) && id.len() > NODE_ID_BYTES_MAX {
+                id.invalid(errors, &format!("must be {NODE_ID_BYTES_MAX} characters or less"));
+            }
+            driver.get2("allocatable", "count").non_negative(errors);
+            let mut keys = BTreeSet::new();
+            // Upstream reports the path of the driver, not of the key.
+            for key in driver.get("topologyKeys").items().iter().map(|key| key.with_path(driver.path.clone()))
+            {
+                key.require(errors);
+                key.check_given_name(errors, names::qualified_name);
+                if !keys.insert(key.text()) {
+                    key.duplicate(errors);
+                }
+            }
             if !seen.insert(driver.get("name").text()) {
                 errors.push(FieldError::duplicate(&driver.get("name").path, driver.get("name").text()));
             }

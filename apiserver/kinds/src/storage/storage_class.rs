@@ -2,7 +2,9 @@
 //!
 //! The upstream counterpart is `pkg/registry/storage/storageclass`.
 
-use apimachinery::FieldErrors;
+use std::collections::{BTreeMap, BTreeSet};
+
+use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
@@ -27,7 +29,8 @@ impl Strategy for StorageClassStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         validate_provisioner(&object.get("provisioner"), errors);
         object.get("reclaimPolicy").one_of(errors, &["Delete", "Retain"]);
-        object.get("volumeBindingMode").one_of(errors, &["Immediate", "WaitForFirstConsumer"]);
+        object.get("volumeBindingMode").given_one_of(errors, &["Immediate", "WaitForFirstConsumer"]);
+        validate_topologies(&object.get("allowedTopologies"), errors);
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -61,5 +64,28 @@ impl Strategy for StorageClassStrategy {
             json!(row.is_true(&["allowVolumeExpansion"])),
             row.age(),
         ]
+    }
+}
+
+/// Requires distinct terms, each with unique keys and unique values.
+fn validate_topologies(terms: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let mut seen = BTreeSet::new();
+    for expressions in terms.items().iter().map(|term| term.get("matchLabelExpressions")) {
+        let mut term = BTreeMap::new();
+        for expression in expressions.items() {
+            let (key, values) = (expression.get("key"), expression.get("values"));
+            key.check_given_name(errors, names::qualified_name);
+            values.require(errors);
+            let mut unique = BTreeSet::new();
+            for value in values.items().iter().filter(|value| !unique.insert(value.text())) {
+                value.duplicate(errors);
+            }
+            if term.insert(key.text(), unique).is_some() {
+                key.duplicate(errors);
+            }
+        }
+        if term.is_empty() || !seen.insert(term) {
+            errors.push(FieldError::duplicate(&expressions.path, ""));
+        }
     }
 }

@@ -28,7 +28,7 @@ fn empty_optional_fields_are_dropped() {
     for field in ["nodeSelector", "tolerations"] {
         assert_eq!(pod["spec"].get(field), None, "{field}");
     }
-    assert_eq!(pod["spec"]["containers"], json!([]));
+    assert_eq!(pod["spec"].get("containers"), Some(&json!(null)));
     assert_eq!(pod["spec"]["volumes"][0]["emptyDir"], json!({}));
 }
 

@@ -1,6 +1,6 @@
 //! Table-driven tests of upstream's defaults and validation. For every stored kind, `rules/*.yaml` lists:
 //!
-//! - `defaults`: an object as `given`, and what it `becomes` after defaulting;
+//! - `defaults`: an object as `given`, and what it `becomes` after defaulting, apart from zero values;
 //! - `invalid`: the `errors` from creating the kind's sample in `objects.yaml` patched `with` other fields;
 //! - `updates`: the `errors` from updating the stored sample `with` other fields; `given` patches the old
 //!   object.
@@ -161,11 +161,13 @@ fn defaults_match_upstream() {
             rows.push((object, object));
         }
         for (given, becomes) in rows {
-            let mut object = given.clone();
+            let (mut object, mut becomes) = (given.clone(), becomes.clone());
+            kind.normalize(&mut becomes);
             // Defaulting must be idempotent.
             for _ in 0..2 {
                 kind.apply_defaults(&mut object);
-                if object != *becomes {
+                kind.normalize(&mut object);
+                if object != becomes {
                     failures
                         .push(format!("{}: {given} defaults to {object}, expected {becomes}", rules.kind));
                     break;

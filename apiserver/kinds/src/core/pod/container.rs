@@ -1,16 +1,18 @@
-//! Validation of containers: ports, environment, volume mounts and resources.
+//! Validation of containers: ports, volume mounts, resources and restart rules.
 //!
 //! The upstream counterpart is `validateContainerCommon` in `pkg/apis/core/validation`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use apimachinery::{FieldError, FieldErrors, Path, names};
-use resources::Quantity;
+use apimachinery::{FieldError, FieldErrors, names};
 
 use crate::core::address::PROTOCOLS;
+use crate::core::pod::env::validate_env;
 use crate::core::pod::local_path::validate_descending_path;
 use crate::core::pod::probe::{validate_lifecycle, validate_probe};
 use crate::core::pod::security_context::validate_container_security_context;
+use crate::core::pod::volume::Volumes;
+use crate::core::resource_list::{validate_container_resource_name, validate_requirements};
 use crate::field_ref::FieldRef;
 
 /// The type of a container. A sidecar is an init container with `restartPolicy: Always`.
@@ -24,26 +26,38 @@ pub(crate) enum ContainerType {
 
 const HOOKS_AND_PROBES: [&str; 4] = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
 
-/// Validates one container. `volumes` holds the names of the pod's volumes.
+const RESTART_RULES_MAX: usize = 20;
+const EXIT_CODES_MAX: usize = 255;
+
+/// The parts of a pod spec that its containers refer to.
+pub(crate) struct PodScope<'a> {
+    /// The valid volumes.
+    pub(crate) volumes: Volumes<'a>,
+    pub(crate) declared_volumes: Volumes<'a>,
+    pub(crate) claims: BTreeSet<&'a str>,
+    pub(crate) has_host_users: bool,
+}
+
+/// Validates one container.
 pub(crate) fn validate_container(
     item: &FieldRef<'_>,
     container_type: ContainerType,
-    volumes: &BTreeSet<String>,
+    pod: &PodScope<'_>,
     errors: &mut FieldErrors,
 ) {
     item.get("name").require_name(errors, names::dns1123_label);
     item.get("image").require(errors);
     item.get("terminationMessagePolicy").require_one_of(errors, &["File", "FallbackToLogsOnError"]);
     validate_ports(&item.get("ports"), errors);
-    for variable in item.get("env").items() {
-        variable.get("name").require_name(errors, names::env_var_name);
-        validate_env_value_from(&variable, errors);
-    }
-    validate_env_from(&item.get("envFrom"), errors);
-    validate_volume_mounts(item, volumes, errors);
+    validate_env(item, &pod.declared_volumes, errors);
+    validate_volume_mounts(item, &pod.volumes, errors);
     item.get("imagePullPolicy").require_one_of(errors, &["Always", "IfNotPresent", "Never"]);
-    validate_resource_requirements(&item.get("resources"), errors);
-    validate_container_security_context(&item.get("securityContext"), errors);
+    validate_requirements(&item.get("resources"), validate_container_resource_name, errors);
+    validate_claim_references(&item.get2("resources", "claims"), &pod.claims, errors);
+    validate_container_security_context(&item.get("securityContext"), pod.has_host_users, errors);
+    if container_type != ContainerType::Ephemeral {
+        validate_restart_rules(item, errors);
+    }
     match container_type {
         ContainerType::Regular | ContainerType::Sidecar => {
             validate_lifecycle(&item.get("lifecycle"), errors);
@@ -58,7 +72,6 @@ pub(crate) fn validate_container(
                     item.get(name).forbidden(errors, detail);
                 }
             }
-            item.get("restartPolicy").one_of(errors, &["Always", "Never", "OnFailure"]);
         }
         ContainerType::Ephemeral => {
             let on_mounts = item.get("volumeMounts").items();
@@ -91,7 +104,7 @@ pub(crate) fn validate_resize_policy(
         resource.require_one_of(errors, &["cpu", "memory"]);
         restarts.require_one_of(errors, &["NotRequired", "RestartContainer"]);
         if pod_restart_policy == "Never" && restarts.text() != "NotRequired" {
-            restarts.invalid(errors, "must be 'NotRequired' when `restartPolicy` is 'Never'");
+            restarts.invalid(errors, "must be 'NotRequired' when pod `restartPolicy` is 'Never'");
         }
     }
 }
@@ -145,207 +158,136 @@ fn validate_ports(ports: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_env_value_from(variable: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let source = variable.get("valueFrom");
-    if source.is_absent() {
-        return;
-    }
-    let kinds = ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"];
-    let given = kinds.iter().filter(|name| !source.get(name).is_absent()).count();
-    let report_invalid =
-        |errors: &mut FieldErrors, detail: &str| errors.push(FieldError::invalid(&source.path, "", detail));
-    for name in ["configMapKeyRef", "secretKeyRef"] {
-        let reference = source.get(name);
-        if !reference.is_absent() {
-            reference.get("name").require(errors);
-            reference.get("key").require_name(errors, names::config_map_key);
-        }
-    }
-    let field = source.get("fieldRef");
-    if !field.is_absent() {
-        validate_field_selector(&field, ENV_FIELDS, errors);
-    }
-    let resource = source.get("resourceFieldRef");
-    if !resource.is_absent() {
-        validate_resource_field_selector(&resource, errors);
-    }
-    if given == 0 {
-        report_invalid(
-            errors,
-            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, \
-             `secretKeyRef` or `fileKeyRef`",
-        );
-    } else if !variable.get("value").is_zero() {
-        report_invalid(errors, "may not be specified when `value` is not empty");
-    } else if given > 1 {
-        report_invalid(errors, "may not have more than one field specified at a time");
-    }
-}
-
-/// The pod fields that the downward API exposes as environment variables.
-const ENV_FIELDS: &[&str] = &[
-    "metadata.name",
-    "metadata.namespace",
-    "metadata.uid",
-    "spec.nodeName",
-    "spec.serviceAccountName",
-    "status.hostIP",
-    "status.hostIPs",
-    "status.podIP",
-    "status.podIPs",
-];
-
-/// The pod fields that the downward API exposes as files.
-pub(crate) const VOLUME_FIELDS: &[&str] =
-    &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-
-/// Validates a downward API reference to a field of the pod.
-pub(crate) fn validate_field_selector(field: &FieldRef<'_>, known: &[&str], errors: &mut FieldErrors) {
-    let path = field.get("fieldPath");
-    if !path.require(errors) {
-        return;
-    }
-    let subscript =
-        path.text().strip_suffix(']').and_then(|text| text.split_once("['").or(text.split_once('[')));
-    match subscript {
-        Some(("metadata.annotations" | "metadata.labels", key)) => {
-            let key = key.trim_end_matches('\'');
-            errors.push_invalid(&path.path, key, names::qualified_name(&key.to_lowercase()));
-        }
-        Some((outer, _)) => {
-            let detail = format!("does not support subscript: {outer}");
-            path.invalid(errors, &detail);
-        }
-        None => path.one_of(errors, known),
-    }
-}
-
-/// Validates a downward API reference to a request or limit of a container.
-pub(crate) fn validate_resource_field_selector(reference: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let resource = reference.get("resource");
-    const KNOWN: &[&str] = &[
-        "limits.cpu",
-        "limits.ephemeral-storage",
-        "limits.memory",
-        "requests.cpu",
-        "requests.ephemeral-storage",
-        "requests.memory",
-    ];
-    if resource.require(errors) && !resource.text().contains(".hugepages-") {
-        resource.one_of(errors, KNOWN);
-    }
-}
-
-fn validate_env_from(sources: &FieldRef<'_>, errors: &mut FieldErrors) {
-    for item in sources.items() {
-        item.get("prefix").check_name(errors, names::env_var_name);
-        let kinds = ["configMapRef", "secretRef"];
-        let given: Vec<_> =
-            kinds.iter().map(|name| item.get(name)).filter(|source| !source.is_absent()).collect();
-        given.iter().for_each(|source| {
-            source.get("name").require(errors);
-        });
-        let detail = match given.len() {
-            0 => "must specify one of: `configMapRef` or `secretRef`",
-            1 => continue,
-            _ => "may not have more than one field specified at a time",
-        };
-        errors.push(FieldError::invalid(&sources.path, "", detail));
-    }
-}
-
-fn validate_volume_mounts(item: &FieldRef<'_>, volumes: &BTreeSet<String>, errors: &mut FieldErrors) {
-    let mounts = item.get("volumeMounts");
+fn validate_volume_mounts(item: &FieldRef<'_>, volumes: &Volumes<'_>, errors: &mut FieldErrors) {
+    let (mounts, devices) = (item.get("volumeMounts"), item.get("volumeDevices"));
+    let (device_names, device_paths) = (column(&devices, "name"), column(&devices, "devicePath"));
+    let is_privileged = item.get2("securityContext", "privileged").is_true();
     let mut seen = BTreeSet::new();
     for mount in mounts.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
         name.require(errors);
-        if !volumes.contains(name.text()) {
+        if !volumes.contains_key(name.text()) {
             errors.push(FieldError::not_found(&name.path, name.text()));
         }
         path.require(errors);
         if !seen.insert(path.text()) {
             path.invalid(errors, "must be unique");
         }
-        for sub in ["subPath", "subPathExpr"] {
-            validate_descending_path(mount.get(sub).text(), &mounts.path.child(sub), errors);
+        if device_names.contains(name.text()) {
+            name.invalid(errors, "must not already exist in volumeDevices");
+        }
+        if device_paths.contains(path.text()) {
+            path.invalid(errors, "must not already exist as a path in volumeDevices");
         }
         if !mount.get("subPath").is_zero() && !mount.get("subPathExpr").is_zero() {
             let detail = "subPathExpr and subPath are mutually exclusive";
             mount.get("subPathExpr").invalid(errors, detail);
         }
-        mount.get("mountPropagation").one_of(errors, &["Bidirectional", "HostToContainer", "None"]);
+        // Upstream reports these without the index of the mount.
+        validate_mount_options(&mount.with_path(mounts.path.clone()), is_privileged, errors);
     }
-    for device in item.get("volumeDevices").items() {
-        let name = device.get("name");
-        if name.require(errors) && !volumes.contains(name.text()) {
-            errors.push(FieldError::not_found(&name.path, name.text()));
-        }
-        device.get("devicePath").require(errors);
-    }
+    validate_volume_devices(&devices, &mounts, volumes, errors);
 }
 
-/// Validates requests and limits. A request may not exceed its limit.
-pub(crate) fn validate_resource_requirements(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let quantity = |field: &FieldRef<'_>| Quantity::from_value(field.value);
-    for section in ["limits", "requests"] {
-        for (name, amount) in resources.get(section).entries() {
-            validate_resource_name(name, &amount.path, errors);
-            match quantity(&amount) {
-                Some(found) if found.is_negative() => {
-                    amount.invalid(errors, "must be greater than or equal to 0");
-                }
-                Some(found) if is_extended_resource(name) && !found.is_integer() => {
-                    amount.invalid(errors, "must be an integer");
-                }
-                Some(_) => {}
-                None => amount.invalid(
-                    errors,
-                    "quantities must match the regular expression \
-                     '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
-                ),
-            }
-        }
+fn column<'a>(list: &FieldRef<'a>, field: &str) -> BTreeSet<&'a str> {
+    list.items().iter().map(|item| item.get(field).text()).collect()
+}
+
+fn validate_mount_options(mount: &FieldRef<'_>, is_privileged: bool, errors: &mut FieldErrors) {
+    for sub_path in [mount.get("subPath"), mount.get("subPathExpr")] {
+        validate_descending_path(sub_path.text(), &sub_path.path, errors);
     }
-    for (name, request) in resources.get("requests").entries() {
-        let limit = resources.get("limits").get(name);
-        if let (Some(requested), Some(max)) = (quantity(&request), quantity(&limit)) {
-            let exact = name.contains('/') || name.starts_with("hugepages-");
-            if exact && requested.millis() != max.millis() {
-                let detail = format!("must be equal to {name} limit of {}", limit.text());
-                push_request_error(resources, &request, detail, errors);
-            } else if requested.millis() > max.millis() {
-                let detail = format!("must be less than or equal to {name} limit of {}", limit.text());
-                push_request_error(resources, &request, detail, errors);
-            }
+    let (propagation, recursive) = (mount.get("mountPropagation"), mount.get("recursiveReadOnly"));
+    propagation.given_one_of(errors, &["Bidirectional", "HostToContainer", "None"]);
+    if propagation.text() == "Bidirectional" && !is_privileged {
+        propagation
+            .forbidden(errors, "Bidirectional mount propagation is available only to privileged containers");
+    }
+    recursive.given_one_of(errors, &["Disabled", "Enabled", "IfPossible"]);
+    if matches!(recursive.text(), "Enabled" | "IfPossible") {
+        if !mount.get("readOnly").is_true() {
+            recursive.forbidden(errors, "may only be specified when readOnly is true");
+        }
+        if !propagation.is_absent() && propagation.text() != "None" {
+            recursive
+                .forbidden(errors, "may only be specified when mountPropagation is None or not specified");
         }
     }
 }
 
-fn push_request_error(
-    resources: &FieldRef<'_>,
-    request: &FieldRef<'_>,
-    detail: String,
+fn validate_volume_devices(
+    devices: &FieldRef<'_>,
+    mounts: &FieldRef<'_>,
+    volumes: &Volumes<'_>,
     errors: &mut FieldErrors,
 ) {
-    let path = resources.path.child("requests");
-    errors.push(FieldError::invalid(&path, request.value.clone(), detail));
-}
-
-fn is_extended_resource(name: &str) -> bool {
-    name.contains('/')
-}
-
-fn validate_resource_name(name: &str, path: &Path, errors: &mut FieldErrors) {
-    let messages = names::qualified_name(name);
-    let is_valid = messages.is_empty();
-    errors.push_invalid(path, name, messages);
-    let standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with("hugepages-");
-    if is_valid && !name.contains('/') && !standard {
-        if !matches!(name, "pods" | "storage") {
-            let detail = "must be a standard resource type or fully qualified";
-            errors.push(FieldError::invalid(path, name, detail));
+    let (mount_names, mount_paths) = (column(mounts, "name"), column(mounts, "mountPath"));
+    let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
+    for device in devices.items() {
+        let (name, path) = (device.get("name"), device.get("devicePath"));
+        if name.require(errors) && !names.insert(name.text()) {
+            name.invalid(errors, "must be unique");
         }
-        errors.push(FieldError::invalid(path, name, "must be a standard resource for containers"));
+        match volumes.get(name.text()).copied() {
+            Some("persistentVolumeClaim" | "ephemeral") => {}
+            Some(_) => name.invalid(
+                errors,
+                "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode",
+            ),
+            None => errors.push(FieldError::not_found(&name.path, name.text())),
+        }
+        path.require(errors);
+        if path.text().split('/').any(|part| part == "..") {
+            path.invalid(errors, "can not contain backsteps ('..')");
+        } else if !paths.insert(path.text()) {
+            path.invalid(errors, "must be unique");
+        }
+        if mount_names.contains(name.text()) {
+            name.invalid(errors, "must not already exist in volumeMounts");
+        }
+        if mount_paths.contains(path.text()) {
+            path.invalid(errors, "must not already exist as a path in volumeMounts");
+        }
+    }
+}
+
+/// Validates the references of a container to the pod's `resourceClaims`.
+fn validate_claim_references(references: &FieldRef<'_>, claims: &BTreeSet<&str>, errors: &mut FieldErrors) {
+    let mut seen: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for reference in references.items() {
+        let (name, request) =
+            (reference.get("name").with_path(reference.path.clone()), reference.get("request"));
+        if !name.require(errors) {
+            continue;
+        }
+        request.check_name(errors, names::dns1123_label);
+        // A reference without a request stands for all requests of the claim.
+        let requests = seen.entry(name.text()).or_default();
+        let overlaps = requests.contains("") || (request.is_zero() && !requests.is_empty());
+        if !requests.insert(request.text()) || overlaps {
+            name.duplicate(errors);
+        }
+        if !claims.contains(name.text()) {
+            errors.push(FieldError::not_found(&name.path, name.text()));
+        }
+    }
+}
+
+/// Validates the container's own restart policy and rules (KEP-5307).
+fn validate_restart_rules(item: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (policy, rules) = (item.get("restartPolicy"), item.get("restartPolicyRules"));
+    if policy.is_absent() && !rules.is_empty() {
+        policy.required(errors, "must specify restartPolicy when restart rules are used");
+    }
+    policy.given_one_of(errors, &["Always", "Never", "OnFailure"]);
+    rules.at_most(errors, RESTART_RULES_MAX);
+    for rule in rules.items() {
+        rule.get("action").given_one_of(errors, &["Restart", "RestartAllContainers"]);
+        let codes = rule.get("exitCodes");
+        if codes.is_absent() {
+            codes.required(errors, "must be specified");
+        }
+        codes.get("operator").given_one_of(errors, &["In", "NotIn"]);
+        codes.get("values").at_most(errors, EXIT_CODES_MAX);
     }
 }

@@ -77,6 +77,7 @@ pub(crate) fn set_pod_spec_defaults(type_name: &str, fields: &mut Fields) {
         | "SecretVolumeSource" => {
             set_if_absent(fields, "defaultMode", 0o644);
         }
+        "ContainerPort" => set_if_zero(fields, "protocol", "TCP"),
         "GRPCAction" => set_if_absent(fields, "service", ""),
         "HTTPGetAction" => {
             set_if_zero(fields, "path", "/");
@@ -100,7 +101,17 @@ fn default_pull_policy(image: &str) -> &'static str {
     let last = image.rsplit('/').next().unwrap_or(image);
     let digest = last.contains('@');
     let tag = last.split('@').next().unwrap_or(last).split_once(':').map(|(_, tag)| tag);
+    let name = last.split([':', '@']).next().unwrap_or(last);
+    let is_repository =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     match tag {
+        // Upstream finds no tag in a reference that it cannot parse.
+        _ if !name.bytes().all(is_repository)
+            || image.starts_with('.')
+            || image.len() > 255 + last.len() - name.len() =>
+        {
+            "IfNotPresent"
+        }
         Some("latest") => "Always",
         None if !digest && !image.is_empty() => "Always",
         _ => "IfNotPresent",

@@ -72,6 +72,16 @@ fn validate_handler(handler: &FieldRef<'_>, kinds: &[&str], errors: &mut FieldEr
                 action.get("path").require(errors);
                 action.get("port").port(errors);
                 action.get("scheme").one_of(errors, &["HTTP", "HTTPS"]);
+                let headers = action.get("httpHeaders");
+                for name in headers.items().iter().map(|header| header.get("name")) {
+                    if name.is_zero()
+                        || !name.text().bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+                    {
+                        let detail = "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. \
+                            'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')";
+                        name.with_path(headers.path.clone()).invalid(errors, detail);
+                    }
+                }
             }
             "tcpSocket" | "grpc" => action.get("port").port(errors),
             // The duration of a sleep action is checked by `validate_sleep_actions`.

@@ -2,11 +2,13 @@
 //!
 //! The upstream counterpart is `pkg/apis/core/validation`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::{FieldError, FieldErrors, names};
+use serde_json::{Value, json};
 
 use crate::field_ref::FieldRef;
+use crate::json::{Fields, at, list};
 
 /// The field that holds hard affinity terms.
 pub(crate) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -48,9 +50,10 @@ pub(crate) fn validate_tolerations(tolerations: &FieldRef<'_>, errors: &mut Fiel
 }
 
 /// Validates `topologySpreadConstraints`.
-pub(crate) fn validate_topology_spread_constraints(constraints: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let mut seen = BTreeSet::new();
-    for item in constraints.items() {
+pub(crate) fn validate_topology_spread_constraints<'a>(constraints: &FieldRef<'a>, errors: &mut FieldErrors) {
+    let key_of = |item: &FieldRef<'a>| (item.get("topologyKey").text(), item.get("whenUnsatisfiable").text());
+    let last: BTreeMap<_, _> = constraints.items().iter().map(key_of).zip(0..).collect();
+    for (index, item) in constraints.items().into_iter().enumerate() {
         let skew = item.get("maxSkew");
         if skew.int().unwrap_or(0) <= 0 {
             errors.push(FieldError::invalid(
@@ -63,11 +66,10 @@ pub(crate) fn validate_topology_spread_constraints(constraints: &FieldRef<'_>, e
         if key.is_zero() {
             key.required(errors, "can not be empty");
         }
-        key.check_name(errors, names::qualified_name);
         let unsatisfiable = item.get("whenUnsatisfiable");
-        unsatisfiable.one_of(errors, &["DoNotSchedule", "ScheduleAnyway"]);
-        let pair = (key.text(), unsatisfiable.text());
-        if !seen.insert(pair) {
+        unsatisfiable.given_one_of(errors, &["DoNotSchedule", "ScheduleAnyway"]);
+        let pair = key_of(&item);
+        if last.get(&pair) != Some(&index) {
             let text = format!("{{{}, {}}}", pair.0, pair.1);
             errors.push(FieldError::duplicate(&item.path.child("{topologyKey, whenUnsatisfiable}"), text));
         }
@@ -81,6 +83,10 @@ pub(crate) fn validate_topology_spread_constraints(constraints: &FieldRef<'_>, e
                 "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not ScheduleAnyway",
             );
         }
+        for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
+            item.get(policy).given_one_of(errors, &["Honor", "Ignore"]);
+        }
+        validate_label_keys(&item, errors);
         item.get("labelSelector").selector(errors);
     }
 }
@@ -89,16 +95,12 @@ pub(crate) fn validate_topology_spread_constraints(constraints: &FieldRef<'_>, e
 pub(crate) fn validate_affinity(affinity: &FieldRef<'_>, errors: &mut FieldErrors) {
     let node = affinity.get("nodeAffinity");
     let required = node.get(REQUIRED);
-    if !required.is_absent() && required.get("nodeSelectorTerms").is_empty() {
-        required.get("nodeSelectorTerms").required(errors, "must have at least one node selector term");
+    if !required.is_absent() {
+        validate_node_selector(&required, errors);
     }
-    let terms = required.get("nodeSelectorTerms").items();
-    let weighted = node.get(PREFERRED).items();
-    weighted.iter().for_each(|item| validate_weight(item, errors));
-    for term in terms.into_iter().chain(weighted.iter().map(|item| item.get("preference"))) {
-        for item in term.get("matchExpressions").items().into_iter().chain(term.get("matchFields").items()) {
-            validate_node_selector_requirement(&item, errors);
-        }
+    for item in node.get(PREFERRED).items() {
+        validate_weight(&item, errors);
+        validate_node_selector_term(&item.get("preference"), errors);
     }
     for name in ["podAffinity", "podAntiAffinity"] {
         let weighted = affinity.get(name).get(PREFERRED).items();
@@ -111,7 +113,105 @@ pub(crate) fn validate_affinity(affinity: &FieldRef<'_>, errors: &mut FieldError
             if key.is_zero() {
                 key.required(errors, "can not be empty");
             }
-            key.check_name(errors, names::qualified_name);
+            key.check_given_name(errors, names::qualified_name);
+            for namespace in term.get("namespaces").items() {
+                namespace
+                    .with_path(term.path.child("namespace"))
+                    .check_given_name(errors, names::dns1123_label);
+            }
+            validate_label_keys(&term, errors);
+        }
+    }
+}
+
+/// Validates `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint (KEP-3633).
+fn validate_label_keys(term: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (selector, matching, differing) =
+        (term.get("labelSelector"), term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+    for keys in [&matching, &differing].into_iter().filter(|keys| !keys.is_empty()) {
+        if selector.is_absent() {
+            keys.forbidden(errors, "must not be specified when labelSelector is not set");
+        } else {
+            keys.items().iter().for_each(|key| key.check_given_name(errors, names::qualified_name));
+        }
+    }
+    // The requirement that a key is merged into may be the selector's only use of it.
+    let mut uses: BTreeMap<&str, usize> = BTreeMap::new();
+    let expressions = selector.get("matchExpressions").items();
+    let keys = expressions.iter().map(|expression| expression.get("key").text());
+    for key in keys.chain(selector.get("matchLabels").entries().into_iter().map(|(key, _)| key)) {
+        *uses.entry(key).or_default() += 1;
+    }
+    let differing: BTreeSet<&str> = differing.items().iter().map(FieldRef::text).collect();
+    for (index, key) in matching.items().iter().enumerate() {
+        if uses.get(key.text()) > Some(&1) {
+            key.with_path(term.path.index(index))
+                .invalid(errors, "exists in both matchLabelKeys and labelSelector");
+        }
+        if differing.contains(key.text()) {
+            key.invalid(errors, "exists in both matchLabelKeys and mismatchLabelKeys");
+        }
+    }
+}
+
+/// Merges the pod's values of `matchLabelKeys` and `mismatchLabelKeys` into the selectors of a new Pod.
+pub(crate) fn merge_label_keys(pod: &mut Fields) {
+    let labels = pod.get("metadata").map(|metadata| at(metadata, &["labels"]).clone()).unwrap_or_default();
+    let Some(spec) = pod.get_mut("spec") else { return };
+    let mut merge_all = |terms: &str, selector_owner: &str| {
+        let terms = spec.pointer_mut(terms).and_then(Value::as_array_mut).into_iter().flatten();
+        for term in terms.filter_map(|term| term.pointer_mut(selector_owner)) {
+            let mut added = Vec::new();
+            for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
+                let keys = list(term, &[field]).iter().filter_map(Value::as_str);
+                let given = keys.filter_map(|key| Some((key, labels.get(key)?)));
+                added.extend(
+                    given.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})),
+                );
+            }
+            if !added.is_empty() && term["labelSelector"].is_object() {
+                let all = [list(term, &["labelSelector", "matchExpressions"]), &added].concat();
+                term["labelSelector"]["matchExpressions"] = Value::Array(all);
+            }
+        }
+    };
+    merge_all("/topologySpreadConstraints", "");
+    for name in ["podAffinity", "podAntiAffinity"] {
+        merge_all(&format!("/affinity/{name}/{REQUIRED}"), "");
+        merge_all(&format!("/affinity/{name}/{PREFERRED}"), "/podAffinityTerm");
+    }
+}
+
+/// Validates the required node affinity of a pod or a volume.
+pub(crate) fn validate_node_selector(selector: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let terms = selector.get("nodeSelectorTerms");
+    if terms.is_empty() {
+        terms.required(errors, "must have at least one node selector term");
+    }
+    for term in terms.items() {
+        validate_node_selector_term(&term, errors);
+        for value in term.get("matchExpressions").items().iter().flat_map(|item| item.get("values").items()) {
+            value.check_name(errors, names::label_value);
+        }
+    }
+}
+
+fn validate_node_selector_term(term: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for item in term.get("matchExpressions").items() {
+        validate_node_selector_requirement(&item, errors);
+    }
+    for item in term.get("matchFields").items() {
+        let (key, operator, values) = (item.get("key"), item.get("operator"), item.get("values"));
+        if !matches!(operator.text(), "In" | "NotIn") {
+            operator.invalid(errors, "not a valid selector operator");
+        } else if values.len() != 1 {
+            let detail = "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
+            values.required(errors, detail);
+        }
+        if key.text() == "metadata.name" {
+            values.items().iter().for_each(|name| name.check_given_name(errors, names::dns1123_subdomain));
+        } else {
+            key.invalid(errors, "not a valid field selector key");
         }
     }
 }

@@ -20,22 +20,32 @@ pub(crate) fn validate_pod_security_context(spec: &FieldRef<'_>, errors: &mut Fi
     let groups = context.get("supplementalGroups").items();
     let ids = ["fsGroup", "runAsUser", "runAsGroup"].map(|name| context.get(name));
     ids.iter().chain(&groups).for_each(|id| validate_user_or_group_id(id, errors));
-    context.get("fsGroupChangePolicy").one_of(errors, &["Always", "OnRootMismatch"]);
-    context.get("supplementalGroupsPolicy").one_of(errors, &["Merge", "Strict"]);
+    context.get("fsGroupChangePolicy").given_one_of(errors, &["Always", "OnRootMismatch"]);
+    context.get("supplementalGroupsPolicy").given_one_of(errors, &["Merge", "Strict"]);
     if spec.get("shareProcessNamespace").is_true() && spec.get("hostPID").is_true() {
         let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
-        spec.get("shareProcessNamespace").invalid(errors, detail);
+        spec.get("shareProcessNamespace")
+            .with_path(context.path.child("shareProcessNamespace"))
+            .invalid(errors, detail);
     }
+    context.get("seLinuxChangePolicy").given_one_of(errors, &["Recursive"]);
     validate_sysctls(spec, &context.get("sysctls"), errors);
     validate_profiles(&context, errors);
 }
 
 /// Validates the security context of a container.
-pub(crate) fn validate_container_security_context(context: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_container_security_context(
+    context: &FieldRef<'_>,
+    has_host_users: bool,
+    errors: &mut FieldErrors,
+) {
     for name in ["runAsUser", "runAsGroup"] {
         validate_user_or_group_id(&context.get(name), errors);
     }
-    context.get("procMount").one_of(errors, &["Default", "Unmasked"]);
+    context.get("procMount").given_one_of(errors, &["Default", "Unmasked"]);
+    if has_host_users && context.get("procMount").text() == "Unmasked" {
+        context.get("procMount").invalid(errors, "`hostUsers` must be false to use `Unmasked`");
+    }
     if context.get("allowPrivilegeEscalation").value == false {
         let added = context.get2("capabilities", "add").items();
         let with = if context.get("privileged").is_true() {
@@ -50,6 +60,48 @@ pub(crate) fn validate_container_security_context(context: &FieldRef<'_>, errors
         }
     }
     validate_profiles(context, errors);
+}
+
+/// Rejects the security settings that the operating system in `spec.os` does not have.
+pub(crate) fn validate_os(spec: &FieldRef<'_>, containers: &[FieldRef<'_>], errors: &mut FieldErrors) {
+    let (os, name) = (spec.get("os"), spec.get2("os", "name"));
+    if os.is_absent() || !name.require(errors) {
+        return;
+    }
+    let contexts = containers.iter().chain([spec]).map(|owner| owner.get("securityContext"));
+    let (unsupported, detail): (Vec<FieldRef<'_>>, _) = match name.text() {
+        "linux" => (
+            contexts.map(|context| context.get("windowsOptions")).collect(),
+            "windows options cannot be set for a linux pod",
+        ),
+        "windows" => {
+            let in_contexts = contexts.flat_map(|context| {
+                let given = context.entries().into_iter().map(|(name, _)| name);
+                let linux_only = given.filter(|name| !matches!(*name, "windowsOptions" | "runAsNonRoot"));
+                linux_only.map(|name| context.get(name)).collect::<Vec<_>>()
+            });
+            let in_spec =
+                ["hostUsers", "hostPID", "hostIPC", "shareProcessNamespace"].map(|name| spec.get(name));
+            (in_contexts.chain(in_spec).collect(), "cannot be set for a windows pod")
+        }
+        _ => return name.with_path(os.path).one_of(errors, &["linux", "windows"]),
+    };
+    unsupported.iter().filter(|field| !field.is_absent()).for_each(|field| field.forbidden(errors, detail));
+}
+
+/// Rejects the host access that a pod in its own user namespace cannot have (KEP-127).
+pub(crate) fn validate_user_namespace(
+    spec: &FieldRef<'_>,
+    containers: &[FieldRef<'_>],
+    errors: &mut FieldErrors,
+) {
+    // Upstream capitalizes two of these paths.
+    let namespaces = [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
+        .map(|(name, reported)| spec.get(name).with_path(spec.path.child(reported)));
+    let devices = containers.iter().map(|container| container.get("volumeDevices"));
+    for field in namespaces.into_iter().chain(devices).filter(|field| !field.is_zero()) {
+        field.forbidden(errors, "when `hostUsers` is false");
+    }
 }
 
 fn validate_user_or_group_id(id: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -75,7 +127,7 @@ fn validate_profiles(context: &FieldRef<'_>, errors: &mut FieldErrors) {
             if !file.is_absent() && known {
                 file.invalid(errors, &format!("can only be set when {system} type is Localhost"));
             }
-        } else if file.text().trim().is_empty() {
+        } else if file.is_absent() || (system != "seccomp" && file.is_zero()) {
             file.required(errors, &format!("must be set when {system} type is Localhost"));
         } else if system == "seccomp" {
             validate_descending_path(file.text(), &file.path, errors);

@@ -5,12 +5,12 @@
 
 use std::collections::HashSet;
 
-use apimachinery::{FieldError, FieldErrors};
+use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::Value;
 
-use crate::core::pod::scheduling::validate_tolerations;
+use crate::core::pod::scheduling::{REQUIRED, validate_tolerations};
 use crate::field_ref::FieldRef;
-use crate::json::semantic_eq;
+use crate::json::{list, semantic_eq};
 
 const UPDATABLE_FIELDS: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,\
     `spec.activeDeadlineSeconds`,`spec.tolerations` \
@@ -30,11 +30,6 @@ pub(crate) fn validate_pod_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors
             after.forbidden(errors, "pod updates may not add or remove containers");
             return;
         }
-        for image in after.items().iter().map(|container| container.get("image")) {
-            if image.text().trim() != image.text() {
-                image.invalid(errors, "must not have leading or trailing whitespace");
-            }
-        }
     }
     if !validate_deadline_update(
         &after.get("activeDeadlineSeconds"),
@@ -51,8 +46,11 @@ pub(crate) fn validate_pod_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors
             let detail = "only deletion is allowed, but found new scheduling gate '".to_owned()
                 + gate.get("name").text()
                 + "'";
-            gate.forbidden(errors, &detail);
+            gate.get("name").forbidden(errors, &detail);
         }
+    }
+    if !gates.is_empty() {
+        validate_gated_node_selection(&after, &before, errors);
     }
     let masked = mask_updatable_fields(after.value, before.value, !gates.is_empty());
     let changed: Vec<String> = changed_fields(&masked, before.value);
@@ -62,6 +60,37 @@ pub(crate) fn validate_pod_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors
             changed.join(", ")
         );
         after.forbidden(errors, &detail);
+    }
+}
+
+/// Allows the node selector and node affinity of a gated pod only to be narrowed (KEP-3838).
+fn validate_gated_node_selection(after: &FieldRef<'_>, before: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let selector = after.get("nodeSelector");
+    if before.get("nodeSelector").entries().iter().any(|(key, old)| selector.get(key).value != old.value) {
+        selector
+            .invalid(errors, "only additions to spec.nodeSelector are allowed (no mutations or deletions)");
+    }
+    let [terms, old_terms] =
+        [after, before].map(|spec| spec.get2("affinity", "nodeAffinity").get2(REQUIRED, "nodeSelectorTerms"));
+    if !old_terms.is_empty() && old_terms.len() != terms.len() {
+        return terms
+            .invalid(errors, "no additions/deletions to non-empty NodeSelectorTerms list are allowed");
+    }
+    for (term, old) in terms.items().iter().zip(old_terms.items()) {
+        let extends = |name: &str| list(term.value, &[name]).starts_with(list(old.value, &[name]));
+        // An empty term matches no node, so adding to it would widen the selection.
+        if !extends("matchExpressions") || !extends("matchFields") || (old.is_empty() && !term.is_empty()) {
+            term.invalid(errors, "only additions are allowed (no mutations or deletions)");
+        }
+    }
+}
+
+/// Requires valid addresses, at most one of each IP family.
+fn validate_dual_stack(ips: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let parsed = ips.items().into_iter().filter_map(|item| item.get("ip").with_path(item.path).ip(errors));
+    let families: HashSet<bool> = parsed.map(|ip| ip.is_ipv4()).collect();
+    if ips.len() > 1 && families.len() != ips.len() {
+        ips.invalid(errors, "may specify no more than one IP for each IP family");
     }
 }
 
@@ -107,7 +136,10 @@ fn mask_updatable_fields(after: &Value, before: &Value, gated: bool) -> Value {
     let mut updatable = vec!["activeDeadlineSeconds", "tolerations", "schedulingGates"];
     if gated {
         updatable.push("nodeSelector");
-        updatable.push("affinity");
+        let pod_affinities = ["podAffinity", "podAntiAffinity"];
+        if pod_affinities.iter().all(|name| after["affinity"][name] == before["affinity"][name]) {
+            updatable.push("affinity");
+        }
     }
     if before["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0)
         && fields.get("terminationGracePeriodSeconds").and_then(Value::as_i64) == Some(1)
@@ -141,14 +173,33 @@ fn changed_fields(after: &Value, before: &Value) -> Vec<String> {
 /// Validates a status update.
 pub(crate) fn validate_pod_status_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_mirror_annotation_update(new, old, errors);
-    let node = new.get2("spec", "nodeName");
-    let nominated = new.get2("status", "nominatedNodeName");
-    if !nominated.is_zero() && node.is_zero() {
-        errors.push_invalid(
-            &nominated.path,
-            nominated.text(),
-            apimachinery::names::dns1123_subdomain(nominated.text()),
-        );
+    let (status, before) = (new.get("status"), old.get("status"));
+    let nominated = status.get("nominatedNodeName");
+    if new.get2("spec", "nodeName").is_zero() {
+        nominated.check_name(errors, names::dns1123_subdomain);
+    }
+    let conditions = status.get("conditions").items();
+    for generation in conditions.iter().chain([&status]).map(|owner| owner.get("observedGeneration")) {
+        if generation.int().is_some_and(|generation| generation < 0) {
+            generation.invalid(errors, "must be a non-negative integer");
+        }
+    }
+    for condition in &conditions {
+        let path = condition.path.child("Type");
+        condition.get("type").with_path(path).check_given_name(errors, names::qualified_name);
+    }
+    if !before.get("qosClass").is_absent() {
+        status.get("qosClass").require_unchanged(&before.get("qosClass"), errors);
+    }
+    for name in
+        ["podIPs", "hostIPs"].into_iter().filter(|name| status.get(name).value != before.get(name).value)
+    {
+        validate_dual_stack(&status.get(name), errors);
+    }
+    if let Some(first) = status.get("hostIPs").items().first()
+        && first.get("ip").text() != status.get("hostIP").text()
+    {
+        first.get("ip").invalid(errors, "must be equal to `hostIP`");
     }
     if new.get2("spec", "restartPolicy").text() == "Always" {
         let (after, before) = (new.get2("status", "phase"), old.get2("status", "phase"));

@@ -9,24 +9,33 @@ use resources::pod::containers_total;
 use resources::{Quantity, Section};
 
 use crate::core::pod::container::{
-    ContainerType, validate_container, validate_resize_policy, validate_resource_requirements,
-    validate_unique_host_ports, validate_unique_name,
+    ContainerType, PodScope, validate_container, validate_resize_policy, validate_unique_host_ports,
+    validate_unique_name,
 };
 use crate::core::pod::probe::validate_sleep_actions;
 use crate::core::pod::scheduling::{
     validate_affinity, validate_tolerations, validate_topology_spread_constraints,
 };
-use crate::core::pod::security_context::validate_pod_security_context;
-use crate::core::pod::volume::validate_volumes;
+use crate::core::pod::security_context::{
+    validate_os, validate_pod_security_context, validate_user_namespace,
+};
+use crate::core::pod::volume::{declared_volumes, validate_volumes};
+use crate::core::resource_list::{
+    validate_amount, validate_container_resource_name, validate_pod_resource_name, validate_requirements,
+};
 use crate::field_ref::FieldRef;
 use crate::generic::object_meta;
 use crate::json::{list, text};
+
+const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+const HOSTNAME_BYTES_MAX: usize = 64;
 
 /// Validates the spec of a Pod.
 pub(crate) fn validate_pod(object: &FieldRef<'_>, is_create: bool, errors: &mut FieldErrors) {
     let pod_spec = object.get("spec");
     validate_pod_spec(&pod_spec, true, errors);
     if is_create {
+        validate_deletion_cost(&object.get2("metadata", "annotations"), errors);
         let ephemeral = pod_spec.get("ephemeralContainers");
         if !ephemeral.is_empty() {
             ephemeral.forbidden(errors, "cannot be set on create");
@@ -44,6 +53,7 @@ pub(crate) fn validate_pod_template(template: &FieldRef<'_>, errors: &mut FieldE
     let of_metadata = |name: &str| template.get2("metadata", name).with_path(template.path.child(name));
     of_metadata("labels").labels(errors);
     object_meta::validate_annotations(&of_metadata("annotations"), errors);
+    validate_deletion_cost(&of_metadata("annotations"), errors);
     validate_pod_spec(&template.get("spec"), false, errors);
     let ephemeral = template.get2("spec", "ephemeralContainers");
     if !ephemeral.is_empty() {
@@ -52,35 +62,25 @@ pub(crate) fn validate_pod_template(template: &FieldRef<'_>, errors: &mut FieldE
 }
 
 fn validate_pod_spec(spec: &FieldRef<'_>, is_pod: bool, errors: &mut FieldErrors) {
-    let volumes = validate_volumes(&spec.get("volumes"), errors);
-    validate_containers(spec, &volumes, errors);
+    let scope = PodScope {
+        volumes: validate_volumes(&spec.get("volumes"), is_pod, errors),
+        declared_volumes: declared_volumes(&spec.get("volumes")),
+        claims: validate_resource_claims(&spec.get("resourceClaims"), errors),
+        has_host_users: spec.get("hostUsers").value != false,
+    };
+    validate_containers(spec, &scope, errors);
     validate_pod_level_resources(spec, errors);
     validate_host_network_ports(spec, is_pod, errors);
     validate_pod_security_context(spec, errors);
     spec.get("restartPolicy").require_one_of(errors, &["Always", "OnFailure", "Never"]);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     spec.get("dnsPolicy").require_one_of(errors, &policies);
-    if spec.get("dnsPolicy").text() == "None" && spec.get2("dnsConfig", "nameservers").is_empty() {
-        let path = spec.get2("dnsConfig", "nameservers").path;
-        let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
-        errors.push(FieldError::required(&path, detail));
-    }
-    if spec.get2("dnsConfig", "nameservers").len() > 3 {
-        spec.get2("dnsConfig", "nameservers").invalid(errors, "must not have more than 3 nameservers");
-    }
-    for server in spec.get2("dnsConfig", "nameservers").items() {
-        server.ip(errors);
-    }
+    validate_dns_config(spec, errors);
     spec.get("nodeSelector").labels(errors);
-    for secret in spec.get("imagePullSecrets").items() {
-        if secret.get("name").is_zero() {
-            errors.push(FieldError::required(&secret.path.child("name"), ""));
-        }
-    }
     spec.get("serviceAccountName").check_name(errors, names::dns1123_subdomain);
     spec.get("nodeName").check_name(errors, names::dns1123_subdomain);
     spec.get("priorityClassName").check_name(errors, names::dns1123_subdomain);
-    spec.get("runtimeClassName").check_name(errors, names::dns1123_subdomain);
+    spec.get("runtimeClassName").check_given_name(errors, names::dns1123_subdomain);
     spec.get("hostname").check_name(errors, names::dns1123_label);
     spec.get("subdomain").check_name(errors, names::dns1123_label);
     let deadline = spec.get("activeDeadlineSeconds");
@@ -91,16 +91,12 @@ fn validate_pod_spec(spec: &FieldRef<'_>, is_pod: bool, errors: &mut FieldErrors
     for alias in spec.get("hostAliases").items() {
         alias.get("ip").ip(errors);
         for name in alias.get("hostnames").items() {
-            errors.push_invalid(
-                &alias.path.child("hostnames"),
-                name.text(),
-                names::dns1123_subdomain(name.text()),
-            );
+            name.check_given_name(errors, names::dns1123_subdomain);
         }
     }
     let mut gates = BTreeSet::new();
     for gate in spec.get("schedulingGates").items() {
-        gate.get("name").require_name(errors, names::qualified_name);
+        gate.get("name").with_path(gate.path.clone()).check_given_name(errors, names::qualified_name);
         if !gates.insert(gate.get("name").text()) {
             errors.push(FieldError::duplicate(&gate.path, gate.get("name").text()));
         }
@@ -112,12 +108,103 @@ fn validate_pod_spec(spec: &FieldRef<'_>, is_pod: bool, errors: &mut FieldErrors
     spec.get("preemptionPolicy").one_of(errors, &["PreemptLowerPriority", "Never"]);
     validate_topology_spread_constraints(&spec.get("topologySpreadConstraints"), errors);
     validate_affinity(&spec.get("affinity"), errors);
-    if spec.get("hostUsers").value == false && spec.get("hostNetwork").is_true() {
-        spec.get("hostNetwork").forbidden(errors, "when `pod.Spec.HostUsers` is false");
+    let containers =
+        ["initContainers", "containers", "ephemeralContainers"].map(|list| spec.get(list).items()).concat();
+    if !scope.has_host_users {
+        validate_user_namespace(spec, &containers, errors);
+    }
+    validate_os(spec, &containers, errors);
+    validate_hostname_override(spec, errors);
+    for (name, amount) in spec.get("overhead").entries() {
+        let amount = amount.with_path(spec.path.child("overhead").child("limits").key(name));
+        validate_container_resource_name(name, &amount, errors);
+        validate_amount(name, &amount, errors);
+    }
+    for image in containers.iter().map(|container| container.get("image")) {
+        if is_pod && image.text().trim() != image.text() {
+            image.invalid(errors, "must not have leading or trailing whitespace");
+        }
     }
 }
 
-fn validate_containers(spec: &FieldRef<'_>, volumes: &BTreeSet<String>, errors: &mut FieldErrors) {
+fn validate_dns_config(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let config = spec.get("dnsConfig");
+    let (servers, searches) = (config.get("nameservers"), config.get("searches"));
+    if spec.get("dnsPolicy").text() == "None" && config.is_absent() {
+        return config.required(errors, "must provide `dnsConfig` when `dnsPolicy` is None");
+    } else if spec.get("dnsPolicy").text() == "None" && servers.is_empty() {
+        return servers.required(errors, "must provide at least one DNS nameserver when `dnsPolicy` is None");
+    }
+    if servers.len() > 3 {
+        servers.invalid(errors, "must not have more than 3 nameservers");
+    }
+    for server in servers.items() {
+        server.ip(errors);
+    }
+    if searches.len() > 32 {
+        searches.invalid(errors, "must not have more than 32 search paths");
+    }
+    if searches.items().iter().map(|domain| domain.len() + 1).sum::<usize>() > 2048 + 1 {
+        searches
+            .invalid(errors, "must not have more than 2048 characters (including spaces) in the search list");
+    }
+    for domain in searches.items().iter().filter(|domain| domain.text() != ".") {
+        // A label may start with one underscore and contain more (KEP-4427).
+        domain.check_given_name(errors, |domain| {
+            let labels = domain.strip_suffix('.').unwrap_or(domain).split('.');
+            let plain = labels.map(|label| label.strip_prefix('_').unwrap_or(label).replace('_', "-"));
+            names::dns1123_subdomain(&plain.collect::<Vec<_>>().join("."))
+        });
+    }
+    for option in config.get("options").items().iter().filter(|option| option.get("name").is_zero()) {
+        option.required(errors, "must not be empty");
+    }
+}
+
+fn validate_hostname_override(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let hostname = spec.get("hostnameOverride");
+    for conflicting in ["setHostnameAsFQDN", "hostNetwork"] {
+        if !hostname.is_absent() && spec.get(conflicting).is_true() {
+            hostname.forbidden(errors, &format!("may not be specified when {conflicting} is true"));
+        }
+    }
+    if hostname.len() > HOSTNAME_BYTES_MAX {
+        errors.push(FieldError::too_long(&hostname.path, HOSTNAME_BYTES_MAX));
+    }
+    hostname.check_given_name(errors, names::dns1123_subdomain);
+}
+
+/// Validates `resourceClaims` and returns their names.
+fn validate_resource_claims<'a>(claims: &FieldRef<'a>, errors: &mut FieldErrors) -> BTreeSet<&'a str> {
+    let mut seen = BTreeSet::new();
+    for claim in claims.items() {
+        let name = claim.get("name");
+        name.require_name(errors, names::dns1123_label);
+        if !name.is_zero() && !seen.insert(name.text()) {
+            name.duplicate(errors);
+        }
+        let sources = [claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName")];
+        sources.iter().for_each(|source| source.check_given_name(errors, names::dns1123_subdomain));
+        let detail = match sources.iter().filter(|source| !source.is_absent()).count() {
+            0 => "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`",
+            1 => continue,
+            _ => "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified",
+        };
+        claim.invalid(errors, detail);
+    }
+    seen
+}
+
+/// Requires the pod deletion cost to be a 32-bit integer without a plus sign or leading zeros.
+fn validate_deletion_cost(annotations: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let cost = annotations.get(DELETION_COST).with_path(annotations.path.key(DELETION_COST));
+    let is_padded = cost.text() != "0" && cost.text().starts_with(['+', '0']);
+    if !cost.is_absent() && (is_padded || cost.text().parse::<i32>().is_err()) {
+        cost.invalid(errors, "must be a 32bit integer");
+    }
+}
+
+fn validate_containers(spec: &FieldRef<'_>, scope: &PodScope<'_>, errors: &mut FieldErrors) {
     let regular = spec.get("containers");
     if regular.is_empty() {
         regular.required(errors, "");
@@ -126,7 +213,7 @@ fn validate_containers(spec: &FieldRef<'_>, volumes: &BTreeSet<String>, errors: 
     let grace = spec.get("terminationGracePeriodSeconds");
     let mut seen = BTreeSet::new();
     for item in regular.items() {
-        validate_container(&item, ContainerType::Regular, volumes, errors);
+        validate_container(&item, ContainerType::Regular, scope, errors);
         validate_sleep_actions(&item.get("lifecycle"), &grace, errors);
         validate_resize_policy(&item.get("resizePolicy"), restart_policy, errors);
         validate_unique_name(&item, &mut seen, errors);
@@ -135,16 +222,19 @@ fn validate_containers(spec: &FieldRef<'_>, volumes: &BTreeSet<String>, errors: 
     for item in spec.get("initContainers").items() {
         let sidecar = item.get("restartPolicy").text() == "Always";
         let container_type = if sidecar { ContainerType::Sidecar } else { ContainerType::Init };
-        validate_container(&item, container_type, volumes, errors);
+        validate_container(&item, container_type, scope, errors);
         validate_sleep_actions(&item.get("lifecycle"), &grace, errors);
         validate_resize_policy(&item.get("resizePolicy"), restart_policy, errors);
         validate_unique_name(&item, &mut seen, errors);
         validate_unique_host_ports(std::slice::from_ref(&item), errors);
     }
-    let targets: BTreeSet<&str> =
-        list(spec.value, &["containers"]).iter().map(|item| text(item, &["name"])).collect();
+    let targets: BTreeSet<&str> = ["containers", "initContainers"]
+        .iter()
+        .flat_map(|name| list(spec.value, &[name]))
+        .map(|item| text(item, &["name"]))
+        .collect();
     for item in spec.get("ephemeralContainers").items() {
-        validate_container(&item, ContainerType::Ephemeral, volumes, errors);
+        validate_container(&item, ContainerType::Ephemeral, scope, errors);
         validate_unique_name(&item, &mut seen, errors);
         let target = item.get("targetContainerName");
         if !target.is_zero() && !targets.contains(target.text()) {
@@ -160,7 +250,10 @@ fn validate_pod_level_resources(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
         return;
     }
     let totals = containers_total(&JsonPodSpec(spec.value), Section::Requests);
-    validate_resource_requirements(&pod_level, errors);
+    validate_requirements(&pod_level, validate_pod_resource_name, errors);
+    if !pod_level.get("claims").is_empty() {
+        pod_level.get("claims").forbidden(errors, "claims may not be set for Resources at pod-level");
+    }
     for (name, request) in pod_level.get("requests").entries() {
         if let (Some(pod_request), Some(needed)) =
             (Quantity::from_value(request.value), totals.get(name).copied())

@@ -1,80 +1,126 @@
 //! Validation of pod volumes and volume sources. The upstream counterpart is `ValidateVolumes` in
 //! `pkg/apis/core/validation`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::{FieldError, FieldErrors, names};
 use resources::Quantity;
 
 use crate::core::persistent_volume_claim::validate_claim_spec;
-use crate::core::pod::container::{VOLUME_FIELDS, validate_field_selector, validate_resource_field_selector};
-use crate::core::pod::local_path::validate_descending_path;
+use crate::core::pod::downward_api::{
+    VOLUME_FIELDS, validate_field_selector, validate_resource_field_selector,
+};
+use crate::core::pod::local_path::{
+    validate_descending_path, validate_no_backsteps, validate_projected_path,
+};
 use crate::field_ref::FieldRef;
+use crate::generic::object_meta::validate_annotations;
+use crate::storage::names::validate_driver_name;
 
-/// Validates the volumes of a pod and returns their names.
-pub(crate) fn validate_volumes(volumes: &FieldRef<'_>, errors: &mut FieldErrors) -> BTreeSet<String> {
-    let mut seen = BTreeSet::new();
+/// The volumes of a pod by name, each with the field that holds its source, such as `emptyDir`.
+pub(crate) type Volumes<'a> = BTreeMap<&'a str, &'a str>;
+
+/// The fields that each volume source requires.
+const REQUIRED_FIELDS: &[(&str, &[&str])] = &[
+    ("awsElasticBlockStore", &["volumeID"]),
+    ("azureDisk", &["diskName", "diskURI"]),
+    ("azureFile", &["secretName", "shareName"]),
+    ("cephfs", &["monitors"]),
+    ("cinder", &["volumeID"]),
+    ("configMap", &["name"]),
+    ("ephemeral", &["volumeClaimTemplate"]),
+    ("flexVolume", &["driver"]),
+    ("gcePersistentDisk", &["pdName"]),
+    ("gitRepo", &["repository"]),
+    ("glusterfs", &["endpoints", "path"]),
+    ("hostPath", &["path"]),
+    ("iscsi", &["targetPortal", "iqn"]),
+    ("local", &["path"]),
+    ("nfs", &["server", "path"]),
+    ("persistentVolumeClaim", &["claimName"]),
+    ("photonPersistentDisk", &["pdID"]),
+    ("portworxVolume", &["volumeID"]),
+    ("quobyte", &["registry", "volume"]),
+    ("rbd", &["monitors", "image"]),
+    ("scaleIO", &["gateway", "system", "volumeName"]),
+    ("secret", &["secretName"]),
+    ("storageos", &["volumeName"]),
+    ("vsphereVolume", &["volumePath"]),
+];
+
+const HOST_PATH_TYPES: &[&str] =
+    &["BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
+
+fn sources<'a>(volume: &FieldRef<'a>) -> Vec<&'a str> {
+    let given = volume.entries().into_iter().filter(|(field, value)| *field != "name" && !value.is_absent());
+    given.map(|(field, _)| field).collect()
+}
+
+/// Returns all volumes, valid or not.
+pub(crate) fn declared_volumes<'a>(volumes: &FieldRef<'a>) -> Volumes<'a> {
+    let entry =
+        |volume: &FieldRef<'a>| (volume.get("name").text(), sources(volume).first().copied().unwrap_or(""));
+    volumes.items().iter().map(entry).collect()
+}
+
+/// Validates the volumes of a pod or a pod template and returns the valid ones.
+pub(crate) fn validate_volumes<'a>(
+    volumes: &FieldRef<'a>,
+    is_pod: bool,
+    errors: &mut FieldErrors,
+) -> Volumes<'a> {
+    let mut valid = Volumes::new();
     for volume in volumes.items() {
-        let name = volume.get("name");
+        let (name, errors_before) = (volume.get("name"), errors.len());
         name.require_name(errors, names::dns1123_label);
-        if !seen.insert(name.text().to_owned()) {
-            errors.push(FieldError::duplicate(&name.path, name.text()));
+        if valid.contains_key(name.text()) {
+            name.duplicate(errors);
         }
-        let fields = volume.value.as_object().into_iter().flatten();
-        let sources: Vec<&str> = fields
-            .filter(|(field, value)| *field != "name" && !value.is_null())
-            .map(|(field, _)| field.as_str())
-            .collect();
-        match sources.as_slice() {
-            [] => volume.required(errors, "must specify a volume type"),
-            [first, others @ ..] => {
-                validate_volume_source(first, &volume.get(first), errors);
-                for other in others {
-                    volume.get(other).forbidden(errors, "may not specify more than 1 volume type");
-                }
+        let sources = sources(&volume);
+        let Some((kind, others)) = sources.split_first() else {
+            volume.required(errors, "must specify a volume type");
+            continue;
+        };
+        let source = volume.get(kind);
+        validate_volume_source(kind, &source, errors);
+        match *kind {
+            // A higher-level controller may fill in the image of a template.
+            "image" if is_pod => {
+                source.get("reference").require(errors);
             }
+            "csi" if !source.get("nodePublishSecretRef").is_absent() => {
+                let secret = source.get2("nodePublishSecretRef", "name");
+                secret.require(errors);
+                secret.with_path(source.path.child("name")).check_name(errors, names::dns1123_subdomain);
+            }
+            _ => {}
+        }
+        for other in others {
+            volume.get(other).forbidden(errors, "may not specify more than 1 volume type");
+        }
+        if errors.len() == errors_before {
+            valid.insert(name.text(), kind);
         }
     }
-    seen
+    valid
 }
 
 /// Validates the volume source stored in the field `kind`, such as `hostPath`.
 pub(crate) fn validate_volume_source(kind: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for field in REQUIRED_FIELDS.iter().filter(|(of, _)| *of == kind).flat_map(|(_, fields)| *fields) {
+        source.get(field).require(errors);
+    }
+    let path = source.get("path");
     match kind {
-        "hostPath" => {
-            let path = source.get("path");
-            if path.require(errors) && path.text().split('/').any(|part| part == "..") {
-                path.invalid(errors, "must not contain '..'");
-            }
-            let types = [
-                "BlockDevice",
-                "CharDevice",
-                "Directory",
-                "DirectoryOrCreate",
-                "File",
-                "FileOrCreate",
-                "Socket",
-            ];
-            source.get("type").one_of(errors, &types);
+        "hostPath" | "local" => {
+            validate_no_backsteps(path.text(), &path.path, errors);
+            source.get("type").one_of(errors, HOST_PATH_TYPES);
         }
-        "secret" => {
-            source.get("secretName").require(errors);
-            validate_key_to_path_items(source, errors);
-        }
-        "configMap" => {
-            source.get("name").require(errors);
-            validate_key_to_path_items(source, errors);
-        }
+        "secret" | "configMap" => validate_key_to_path_items(source, errors),
         "downwardAPI" => validate_downward_api(source, errors),
         "projected" => validate_projected(source, errors),
-        "persistentVolumeClaim" => {
-            source.get("claimName").require(errors);
-        }
-        "ephemeral" => {
-            let template = source.get("volumeClaimTemplate");
-            if template.require(errors) {
-                validate_claim_spec(&template.get("spec"), errors);
-            }
+        "ephemeral" if !source.get("volumeClaimTemplate").is_absent() => {
+            validate_claim_template(&source.get("volumeClaimTemplate"), errors);
         }
         "emptyDir" => {
             let limit = source.get("sizeLimit");
@@ -82,16 +128,60 @@ pub(crate) fn validate_volume_source(kind: &str, source: &FieldRef<'_>, errors: 
                 limit.forbidden(errors, "SizeLimit field must be a valid resource quantity");
             }
         }
-        "nfs" => {
-            source.get("server").require(errors);
-            let path = source.get("path");
-            if path.require(errors) && !path.text().starts_with('/') {
-                path.invalid(errors, "must be an absolute path");
-            }
+        "nfs" if !path.text().starts_with('/') => path.invalid(errors, "must be an absolute path"),
+        "csi" => validate_driver_name(&source.get("driver"), errors),
+        "image" => source.get("pullPolicy").require_one_of(errors, &["Always", "IfNotPresent", "Never"]),
+        "iscsi" => validate_iscsi(source, errors),
+        "fc" => validate_fibre_channel(source, errors),
+        "awsElasticBlockStore" | "gcePersistentDisk" => source.get("partition").in_range(errors, 0, 255),
+        "gitRepo" => {
+            validate_descending_path(source.get("directory").text(), &source.path.child("directory"), errors);
+        }
+        "flocker" if source.is_empty() => {
+            source.required(errors, "one of datasetName and datasetUUID is required")
         }
         _ => {}
     }
     validate_file_mode(&source.get("defaultMode"), errors);
+}
+
+fn validate_claim_template(template: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let metadata = template.get("metadata");
+    for (name, _) in metadata.entries() {
+        match name {
+            "labels" => metadata.get(name).labels(errors),
+            "annotations" => validate_annotations(&metadata.get(name), errors),
+            _ => metadata.get(name).forbidden(errors, "cannot be set"),
+        }
+    }
+    validate_claim_spec(&template.get("spec"), errors);
+}
+
+fn validate_iscsi(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let initiator = source.get("initiatorName").with_path(source.path.child("initiatorname"));
+    for name in [source.get("iqn"), initiator].iter().filter(|name| !name.is_zero()) {
+        if !["iqn", "eui", "naa"].iter().any(|format| name.text().starts_with(format)) {
+            name.invalid(errors, "must be valid format starting with iqn, eui, or naa");
+        }
+    }
+    source.get("lun").in_range(errors, 0, 255);
+    let uses_chap = source.get("chapAuthDiscovery").is_true() || source.get("chapAuthSession").is_true();
+    if uses_chap && source.get("secretRef").is_absent() {
+        source.get("secretRef").required(errors, "");
+    }
+}
+
+fn validate_fibre_channel(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (targets, lun) = (source.get("targetWWNs"), source.get("lun"));
+    match (targets.is_empty(), source.get("wwids").is_empty()) {
+        (true, true) => targets.required(errors, "must specify either targetWWNs or wwids, but not both"),
+        (true, false) => {}
+        (false, false) => targets.invalid(errors, "targetWWNs and wwids can not be specified simultaneously"),
+        (false, true) if lun.is_absent() => {
+            lun.required(errors, "lun is required if targetWWNs is specified")
+        }
+        (false, true) => lun.in_range(errors, 0, 255),
+    }
 }
 
 fn validate_file_mode(mode: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -103,61 +193,70 @@ fn validate_file_mode(mode: &FieldRef<'_>, errors: &mut FieldErrors) {
 fn validate_key_to_path_items(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in source.get("items").items() {
         item.get("key").require(errors);
-        if item.get("path").require(errors) {
-            validate_descending_path(item.get("path").text(), &item.path.child("path"), errors);
-        }
+        validate_projected_path(&item.get("path"), errors);
         validate_file_mode(&item.get("mode"), errors);
     }
 }
 
 fn validate_downward_api(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in source.get("items").items() {
-        if item.get("path").require(errors) {
-            validate_descending_path(item.get("path").text(), &item.path.child("path"), errors);
-        }
+        // Upstream reports the path of the source, not of the item.
+        let item = item.with_path(source.path.clone());
+        validate_projected_path(&item.get("path"), errors);
         let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
         if !field.is_absent() {
             validate_field_selector(&field, VOLUME_FIELDS, errors);
             if !resource.is_absent() {
                 item.invalid(errors, "fieldRef and resourceFieldRef can not be specified simultaneously");
             }
-        } else if !resource.is_absent() {
-            if resource.get("containerName").is_zero() {
-                resource.get("containerName").required(errors, "");
-            }
-            validate_resource_field_selector(&resource, errors);
-        } else {
+        } else if resource.is_absent() {
             item.required(errors, "one of fieldRef and resourceFieldRef is required");
+        } else if resource.get("containerName").require(errors) {
+            validate_resource_field_selector(&resource, errors);
         }
         validate_file_mode(&item.get("mode"), errors);
     }
 }
 
-fn validate_projected(source: &FieldRef<'_>, errors: &mut FieldErrors) {
-    for item in source.get("sources").items() {
-        let fields = item.value.as_object().into_iter().flatten();
-        let given: Vec<&str> =
-            fields.filter(|(_, value)| !value.is_null()).map(|(name, _)| name.as_str()).collect();
-        if given.len() > 1 {
-            item.get(given[1]).forbidden(errors, "may not specify more than 1 volume type");
+fn validate_projected(volume: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let mut paths = BTreeSet::new();
+    for item in volume.get("sources").items() {
+        let kinds = sources(&item);
+        if kinds.len() > 1 {
+            item.forbidden(errors, "may not specify more than 1 volume type per source");
         }
-        match given.first().copied() {
-            Some(name @ ("secret" | "configMap")) => {
-                item.get(name).get("name").require(errors);
-                validate_key_to_path_items(&item.get(name), errors);
-            }
-            Some("downwardAPI") => validate_downward_api(&item.get("downwardAPI"), errors),
-            Some("serviceAccountToken") => {
-                let token = item.get("serviceAccountToken");
-                let seconds = token.get("expirationSeconds");
-                if seconds.int().is_some_and(|seconds| seconds < 600) {
-                    seconds.invalid(errors, "may not specify a duration less than 10 minutes");
+        for kind in kinds {
+            let source = item.get(kind);
+            match kind {
+                "secret" | "configMap" => {
+                    source.get("name").require(errors);
+                    validate_key_to_path_items(&source, errors);
                 }
-                if token.get("path").require(errors) {
-                    validate_descending_path(token.get("path").text(), &token.path.child("path"), errors);
+                "downwardAPI" => validate_downward_api(&source, errors),
+                "serviceAccountToken" => {
+                    validate_token_expiration(&source.get("expirationSeconds"), errors);
+                    validate_projected_path(&source.get("path").with_path(volume.path.child("path")), errors);
+                }
+                "clusterTrustBundle" => validate_projected_path(&source.get("path"), errors),
+                _ => {}
+            }
+            for path in source.get("items").items().iter().map(|file| file.get("path").text()) {
+                if !path.is_empty() && !paths.insert(path) {
+                    let shown = if kind == "downwardAPI" { path } else { source.get("name").text() };
+                    errors.push(FieldError::invalid(&volume.path, shown, "conflicting duplicate paths"));
                 }
             }
-            _ => {}
         }
+    }
+}
+
+/// Validates the lifetime of a service account token.
+pub(crate) fn validate_token_expiration(seconds: &FieldRef<'_>, errors: &mut FieldErrors) {
+    match seconds.int() {
+        Some(..600) => seconds.invalid(errors, "may not specify a duration less than 10 minutes"),
+        Some(0x1_0000_0001..) => {
+            seconds.invalid(errors, "may not specify a duration larger than 2^32 seconds")
+        }
+        _ => {}
     }
 }

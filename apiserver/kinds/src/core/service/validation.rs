@@ -60,7 +60,7 @@ pub(crate) fn validate_service(object: &FieldRef<'_>, old: Option<&FieldRef<'_>>
         validate_cidr(&FieldRef { value: &value, path: range.path }, Some(&old_strings), errors);
     }
     if is_load_balancer {
-        spec.get("loadBalancerClass").check_name(errors, names::qualified_name);
+        spec.get("loadBalancerClass").check_given_name(errors, names::qualified_name);
     }
     let external = spec.get("externalTrafficPolicy");
     let exposed = matches!(service_type.text(), "LoadBalancer" | "NodePort")
@@ -75,16 +75,21 @@ pub(crate) fn validate_service(object: &FieldRef<'_>, old: Option<&FieldRef<'_>>
         let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
         health_check.invalid(errors, detail);
     }
-    spec.get("internalTrafficPolicy").one_of(errors, &["Cluster", "Local"]);
-    spec.get("trafficDistribution").one_of(errors, &["PreferClose", "PreferSameZone", "PreferSameNode"]);
+    spec.get("internalTrafficPolicy").given_one_of(errors, &["Cluster", "Local"]);
+    spec.get("trafficDistribution")
+        .given_one_of(errors, &["PreferClose", "PreferSameZone", "PreferSameNode"]);
 }
 
-/// Rejects changes to cluster IPs, the load is_load_balancer class and the health check node port.
+/// Rejects changes to cluster IPs, the load balancer class and the health check node port.
 pub(crate) fn validate_service_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let is_external_name = |service: &FieldRef<'_>| service.get2("spec", "type").text() == "ExternalName";
-    if is_external_name(new) || is_external_name(old) || is_headless(new) && is_headless(old) {
-        return;
+    if !(is_external_name(new) || is_external_name(old) || is_headless(new) && is_headless(old)) {
+        validate_cluster_ips_update(new, old, errors);
     }
+    validate_load_balancer_update(new, old, errors);
+}
+
+fn validate_cluster_ips_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (ips, before) = (new.get2("spec", "clusterIPs"), old.get2("spec", "clusterIPs").items());
     let after = ips.items();
     if after.is_empty() && !before.is_empty() {
@@ -97,6 +102,9 @@ pub(crate) fn validate_service_update(new: &FieldRef<'_>, old: &FieldRef<'_>, er
             errors.push(FieldError::invalid(&path, ips.value.clone(), "may not change once set"));
         }
     }
+}
+
+fn validate_load_balancer_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let class = new.get2("spec", "loadBalancerClass");
     let is_load_balancer = |service: &FieldRef<'_>| service.get2("spec", "type").text() == "LoadBalancer";
     if is_load_balancer(new)
@@ -155,7 +163,7 @@ fn validate_service_port(
     port.get("port").port_number(errors);
     port.get("protocol").require_one_of(errors, PROTOCOLS);
     port.get("targetPort").port(errors);
-    port.get("appProtocol").check_name(errors, names::qualified_name);
+    port.get("appProtocol").check_given_name(errors, names::qualified_name);
     let node_port = port.get("nodePort");
     if !node_port.is_zero() {
         node_port.port_number(errors);
@@ -195,13 +203,13 @@ fn validate_cluster_ips(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
     let mut families = BTreeSet::new();
     for family in spec.get("ipFamilies").items() {
-        family.one_of(errors, &["IPv4", "IPv6"]);
+        family.given_one_of(errors, &["IPv4", "IPv6"]);
         if !families.insert(family.text().to_owned()) {
             errors.push(FieldError::duplicate(&family.path, family.text()));
         }
     }
     let policies = ["PreferDualStack", "RequireDualStack", "SingleStack"];
-    spec.get("ipFamilyPolicy").one_of(errors, &policies);
+    spec.get("ipFamilyPolicy").given_one_of(errors, &policies);
 }
 
 fn validate_unique_ports(spec: &FieldRef<'_>, errors: &mut FieldErrors) {

@@ -68,7 +68,7 @@
 - kind: v1 Namespace
   defaults:
   - given: {metadata: {name: a}}
-    becomes: {metadata: {name: a, labels: {kubernetes.io/metadata.name: a}}}
+    becomes: {metadata: {name: a, labels: {kubernetes.io/metadata.name: a}}, status: {phase: Active}}
   invalid:
   - with: {metadata: {name: a.b}}
     errors: |
@@ -79,14 +79,14 @@
   - given: {status: {capacity: {cpu: "4"}}}
     becomes: {status: {capacity: {cpu: "4"}, allocatable: {cpu: "4"}}}
   invalid:
-  - with: {spec: {podCIDRs: [10.1.0.1/24], taints: [{key: a, effect: Never}, {key: b}]}}
+  - with: {spec: {podCIDR: 10.1.0.1/24, podCIDRs: [10.1.0.1/24], taints: [{key: a, effect: Never}, {key: b}]}}
     errors: |
       spec.podCIDRs[0]: Invalid value: "10.1.0.1/24": must not have bits set beyond the prefix length
       metadata.taints[0].effect: Unsupported value: "Never": supported values: "NoSchedule", "PreferNoSchedule", "NoExecute"
       metadata.taints[1].effect: Required value
   updates:
   - given: {spec: {providerID: a}}
-    with: {spec: {podCIDRs: [10.2.0.0/24], providerID: b}}
+    with: {spec: {podCIDR: 10.2.0.0/24, podCIDRs: [10.2.0.0/24], providerID: b}}
     errors: |
       spec.podCIDRs: Forbidden: node updates may not change podCIDR except from "" to valid
       spec.providerID: Forbidden: node updates may not change providerID except from "" to valid
@@ -187,6 +187,23 @@
         securityContext: {}
         terminationGracePeriodSeconds: 30
   invalid:
+  - with:
+      spec:
+        os: {name: windows}
+        hostPID: true
+        volumes: [{name: v, emptyDir: {}}, {name: s, secret: {secretName: s, items: [{key: k, path: ..data}]}}]
+        containers:
+        - name: c
+          image: i
+          restartPolicyRules: [{action: Restart, exitCodes: {operator: In}}]
+          resources: {requests: {example.com/gpu: "1"}}
+          volumeMounts: [{name: v, mountPath: /v, mountPropagation: Bidirectional}]
+    errors: |
+      spec.hostPID: Forbidden: cannot be set for a windows pod
+      spec.volumes[1].secret.items[0].path: Invalid value: "..data": must not start with '..'
+      spec.containers[0].restartPolicy: Required value: must specify restartPolicy when restart rules are used
+      spec.containers[0].resources.limits: Required value: Limit must be set for non overcommitable resources
+      spec.containers[0].volumeMounts.mountPropagation: Forbidden: Bidirectional mount propagation is available only...
   - with: {spec: null}
     errors: |
       spec.containers: Required value
@@ -208,6 +225,10 @@
       spec.resources.containers[0][cpu].limits: Invalid value: "3": must be less than or equal to pod limits of 2
       spec.resources.requests[cpu]: Invalid value: "1": must be greater than or equal to aggregate container requests of 2
   updates:
+  - given: {spec: {schedulingGates: [{name: g}], nodeSelector: {a: b}}}
+    with: {spec: {nodeSelector: {a: c}}}
+    errors: |
+      spec.nodeSelector: Invalid value: ...
   - with: {spec: {nodeName: other}}
     errors: |
       spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`...

@@ -150,7 +150,7 @@ fn resize_policy_must_agree_with_restart_policy() {
     check(
         with("Never", all),
         &[
-            "spec.containers[0].resizePolicy: Invalid value: \"RestartContainer\": must be 'NotRequired' when `restartPolicy` is 'Never'",
+            "spec.containers[0].resizePolicy: Invalid value: \"RestartContainer\": must be 'NotRequired' when pod `restartPolicy` is 'Never'",
         ],
     );
     check(
