@@ -20,7 +20,7 @@ BENCH_FLAGS ?= --minutes 55
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build lint check test acceptance conformance fuzz bench-etcd registry audit
+.PHONY: up down build lint check test acceptance conformance fuzz api-diff bench-etcd registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -65,6 +65,13 @@ conformance: build
 fuzz:
 	@.ci/packages fuzz
 	tests/e2e/scripts/fuzz $(CARGO_TARGET_DIR) $(FUZZ_SECONDS) $(TARGETS)
+
+# Compares responses with those of a real kube-apiserver. SEED repeats a run; reports go to target/api-diff/.
+api-diff: build
+	@.ci/packages api-diff
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd
+	/usr/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
+	  --dir $(CARGO_TARGET_DIR)/api-diff $(if $(SEED),--seed $(SEED))
 
 # Benchmarks the store against etcd, RUNS times each. Resumable: repeat it until it reports no missing part.
 bench-etcd: build
