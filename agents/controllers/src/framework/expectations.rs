@@ -190,7 +190,8 @@ mod tests {
 
     /// Records `action` with a response at resourceVersion 7, against a cache of core pods.
     fn is_satisfied(cache: FakeCache, action: &Action) -> bool {
-        let pods = CacheRef { group: String::new(), plural: "pods".to_owned(), cache: Arc::new(cache), typed: None };
+        let pods =
+            CacheRef { group: String::new(), plural: "pods".to_owned(), cache: Arc::new(cache), typed: None };
         let response = Response::Object(json!({"metadata": {"resourceVersion": "7"}}));
         let (expectations, key) = (Expectations::default(), ObjectKey::default());
         expectations.record(&key, action, &response, &|target| pods.holds(target).then(|| pods.clone()));
