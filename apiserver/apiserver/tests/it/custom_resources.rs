@@ -218,9 +218,10 @@ async fn deletion_waits_for_the_objects_and_then_frees_the_names() {
     api.get(&gadgets).await.expect(404);
 
     let mut object = widget(json!({}));
-    object["metadata"]["finalizers"] = json!(["example.com/hold"]);
+    object["metadata"]["finalizers"] = json!(["finalizers.example.com"]);
     api.post(WIDGETS, &object).await.expect(201);
     assert_eq!(condition(&api.delete(CRD).await.expect(200), "Terminating")["status"], "True");
+    api.merge(CRD, &json!({"metadata": {"labels": {"a": "b"}}})).await;
     object["metadata"]["name"] = json!("b");
     api.post(WIDGETS, &object).await.expect(403);
     let is_marked = async || api.get(WIDGET).await.expect(200)["metadata"]["deletionTimestamp"].is_string();

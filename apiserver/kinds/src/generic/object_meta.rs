@@ -14,6 +14,7 @@ const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 pub(crate) fn validate_create(
     name_rule: NameRule,
     namespaced: bool,
+    is_extension: bool,
     metadata: &FieldRef<'_>,
     errors: &mut FieldErrors,
 ) {
@@ -33,10 +34,15 @@ pub(crate) fn validate_create(
         namespace.forbidden(errors, "not allowed on this type");
     }
     metadata.get("generation").non_negative(errors);
-    validate_common(metadata, errors);
+    validate_common(metadata, is_extension, errors);
 }
 
-pub(crate) fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_update(
+    new: &FieldRef<'_>,
+    old: &FieldRef<'_>,
+    is_extension: bool,
+    errors: &mut FieldErrors,
+) {
     if !old.get("deletionTimestamp").is_absent() {
         let finalizers = new.get("finalizers");
         let before: BTreeSet<&str> = old.get("finalizers").items().iter().map(FieldRef::text).collect();
@@ -63,14 +69,16 @@ pub(crate) fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
     {
         new.get(name).require_unchanged(&old.get(name), errors);
     }
-    validate_common(new, errors);
+    validate_common(new, is_extension, errors);
 }
 
-fn validate_common(metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
+/// The finalizers of CRDs and custom objects (`is_extension`) need no path, unlike those of other kinds.
+fn validate_common(metadata: &FieldRef<'_>, is_extension: bool, errors: &mut FieldErrors) {
     metadata.get("labels").labels(errors);
     validate_annotations(&metadata.get("annotations"), errors);
     validate_owners(&metadata.get("ownerReferences"), errors);
-    validate_finalizers(&metadata.get("finalizers"), errors);
+    let validate = if is_extension { validate_finalizer_syntax } else { validate_finalizers };
+    validate(&metadata.get("finalizers"), errors);
 }
 
 /// Validates the annotations of an object or a pod template.
@@ -129,11 +137,17 @@ pub(crate) fn validate_finalizers(finalizers: &FieldRef<'_>, errors: &mut FieldE
     const PLAIN: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
     for item in finalizers.items() {
         let name = item.text();
-        errors.push_invalid(&finalizers.path, name, names::qualified_name(name));
         if !name.contains('/') && !PLAIN.contains(&name) && names::qualified_name(name).is_empty() {
             let detail = "name is neither a standard finalizer name nor is it fully qualified";
             errors.push(FieldError::invalid(&finalizers.path, name, detail));
         }
+    }
+    validate_finalizer_syntax(finalizers, errors);
+}
+
+fn validate_finalizer_syntax(finalizers: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for name in finalizers.items().iter().map(FieldRef::text) {
+        errors.push_invalid(&finalizers.path, name, names::qualified_name(name));
     }
     let has = |name: &str| finalizers.items().iter().any(|item| item.value == &Value::from(name));
     if has("orphan") && has("foregroundDeletion") {

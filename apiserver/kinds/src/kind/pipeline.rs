@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::{restore_all_except, restore_field, restore_generation, update_generation};
 use crate::generic::{defaults, object_meta, required};
-use crate::kind::Kind;
+use crate::kind::{Deletion, Kind};
 
 impl Kind {
     /// Gives zero values the form that they have in upstream's Go types. In a custom resource, this applies
@@ -97,6 +97,7 @@ impl Kind {
             object_meta::validate_create(
                 self.name_rule,
                 self.namespaced(),
+                is_extension(self),
                 &root.get("metadata"),
                 &mut errors,
             );
@@ -112,7 +113,7 @@ impl Kind {
     /// still be labeled and have its finalizers removed.
     pub fn validate_update(&self, new: &Value, old: &Value) -> FieldErrors {
         let (new_root, old_root) = (FieldRef::root(new), FieldRef::root(old));
-        let mut errors = validate_metadata_update(&new_root, &old_root);
+        let mut errors = validate_metadata_update(self, &new_root, &old_root);
         let spec_changed = !self.spec_fields(new).eq(self.spec_fields(old));
         if spec_changed {
             self.strategy.validate(&new_root, Some(&old_root), &mut errors);
@@ -127,7 +128,7 @@ impl Kind {
     /// Validates an update of the status subresource.
     pub fn validate_status_update(&self, new: &Value, old: &Value) -> FieldErrors {
         let (new, old) = (FieldRef::root(new), FieldRef::root(old));
-        let mut errors = validate_metadata_update(&new, &old);
+        let mut errors = validate_metadata_update(self, &new, &old);
         self.strategy.validate_status_update(&new, &old, &mut errors);
         errors
     }
@@ -139,7 +140,7 @@ impl Kind {
             Some(found) if found.name == "status" => self.validate_status_update(new, old),
             Some(found) if found.kind.is_none() => {
                 let (new, old) = (FieldRef::root(new), FieldRef::root(old));
-                let mut errors = validate_metadata_update(&new, &old);
+                let mut errors = validate_metadata_update(self, &new, &old);
                 self.strategy.validate_subresource_update(subresource, &new, &old, &mut errors);
                 errors
             }
@@ -180,8 +181,13 @@ impl Kind {
     }
 }
 
-fn validate_metadata_update(new: &FieldRef<'_>, old: &FieldRef<'_>) -> FieldErrors {
+/// Returns whether upstream serves the kind from `apiextensions-apiserver`.
+fn is_extension(kind: &Kind) -> bool {
+    kind.definition.is_some() || kind.deletion == Deletion::FinalizeInstances
+}
+
+fn validate_metadata_update(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>) -> FieldErrors {
     let mut errors = FieldErrors::new();
-    object_meta::validate_update(&new.get("metadata"), &old.get("metadata"), &mut errors);
+    object_meta::validate_update(&new.get("metadata"), &old.get("metadata"), is_extension(kind), &mut errors);
     errors
 }
