@@ -79,6 +79,7 @@ impl Dialect {
         }
         let preserves_unknown = schema["x-kubernetes-preserve-unknown-fields"] == true;
         if self == Self::V2 && preserves_unknown {
+            definition.retain(|keyword, _| keyword == "x-kubernetes-selectable-fields");
             definition.insert("type".into(), json!("object"));
         } else if let Some(properties) = ensure_object(&mut definition, &["properties"]) {
             properties.extend(self.standard_properties(OBJECT_META, "Standard object's metadata."));
