@@ -7,6 +7,7 @@
 
 use std::fmt;
 
+use resources::zero_values::GoType;
 use serde_json::Value;
 
 use super::fieldset::FieldSet;
@@ -253,8 +254,12 @@ fn strip(set: &mut FieldSet, reset_fields: &[&str]) {
 }
 
 fn before_first_apply(live: &Value, schema: Schema<'_>, writer: Writer<'_>) -> Option<ManagerEntry> {
-    let empty = Value::Object(serde_json::Map::new());
-    let mut fields = typed::compare(&empty, live, schema).added;
+    // The structs that a built-in kind always has are not owned.
+    let mut zero = Value::Object(serde_json::Map::new());
+    if let Some(go_type) = GoType::of_kind(object::api_version(live), object::kind(live)) {
+        go_type.normalize(&mut zero);
+    }
+    let mut fields = typed::compare(&zero, live, schema).changed();
     strip(&mut fields, &[]);
     let writer = Writer { manager: BEFORE_FIRST_APPLY, ..writer };
     (!fields.is_empty()).then(|| entry(writer, Operation::Update, fields))
@@ -540,7 +545,7 @@ mod tests {
         let live = updated(Some(&live), new, writer("ctl"));
         assert!(object::managed_fields(&live).is_empty());
         let live = applied(&live, labels(json!({"a": "1"})), "me");
-        assert_eq!(owned(&live, "before-first-apply"), json!({"f:spec": {"f:replicas": {}}}));
+        assert_eq!(owned(&live, "before-first-apply"), json!({"f:spec": {".": {}, "f:replicas": {}}}));
     }
 
     #[test]
