@@ -166,7 +166,7 @@
     usages: [client auth, digital signature]
     expirationSeconds: 3600
     request: LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlId01JR1hBZ0VBTURVeEZUQVRCZ05WQkFvTURITjVjM1JsYlRwdWIyUmxjekVjTUJvR0ExVUVBd3dUYzNsegpkR1Z0T201dlpHVTZaWGhoYlhCc1pUQlpNQk1HQnlxR1NNNDlBZ0VHQ0NxR1NNNDlBd0VIQTBJQUJQKytTTXh3ClJNQVo2YmdROEJIcmo1ODk2dVFiSlBEeURqQUNsTVpPYllweXY1SFRVVWpuQnlmaDB6ajViMmgzSGJZeXRjTUIKZmVGRWx6ME1BT2FmYjd1Z0FEQUtCZ2dxaGtqT1BRUURBZ05JQURCRkFpRUF1QkFhUXF5R0IyRkZnYlZ0REJSdwpDN0NMZ3JzbW91VmNsVWJoQVJRak1IQUNJRnNFTVhDQ2syRnR5cDExRE9KNVk1a0x0U2lhNm5lR2ZuQ0pUdDZLCmtWeFMKLS0tLS1FTkQgQ0VSVElGSUNBVEUgUkVRVUVTVC0tLS0tCg==
-  status: {conditions: [{type: Failed, status: "True", reason: Broken, message: no}]}
+  status: {conditions: [{type: Failed, status: "True", reason: Broken, message: "no"}]}
 - apiVersion: networking.k8s.io/v1
   kind: IngressClass
   spec: {controller: example.com/ingress, parameters: {apiGroup: example.com, kind: Settings, name: main}}

@@ -28,7 +28,17 @@ static ALLOCATOR: Counting = Counting;
 
 /// Returns the output of `work` and the bytes that this thread allocated meanwhile.
 pub(crate) async fn measured<T>(work: impl Future<Output = T>) -> (T, usize) {
+    settle().await;
     let before = ALLOCATED.get();
     let output = work.await;
+    settle().await;
     (output, ALLOCATED.get().wrapping_sub(before))
+}
+
+/// Lets the server's watchers process the writes so far, so that their work counts toward the request that caused
+/// it. A sleep would advance the paused clock and start periodic tasks too.
+async fn settle() {
+    for _ in 0..32 {
+        tokio::task::yield_now().await;
+    }
 }
