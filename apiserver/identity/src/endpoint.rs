@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use client::kube;
+use client::kube::config::{KubeConfigOptions, Kubeconfig};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request, Uri};
 use http_body_util::{BodyExt, Limited};
-use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 

@@ -31,7 +31,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("admission", &["resources", "apimachinery", "auth"]),
     ("registry", &["store-api", "apimachinery", "kinds", "auth"]),
     ("apiserver", &["store-api", "apimachinery", "kinds", "auth", "admission", "registry", "cel"]),
-    ("identity", &["auth", "cel"]),
+    // Reaches its webhooks through kubeconfig files, like any client.
+    ("identity", &["auth", "cel", "client"]),
     ("client", &["resources"]),
     ("network", &[]),
     ("scheduler", &["client"]),
