@@ -162,7 +162,7 @@ impl Account {
         *self.seats.lock() = Some(ticket);
     }
 
-    /// Releases the seats of a request that goes on without them.
+    /// Releases the seats before the request completes.
     pub(crate) fn release_seats(&self) {
         self.seats.lock().take();
     }

@@ -51,7 +51,7 @@ impl<E: Env> PeerService for PeerHandler<E> {
         if let Some(reason) = replica.state.stop_reason() {
             return Err(refused(format!("replica has stopped: {reason}")));
         }
-        // Enough to join, repair or remove a member, but not to take part in consensus or to write.
+        // Anonymous callers may join, repair or remove a member. Raft RPCs and writes need a member ID.
         let is_administrative =
             matches!(method, PeerMethod::Introduce | PeerMethod::ReadIndex | PeerMethod::Membership);
         if from == ANONYMOUS && !is_administrative {
