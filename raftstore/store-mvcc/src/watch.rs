@@ -240,6 +240,17 @@ struct Ring {
     stopped: Option<String>,
 }
 
+impl Ring {
+    fn prune_below(&mut self, kept: Revision) {
+        while let Some((revision, _)) = self.items.front()
+            && *revision < kept
+        {
+            self.floor = *revision;
+            self.items.pop_front();
+        }
+    }
+}
+
 impl Group {
     fn new(id: u64, range: KeyRange, revision: Revision) -> Group {
         let ring = Ring { items: VecDeque::new(), floor: revision, progress: Revision(0), stopped: None };
@@ -258,17 +269,15 @@ impl Group {
     }
 
     fn prune_below(&self, compacted: Revision) {
-        let mut ring = self.ring.lock();
-        while let Some((revision, _)) = ring.items.front()
-            && *revision < compacted
-        {
-            ring.floor = *revision;
-            ring.items.pop_front();
-        }
+        self.ring.lock().prune_below(compacted);
     }
 
     fn progress(&self, revision: Revision) {
-        self.change(|ring| ring.progress = revision);
+        self.change(|ring| {
+            // Watches that keep up have taken these, and the ring would keep superseded values in memory.
+            ring.prune_below(ring.progress.next());
+            ring.progress = revision;
+        });
     }
 
     fn reset(&self, revision: Revision) {

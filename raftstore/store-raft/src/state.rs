@@ -133,6 +133,12 @@ impl<E: Env> ReplicaState<E> {
         receiver.borrow_watched().membership_config.clone()
     }
 
+    /// Returns whether `id` is a voter or a learner, as far as this member knows.
+    pub(crate) fn is_member(&self, id: MemberId) -> bool {
+        let receiver = self.raft.server_metrics();
+        receiver.borrow_watched().membership_config.membership().get_node(&id.0).is_some()
+    }
+
     /// Returns all member IDs, including learners and this member.
     pub(crate) fn members(&self) -> BTreeSet<MemberId> {
         self.membership().nodes().map(|(id, _)| MemberId(*id)).collect()

@@ -190,6 +190,19 @@ fn progress_is_reported_only_when_the_store_advanced() {
 }
 
 #[test]
+fn idle_ring_releases_its_events() {
+    let mut store = Fixture::new();
+    let [mut prompt, mut slow] = [(); 2].map(|()| store.watch(KeyRange::key("k"), None));
+    store.put("k");
+    let Some(Ok(WatchItem::Events { events, .. })) = poll(&mut prompt) else { panic!("no event") };
+    store.hub.progress();
+    assert_eq!(std::sync::Arc::strong_count(&events), 2);
+    store.hub.progress();
+    assert_eq!(std::sync::Arc::strong_count(&events), 1);
+    check_revisions(&mut slow, &[2]);
+}
+
+#[test]
 fn watch_resumes_after_snapshot_install() {
     let mut leader = Fixture::new();
     let mut follower = Fixture::new();

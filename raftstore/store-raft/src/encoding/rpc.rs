@@ -60,7 +60,7 @@ pub(crate) struct Append {
     pub(crate) previous: Option<PositionWire>,
     pub(crate) entries: Vec<EntryWire>,
     pub(crate) committed: Option<PositionWire>,
-    /// Remaining time of the sender's leader lease when this was sent. For display only.
+    /// Remaining time of the sender's leader lease when this was sent. Safety does not depend on it.
     pub(crate) lease_left_ms: u64,
 }
 

@@ -10,12 +10,16 @@
 //! The first check runs at startup, before the member's first campaign, like etcd's initial corruption check. A
 //! diverged leader would pass its state to a lagging follower in a snapshot, and the two would form a majority.
 //!
+//! For the same reason, hashes are compared before each snapshot, and a member whose state is disputed takes
+//! none. It keeps its log, from which a lagging member computes the state for itself and so decides the dispute.
+//!
 //! The majority decides only among members with the same log. If the logs differ, the minority may be right;
 //! see [`crate::maintenance::contradiction`].
 //!
 //! Members of earlier releases compare per-revision chain hashes instead; those requests are still served.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -85,23 +89,51 @@ pub(crate) async fn run<E: Env>(leadership: &Leadership<E>) {
     }
 }
 
-/// Compares this member's state with the voters' at its last applied entry. `logged` is the previous
-/// finding, which is not logged again. Returns whether a quorum confirmed this member's state.
-async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) -> bool {
-    let state = &leadership.state;
-    let me = state.config.member.id;
-    let Some((entry, local)) = state.storage.progress.last_state_hash() else { return false };
+/// The state hashes after one entry.
+struct Comparison {
+    entry: LogIndex,
+    voters: BTreeSet<MemberId>,
+    hashes: BTreeMap<MemberId, u64>,
+    finding: Finding,
+    /// Whether a quorum has this member's hash.
+    is_confirmed: bool,
+}
+
+/// Compares this member's state with the voters' at its last applied entry, and records whether it is disputed.
+async fn poll_voters<E: Env>(state: &ReplicaState<E>, timeout: Duration) -> Option<Comparison> {
+    let (me, progress) = (state.config.member.id, &state.storage.progress);
+    let (entry, local) = progress.last_state_hash()?;
     let voters: BTreeSet<MemberId> = state.membership().voter_ids().map(MemberId).collect();
-    let (request, timeout) = (rpc::encode(&entry), state.config.timings.transfer_timeout);
     let replies: BTreeMap<MemberId, HashReply> =
-        state.broadcast(&voters, PeerMethod::StateHash, request, timeout).await;
+        state.broadcast(&voters, PeerMethod::StateHash, rpc::encode(&entry), timeout).await;
     let known = replies.into_iter().filter_map(|(id, reply)| Some((id, reply.hash?)));
     let hashes: BTreeMap<MemberId, u64> = known.chain([(me, local)]).collect();
     let finding = compare_hashes(me, &hashes, &voters);
+    let is_confirmed = voters.iter().filter(|id| hashes.get(id) == Some(&local)).count() > voters.len() / 2;
+    if is_confirmed || finding != Finding::Agreement {
+        progress.is_disputed.store(!is_confirmed, Ordering::Relaxed);
+    }
+    Some(Comparison { entry, voters, hashes, finding, is_confirmed })
+}
+
+/// Returns whether the current state must not be put into a snapshot, because it may have diverged.
+pub(crate) async fn is_disputed<E: Env>(state: &ReplicaState<E>) -> bool {
+    poll_voters(state, state.config.timings.election_max).await;
+    state.storage.progress.is_disputed.load(Ordering::Relaxed)
+}
+
+/// Runs one check and acts on it. `logged` is the previous finding, which is not logged again. Returns whether a
+/// quorum confirmed this member's state.
+async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) -> bool {
+    let state = &leadership.state;
+    let Some(Comparison { entry, voters, hashes, finding, is_confirmed }) =
+        poll_voters(state, state.config.timings.transfer_timeout).await
+    else {
+        return false;
+    };
     if finding == Finding::ThisMember && !shares_log_with_quorum(state, &voters).await {
         return false;
     }
-    let is_confirmed = voters.iter().filter(|id| hashes.get(id) == Some(&local)).count() > voters.len() / 2;
     if std::mem::replace(logged, finding.clone()) == finding {
         return is_confirmed;
     }
@@ -113,7 +145,7 @@ async fn compare<E: Env>(leadership: &Leadership<E>, logged: &mut Finding) -> bo
         }
         Finding::Undecided => {
             let hashes: Vec<_> = hashes.iter().map(|(id, hash)| (state.member_name(*id), *hash)).collect();
-            tracing::error!(?hashes, %entry, "member states have diverged and no majority agrees");
+            tracing::error!(?hashes, %entry, "member states have diverged and no majority agrees; snapshots are suspended");
         }
         Finding::ThisMember => quarantine(leadership, entry).await,
     }

@@ -7,6 +7,7 @@ use store_env::Env;
 
 use crate::encoding::raft_types::RaftLogId;
 use crate::encoding::raft_values::log_index;
+use crate::maintenance::corruption_check;
 use crate::state::ReplicaState;
 
 /// The latest snapshot at the previous check, and the number of proposals applied when it appeared.
@@ -35,6 +36,10 @@ pub(crate) async fn snapshot_if_due<E: Env>(state: &ReplicaState<E>, last: &mut 
     let writes = entries.max(proposals - last.proposals);
     let (config, stored) = (&state.config.snapshots, state.storage.reader.stored_bytes());
     if !requested && !config.is_due(growth, writes, size) && !config.is_worthwhile(growth, stored) {
+        return;
+    }
+    if corruption_check::is_disputed(state).await {
+        state.storage.snapshot_requested.fetch_or(requested, Ordering::Relaxed);
         return;
     }
     state.storage.log_growth.store(0, Ordering::Relaxed);

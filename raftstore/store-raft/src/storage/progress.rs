@@ -2,7 +2,7 @@
 //! The etcd counterpart is `pkg/wait`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 use store_api::{LogIndex, Revision, Term};
@@ -38,6 +38,8 @@ pub(crate) struct Progress {
     inner: Mutex<Inner>,
     /// Number of batches that took longer to apply than etcd's warning threshold.
     pub(crate) slow_applies: AtomicU64,
+    /// Whether another member's state hash has differed from this one's, and no quorum has confirmed it since.
+    pub(crate) is_disputed: AtomicBool,
     /// Store lease deadlines. Apply clears the deadline on every grant and revocation, because a lease ID can
     /// be reused immediately.
     pub(crate) deadlines: Mutex<LeaseDeadlines>,

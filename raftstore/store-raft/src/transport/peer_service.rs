@@ -18,9 +18,9 @@ use crate::encoding::codec::CodecError;
 use crate::encoding::raft_types::{Proposal, RaftLogId};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_id_from_stored};
 use crate::encoding::rpc::{
-    self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, MembershipCall,
-    MembershipReply, SnapshotChunk, StatusReply, TimedAppend, Transfer, TransferReply, VoteCall, VoteReply,
-    refused,
+    self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, KeepAliveReply, LeaseTtlReply,
+    MembershipCall, MembershipReply, SnapshotChunk, StatusReply, TimedAppend, Transfer, TransferReply,
+    VoteCall, VoteReply, refused,
 };
 use crate::leadership::bootstrap;
 use crate::leadership::catch_up::Stage;
@@ -56,6 +56,12 @@ impl<E: Env> PeerService for PeerHandler<E> {
             matches!(method, PeerMethod::Introduce | PeerMethod::ReadIndex | PeerMethod::Membership);
         if from == ANONYMOUS && !is_administrative {
             return Err(refused(format!("a caller without a member ID cannot call {method:?}")));
+        }
+        if from != ANONYMOUS
+            && !replica.state.is_member(from)
+            && let Some(reply) = reject_non_member(&replica, from, method, &body)?
+        {
+            return Ok(reply);
         }
         if matches!(method, PeerMethod::Forward | PeerMethod::ReadIndex) {
             replica.forwarded.record_client(from, replica.state.env.now());
@@ -133,6 +139,51 @@ impl<E: Env> PeerService for PeerHandler<E> {
             }
         }
     }
+}
+
+/// Rejects a call that would let a removed member, whose certificate is still valid, change anything. Returns
+/// `None` if the call may proceed.
+///
+/// The caller may instead be a new member that this one has not heard of. Requests for the leader therefore get
+/// a reply after which they are retried, and Raft RPCs are rejected only while another member holds the lease.
+fn reject_non_member<E: Env>(
+    replica: &Components<E>,
+    from: MemberId,
+    method: PeerMethod,
+    body: &[u8],
+) -> Result<Option<Bytes>, PeerCallError> {
+    Ok(match method {
+        PeerMethod::Forward => Some(match rpc::decode_call(body)? {
+            Forward::Propose { .. } => rpc::encode(&ForwardReply::NotProposed),
+            Forward::KeepAlive(_) => rpc::encode(&KeepAliveReply::NotLeader),
+            Forward::LeaseTtl(_) => rpc::encode(&LeaseTtlReply::NotLeader),
+        }),
+        PeerMethod::Membership => match rpc::decode_call(body)? {
+            // A member that removes itself may be retrying.
+            MembershipCall::Remove(id) if id == from => None,
+            _ => Some(rpc::encode(&MembershipReply::NotLeader)),
+        },
+        PeerMethod::Append
+        | PeerMethod::TimedAppend
+        | PeerMethod::Vote
+        | PeerMethod::PreVote
+        | PeerMethod::Snapshot
+        | PeerMethod::TransferLeader
+        | PeerMethod::Profile => {
+            if replica.leadership.leader_lease().is_some_and(|lease| !lease.remaining.is_zero()) {
+                return Err(refused(format!(
+                    "member {from} is not in this cluster; it may have been removed"
+                )));
+            }
+            None
+        }
+        PeerMethod::Introduce
+        | PeerMethod::ReadIndex
+        | PeerMethod::Status
+        | PeerMethod::StateHash
+        | PeerMethod::DiskHealth
+        | PeerMethod::Voters => None,
+    })
 }
 
 /// Checks that the leader or candidate that a message names is the member that the transport authenticated.
