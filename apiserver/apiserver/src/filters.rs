@@ -197,9 +197,12 @@ impl FilterChain {
         };
 
         if info.is_long_running() {
+            let is_aggregated = self.server.aggregator.route(&info.path).is_some();
+            let query_bytes = request.uri().query().map_or(0, str::len);
+            let memory = cost::reserve_stream(&account, info, is_aggregated, query_bytes).await?;
             let result = self.handle(call, request).await;
             account.release_seats();
-            return result;
+            return result.map(|response| cost::holding(response, memory));
         }
         let timeout = timeout::request_timeout(&call.query)?.saturating_sub(flow.waited);
         match tokio::time::timeout(timeout, self.handle(call, request)).await {

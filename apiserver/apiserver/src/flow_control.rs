@@ -9,6 +9,7 @@
 
 mod borrowing;
 mod budget;
+mod cpu_debt;
 pub(crate) mod debug;
 mod flow_schema;
 mod priority_level;

@@ -43,6 +43,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 250;
+/// The data of one HTTP/2 stream that is buffered for a client that does not read.
+const STREAM_BUFFER_BYTES: usize = 128 * 1024;
 
 /// The serving certificate and the CAs trusted for client certificates.
 pub struct TlsConfig {
@@ -183,12 +185,18 @@ impl Acceptor {
         });
         let tasks = &self.chain.server.tasks;
         let mut builder = auto::Builder::new(tasks.clone());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT).max_headers(128);
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADERS_TIMEOUT)
+            .max_headers(128)
+            .max_buf_size(HEADER_BYTES_MAX as usize);
         builder
             .http2()
             .timer(TokioTimer::new())
             .max_header_list_size(HEADER_BYTES_MAX)
             .max_concurrent_streams(STREAMS_MAX)
+            .max_send_buf_size(STREAM_BUFFER_BYTES)
             .keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);

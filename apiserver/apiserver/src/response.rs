@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use apimachinery::ApiError;
 use axum::body::Body;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER,
 };
@@ -33,7 +33,18 @@ pub(crate) const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
 /// Response extension that marks a list whose body is encoded as it is read. Its chunks end between items.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StreamedList;
+struct StreamedList;
+
+/// Builds the response for a list that is encoded as it is read.
+fn streamed_list(
+    content_type: &'static str,
+    chunks: impl Stream<Item = Result<Vec<u8>, ApiError>> + Send + 'static,
+) -> Response<Body> {
+    let mut response = bytes(StatusCode::OK, content_type, Bytes::new());
+    *response.body_mut() = Body::from_stream(chunks);
+    response.extensions_mut().insert(StreamedList);
+    response
+}
 
 fn is_streamed_list(response: &Response<Body>) -> bool {
     response.extensions().get::<StreamedList>().is_some()

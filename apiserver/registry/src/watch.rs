@@ -21,6 +21,9 @@ use crate::store_errors;
 pub const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time before the watch timeout at which a final bookmark is sent.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
+/// Size of the events that a watch may skip before it yields to the runtime, and what each counts for at least.
+const SKIPPED_BYTES_MAX: usize = 2 * 1024 * 1024;
+const SKIPPED_BYTES_MIN: usize = 2048;
 
 /// A watch event as seen by the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,13 +108,24 @@ impl ApiWatch {
         }
     }
 
+    /// Returns the number of initial objects that the watch still holds.
+    pub fn initial_objects_left(&self) -> usize {
+        self.initial.len()
+    }
+
     /// Returns the next event, or `None` when the watch times out. An error ends the watch.
     ///
     /// Not cancel-safe: dropping the future while an object is being converted loses that event.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, ApiError>> {
+        let mut skipped_bytes = 0;
         loop {
             if let Some(event) = self.next_ready().await.transpose() {
                 return Some(event);
+            }
+            // A watch that replays history never has to wait for the store.
+            if skipped_bytes > SKIPPED_BYTES_MAX {
+                skipped_bytes = 0;
+                tokio::task::yield_now().await;
             }
             let wake_at = if self.bookmarks.is_some() && !self.last_bookmark_sent {
                 self.ends_at.checked_sub(LAST_BOOKMARK).unwrap_or(self.ends_at)
@@ -126,6 +140,8 @@ impl ApiWatch {
                 biased;
                 item = source.next() => match item {
                     Ok(WatchItem::Events { revision, events }) => {
+                        let values = events.iter().flat_map(|event| event.prev.iter().chain([&event.kv]));
+                        skipped_bytes += values.map(|kv| kv.value.len().max(SKIPPED_BYTES_MIN)).sum::<usize>();
                         if let Err(error) = self.take_events(revision, &events).await {
                             return Some(Err(error));
                         }
@@ -148,7 +164,7 @@ impl ApiWatch {
     }
 
     /// Returns the next initial or queued event without waiting for the store.
-    async fn next_ready(&mut self) -> Result<Option<WatchEvent>, ApiError> {
+    pub async fn next_ready(&mut self) -> Result<Option<WatchEvent>, ApiError> {
         while let Some(kv) = self.initial.next() {
             if self.selection.matches(&kv).await? {
                 return Ok(Some(WatchEvent::Added(StoredObject::from_kv(&kv))));
@@ -157,6 +173,8 @@ impl ApiWatch {
                 tokio::task::yield_now().await;
             }
         }
+        // Frees the buffer.
+        self.initial = std::vec::IntoIter::default();
         if let Some(revision) = self.initial_bookmark.take() {
             return Ok(Some(WatchEvent::Bookmark { revision, initial_events_end: true }));
         }

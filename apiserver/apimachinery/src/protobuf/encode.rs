@@ -15,11 +15,12 @@ const RAW: u32 = 2;
 const LIST_METADATA: u32 = 1;
 const LIST_ITEMS: u32 = 2;
 
-/// A list that is encoded item by item.
+/// The encoder for the lists of one kind. A list is its head followed by its items.
+#[derive(Clone, Copy)]
 pub struct ListEncoder<'a> {
     table: &'a MessageTable,
     item: usize,
-    body: Writer,
+    list_meta: usize,
 }
 
 impl MessageTable {
@@ -28,15 +29,15 @@ impl MessageTable {
         let (api_version, kind) = (object::api_version(value), object::kind(value));
         let mut body = Writer::default();
         self.write_fields(self.of_kind(api_version, kind)?, value, &mut body);
-        Some(envelope(api_version, kind, body))
+        let mut bytes = body.0;
+        bytes.splice(..0, envelope(api_version, kind, bytes.len()).0);
+        Some(bytes)
     }
 
-    /// Starts a list of objects of a kind. Returns `None` if the kind has no protobuf encoding.
-    pub fn encode_list(&self, api_version: &str, kind: &str, metadata: &Value) -> Option<ListEncoder<'_>> {
+    /// Returns the encoder for lists of a kind, or `None` if the kind has no protobuf encoding.
+    pub fn list_encoder(&self, api_version: &str, kind: &str) -> Option<ListEncoder<'_>> {
         let (item, list_meta) = (self.of_kind(api_version, kind)?, self.of_kind("*", "ListMeta")?);
-        let mut body = Writer::default();
-        body.message(LIST_METADATA, |out| self.write_fields(list_meta, metadata, out));
-        Some(ListEncoder { table: self, item, body })
+        Some(ListEncoder { table: self, item, list_meta })
     }
 
     fn write_fields(&self, message: usize, value: &Value, out: &mut Writer) {
@@ -117,14 +118,18 @@ impl MessageTable {
 }
 
 impl ListEncoder<'_> {
-    /// Appends an item.
-    pub fn push(&mut self, item: &Value) {
-        self.body.message(LIST_ITEMS, |out| self.table.write_fields(self.item, item, out));
+    /// Appends an item to `out`.
+    pub fn push(&self, item: &Value, out: &mut Vec<u8>) {
+        let mut items = Writer(std::mem::take(out));
+        items.message(LIST_ITEMS, |out| self.table.write_fields(self.item, item, out));
+        *out = items.0;
     }
 
-    /// Returns the list in its envelope.
-    pub fn finish(self, api_version: &str, list_kind: &str) -> Vec<u8> {
-        envelope(api_version, list_kind, self.body)
+    /// Returns what precedes `item_bytes` of encoded items: the envelope and the list's metadata.
+    pub fn head(&self, api_version: &str, list_kind: &str, metadata: &Value, item_bytes: usize) -> Vec<u8> {
+        let mut body = Writer::default();
+        body.message(LIST_METADATA, |out| self.table.write_fields(self.list_meta, metadata, out));
+        [envelope(api_version, list_kind, body.0.len() + item_bytes).0, body.0].concat()
     }
 }
 
@@ -138,15 +143,13 @@ pub fn write_watch_event(event_type: &str, object: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&event.0);
 }
 
-/// Wraps a message in `runtime.Unknown`, in place, because a list can be large.
-fn envelope(api_version: &str, kind: &str, body: Writer) -> Vec<u8> {
+/// Returns the start of a `runtime.Unknown` around a message of `length` bytes.
+fn envelope(api_version: &str, kind: &str, length: usize) -> Writer {
     let mut head = Writer(PREFIX.to_vec());
     head.message(TYPE_META, |out| {
         out.bytes_field(1, api_version.as_bytes());
         out.bytes_field(2, kind.as_bytes());
     });
-    let mut bytes = body.0;
-    head.bytes_header(RAW, bytes.len());
-    bytes.splice(..0, head.0);
-    bytes
+    head.bytes_header(RAW, length);
+    head
 }

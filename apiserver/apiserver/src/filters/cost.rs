@@ -3,17 +3,26 @@
 
 use apimachinery::ApiError;
 use axum::body::Body;
-use http::Request;
+use http::{Request, Response};
+use http_body_util::BodyExt;
 
 use crate::flow_control::{Account, Pool, Reservation};
 use crate::request::body::{BODY_BYTES_MAX, read_body};
 use crate::request::call::ApiCall;
+use crate::request::info::RequestInfo;
 use crate::request::negotiate::Format;
 use crate::response::HandlerResult;
 use crate::state::ServerState;
 
 /// Estimated memory for each byte that is decoded, including the copies that a write makes.
 const MEMORY_PER_BYTE: usize = 128;
+/// Estimated memory of a `deletecollection`, which decodes several objects of unknown size at a time.
+const DELETE_COLLECTION_BYTES: usize = 16 * 1024 * 1024;
+/// Estimated memory of an idle watch, and of a stream that has a connection to another server.
+const WATCH_BYTES: usize = 10 * 1024;
+const PROXIED_BYTES: usize = 128 * 1024;
+/// Estimated memory for each byte of the query of a stream, which keeps its selectors in parsed form.
+const MEMORY_PER_QUERY_BYTE: usize = 32;
 
 /// Reads the body, reserves memory and runs `handler` where it cannot block other requests.
 pub(super) async fn charged<F: Future<Output = HandlerResult>>(
@@ -24,7 +33,7 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
 ) -> HandlerResult {
     let (info, account) = (&call.info, &call.account);
     if info.is_long_running() {
-        return handler(request).await;
+        return account.run_metered(0, handler(request)).await;
     }
     let (body_bytes, _body_memory) =
         if info.is_mutating() { buffer(account, request.body_mut()).await? } else { Default::default() };
@@ -37,10 +46,34 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
         && kind.is_none_or(|kind| kind.reads_as_stored() && call.protobuf_view(kind).is_none())
         && call.format().is_ok_and(|format| format == Format::JSON);
     let decoded_bytes = if is_copied { 0 } else { bytes };
-    let _object_memory = account.reserve(Pool::Objects, decoded_bytes * MEMORY_PER_BYTE).await?;
+    let unknown_bytes = if info.verb == "deletecollection" { DELETE_COLLECTION_BYTES } else { 0 };
+    account.reserve_objects(decoded_bytes * MEMORY_PER_BYTE + unknown_bytes).await?;
     // Reserved beforehand, because a write that has taken effect must not be rejected with 429.
     account.reserve_response(bytes).await?;
-    account.run(decoded_bytes, handler(request)).await
+    let result = account.run_metered(decoded_bytes, handler(request)).await;
+    account.release_objects();
+    result
+}
+
+/// Reserves memory for a long-running request, or fails with 429. This limits the number of a tenant's streams.
+pub(super) async fn reserve_stream(
+    account: &Account,
+    info: &RequestInfo,
+    is_aggregated: bool,
+    query_bytes: usize,
+) -> Result<Reservation, ApiError> {
+    let base = if info.verb == "watch" && !is_aggregated { WATCH_BYTES } else { PROXIED_BYTES };
+    account.reserve(Pool::Streams, base + query_bytes * MEMORY_PER_QUERY_BYTE).await
+}
+
+/// Keeps `memory` reserved until the body of `response` is dropped.
+pub(super) fn holding(response: Response<Body>, memory: Reservation) -> Response<Body> {
+    // Unlike the other adapters, `map_err` preserves the length of the body.
+    let hold = move |error| {
+        let _held = &memory;
+        error
+    };
+    response.map(|body| Body::new(body.map_err(hold)))
 }
 
 /// Reads `body` into reserved memory and returns its length.

@@ -193,6 +193,15 @@ impl<'a> RequestAdmission<'a> {
         }
     }
 
+    /// Moves the object of `change` into a request, and charges for its memory before anything waits with it.
+    async fn take_request(&self, change: &mut Change) -> Result<AdmissionRequest, ApiError> {
+        let object = change.object.take();
+        if let Some(object) = &object {
+            self.resource.call.account.cover_object(object).await?;
+        }
+        Ok(self.request(change, object))
+    }
+
     /// Runs the admission checks that need the authorizer, such as signer permissions and RBAC escalation
     /// prevention.
     fn check_permissions(
@@ -249,8 +258,7 @@ impl RequestAdmission<'_> {
 #[async_trait]
 impl AdmissionHook for RequestAdmission<'_> {
     async fn mutate(&self, change: &mut Change) -> Result<(), ApiError> {
-        let object = change.object.take();
-        let mut request = self.request(change, object);
+        let mut request = self.take_request(change).await?;
         let server = self.resource.server;
         server.admission.mutate(&mut request, &ServerView(server)).await?;
         let mut reinvocation = Reinvocation::default();
@@ -274,8 +282,7 @@ impl AdmissionHook for RequestAdmission<'_> {
     }
 
     async fn validate(&self, change: &mut Change) -> Result<(), ApiError> {
-        let object = change.object.take();
-        let mut request = self.request(change, object);
+        let mut request = self.take_request(change).await?;
         let server = self.resource.server;
         let mut diagnostics = Diagnostics::default();
         let validated = server.admission.validate(&request, &ServerView(server), &mut diagnostics).await;

@@ -15,10 +15,10 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use jiff::Timestamp;
 use registry::options::{WatchFrom, WatchOptions, parse_resource_version};
 use registry::watch::BOOKMARK_INTERVAL;
-use registry::{ApiWatch, ReadAt};
+use registry::{ApiWatch, ReadAt, WatchEvent};
 use store_api::Revision;
 
-use crate::flow_control::Reservation;
+use crate::flow_control::{Account, Pool, Reservation};
 use crate::handlers::get;
 use crate::handlers::scope::ResourceRequest;
 use crate::metrics::{GaugeGuard, Metrics};
@@ -33,6 +33,10 @@ const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmar
 const EAGER_BOOKMARK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
+/// Estimated memory for each object that a watch has yet to send, apart from its value, which is shared.
+const INITIAL_OBJECT_BYTES: usize = 160;
+/// The most that one watch reserves for them, so that a watch on any collection can start beside others.
+const INITIAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?;
@@ -51,6 +55,9 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
         ));
     }
     let watch = server.registry.watch(resource.kind, resource.namespace(), &options).await?;
+    let account = Arc::clone(&resource.call.account);
+    let initial_bytes = (watch.initial_objects_left() * INITIAL_OBJECT_BYTES).min(INITIAL_BYTES_MAX);
+    let initial_memory = Some(account.reserve(Pool::Streams, initial_bytes).await?);
     let (stop, catalog, kind) =
         (server.tasks.stop.clone(), server.registry.catalog().clone(), Arc::clone(resource.kind));
     // Ending the watch makes the client reconnect, and so pick up the kind's new definition or a 404.
@@ -63,12 +70,31 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
         }
     };
     let media_type = encoder.stream_media_type();
-    let lines = encode_events(watch, encoder, Arc::clone(&server.metrics)).take_until(ended);
+    let metrics = Arc::clone(&server.metrics);
+    let lines = encode_events(Source { watch, initial_memory }, account, encoder, metrics).take_until(ended);
     let mut response = Response::new(Body::from_stream(batch(lines)));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     Ok(response)
+}
+
+/// A watch, and the memory that is reserved for its initial objects until it has gone through them.
+struct Source {
+    watch: ApiWatch,
+    initial_memory: Option<Reservation>,
+}
+
+impl Source {
+    async fn next(&mut self) -> Option<Result<WatchEvent, ApiError>> {
+        if self.initial_memory.is_some()
+            && let Some(event) = self.watch.next_ready().await.transpose()
+        {
+            return Some(event);
+        }
+        self.initial_memory = None;
+        self.watch.next().await
+    }
 }
 
 /// Encoded events, and the memory that is reserved for them until the connection has sent them.
@@ -84,19 +110,26 @@ impl AsRef<[u8]> for Chunk {
 }
 
 /// Encodes each event as one line. An error is sent as an `ERROR` event and ends the stream.
-fn encode_events(watch: ApiWatch, encoder: Encoder, metrics: Arc<Metrics>) -> impl Stream<Item = Chunk> {
+fn encode_events(
+    source: Source,
+    account: Arc<Account>,
+    encoder: Encoder,
+    metrics: Arc<Metrics>,
+) -> impl Stream<Item = Chunk> {
     struct State {
-        watch: ApiWatch,
+        account: Arc<Account>,
         encoder: Encoder,
         is_first: bool,
         metrics: Arc<Metrics>,
         _running: GaugeGuard,
     }
     let state =
-        State { watch, encoder, is_first: true, _running: GaugeGuard::new(&metrics.watches), metrics };
-    stream::unfold(Some(state), |state| async move {
-        let mut state = state?;
-        let event = state.watch.next().await?;
+        State { account, encoder, is_first: true, _running: GaugeGuard::new(&metrics.watches), metrics };
+    stream::unfold(Some((Box::new(source), state)), |state| async move {
+        let (mut source, mut state) = state?;
+        // Selectors may have to decode any number of objects before one matches.
+        let next = async move { Some((source.next().await?, source)) };
+        let (event, source) = state.account.run_unattended(0, next).await.ok()??;
         state.metrics.watch_events.inc();
         state.encoder.set_now(Timestamp::now());
         let encoded = match event {
@@ -105,7 +138,7 @@ fn encode_events(watch: ApiWatch, encoder: Encoder, metrics: Arc<Metrics>) -> im
         };
         state.is_first = false;
         match encoded {
-            Ok((bytes, memory)) => Some((Chunk { bytes, memory }, Some(state))),
+            Ok((bytes, memory)) => Some((Chunk { bytes, memory }, Some((source, state)))),
             Err(error) => {
                 let mut bytes = Vec::new();
                 state.encoder.error_event(&error, &mut bytes);
@@ -123,8 +156,7 @@ fn batch(lines: impl Stream<Item = Chunk>) -> impl Stream<Item = Result<Bytes, I
             && let Some(Some(line)) = lines.next().now_or_never()
         {
             chunk.bytes.extend_from_slice(&line.bytes);
-            // Only a line that fills the chunk has a reservation, so none is replaced.
-            chunk.memory = line.memory;
+            chunk.memory.merge(line.memory);
         }
         Some((Ok(Bytes::from_owner(chunk)), lines))
     })

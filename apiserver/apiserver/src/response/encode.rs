@@ -6,10 +6,9 @@
 
 use std::sync::Arc;
 
-use apimachinery::protobuf::{MEDIA_TYPE, STREAM_MEDIA_TYPE};
+use apimachinery::protobuf::{ListEncoder, MEDIA_TYPE, STREAM_MEDIA_TYPE};
 use apimachinery::{ApiError, object};
 use axum::body::Body;
-use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::{Response, StatusCode};
 use jiff::Timestamp;
@@ -17,7 +16,6 @@ use kinds::Kind;
 use registry::{ListPage, StoredObject, WatchEvent};
 use serde_json::{Value, json};
 use store_api::Revision;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::flow_control::{Account, LARGE_BYTES, Pool, Reservation};
 use crate::request::call::ApiCall;
@@ -28,8 +26,8 @@ use crate::response::{self, HandlerResult, protobuf};
 const DECODE_BATCH: usize = 64;
 /// Stored size of the list items that are encoded at a time. A longer list is streamed.
 const LIST_CHUNK_BYTES: usize = 128 * 1024;
-/// A protobuf list starts with its length and so is held in memory whole. Above this stored size, a client that
-/// also accepts JSON gets a streamed JSON list instead.
+/// A protobuf list starts with its length, so the items beyond this stored size are encoded twice: once to measure
+/// them, and again as the client reads. A client that also accepts JSON gets such a list in JSON, which is copied.
 const PROTOBUF_LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Approximate maximum size of a batch of watch events written as one chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
@@ -143,15 +141,47 @@ impl Encoder {
             View::Metadata => ("meta.k8s.io/v1", "PartialObjectMetadata", "PartialObjectMetadataList"),
             _ => (own_version.as_str(), self.kind.gvk.kind.as_str(), self.kind.list_kind.as_str()),
         };
-        let list = kinds::protobuf::messages().encode_list(api_version, kind, metadata);
-        let mut list = list.ok_or_else(|| protobuf::unsupported(kind))?;
+        let list = kinds::protobuf::messages().list_encoder(api_version, kind);
+        let list = list.ok_or_else(|| protobuf::unsupported(kind))?;
+        let (mut start, mut stored_bytes, mut measured) = (Vec::new(), 0, Vec::new());
         for chunk in list_chunks(items) {
-            for batch in chunk.chunks(DECODE_BATCH) {
-                registry::decode_all(&self.kind, batch).await?.iter().for_each(|item| list.push(item));
-                tokio::task::yield_now().await;
+            let encoded = self.protobuf_items(list, &chunk).await?;
+            stored_bytes += chunk.iter().map(|item| item.body().len()).sum::<usize>();
+            if stored_bytes <= PROTOBUF_LIST_BYTES_MAX {
+                start.extend_from_slice(&encoded);
+            } else {
+                measured.push((chunk, encoded.len()));
             }
         }
-        Ok(response::bytes(StatusCode::OK, MEDIA_TYPE, list.finish(api_version, list_kind)))
+        let item_bytes = start.len() + measured.iter().map(|(_, length)| length).sum::<usize>();
+        start.splice(..0, list.head(api_version, list_kind, metadata, item_bytes));
+        if measured.is_empty() {
+            return Ok(response::bytes(StatusCode::OK, MEDIA_TYPE, start));
+        }
+        let encoder = self.clone();
+        let rest = stream::iter(measured).then(move |(chunk, length)| {
+            let (encoder, account) = (encoder.clone(), Arc::clone(&encoder.account));
+            async move {
+                let encoded = async move { encoder.protobuf_items(list, &chunk).await };
+                let encoded = account.run_unattended(usize::MAX, encoded).await??;
+                let changed = || ApiError::internal("a conversion webhook gave two results for one object");
+                (encoded.len() == length).then_some(encoded).ok_or_else(changed)
+            }
+        });
+        Ok(response::streamed_list(MEDIA_TYPE, stream::iter([Ok(start)]).chain(rest)))
+    }
+
+    async fn protobuf_items(
+        &self,
+        list: ListEncoder<'_>,
+        items: &[StoredObject],
+    ) -> Result<Vec<u8>, ApiError> {
+        let mut out = Vec::new();
+        for batch in items.chunks(DECODE_BATCH) {
+            registry::decode_all(&self.kind, batch).await?.iter().for_each(|item| list.push(item, &mut out));
+            tokio::task::yield_now().await;
+        }
+        Ok(out)
     }
 
     /// Encodes a list chunk by chunk as the client reads it.
@@ -191,21 +221,18 @@ impl Encoder {
         let encoder = self.clone();
         let rest = stream::iter(chunks).then(move |chunk| encoder.clone().later_items(chunk));
         let chunks = stream::iter([Ok(start)]).chain(rest).chain(stream::iter([Ok(end.into())]));
-        let mut response = response::bytes(StatusCode::OK, media_type, Bytes::new());
-        *response.body_mut() = Body::from_stream(chunks);
-        response.extensions_mut().insert(response::StreamedList);
-        Ok(response)
+        Ok(response::streamed_list(media_type, chunks))
     }
 
     /// Encodes a chunk of a list whose response has started.
     async fn later_items(self, items: Vec<StoredObject>) -> Result<Vec<u8>, ApiError> {
-        let is_copied = self.splices();
-        let encoded = async move { self.append_items(&items, false, Vec::new()).await };
-        if is_copied {
-            return encoded.await;
+        if self.splices() {
+            return self.append_items(&items, false, Vec::new()).await;
         }
-        // In a task, because the connection stops polling a response that its client does not read.
-        AbortOnDropHandle::new(tokio::spawn(encoded)).await.map_err(ApiError::internal)?
+        let account = Arc::clone(&self.account);
+        account
+            .run_unattended(usize::MAX, async move { self.append_items(&items, false, Vec::new()).await })
+            .await?
     }
 
     /// Appends list items to `out`, decoding few at a time because decoded objects are many times larger.
@@ -264,8 +291,7 @@ impl Encoder {
         self.account.reserve_response(bytes).await
     }
 
-    /// Encodes a watch event as one line. The memory of a large one stays reserved until the returned
-    /// reservation is dropped.
+    /// Encodes a watch event as one line. Its memory stays reserved until the returned reservation is dropped.
     pub(crate) async fn event(
         &self,
         event: &WatchEvent,
@@ -277,20 +303,18 @@ impl Encoder {
             }
             WatchEvent::Bookmark { .. } => 0,
         };
-        let reserved = if bytes < CHUNK_BYTES { 0 } else { bytes };
-        let memory = self.account.reserve(Pool::Events, reserved).await?;
+        let memory = self.account.reserve(Pool::Events, bytes).await?;
         let mut line = Vec::new();
         if self.splices() || bytes <= LARGE_BYTES {
             self.append_event(event, first, &mut line).await?;
             return Ok((line, memory));
         }
-        // In a task, because the connection stops polling a watch that its client does not read.
         let (encoder, event) = (self.clone(), event.clone());
-        let task = tokio::spawn(async move {
-            encoder.account.run(bytes, encoder.append_event(&event, first, &mut line)).await?;
+        let encoded = async move {
+            encoder.append_event(&event, first, &mut line).await?;
             Ok((line, memory))
-        });
-        AbortOnDropHandle::new(task).await.map_err(ApiError::internal)?
+        };
+        self.account.run_unattended(bytes, encoded).await?
     }
 
     /// Appends a watch event to `out` as one line. In a Table watch, the `first` event includes the column

@@ -129,6 +129,60 @@ async fn unsent_watch_events_are_bounded() {
     assert!(watch(tenant(&api, 0)).await.is_some());
 }
 
+#[tokio::test(start_paused = true)]
+async fn small_unsent_watch_events_are_bounded_too() {
+    let api = with_config_maps(3, 30_000).await;
+    let path = format!("{CONFIG_MAPS}?watch=1");
+    let mut unsent = Vec::new();
+    for n in 0..400 {
+        let mut body = call(&tenant(&api, n), Method::GET, &path, &[], "").await.into_body();
+        let Ok(chunk) = tokio::time::timeout(Duration::from_secs(1), body.frame()).await else { break };
+        unsent.push(chunk.expect("a frame").expect("no error").into_data().expect("data"));
+    }
+    let bytes: usize = unsent.iter().map(bytes::Bytes::len).sum();
+    assert!((15 * MIB..17 * MIB).contains(&bytes), "{bytes} bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_of_a_tenant_are_limited_by_their_memory() {
+    let api = with_config_maps(100, 1).await;
+    let idle = format!("watch=1&resourceVersion={}", api.store.revision());
+    let selective = format!("{idle}&labelSelector={}a", "a,".repeat(10_000));
+    for (query, expected) in [(&*idle, 5000..7000), ("watch=1", 2000..3000), (&*selective, 50..150)] {
+        let (path, client) = (format!("{CONFIG_MAPS}?{query}"), tenant(&api, 0));
+        let mut open = Vec::new();
+        loop {
+            let response = call(&client, Method::GET, &path, &[], "").await;
+            if response.status() != 200 {
+                assert_eq!(response.status(), 429);
+                break;
+            }
+            open.push(response.into_body());
+            assert!(open.len() < expected.end, "{query:.50}");
+        }
+        assert!(open.len() >= expected.start, "{query:.50}: {}", open.len());
+        assert_eq!(call(&tenant(&api, 1), Method::GET, &path, &[], "").await.status(), 429);
+        assert_eq!(call(&api.user("other"), Method::GET, &path, &[], "").await.status(), 200);
+        open.pop();
+        assert_eq!(call(&client, Method::GET, &path, &[], "").await.status(), 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_protobuf_lists_are_encoded_as_they_are_read() {
+    let api = with_config_maps(12, 1_000_000).await;
+    let accept = [("accept", "application/vnd.kubernetes.protobuf")];
+    let mut body = call(&tenant(&api, 0), Method::GET, CONFIG_MAPS, &accept, "").await.into_body();
+    assert_eq!(http_body::Body::size_hint(&body).exact(), None);
+    let list = (&mut body).collect().await.expect("a body").to_bytes();
+    let message =
+        list.strip_prefix(b"k8s\0\x0a\x13\x0a\x02v1\x12\x0dConfigMapList\x12").expect("an envelope");
+    let (length, message) = message.split_at(4);
+    assert_eq!(length.iter().rfold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f)), message.len());
+    let last = api.send(Method::GET, &format!("{CONFIG_MAPS}/c9"), &accept, "").await.bytes;
+    assert!(message.len() > 12_000_000 && message.ends_with(&last[32..]));
+}
+
 /// A list of one name is charged both as a list and for the object that it names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn large_objects_are_served_in_every_format() {
