@@ -59,6 +59,7 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::{Informers, Recorder, kube};
 use futures::FutureExt;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -160,6 +161,7 @@ async fn serve(
         node: node.clone(),
         stats: stats.clone(),
         pods: pods.clone(),
+        tunnels: Arc::new(Semaphore::new(server::tunnel::TUNNELS_MAX)),
         stop: stop.clone(),
         tasks: TaskTracker::new(),
     });

@@ -21,4 +21,5 @@ mod routes;
 pub(crate) mod spdy;
 pub(crate) mod state;
 mod summary;
+pub(crate) mod tunnel;
 mod unauthorized;

@@ -36,7 +36,7 @@ pub trait View: Send + Sync {
 
     /// Returns whether the authorizer allows a request, for checks that also depend on stored objects. A view
     /// without an authorizer allows nothing.
-    fn allows(&self, _attributes: &Attributes<'_>) -> bool {
+    async fn allows(&self, _attributes: &Attributes<'_>) -> bool {
         false
     }
 }

@@ -16,13 +16,14 @@ use apimachinery::{ApiError, GroupResource, object};
 use kinds::custom_resource::{self, CLEANUP_FINALIZER, DefinedKinds, condition_status, definitions_resource};
 use kinds::{Catalog, Kind, SharedCatalog};
 use parking_lot::RwLock;
-use registry::{codec, keys, store_errors};
+use registry::{Registry, codec, keys, store_errors};
 use serde_json::Value;
 use store_api::{Consistency, KeyRange, KeyValue, Range, Revision, WatchRequest};
 use tokio::sync::{Mutex, Notify};
 
+use crate::quorum::QuorumMonitor;
 use crate::request::call::ApiCall;
-use crate::state::ServerState;
+use crate::webhook_client::WebhookClient;
 
 /// Delay before a failed watch is restarted.
 const RETRY: Duration = Duration::from_millis(200);
@@ -32,8 +33,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const DISCOVERY_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The CRDs that the catalog reflects.
-#[derive(Default)]
 pub(crate) struct CustomResources {
+    registry: Arc<Registry>,
+    webhook_client: Arc<WebhookClient>,
     /// By store key.
     loaded: RwLock<BTreeMap<store_api::Key, Arc<Loaded>>>,
     /// Held while the catalog is being updated.
@@ -55,21 +57,24 @@ struct Loaded {
     needs_cleanup: bool,
 }
 
-/// Loads the CRDs and starts the tasks that follow, establish and finalize them.
-pub(crate) fn spawn(server: &Arc<ServerState>) {
-    let owned = Arc::clone(server);
-    server.tasks.spawn(async move {
-        let both = async { tokio::join!(follow(&owned), controller::run(&owned)) };
-        owned.tasks.stop.run_until_cancelled(both).await;
-    });
+impl CustomResources {
+    pub(crate) fn new(registry: Arc<Registry>, webhook_client: Arc<WebhookClient>) -> Arc<CustomResources> {
+        let (loaded, updating, changed) = Default::default();
+        Arc::new(CustomResources { registry, webhook_client, loaded, updating, changed })
+    }
+
+    /// Loads, follows, establishes and finalizes the CRDs until the future is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(follow(&self), controller::run(&self));
+    }
 }
 
-async fn follow(server: &Arc<ServerState>) {
+async fn follow(state: &Arc<CustomResources>) {
     loop {
         let range = keys::collection_range(&definitions_resource(), "");
-        let start = Some(server.store.revision().next());
-        if let Ok(mut watch) = server.store.watch(WatchRequest { range, start }) {
-            while sync(server).await.is_ok() && watch.next().await.is_ok() {}
+        let start = Some(state.registry.store().revision().next());
+        if let Ok(mut watch) = state.registry.store().watch(WatchRequest { range, start }) {
+            while sync(state).await.is_ok() && watch.next().await.is_ok() {}
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -77,70 +82,74 @@ async fn follow(server: &Arc<ServerState>) {
 
 /// Brings the catalog up to date for one request. After an error, the request's resource may exist even though
 /// the catalog lacks it.
-pub(crate) async fn catch_up(server: &Arc<ServerState>, call: &mut ApiCall) -> Result<(), ApiError> {
+pub(crate) async fn catch_up(
+    state: &Arc<CustomResources>,
+    quorum: &QuorumMonitor,
+    call: &mut ApiCall,
+) -> Result<(), ApiError> {
     let info = &call.info;
     let barrier = async |timeout| {
-        if server.quorum.is_lost() {
+        if quorum.is_lost() {
             return Err(ApiError::service_unavailable("this API server cannot reach a quorum"));
         }
-        let reached = server.store.barrier(Consistency::Linearizable, timeout).await;
+        let reached = state.registry.store().barrier(Consistency::Linearizable, timeout).await;
         reached.map(drop).map_err(|error| store_errors::read_error(&error))
     };
     let mut outcome = Ok(());
     if info.is_resource {
         match call.catalog.resource(&info.group, &info.version, &info.resource).map(|kind| &kind.definition) {
             Some(None) => return Ok(()),
-            Some(Some(definition)) if is_current(server, &definition.name) => {}
-            Some(Some(_)) => sync(server).await?,
+            Some(Some(definition)) if is_current(state, &definition.name) => {}
+            Some(Some(_)) => sync(state).await?,
             None if info.group.contains('.') => {
                 outcome = barrier(CATCH_UP_TIMEOUT).await;
-                if !is_current(server, &format!("{}.{}", info.resource, info.group)) {
-                    sync(server).await?;
+                if !is_current(state, &format!("{}.{}", info.resource, info.group)) {
+                    sync(state).await?;
                 }
             }
             None => return Ok(()),
         }
     } else if info.path.starts_with("/apis") || info.path.starts_with("/openapi") {
         let _ = barrier(DISCOVERY_CATCH_UP_TIMEOUT).await;
-        sync(server).await?;
+        sync(state).await?;
     } else {
         return Ok(());
     }
-    call.catalog = server.registry.catalog().snapshot();
+    call.catalog = state.registry.catalog().snapshot();
     outcome
 }
 
-fn read(server: &ServerState, range: KeyRange) -> Result<Vec<Arc<KeyValue>>, ApiError> {
-    let result = server.store.range_local(&Range::now(range));
+fn read(state: &CustomResources, range: KeyRange) -> Result<Vec<Arc<KeyValue>>, ApiError> {
+    let result = state.registry.store().range_local(&Range::now(range));
     Ok(result.map_err(|error| store_errors::read_error(&error))?.kvs)
 }
 
 /// Returns whether the catalog reflects this member's state of one CRD.
-fn is_current(server: &ServerState, name: &str) -> bool {
+fn is_current(state: &CustomResources, name: &str) -> bool {
     let key = keys::object_key(&definitions_resource(), "", name);
-    let loaded = server.custom_resources.loaded.read().get(key.as_bytes()).map(|crd| crd.revision);
-    read(server, KeyRange::key(key)).is_ok_and(|kvs| kvs.first().map(|kv| kv.mod_revision) == loaded)
+    let loaded = state.loaded.read().get(key.as_bytes()).map(|crd| crd.revision);
+    read(state, KeyRange::key(key)).is_ok_and(|kvs| kvs.first().map(|kv| kv.mod_revision) == loaded)
 }
 
 /// Updates the catalog to this member's state of all CRDs.
-async fn sync(server: &Arc<ServerState>) -> Result<(), ApiError> {
-    let guard = Arc::clone(&server.custom_resources.updating).lock_owned().await;
-    let stored = read(server, keys::collection_range(&definitions_resource(), ""))?;
+async fn sync(state: &Arc<CustomResources>) -> Result<(), ApiError> {
+    let guard = Arc::clone(&state.updating).lock_owned().await;
+    let stored = read(state, keys::collection_range(&definitions_resource(), ""))?;
     let revisions = stored.iter().map(|kv| (&kv.key, kv.mod_revision));
-    if revisions.eq(server.custom_resources.loaded.read().iter().map(|(key, crd)| (key, crd.revision))) {
+    if revisions.eq(state.loaded.read().iter().map(|(key, crd)| (key, crd.revision))) {
         return Ok(());
     }
-    let server = Arc::clone(server);
+    let state = Arc::clone(state);
     // The guard moves along, because the work continues if the request is canceled.
     let update = tokio::task::spawn_blocking(move || {
-        update_catalog(&server, &stored);
+        update_catalog(&state, &stored);
         drop(guard);
     });
     update.await.map_err(ApiError::internal)
 }
 
-fn update_catalog(server: &ServerState, stored: &[Arc<KeyValue>]) {
-    let (state, catalog) = (&server.custom_resources, server.registry.catalog());
+fn update_catalog(state: &CustomResources, stored: &[Arc<KeyValue>]) {
+    let catalog = state.registry.catalog();
     let mut previous: HashMap<_, _> = state.loaded.read().clone().into_iter().collect();
     let mut loaded = BTreeMap::new();
     let mut changes = Vec::new();
@@ -148,7 +157,7 @@ fn update_catalog(server: &ServerState, stored: &[Arc<KeyValue>]) {
         let crd = match previous.remove(&kv.key) {
             Some(before) if before.revision == kv.mod_revision => before,
             before => {
-                let (crd, served) = load(server, kv, before.as_deref());
+                let (crd, served) = load(state, kv, before.as_deref());
                 changes.extend(served.map(|served| (GroupResource::parse(&crd.name), served)));
                 Arc::new(crd)
             }
@@ -179,7 +188,7 @@ fn replace(catalog: &SharedCatalog, resource: &GroupResource, kinds: &[Kind]) ->
 }
 
 /// Decodes a CRD. Also returns its served kinds, unless they are the same as `before`.
-fn load(server: &ServerState, kv: &KeyValue, before: Option<&Loaded>) -> (Loaded, Option<Vec<Kind>>) {
+fn load(state: &CustomResources, kv: &KeyValue, before: Option<&Loaded>) -> (Loaded, Option<Vec<Kind>>) {
     let crd = codec::decode(&kv.value).unwrap_or_else(|error| {
         tracing::error!(key = %String::from_utf8_lossy(&kv.key), %error, "failed to decode stored object");
         Value::Null
@@ -209,8 +218,11 @@ fn load(server: &ServerState, kv: &KeyValue, before: Option<&Loaded>) -> (Loaded
     if is_builtin || crd["status"]["acceptedNames"]["kind"].as_str().is_none_or(str::is_empty) {
         return (loaded, Some(Vec::new()));
     }
-    let webhook = conversion::webhook(server, &crd["spec"]["conversion"]);
-    let DefinedKinds { served, storage } = custom_resource::kinds_of(crd, kv.create_revision.0, webhook);
+    let webhook = conversion::webhook(&state.webhook_client, &crd["spec"]["conversion"]);
+    let stored = kv.value.clone();
+    let decode = move || codec::decode(&stored).unwrap_or_default();
+    let DefinedKinds { served, storage } =
+        custom_resource::kinds_of(&crd, decode, kv.create_revision.0, webhook);
     loaded.storage = storage.map(Arc::new);
     (loaded, Some(if is_served { served } else { Vec::new() }))
 }

@@ -222,7 +222,8 @@ impl FilterChain {
             return Box::pin(remote.proxy(&self.server.webhook_client, &self.server.tasks, &call, request))
                 .await;
         }
-        let caught_up = custom_resources::catch_up(&self.server, &mut call).await;
+        let caught_up =
+            custom_resources::catch_up(&self.server.custom_resources, &self.server.quorum, &mut call).await;
         if call.info.is_resource {
             let handler = |request| self.backends.serve(&self.server, &call, request);
             return match cost::charged(&self.server, &call, request, handler).await {

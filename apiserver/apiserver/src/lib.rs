@@ -23,12 +23,14 @@
 
 mod aggregator;
 mod audit;
+mod authorizer;
 mod authorizer_cache;
 mod backends;
 mod bootstrap;
 mod custom_resources;
 mod discovery;
 mod dynamic_admission;
+mod egress;
 mod extension;
 mod filters;
 mod flow_control;

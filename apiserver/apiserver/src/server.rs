@@ -10,6 +10,7 @@ use admission::Admission;
 use auth::{Authenticator, TokenSigner, UserInfo};
 use axum::body::Body;
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use kinds::SharedCatalog;
@@ -19,12 +20,13 @@ use tokio::net::TcpListener;
 
 use crate::aggregator::{Aggregator, FrontProxy};
 use crate::audit::AuditSink;
-use crate::authorizer_cache::AuthorizerCache;
+use crate::authorizer::ServerAuthorizer;
 use crate::backends::Backends;
 use crate::backends::catalog::CatalogBackend;
 use crate::backends::metrics_api::{self, MetricsBackend};
-use crate::custom_resources::{self, CustomResources};
+use crate::custom_resources::CustomResources;
 use crate::dynamic_admission::DynamicAdmission;
+use crate::egress::Egress;
 use crate::extension::Extension;
 use crate::filters::FilterChain;
 use crate::filters::authentication::Peer;
@@ -128,13 +130,13 @@ impl ApiServer {
         let lookup = Arc::new(RegistryLookup::new(Arc::clone(&registry)));
         let tasks = Tasks::new();
         let metrics = Arc::new(Metrics::new().with_store(config.store.clone()));
-        let webhook_client = Arc::new(WebhookClient::new(Arc::clone(&registry)));
+        let egress = Egress::new(Arc::clone(&registry), config.nodes.clone());
+        let webhook_client = Arc::new(WebhookClient::new(Arc::clone(&registry), egress.clone()));
         let server = Arc::new(ServerState {
             authenticator: Authenticator::new(verifier, lookup.clone())
                 .with_external(config.token_authenticators),
-            authorizer_chain: config.authorizer_chain,
-            custom_resources: CustomResources::default(),
-            authorizer: Arc::new(AuthorizerCache::default()),
+            custom_resources: CustomResources::new(Arc::clone(&registry), Arc::clone(&webhook_client)),
+            authorizer: Arc::new(ServerAuthorizer::new(config.authorizer_chain)),
             admission: config.admission,
             dynamic_admission: DynamicAdmission::new(),
             aggregator: Aggregator::new(
@@ -144,6 +146,7 @@ impl ApiServer {
                 config.front_proxy,
             ),
             webhook_client,
+            egress,
             tokens: config.tokens,
             lookup,
             flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),
@@ -158,10 +161,10 @@ impl ApiServer {
             store: config.store,
             registry,
         });
-        server.authorizer.load(&server.registry);
+        server.authorizer.built_in.load(&server.registry);
         tasks.spawn({
             let server = Arc::clone(&server);
-            async move { server.authorizer.run(&server.registry, &server.tasks.stop).await }
+            async move { server.authorizer.built_in.run(&server.registry, &server.tasks.stop).await }
         });
         tasks.spawn({
             let server = Arc::clone(&server);
@@ -175,7 +178,13 @@ impl ApiServer {
                 server.tasks.stop.run_until_cancelled(server.flow_control.run(&server.registry)).await;
             }
         });
-        custom_resources::spawn(&server);
+        tasks.spawn(
+            tasks
+                .stop
+                .clone()
+                .run_until_cancelled_owned(Arc::clone(&server.custom_resources).run())
+                .map(drop),
+        );
         tasks.spawn({
             let server = Arc::clone(&server);
             async move {

@@ -1,7 +1,7 @@
 //! The HTTPS client for webhooks and extension API servers. The upstream counterpart is `ClientManager` in
 //! `k8s.io/apiserver/pkg/util/webhook`.
 //!
-//! A Service is resolved to one of its ready endpoints for each request, so masters need no Service proxy. Only
+//! A Service is resolved to one of its ready endpoints for each request, and reached through `egress`. Only
 //! HTTP/1.1 is used, which spreads concurrent requests over the endpoints. Redirects are not followed.
 
 pub(crate) mod dial;
@@ -25,6 +25,7 @@ use serde_json::Value;
 use self::dial::Connector;
 pub use self::dial::TlsOptions;
 pub use self::service_resolver::ServiceReference;
+use crate::egress::{Destination, Egress};
 use crate::node_proxy::NodeStream;
 
 /// Number of TLS configurations whose connections are kept. The least recently used one is dropped first.
@@ -102,14 +103,15 @@ type Pool = Client<Connector, Full<Bytes>>;
 #[derive(Default)]
 pub struct WebhookClient {
     registry: Option<Arc<Registry>>,
+    egress: Egress,
     /// By TLS options and server name, the most recently used last.
     pools: Mutex<VecDeque<(TlsOptions, String, Connector, Pool)>>,
 }
 
 impl WebhookClient {
     /// Creates a client that resolves Services from `registry`.
-    pub(crate) fn new(registry: Arc<Registry>) -> WebhookClient {
-        WebhookClient { registry: Some(registry), pools: Mutex::default() }
+    pub(crate) fn new(registry: Arc<Registry>, egress: Egress) -> WebhookClient {
+        WebhookClient { registry: Some(registry), egress, pools: Mutex::default() }
     }
 
     /// Posts a JSON document and returns the body of a successful response. As upstream, the webhook learns
@@ -158,8 +160,8 @@ impl WebhookClient {
     /// Opens a dedicated connection, for a request that streams or upgrades. The caller applies the timeout.
     pub(crate) async fn connect(&self, config: &WebhookConfig) -> Result<Box<dyn NodeStream>, WebhookError> {
         let connect = async {
-            let (address, connector, _) = self.route(config, &config.url().parse()?).await?;
-            Ok(Box::new(connector.connect(&address).await?) as Box<dyn NodeStream>)
+            let (destination, connector, _) = self.route(config, &config.url().parse()?).await?;
+            Ok(Box::new(connector.connect(&destination).await?) as Box<dyn NodeStream>)
         };
         connect.await.map_err(|error: axum::BoxError| WebhookError(describe(&*error)))
     }
@@ -175,13 +177,13 @@ impl WebhookClient {
     ) -> Result<Response<Bytes>, WebhookError> {
         let exchange = async {
             let uri: Uri = url.parse()?;
-            let (address, _, pool) = self.route(config, &uri).await?;
+            let (destination, _, pool) = self.route(config, &uri).await?;
             let path = uri.path_and_query().map_or("/", |path| path.as_str()).trim_start_matches('/');
             if let Some(token) = &config.bearer_token {
                 request = request.header(AUTHORIZATION, format!("Bearer {token}"));
             }
             let request = request
-                .uri(format!("https://{address}/{path}"))
+                .uri(format!("https://{}/{path}", destination.to_authority()))
                 .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
                 .header(USER_AGENT, "kube-apiserver-admission")
                 .body(Full::from(body))?;
@@ -197,15 +199,17 @@ impl WebhookClient {
         Err(WebhookError(format!("{verb} {url:?}: {reason}")))
     }
 
-    /// Returns the `host:port` to dial for `uri`, and the means to do so.
+    /// Returns the destination of `uri`, and the means to dial it.
     async fn route(
         &self,
         config: &WebhookConfig,
         uri: &Uri,
-    ) -> Result<(String, Connector, Pool), axum::BoxError> {
+    ) -> Result<(Destination, Connector, Pool), axum::BoxError> {
         let host = uri.host().filter(|_| uri.scheme_str() == Some("https")).ok_or("not an https URL")?;
-        let address = match (&config.target, &self.registry) {
-            (WebhookTarget::Url(_), _) => format!("{host}:{}", uri.port_u16().unwrap_or(443)),
+        let destination = match (&config.target, &self.registry) {
+            (WebhookTarget::Url(_), _) => {
+                Destination { address: format!("{host}:{}", uri.port_u16().unwrap_or(443)), node: None }
+            }
             (WebhookTarget::Service(service, _), Some(registry)) => service.resolve(registry).await?,
             (WebhookTarget::Service(..), None) => return Err("this client cannot resolve Services".into()),
         };
@@ -214,7 +218,7 @@ impl WebhookClient {
         let entry = match found.and_then(|index| pools.remove(index)) {
             Some(entry) => entry,
             None => {
-                let connector = Connector::new(&config.tls, host)?;
+                let connector = Connector::new(self.egress.clone(), &config.tls, host)?;
                 let pool = Client::builder(TokioExecutor::new())
                     .pool_timer(TokioTimer::new())
                     .pool_idle_timeout(IDLE_TIMEOUT)
@@ -223,7 +227,7 @@ impl WebhookClient {
                 (config.tls.clone(), host.to_owned(), connector, pool)
             }
         };
-        let route = (address, entry.2.clone(), entry.3.clone());
+        let route = (destination, entry.2.clone(), entry.3.clone());
         if pools.len() >= POOLS_MAX {
             pools.pop_front();
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use auth::{Attributes, AuthorizerChain, Decision, Target};
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::RwLock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -80,7 +81,7 @@ struct MatchCondition {
 }
 
 /// An ordered list of authorizers.
-pub struct Authorizers(Vec<Step>);
+pub struct Authorizers(RwLock<Arc<[Step]>>);
 
 enum Step {
     /// The node authorizer and RBAC.
@@ -129,7 +130,14 @@ impl Authorizers {
             };
             steps.push(step.map_err(|error| error.at(format_args!("authorizers[{index}].webhook")))?);
         }
-        Ok(Authorizers(steps))
+        Ok(Authorizers(RwLock::new(steps.into())))
+    }
+
+    /// Replaces the chain and drops its cached decisions. An invalid configuration changes nothing.
+    pub async fn reload(&self, text: &str) -> Result<(), ConfigError> {
+        let steps = Authorizers::from_config(text).await?.0.into_inner();
+        *self.0.write() = steps;
+        Ok(())
     }
 
     /// Builds the chain `Node,RBAC,Webhook` for the webhook in a kubeconfig file.
@@ -150,7 +158,7 @@ impl Authorizers {
             conditions: Arc::default(),
             cache: Cache::new(),
         };
-        Ok(Authorizers(vec![Step::BuiltIn, Step::Webhook(Box::new(webhook))]))
+        Ok(Authorizers(RwLock::new([Step::BuiltIn, Step::Webhook(Box::new(webhook))].into())))
     }
 }
 
@@ -161,7 +169,8 @@ impl AuthorizerChain for Authorizers {
             return built_in;
         }
         let mut reasons = Vec::new();
-        for step in &self.0 {
+        let steps = Arc::clone(&self.0.read());
+        for step in steps.iter() {
             let decision = match step {
                 Step::BuiltIn => built_in.clone(),
                 Step::Webhook(webhook) => webhook.authorize(attributes, now).await,

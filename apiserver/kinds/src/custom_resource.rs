@@ -2,8 +2,8 @@
 //! `pkg/apiserver` and `pkg/registry/customresource` in `k8s.io/apiextensions-apiserver`.
 //!
 //! Pruning, defaulting and validation read the CRD's OpenAPI schema directly, and share it with the OpenAPI
-//! documents. Patterns and CEL rules are compiled on first use. No code here assumes that the schema is valid,
-//! because earlier releases stored CRDs without checking it.
+//! documents. It is decoded, and its patterns and CEL rules are compiled, on first use.
+//! No code here assumes that the schema is valid, because earlier releases stored CRDs without checking it.
 
 pub(crate) mod coercion;
 mod formats;
@@ -32,6 +32,7 @@ use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_user_metadata;
 use crate::json::{Fields, at, list, text};
 use crate::kind::{Kind, ScalePaths};
+use crate::lazy_schema::LazySchema;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row, human_duration};
@@ -78,12 +79,12 @@ pub struct Definition {
     /// every create.
     pub active_at: AtomicU64,
     /// The schema of each version, served or not, by `apiVersion`.
-    schemas: HashMap<String, Arc<Value>>,
+    schemas: HashMap<String, Arc<LazySchema>>,
 }
 
 impl Definition {
     fn schema_of(&self, object: &Value) -> Option<Structural<'_>> {
-        self.schemas.get(object::api_version(object)).map(|schema| Structural(schema))
+        self.schemas.get(object::api_version(object)).map(|schema| Structural(schema.get()))
     }
 
     /// Returns the schema for decoding a request body. It covers only the standard fields, since a mismatch
@@ -118,23 +119,28 @@ pub struct DefinedKinds {
 }
 
 /// Builds the kinds of a CRD under its accepted names. `webhook` converts between versions, if the CRD asks for
-/// that.
-pub fn kinds_of(mut crd: Value, created_at: u64, webhook: Option<Arc<dyn Converter>>) -> DefinedKinds {
-    let group = text(&crd, &["spec", "group"]).to_owned();
-    let versions = crd.pointer_mut("/spec/versions").and_then(Value::as_array_mut);
-    let schemas = versions.into_iter().flatten().map(|version| {
-        let schema = version.pointer_mut("/schema/openAPIV3Schema").map(Value::take).unwrap_or_default();
+/// that. The kinds retain no schema until it is needed, and then call `decode`, which must return `crd` again.
+pub fn kinds_of(
+    crd: &Value,
+    decode: impl Fn() -> Value + Clone + Send + Sync + 'static,
+    created_at: u64,
+    webhook: Option<Arc<dyn Converter>>,
+) -> DefinedKinds {
+    let (group, versions) = (text(crd, &["spec", "group"]), list(crd, &["spec", "versions"]));
+    let schemas = versions.iter().enumerate().map(|(index, version)| {
+        let (decode, pointer) = (decode.clone(), format!("/spec/versions/{index}/schema/openAPIV3Schema"));
+        let schema =
+            LazySchema::new(move || decode().pointer_mut(&pointer).map(Value::take).unwrap_or_default());
         (format!("{group}/{}", text(version, &["name"])), Arc::new(schema))
     });
     let schemas = schemas.collect();
-    let name = object::name(&crd).to_owned();
+    let name = object::name(crd).to_owned();
     let definition = Arc::new(Definition { name, created_at, active_at: AtomicU64::new(0), schemas });
     let conversion = webhook.map_or(Conversion::TypeMetaOnly, Conversion::External);
-    let versions = list(&crd, &["spec", "versions"]);
     let mut defined = DefinedKinds { served: Vec::new(), storage: None };
     let Some(storage) = versions.iter().find(|version| version["storage"] == true) else { return defined };
     for version in versions.iter().filter(|version| version["served"] == true || version["storage"] == true) {
-        let mut kind = kind_of(&crd, version, &definition);
+        let mut kind = kind_of(crd, version, &definition);
         text(storage, &["name"]).clone_into(&mut kind.storage.version);
         kind.conversion = conversion.clone();
         if version["storage"] == true {
@@ -151,7 +157,9 @@ fn kind_of(crd: &Value, version: &Value, definition: &Arc<Definition>) -> Kind {
     let (spec, names) = (&crd["spec"], at(crd, &["status", "acceptedNames"]));
     let strings = |field: &str| list(names, &[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
     let gvk = GroupVersionKind::new(text(spec, &["group"]), text(version, &["name"]), text(names, &["kind"]));
-    let schema = definition.schemas.get(&gvk.group_version().to_string()).cloned().unwrap_or_default();
+    let schema = at(version, &["schema", "openAPIV3Schema"]);
+    let lazy = definition.schemas.get(&gvk.group_version().to_string());
+    let lazy = lazy.expect("invariant: every version has a schema");
     let scale = version["subresources"].get("scale").map(|scale| {
         let path = |field: &str| Some(scale[field].as_str()?.trim_start_matches('.').to_owned());
         ScalePaths {
@@ -167,11 +175,12 @@ fn kind_of(crd: &Value, version: &Value, definition: &Arc<Definition>) -> Kind {
     let mut builder = Kind::builder(gvk, text(spec, &["names", "plural"]))
         .short_names(&strings("shortNames"))
         .categories(&strings("categories"))
-        .schema(merge_schema::build(Structural(&schema)))
-        .shared_openapi_schema(Arc::clone(&schema))
+        .schema(merge_schema::build(Structural(schema)))
+        .lazy_openapi_schema(schema, Arc::clone(lazy))
         .selectable_fields(selectable.map(SelectableField::new))
         .strategy(CustomResourceStrategy {
-            schema,
+            has_expressions: has_expressions(schema),
+            schema: Arc::clone(lazy),
             patterns: Patterns::default(),
             rules: OnceLock::new(),
             scale: scale.clone(),
@@ -201,6 +210,13 @@ fn kind_of(crd: &Value, version: &Value, definition: &Arc<Definition>) -> Kind {
         custom.unwrap_or_else(|| default_deprecation_warning(&kind.gvk, list(spec, &["versions"])))
     });
     kind
+}
+
+/// Returns whether a schema has CEL rules or patterns, including those under `anyOf` and the like.
+fn has_expressions(schema: &Value) -> bool {
+    let mut children =
+        schema.as_object().into_iter().flat_map(|fields| fields.values()).chain(list(schema, &[]));
+    schema["pattern"].is_string() || schema[rules::KEYWORD].is_array() || children.any(has_expressions)
 }
 
 /// Recommends the most preferred served version that is newer than `gvk` and not deprecated, if there is one.
@@ -243,7 +259,8 @@ fn printer_columns(version: &Value) -> Vec<(Column, Option<JsonPath>)> {
 
 /// The strategy of one version of a custom resource.
 struct CustomResourceStrategy {
-    schema: Arc<Value>,
+    schema: Arc<LazySchema>,
+    has_expressions: bool,
     patterns: Patterns,
     rules: OnceLock<Rules>,
     scale: Option<ScalePaths>,
@@ -256,7 +273,7 @@ impl CustomResourceStrategy {
     }
 
     fn check_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-        self.validator(errors).check_root(Structural(&self.schema), new, old);
+        self.validator(errors).check_root(Structural(self.schema.get()), new, old);
         self.check_scale_and_rules(new, old, errors);
     }
 
@@ -270,7 +287,7 @@ impl CustomResourceStrategy {
             };
             errors.push(FieldError::invalid(&Path::new(&format!(".{path}")), replicas.clone(), detail));
         }
-        let schema = Structural(&self.schema);
+        let schema = Structural(self.schema.get());
         // Errors in the rules themselves were reported when the CRD was written.
         let rules = self.rules.get_or_init(|| Rules::compile(schema, &Path::root(), &mut FieldErrors::new()));
         rules.check(schema, new, old, errors);
@@ -278,9 +295,13 @@ impl CustomResourceStrategy {
 }
 
 impl Strategy for CustomResourceStrategy {
+    fn validation_is_expensive(&self) -> bool {
+        self.has_expressions
+    }
+
     fn set_defaults(&self, object: &mut Fields) {
         // Pruning here also covers the fields that mutating admission has added.
-        coercion::coerce_resource(Structural(&self.schema), object);
+        coercion::coerce_resource(Structural(self.schema.get()), object);
     }
 
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
@@ -299,7 +320,7 @@ impl Strategy for CustomResourceStrategy {
 
     fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         if let (Some(schema), Some(status)) =
-            (Structural(&self.schema).field("status"), new.value.get("status"))
+            (Structural(self.schema.get()).field("status"), new.value.get("status"))
         {
             self.validator(errors).check_field("status", schema, status, old.value.get("status"));
         }

@@ -39,6 +39,7 @@ mod field_ref;
 mod generic;
 mod json;
 mod kind;
+mod lazy_schema;
 mod name_rule;
 pub mod openapi;
 pub mod protobuf;

@@ -17,6 +17,7 @@ use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::Value;
 
 use self::facts::{Facts, FieldFacts};
+use crate::lazy_schema::LazySchema;
 
 /// A k8s-openapi type that is the body of a resource or subresource.
 #[derive(Clone, Copy)]
@@ -143,7 +144,7 @@ pub(crate) enum OpenApiSource {
     /// A k8s-openapi type. Its descriptions are read only while a document is generated.
     Builtin(ApiType),
     /// An OpenAPI v3 schema and a hash of its content.
-    Custom { schema: Arc<Value>, hash: u64 },
+    Custom { schema: Arc<LazySchema>, hash: u64 },
 }
 
 /// Returns the definition name at the end of a `$ref`.

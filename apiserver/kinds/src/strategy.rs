@@ -69,6 +69,12 @@ pub trait Strategy: Send + Sync + 'static {
     ) {
     }
 
+    /// Returns whether validation compiles or evaluates CEL or regular expressions that users wrote, so that even
+    /// a small object can take long.
+    fn validation_is_expensive(&self) -> bool {
+        false
+    }
+
     /// Returns the `Warning` headers for a create (`old` is `None`) or an update of the main resource.
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
         Vec::new()

@@ -269,7 +269,7 @@ fn preserve_system_metadata(kind: &Kind, old: &Value, new: &mut Value) -> Result
     object::set_deletion_grace_period_seconds(new, object::deletion_grace_period_seconds(old));
     object::set_generation(new, object::generation(old));
     object::set_resource_version(new, object::resource_version(old));
-    if object::namespace(new).is_empty() {
+    if object::namespace(new).is_empty() || !kind.namespaced() {
         object::set_namespace(new, object::namespace(old));
     }
     if object::name(new).is_empty() {

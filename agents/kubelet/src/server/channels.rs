@@ -3,7 +3,8 @@
 //! The first byte of each message selects the channel. Version 5 adds a close message (255, channel), which
 //! is used to close stdin.
 
-use bytes::{Bytes, BytesMut};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
 use http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
@@ -29,14 +30,49 @@ pub(crate) const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
 /// Subprotocols for exec and attach, newest first.
-pub(crate) const PROTOCOLS: [&str; 3] = ["v5.channel.k8s.io", "v4.channel.k8s.io", OLDEST];
-const OLDEST: &str = "channel.k8s.io";
-/// Subprotocol for a single byte stream without channels.
-pub(crate) const PLAIN: &str = "binary.k8s.io";
+pub(crate) const PROTOCOLS: [&str; 5] = ["v5.channel.k8s.io", V4, V4_BASE64, OLDEST[0], OLDEST[1]];
+pub(crate) const V4: &str = "v4.channel.k8s.io";
+pub(crate) const V4_BASE64: &str = "v4.base64.channel.k8s.io";
+const OLDEST: [&str; 2] = ["channel.k8s.io", "base64.channel.k8s.io"];
+/// Subprotocols for a single byte stream without channels.
+pub(crate) const PLAIN: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];
 /// Size limit of a client message, well above anything that kubectl sends.
 const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(crate) type Socket = WebSocketStream<TokioIo<Upgraded>>;
+
+/// How a subprotocol carries a channel's data in a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Framing {
+    Binary,
+    /// Text messages, in which channel 0 is the character `0`.
+    Base64,
+}
+
+impl Framing {
+    pub(crate) fn of(protocol: &str) -> Framing {
+        if protocol.contains("base64.") { Framing::Base64 } else { Framing::Binary }
+    }
+
+    pub(crate) fn encode(self, channel: Option<u8>, data: &[u8]) -> Message {
+        if self == Framing::Binary {
+            return Message::Binary([channel.as_slice(), data].concat().into());
+        }
+        let mut text = String::from_iter(channel.map(|channel| char::from(b'0'.wrapping_add(channel))));
+        BASE64_STANDARD.encode_string(data, &mut text);
+        Message::Text(text.into())
+    }
+
+    /// Returns a message in binary framing, or `None` if it is malformed.
+    pub(crate) fn decode(self, message: Bytes) -> Option<Bytes> {
+        let (Framing::Base64, Some((channel, data))) = (self, message.split_first()) else {
+            return Some(message);
+        };
+        let mut decoded = vec![channel.wrapping_sub(b'0')];
+        BASE64_STANDARD.decode_vec(data, &mut decoded).ok()?;
+        Some(decoded.into())
+    }
+}
 
 /// A message from the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +95,7 @@ pub(crate) struct Sender {
 }
 
 /// The receiving half of a session.
-pub(crate) struct Receiver(SplitStream<Socket>);
+pub(crate) struct Receiver(SplitStream<Socket>, Framing);
 
 /// Returns whether the request asks to upgrade to `protocol`.
 pub(crate) fn wants(request: &Request<Incoming>, protocol: &str) -> bool {
@@ -126,7 +162,7 @@ impl Upgrading {
     pub(crate) async fn done(self) -> Result<(Sender, Receiver), hyper::Error> {
         let protocol = self.protocol;
         let (socket, receiver) = self.socket().await?.split();
-        Ok((Sender { socket, protocol }, Receiver(receiver)))
+        Ok((Sender { socket, protocol }, Receiver(receiver, Framing::of(protocol))))
     }
 
     /// Completes the upgrade and returns the raw WebSocket.
@@ -140,10 +176,7 @@ impl Upgrading {
 impl Sender {
     /// Sends data on a channel. Returns false if the client has disconnected.
     pub(crate) async fn send(&mut self, channel: u8, data: &[u8]) -> bool {
-        let mut message = BytesMut::with_capacity(data.len() + 1);
-        message.extend_from_slice(&[channel]);
-        message.extend_from_slice(data);
-        self.socket.send(Message::Binary(message.freeze())).await.is_ok()
+        self.socket.send(Framing::of(self.protocol).encode(Some(channel), data)).await.is_ok()
     }
 
     /// Sends the final status and closes the connection.
@@ -158,7 +191,7 @@ impl Sender {
 
     /// Sends data without a channel prefix. Returns false if the client has disconnected.
     pub(crate) async fn send_plain(&mut self, data: Bytes) -> bool {
-        self.socket.send(Message::Binary(data)).await.is_ok()
+        self.socket.send(Framing::of(self.protocol).encode(None, &data)).await.is_ok()
     }
 
     pub(crate) async fn close(mut self) {
@@ -170,7 +203,11 @@ impl Sender {
 
 /// Returns the error channel's payload for a final status. The oldest protocol sends only failure messages.
 fn status_payload(protocol: &str, status: &Value) -> Option<String> {
-    if protocol == OLDEST { status["message"].as_str().map(str::to_owned) } else { Some(status.to_string()) }
+    if OLDEST.contains(&protocol) {
+        status["message"].as_str().map(str::to_owned)
+    } else {
+        Some(status.to_string())
+    }
 }
 
 impl Receiver {
@@ -183,7 +220,7 @@ impl Receiver {
                 Ok(Message::Close(_)) | Err(_) => return None,
                 Ok(_) => continue,
             };
-            if let Some(received) = parse(&data) {
+            if let Some(received) = parse(&self.1.decode(data)?) {
                 return Some(received);
             }
         }
@@ -247,10 +284,19 @@ mod tests {
     }
 
     #[test]
+    fn base64_framing_uses_text_messages() {
+        let framing = Framing::of(V4_BASE64);
+        assert_eq!(framing.encode(Some(STDOUT), b"hi"), Message::text("1aGk="));
+        assert_eq!(Framing::of(PLAIN[1]).encode(None, b"hi"), Message::text("aGk="));
+        assert_eq!(framing.decode("0aGk=".into()), Some("\0hi".into()));
+        assert_eq!(framing.decode("0!".into()), None);
+    }
+
+    #[test]
     fn oldest_protocol_reports_only_failures() {
         let payload = |protocol, code| status_payload(protocol, &exit_status(code)).unwrap_or_default();
-        assert_eq!(payload(OLDEST, 0), "");
-        assert_eq!(payload(OLDEST, 3), "command terminated with non-zero exit code: exit code 3");
+        assert_eq!(payload(OLDEST[0], 0), "");
+        assert_eq!(payload(OLDEST[0], 3), "command terminated with non-zero exit code: exit code 3");
         assert_eq!(payload("v4.channel.k8s.io", 0), exit_status(0).to_string());
     }
 }

@@ -112,7 +112,7 @@ pub(crate) async fn handle(
         }
     });
     if channels::wants(&request, "websocket") {
-        let (response, upgrading) = channels::accept(request, &[channels::PLAIN])?;
+        let (response, upgrading) = channels::accept(request, &channels::PLAIN)?;
         let stop = server.stop.clone();
         server.tasks.spawn(async move {
             stop.run_until_cancelled(Box::pin(send_messages(upgrading, receiver))).await;

@@ -30,7 +30,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::server::channels::{self, Socket, Upgrading};
+use crate::server::channels::{self, Framing, Socket, Upgrading};
 use crate::server::query::Query;
 use crate::server::response::{Body, HttpError};
 use crate::server::spdy::{self, Decoder, Encoder, Frame};
@@ -39,7 +39,7 @@ use crate::server::state::{Server, observed};
 /// Protocol names for direct and for WebSocket-tunneled SPDY.
 const PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
-const WEBSOCKET_PROTOCOLS: [&str; 3] = [TUNNELED, "v4.channel.k8s.io", ""];
+const WEBSOCKET_PROTOCOLS: [&str; 4] = [TUNNELED, channels::V4, channels::V4_BASE64, ""];
 const UPGRADE_TO: &str = "SPDY/3.1";
 /// Maximum number of concurrent forwarded connections per client. Further streams are refused.
 const FORWARDS_MAX: usize = 512;
@@ -155,10 +155,11 @@ struct Target {
 }
 
 async fn run_plain(upgrading: Upgrading, ports: Vec<u16>, target: Arc<Target>) {
+    let framing = Framing::of(upgrading.protocol());
     let Ok(socket) = upgrading.socket().await else { return };
     let target = &target;
     let dial = |port| async move { target.dial(port).await.map_err(|error| target.failure(port, &error)) };
-    websocket::serve(socket, &ports, dial).await;
+    websocket::serve(socket, framing, &ports, dial).await;
 }
 
 async fn run(transport: Transport, target: Arc<Target>) {
@@ -459,7 +460,7 @@ impl Target {
 }
 
 /// Formats an error as Go's `net` package does.
-fn go_error_text(error: &io::Error) -> String {
+pub(super) fn go_error_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
         io::ErrorKind::TimedOut => "i/o timeout".to_owned(),

@@ -14,7 +14,7 @@ use crate::server::query::Query;
 use crate::server::resource_metrics::resource_metrics;
 use crate::server::response::{Body, HttpError, json_body, text};
 use crate::server::state::Server;
-use crate::server::{attach, exec, logs, metrics, port_forward, summary};
+use crate::server::{attach, exec, logs, metrics, port_forward, summary, tunnel};
 
 pub(crate) async fn handle(
     server: &Arc<Server>,
@@ -35,7 +35,8 @@ async fn route(
     let path = request.uri().path().to_owned();
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let endpoint = Endpoint::parse(&parts);
+    let endpoint =
+        if request.method() == Method::CONNECT { Some(Endpoint::Tunnel) } else { Endpoint::parse(&parts) };
     if !caller.is_authorized() {
         let authorization =
             request.headers().get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
@@ -47,6 +48,7 @@ async fn route(
     }
     match endpoint {
         Endpoint::Health => Ok(text(StatusCode::OK, "ok".to_owned())),
+        Endpoint::Tunnel => tunnel::handle(server, request).await,
         Endpoint::Pods => Ok(pods(server)),
         Endpoint::Metrics => Ok(text(StatusCode::OK, metrics::render(server).await?)),
         Endpoint::ResourceMetrics => Ok(text(StatusCode::OK, resource_metrics(server))),
@@ -77,6 +79,7 @@ enum Endpoint<'a> {
     Metrics,
     ResourceMetrics,
     Summary,
+    Tunnel,
     Logs { namespace: &'a str, name: &'a str, container: &'a str },
     Exec { namespace: &'a str, name: &'a str, container: &'a str },
     Attach { namespace: &'a str, name: &'a str, container: &'a str },
@@ -106,6 +109,7 @@ impl<'a> Endpoint<'a> {
             Endpoint::Exec { .. } | Endpoint::Attach { .. } | Endpoint::PortForward { .. } => {
                 &[Method::GET, Method::POST]
             }
+            Endpoint::Tunnel => &[Method::CONNECT],
             Endpoint::Health => &[Method::GET, Method::HEAD],
             _ => &[Method::GET],
         }
@@ -121,9 +125,9 @@ fn access(endpoint: Option<&Endpoint<'_>>) -> Access {
         Some(Endpoint::Metrics | Endpoint::ResourceMetrics) => ("get", &["metrics"]),
         Some(Endpoint::Summary) => ("get", &["stats"]),
         Some(Endpoint::Logs { .. }) | None => ("get", &["proxy"]),
-        Some(Endpoint::Exec { .. } | Endpoint::Attach { .. } | Endpoint::PortForward { .. }) => {
-            ("create", &["proxy"])
-        }
+        Some(
+            Endpoint::Exec { .. } | Endpoint::Attach { .. } | Endpoint::PortForward { .. } | Endpoint::Tunnel,
+        ) => ("create", &["proxy"]),
     };
     Access { verb, subresources }
 }

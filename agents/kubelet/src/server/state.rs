@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Pod;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -20,6 +21,8 @@ pub(crate) struct Server {
     pub(crate) delegation: Delegation,
     pub(crate) stats: Arc<Stats>,
     pub(crate) pods: Informer<Pod>,
+    /// One permit for each open tunnel.
+    pub(crate) tunnels: Arc<Semaphore>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }

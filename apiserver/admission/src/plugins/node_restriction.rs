@@ -414,7 +414,9 @@ async fn token(request: &AdmissionRequest, node: &str, view: &dyn View) -> Resul
         name: &request.name,
         ..ResourceTarget::default()
     };
-    if view.allows(&Attributes { user: &request.user, verb: AUDIENCE_VERB, target: Target::Resource(target) })
+    if view
+        .allows(&Attributes { user: &request.user, verb: AUDIENCE_VERB, target: Target::Resource(target) })
+        .await
     {
         return Ok(());
     }

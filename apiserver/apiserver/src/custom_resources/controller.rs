@@ -16,8 +16,7 @@ use registry::{DeleteOptions, ListOptions, NoAdmission, RequestContext, Update, 
 use serde_json::Value;
 use store_api::{Author, WriteContext};
 
-use super::Loaded;
-use crate::state::ServerState;
+use super::{CustomResources, Loaded};
 
 /// Interval between passes while no CRD changes, such as while objects wait for their own finalizers.
 const RESYNC: Duration = Duration::from_secs(2);
@@ -25,11 +24,10 @@ const RESYNC: Duration = Duration::from_secs(2);
 const CONCURRENCY: usize = 8;
 const PASS_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(server: &Arc<ServerState>) {
-    let state = &server.custom_resources;
+pub(super) async fn run(state: &CustomResources) {
     loop {
         let is_changed = tokio::time::timeout(RESYNC, state.changed.notified()).await.is_ok();
-        if is_changed && server.store.leader_lease().is_some_and(|lease| !lease.is_self) {
+        if is_changed && state.registry.store().leader_lease().is_some_and(|lease| !lease.is_self) {
             continue;
         }
         let pending: Vec<Arc<Loaded>> = state
@@ -39,18 +37,18 @@ pub(super) async fn run(server: &Arc<ServerState>) {
             .filter(|crd| crd.needs_names || crd.needs_cleanup)
             .cloned()
             .collect();
-        stream::iter(pending).for_each_concurrent(CONCURRENCY, |crd| reconcile(server, crd)).await;
+        stream::iter(pending).for_each_concurrent(CONCURRENCY, |crd| reconcile(state, crd)).await;
     }
 }
 
-async fn reconcile(server: &ServerState, crd: Arc<Loaded>) {
+async fn reconcile(state: &CustomResources, crd: Arc<Loaded>) {
     let work = async {
         if crd.needs_cleanup {
-            return finalize(server, &crd).await;
+            return finalize(state, &crd).await;
         }
         // The registry resolves this condition in the same write, which is a no-op if the conflict remains.
         let request = |crd: &mut Value| set_condition(crd, "NamesAccepted", ["Unknown", "", ""], "");
-        update(server, &crd, UpdatePart::Status, request).await
+        update(state, &crd, UpdatePart::Status, request).await
     };
     if let Ok(Err(error)) = tokio::time::timeout(PASS_TIMEOUT, work).await
         && error.code != 404
@@ -59,14 +57,14 @@ async fn reconcile(server: &ServerState, crd: Arc<Loaded>) {
     }
 }
 
-async fn finalize(server: &ServerState, crd: &Loaded) -> Result<(), ApiError> {
+async fn finalize(state: &CustomResources, crd: &Loaded) -> Result<(), ApiError> {
     if let Some(kind) = &crd.storage {
-        let (context, all) = (context(server, "deletecollection"), ListOptions::default());
-        server
+        let (context, all) = (context(state, "deletecollection"), ListOptions::default());
+        state
             .registry
             .delete_collection(&context, kind, "", &all, &DeleteOptions::default(), &NoAdmission)
             .await?;
-        if !server.registry.list(kind, "", &ListOptions { limit: 1, ..all }).await?.items.is_empty() {
+        if !state.registry.list(kind, "", &ListOptions { limit: 1, ..all }).await?.items.is_empty() {
             return Ok(());
         }
     }
@@ -75,11 +73,11 @@ async fn finalize(server: &ServerState, crd: &Loaded) -> Result<(), ApiError> {
             object::finalizers(crd).filter(|name| *name != CLEANUP_FINALIZER).map(str::to_owned).collect();
         object::set_finalizers(crd, others);
     };
-    update(server, crd, UpdatePart::Main, release).await
+    update(state, crd, UpdatePart::Main, release).await
 }
 
 async fn update(
-    server: &ServerState,
+    state: &CustomResources,
     crd: &Loaded,
     part: UpdatePart,
     edit: fn(&mut Value),
@@ -98,17 +96,17 @@ async fn update(
     let subresource = if part == UpdatePart::Status { "status" } else { "" };
     let update = Update { namespace: "", name: &crd.name, subresource, part, change: &change };
     // Field tracking is skipped: its timestamp would turn every retry into a write.
-    let context = RequestContext { is_apply: true, ..context(server, "update") };
-    server.registry.update(&context, kind, &update, &NoAdmission).await.map(drop)
+    let context = RequestContext { is_apply: true, ..context(state, "update") };
+    state.registry.update(&context, kind, &update, &NoAdmission).await.map(drop)
 }
 
-fn context(server: &ServerState, verb: &str) -> RequestContext {
+fn context(state: &CustomResources, verb: &str) -> RequestContext {
     let author = Author {
         user: "system:apiserver".to_owned(),
         verb: verb.to_owned(),
         field_manager: "kube-apiserver".to_owned(),
-        request_id: server.registry.new_uid(),
+        request_id: state.registry.new_uid(),
     };
     let write = WriteContext { author, fence: None };
-    RequestContext { write, now: server.registry.now(), dry_run: false, is_apply: false }
+    RequestContext { write, now: state.registry.now(), dry_run: false, is_apply: false }
 }

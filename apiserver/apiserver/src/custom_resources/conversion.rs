@@ -9,20 +9,19 @@ use kinds::{ConversionError, Converter};
 use registry::{Environment, SystemEnvironment};
 use serde_json::{Value, json};
 
-use crate::state::ServerState;
 use crate::webhook_client::{WebhookClient, WebhookConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the converter for a CRD's `spec.conversion`, unless its strategy is `None`.
-pub(super) fn webhook(server: &ServerState, conversion: &Value) -> Option<Arc<dyn Converter>> {
+pub(super) fn webhook(client: &Arc<WebhookClient>, conversion: &Value) -> Option<Arc<dyn Converter>> {
     if conversion["strategy"] != "Webhook" {
         return None;
     }
     let versions = conversion["webhook"]["conversionReviewVersions"].as_array().into_iter().flatten();
     let version = versions.filter_map(Value::as_str).find(|version| matches!(*version, "v1" | "v1beta1"));
     Some(Arc::new(WebhookConverter {
-        client: Arc::clone(&server.webhook_client),
+        client: Arc::clone(client),
         config: WebhookConfig::from_client_config(&conversion["webhook"]["clientConfig"]),
         review_version: format!("apiextensions.k8s.io/{}", version.unwrap_or("v1")),
     }))

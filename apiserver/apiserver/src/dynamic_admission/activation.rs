@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use admission::AdmissionRequest;
 use apimachinery::ApiError;
-use auth::{Attributes, AuthorizerChain, ResourceTarget, Target, UserInfo};
+use auth::{Attributes, ResourceTarget, Target, UserInfo};
 use cel::{AccessCheck, Bindings, Decision, Principal};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use super::context::AdmissionContext;
 use super::matching::Match;
-use crate::authorizer_cache::AuthorizerCache;
+use crate::authorizer::ServerAuthorizer;
 
 /// Owns its values, so that it can move to a blocking thread. It must be used on one, because an authorization
 /// check may wait for a webhook.
@@ -21,8 +21,7 @@ pub(super) struct Activation {
     request: Value,
     object: Value,
     old_object: Value,
-    authorizer: Arc<AuthorizerCache>,
-    chain: Option<Arc<dyn AuthorizerChain>>,
+    authorizer: Arc<ServerAuthorizer>,
     now: Timestamp,
     principal: Principal,
     resource: AccessCheck,
@@ -40,8 +39,7 @@ impl Activation {
             object: review["object"].take(),
             old_object: review["oldObject"].take(),
             request: review,
-            authorizer: Arc::clone(&context.server.authorizer),
-            chain: context.server.authorizer_chain.clone(),
+            authorizer: Arc::clone(context.server.authorizer),
             now: context.call.now,
             principal: Principal { name, uid, groups, extra },
             resource: AccessCheck {
@@ -85,11 +83,7 @@ impl cel::Authorizer for Activation {
         let target = check.path.as_deref().map_or(Target::Resource(resource), Target::Path);
         let attributes =
             Attributes { user: &UserInfo { name, uid, groups, extra }, verb: &check.verb, target };
-        let built_in = self.authorizer.read().authorize(&attributes);
-        let decision = match &self.chain {
-            Some(chain) => Handle::current().block_on(chain.authorize(&attributes, built_in, self.now)),
-            None => built_in,
-        };
+        let decision = Handle::current().block_on(self.authorizer.authorize(&attributes, self.now));
         Decision { allowed: decision.allowed(), reason: decision.reason().to_owned(), error: None }
     }
 }

@@ -9,11 +9,14 @@ use admission::AdmissionRequest;
 use apimachinery::ApiError;
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use registry::Registry;
 use serde_json::Value;
 
 use super::reinvocation::Reinvocation;
+use crate::authorizer::ServerAuthorizer;
+use crate::lookup::RegistryLookup;
 use crate::request::call::ApiCall;
-use crate::state::ServerState;
+use crate::webhook_client::WebhookClient;
 
 /// Number of webhook responses that one request remembers.
 const REMEMBERED_MAX: usize = 128;
@@ -40,16 +43,24 @@ pub(crate) trait DynamicPlugin: Send + Sync {
     ) -> Result<(), ApiError>;
 }
 
+/// The parts of the server that dynamic plugins depend on.
+pub(crate) struct Dependencies<'a> {
+    pub(crate) registry: &'a Registry,
+    pub(crate) lookup: &'a RegistryLookup,
+    pub(crate) authorizer: &'a Arc<ServerAuthorizer>,
+    pub(crate) webhook_client: &'a WebhookClient,
+}
+
 /// What a dynamic plugin can use. It lasts for all storage attempts of one request.
 pub(crate) struct AdmissionContext<'a> {
-    pub(crate) server: &'a ServerState,
+    pub(crate) server: Dependencies<'a>,
     pub(crate) call: &'a ApiCall,
     hasher: RandomState,
     responses: Mutex<VecDeque<(u64, CallResult)>>,
 }
 
 impl<'a> AdmissionContext<'a> {
-    pub(crate) fn new(server: &'a ServerState, call: &'a ApiCall) -> AdmissionContext<'a> {
+    pub(crate) fn new(server: Dependencies<'a>, call: &'a ApiCall) -> AdmissionContext<'a> {
         AdmissionContext { server, call, hasher: RandomState::new(), responses: Mutex::default() }
     }
 

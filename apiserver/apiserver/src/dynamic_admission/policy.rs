@@ -107,11 +107,11 @@ impl Source {
         request: &AdmissionRequest,
     ) -> Result<Vec<Result<Invocation, Misconfiguration>>, ApiError> {
         let mut selected = Vec::new();
-        let bindings = self.bindings.current(&context.server.registry).await?;
+        let bindings = self.bindings.current(context.server.registry).await?;
         if bindings.is_empty() || EXEMPT_GROUPS.contains(&request.gvr.group.as_str()) {
             return Ok(selected);
         }
-        for policy in self.policies.current(&context.server.registry).await? {
+        for policy in self.policies.current(context.server.registry).await? {
             let bound: Vec<_> =
                 bindings.iter().filter(|binding| binding.spec["policyName"] == policy.name).collect();
             if bound.is_empty() {

@@ -83,7 +83,7 @@ impl DynamicPlugin for Webhooks {
         request: &mut AdmissionRequest,
         reinvocation: &mut Reinvocation,
     ) -> Result<(), ApiError> {
-        let configurations = self.mutating.current(&context.server.registry).await?;
+        let configurations = self.mutating.current(context.server.registry).await?;
         for (index, webhook) in flatten(&configurations).into_iter().enumerate() {
             if !reinvocation.should_invoke(&webhook.id) {
                 continue;
@@ -106,7 +106,7 @@ impl DynamicPlugin for Webhooks {
         context: &AdmissionContext<'_>,
         request: &AdmissionRequest,
     ) -> Result<(), ApiError> {
-        let configurations = self.validating.current(&context.server.registry).await?;
+        let configurations = self.validating.current(context.server.registry).await?;
         let mut calls = Vec::new();
         for webhook in flatten(&configurations) {
             let Some(found) = webhook.select(context, request, &self.limiter).await? else { continue };

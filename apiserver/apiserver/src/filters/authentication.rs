@@ -72,7 +72,7 @@ pub(super) async fn impersonate(
 ) -> Result<UserInfo, ApiError> {
     let headers = impersonation_headers(headers)?;
     let Some(impersonation) = Impersonation::from_headers(headers)? else { return Ok(caller) };
-    server.with_decisions(|decide| impersonation.resolve(&caller, decide)).await
+    server.with_decisions(|_, decide| impersonation.resolve(&caller, decide)).await
 }
 
 /// Collects the `Impersonate-*` headers. An undecodable header is an error: ignoring it would run the request

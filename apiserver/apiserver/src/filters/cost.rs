@@ -37,8 +37,10 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
     }
     let (body_bytes, _body_memory) =
         if info.is_mutating() { buffer(account, request.body_mut()).await? } else { Default::default() };
-    let kind =
-        call.catalog.resource(&info.group, &info.version, &info.resource).filter(|_| !info.name.is_empty());
+    let kind = call.catalog.resource(&info.group, &info.version, &info.resource);
+    let is_expensive = matches!(info.verb.as_str(), "create" | "update" | "patch")
+        && kind.is_some_and(|kind| kind.validation_is_expensive());
+    let kind = kind.filter(|_| !info.name.is_empty());
     let stored_bytes = kind.map_or(0, |kind| server.registry.stored_bytes(kind, &info.namespace, &info.name));
     let bytes = body_bytes + stored_bytes;
     let is_copied = !info.is_mutating()
@@ -50,7 +52,8 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
     account.reserve_objects(decoded_bytes * MEMORY_PER_BYTE + unknown_bytes).await?;
     // Reserved beforehand, because a write that has taken effect must not be rejected with 429.
     account.reserve_response(bytes).await?;
-    let result = account.run_metered(decoded_bytes, handler(request)).await;
+    let result =
+        account.run_metered(if is_expensive { usize::MAX } else { decoded_bytes }, handler(request)).await;
     account.release_objects();
     result
 }

@@ -10,7 +10,7 @@ use kinds::Kind;
 use registry::{AdmissionHook, Change, Companion, ReadAt};
 use serde_json::{Value, json};
 
-use crate::dynamic_admission::context::AdmissionContext;
+use crate::dynamic_admission::context::{AdmissionContext, Dependencies};
 use crate::dynamic_admission::reinvocation::Reinvocation;
 use crate::handlers::decode;
 use crate::handlers::scope::ResourceRequest;
@@ -85,13 +85,15 @@ impl<'a> RequestAdmission<'a> {
         options: Option<Value>,
     ) -> RequestAdmission<'a> {
         let options = typed_options(resource, operation, options);
+        let ServerState { registry, lookup, authorizer, webhook_client, .. } = resource.server;
+        let dependencies = Dependencies { registry, lookup, authorizer, webhook_client };
         RequestAdmission {
             resource,
             operation,
             random_suffix: resource.server.registry.random_suffix(8),
             dry_run: options.as_ref().is_some_and(|options| !options["dryRun"][0].is_null()),
             options,
-            context: AdmissionContext::new(resource.server, resource.call),
+            context: AdmissionContext::new(dependencies, resource.call),
             projection: None,
         }
     }
@@ -204,20 +206,19 @@ impl<'a> RequestAdmission<'a> {
 
     /// Runs the admission checks that need the authorizer, such as signer permissions and RBAC escalation
     /// prevention.
-    fn check_permissions(
+    async fn check_permissions(
         &self,
         request: &AdmissionRequest,
         object: &Value,
         old: Option<&Value>,
     ) -> Result<(), ApiError> {
-        let server = self.resource.server;
-        let authorizer = server.authorizer.read();
-        let authorize = |attributes: &auth::Attributes<'_>| authorizer.authorize(attributes);
-        server.admission.authorize(request, authorize)?;
-        self.resource
-            .policy
-            .authorize
-            .map_or(Ok(()), |hook| hook(&authorizer, &self.resource.call.user, object, old))
+        let ResourceRequest { server, call, policy, .. } = self.resource;
+        server
+            .with_decisions(|authorizer, decide| {
+                server.admission.authorize(request, decide)?;
+                policy.authorize.map_or(Ok(()), |hook| hook(authorizer, decide, &call.user, object, old))
+            })
+            .await
     }
 }
 
@@ -295,7 +296,7 @@ impl AdmissionHook for RequestAdmission<'_> {
                 let warnings = self.resource.kind.warnings(object, change.old.as_deref());
                 warnings.into_iter().for_each(|warning| call.warn(warning));
             }
-            self.check_permissions(&request, object, change.old.as_deref())?;
+            self.check_permissions(&request, object, change.old.as_deref()).await?;
         }
         self.validate_dynamically(&request).await?;
         self.charge_quotas(change, &request).await?;
@@ -333,7 +334,7 @@ impl View for ServerView<'_> {
         self.0.lookup.list(group, resource, namespace).await
     }
 
-    fn allows(&self, attributes: &auth::Attributes<'_>) -> bool {
-        self.0.authorizer.read().authorize(attributes).allowed()
+    async fn allows(&self, attributes: &auth::Attributes<'_>) -> bool {
+        self.0.authorize(attributes).await.allowed()
     }
 }

@@ -93,10 +93,11 @@ fn set_type(value: &mut Value, expected: &GroupVersionKind) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Checks that the namespace in the body, if set, matches the one in the path.
+/// Checks that the namespace in the body, if set, matches the one in the path. That of a cluster-scoped object,
+/// which templates often set, is dropped by the registry.
 pub(crate) fn check_namespace(resource: &ResourceRequest<'_>, value: &Value) -> Result<(), ApiError> {
     let found = object::namespace(value);
-    if found.is_empty() || found == resource.namespace() {
+    if found.is_empty() || !resource.kind.namespaced() || found == resource.namespace() {
         return Ok(());
     }
     Err(ApiError::bad_request(

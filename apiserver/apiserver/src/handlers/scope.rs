@@ -9,6 +9,7 @@ use kinds::Kind;
 use registry::{ReadAt, RequestContext};
 use serde_json::Value;
 
+use crate::authorizer::Decide;
 use crate::request::call::ApiCall;
 use crate::state::ServerState;
 
@@ -16,7 +17,8 @@ use crate::state::ServerState;
 pub(crate) type MutateHook = fn(&ApiCall, Operation, &mut Value, Option<&Value>);
 
 /// Checks that the user may write the new object. The last argument is the old object, if any.
-pub(crate) type AuthorizeHook = fn(&Authorizer, &UserInfo, &Value, Option<&Value>) -> Result<(), ApiError>;
+pub(crate) type AuthorizeHook =
+    fn(&Authorizer, &Decide<'_>, &UserInfo, &Value, Option<&Value>) -> Result<(), ApiError>;
 
 /// Per-resource settings of the generic handlers. The default describes a plain object.
 #[derive(Default)]

@@ -11,8 +11,8 @@ use axum::body::Body;
 use http::header::{LOCATION, UPGRADE};
 use http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 
+use crate::egress::{Destination, Egress};
 use crate::handlers::admit;
 use crate::handlers::scope::ResourceRequest;
 use crate::node_proxy::{self, NodeStream, raw_query};
@@ -100,7 +100,7 @@ async fn to_pod(resource: &ResourceRequest<'_>, request: Request<Body>) -> Handl
     if ip.is_empty() {
         return Err(ApiError::bad_request(format!("pod {} does not have an address", destination.name)));
     }
-    forward(resource, ip, port, destination.tls, request).await
+    forward(resource, ip, port, pod["spec"]["nodeName"].as_str(), destination.tls, request).await
 }
 
 /// Returns the first port of the first container that declares one.
@@ -119,7 +119,7 @@ async fn to_node(resource: &ResourceRequest<'_>, request: Request<Body>) -> Hand
     if !matches!(destination.port, "" | "0") && destination.port != address.port.to_string() {
         let invalid = |_| ApiError::bad_request(format!("invalid port {:?}", destination.port));
         let port: u16 = destination.port.parse().map_err(invalid)?;
-        return forward(resource, &address.host, port, destination.tls, request).await;
+        return forward(resource, &address.host, port, None, destination.tls, request).await;
     }
     let target = format!("/{}{}", resource.call.info.rest, raw_query(&request));
     node_proxy::forward(resource.server.node_dialer()?, &resource.server.tasks, &address, &target, request)
@@ -135,11 +135,11 @@ async fn to_service(resource: &ResourceRequest<'_>, request: Request<Body>) -> H
     let endpoints = resource.read(resource.stored_kind("", "endpoints")?, destination.name).await?;
     let found = addresses(&endpoints, port_name);
     let pick = usize::try_from(registry.random() % found.len().max(1) as u64).unwrap_or_default();
-    let Some((ip, port)) = found.get(pick) else {
+    let Some((ip, port, node)) = found.get(pick) else {
         let reason = format!("no endpoints available for service {:?}", resource.name());
         return Err(ApiError::service_unavailable(reason));
     };
-    forward(resource, ip, *port, destination.tls, request).await
+    forward(resource, ip, *port, *node, destination.tls, request).await
 }
 
 /// Resolves a Service port, given by name or number, to the name used in the Service's Endpoints.
@@ -155,33 +155,38 @@ fn port_name<'a>(service: &'a Value, destination: &'a str) -> Result<&'a str, Ap
     }
 }
 
-/// Returns the ready addresses in `endpoints` that expose the named port.
-fn addresses<'a>(endpoints: &'a Value, port_name: &str) -> Vec<(&'a str, u16)> {
+/// Returns the ready addresses in `endpoints` that expose the named port, and their nodes.
+fn addresses<'a>(endpoints: &'a Value, port_name: &str) -> Vec<(&'a str, u16, Option<&'a str>)> {
     let list = |value: &'a Value| value.as_array().map(Vec::as_slice).unwrap_or_default();
     let mut found = Vec::new();
     for subset in list(&endpoints["subsets"]) {
         let named =
             list(&subset["ports"]).iter().find(|port| port["name"].as_str().unwrap_or_default() == port_name);
         let number = named.and_then(|port| port["port"].as_u64()).and_then(|port| u16::try_from(port).ok());
-        let ips = list(&subset["addresses"]).iter().filter_map(|address| address["ip"].as_str());
-        found.extend(ips.zip(std::iter::repeat(number)).filter_map(|(ip, port)| Some((ip, port?))));
+        let ready = list(&subset["addresses"]).iter();
+        found
+            .extend(ready.filter_map(|address| {
+                Some((address["ip"].as_str()?, number?, address["nodeName"].as_str()))
+            }));
     }
     found
 }
 
-/// Proxies a request to `ip:port` without presenting any credentials.
+/// Proxies a request to `ip:port`, which is a pod on `node` if that is set, without presenting any credentials.
 async fn forward(
     resource: &ResourceRequest<'_>,
     ip: &str,
     port: u16,
+    node: Option<&str>,
     tls: bool,
     request: Request<Body>,
 ) -> HandlerResult {
     // The address comes from a user-writable status. Block loopback and link-local targets to prevent SSRF.
-    if !ip.parse().is_ok_and(is_routable) {
+    let Some(allowed) = ip.parse().ok().filter(|ip| is_routable(*ip)) else {
         return Err(ApiError::bad_request("address not allowed"));
-    }
-    let dialed = tokio::time::timeout(DIAL_TIMEOUT, dial(ip, port, tls)).await;
+    };
+    let dial = dial(&resource.server.egress, SocketAddr::new(allowed, port), node, tls);
+    let dialed = tokio::time::timeout(DIAL_TIMEOUT, Box::pin(dial)).await;
     let unreachable = |reason: &dyn std::fmt::Display| {
         ApiError::service_unavailable(format!("error trying to reach service: {ip}:{port}: {reason}"))
     };
@@ -194,15 +199,20 @@ async fn forward(
     node_proxy::forward_over(stream, &resource.server.tasks, &format!("{ip}:{port}"), &target, request).await
 }
 
-async fn dial(ip: &str, port: u16, tls: bool) -> Result<Box<dyn NodeStream>, axum::BoxError> {
-    let address = SocketAddr::new(ip.parse()?, port);
+async fn dial(
+    egress: &Egress,
+    address: SocketAddr,
+    node: Option<&str>,
+    tls: bool,
+) -> Result<Box<dyn NodeStream>, axum::BoxError> {
+    let destination = Destination { address: address.to_string(), node: node.map(str::to_owned) };
     if !tls {
-        return Ok(Box::new(TcpStream::connect(address).await?));
+        return Ok(egress.dial(&destination).await?);
     }
     // As upstream, the proxy has no CA with which to verify Pod certificates.
     let options = TlsOptions { insecure_skip_verify: true, ..TlsOptions::default() };
-    let connector = Connector::new(&options, ip)?;
-    Ok(Box::new(connector.connect(&address.to_string()).await?))
+    let connector = Connector::new(egress.clone(), &options, &address.ip().to_string())?;
+    Ok(Box::new(connector.connect(&destination).await?))
 }
 
 #[cfg(test)]
@@ -234,11 +244,11 @@ mod tests {
         assert_eq!(port_name(&service, "http"), Ok("http"));
         assert_eq!(port_name(&service, "81").map_err(|error| error.code), Err(503));
         let endpoints = json!({"subsets": [
-            {"addresses": [{"ip": "a"}, {"ip": "b"}], "ports": [{"name": "http", "port": 8080}]},
+            {"addresses": [{"ip": "a"}, {"ip": "b", "nodeName": "n"}], "ports": [{"name": "http", "port": 8080}]},
             {"notReadyAddresses": [{"ip": "c"}], "ports": [{"name": "http", "port": 8080}]},
             {"addresses": [{"ip": "d"}], "ports": [{"name": "other", "port": 1}]},
         ]});
-        assert_eq!(addresses(&endpoints, "http"), [("a", 8080), ("b", 8080)]);
+        assert_eq!(addresses(&endpoints, "http"), [("a", 8080, None), ("b", 8080, Some("n"))]);
         assert!(addresses(&endpoints, "").is_empty());
         let reachable = |ip: &str| ip.parse().is_ok_and(is_routable);
         assert!(reachable("10.244.0.5") && reachable("fd00::1"));

@@ -5,22 +5,26 @@ use apimachinery::ApiError;
 use auth::{Authorizer, UserInfo, rbac};
 use serde_json::Value;
 
+use crate::authorizer::Decide;
+
 /// Checks a write of a Role or ClusterRole.
 pub(super) fn check_role(
     authorizer: &Authorizer,
+    decide: &Decide<'_>,
     user: &UserInfo,
     role: &Value,
     old: Option<&Value>,
 ) -> Result<(), ApiError> {
-    rbac::check_role(&authorizer.rbac, |attributes| authorizer.authorize(attributes), user, role, old)
+    rbac::check_role(&authorizer.rbac, decide, user, role, old)
 }
 
 /// Checks a write of a RoleBinding or ClusterRoleBinding.
 pub(super) fn check_binding(
     authorizer: &Authorizer,
+    decide: &Decide<'_>,
     user: &UserInfo,
     binding: &Value,
     old: Option<&Value>,
 ) -> Result<(), ApiError> {
-    rbac::check_binding(&authorizer.rbac, |attributes| authorizer.authorize(attributes), user, binding, old)
+    rbac::check_binding(&authorizer.rbac, decide, user, binding, old)
 }

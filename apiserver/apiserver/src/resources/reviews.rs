@@ -31,7 +31,7 @@ pub(super) async fn token(resource: &ResourceRequest<'_>, request: Request<Body>
 pub(super) async fn subject_access(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
     let (review, encoding) = read_review(resource, request).await?;
     let result =
-        resource.server.with_decisions(|decide| reviews::subject_access_review(&review, decide)).await?;
+        resource.server.with_decisions(|_, decide| reviews::subject_access_review(&review, decide)).await?;
     Ok(response::value(StatusCode::CREATED, &result, encoding))
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn self_subject_access(
     let (review, encoding) = read_review(resource, request).await?;
     let result = resource
         .server
-        .with_decisions(|decide| reviews::self_subject_access_review(&review, &resource.call.user, decide))
+        .with_decisions(|_, decide| reviews::self_subject_access_review(&review, &resource.call.user, decide))
         .await?;
     Ok(response::value(StatusCode::CREATED, &result, encoding))
 }
@@ -56,7 +56,9 @@ pub(super) async fn local_subject_access(
     let (review, encoding) = read_review(resource, request).await?;
     let result = resource
         .server
-        .with_decisions(|decide| reviews::local_subject_access_review(&review, resource.namespace(), decide))
+        .with_decisions(|_, decide| {
+            reviews::local_subject_access_review(&review, resource.namespace(), decide)
+        })
         .await?;
     Ok(response::value(StatusCode::CREATED, &result, encoding))
 }
@@ -67,7 +69,7 @@ pub(super) async fn self_subject_rules(
     request: Request<Body>,
 ) -> HandlerResult {
     let (review, encoding) = read_review(resource, request).await?;
-    let authorizer = resource.server.authorizer.read();
+    let authorizer = resource.server.authorizer.built_in.read();
     let result = reviews::self_subject_rules_review(&review, &resource.call.user, &authorizer.rbac)?;
     Ok(response::value(StatusCode::CREATED, &result, encoding))
 }

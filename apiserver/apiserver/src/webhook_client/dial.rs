@@ -20,9 +20,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+
+use crate::egress::{Destination, Egress};
+use crate::node_proxy::NodeStream;
 
 /// The CAs of the operating system, read once.
 static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
@@ -47,12 +49,13 @@ pub struct TlsOptions {
 /// Opens TLS connections to the replicas of one server.
 #[derive(Clone)]
 pub(crate) struct Connector {
+    egress: Egress,
     tls: TlsConnector,
     name: ServerName<'static>,
 }
 
 impl Connector {
-    pub(crate) fn new(options: &TlsOptions, host: &str) -> Result<Connector, BoxError> {
+    pub(crate) fn new(egress: Egress, options: &TlsOptions, host: &str) -> Result<Connector, BoxError> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let bundle: Vec<_> = CertificateDer::pem_slice_iter(&options.ca_bundle).flatten().collect();
         let chain = if options.insecure_skip_verify {
@@ -81,13 +84,11 @@ impl Connector {
             None => builder.with_no_client_auth(),
         };
         let name = options.server_name.as_deref().unwrap_or(host).trim_matches(['[', ']']);
-        Ok(Connector { tls: Arc::new(config).into(), name: ServerName::try_from(name.to_owned())? })
+        Ok(Connector { egress, tls: Arc::new(config).into(), name: ServerName::try_from(name.to_owned())? })
     }
 
-    /// Connects to `address`, which is `host:port`.
-    pub(crate) async fn connect(&self, address: &str) -> io::Result<Stream> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+    pub(crate) async fn connect(&self, destination: &Destination) -> io::Result<Stream> {
+        let stream = self.egress.dial(destination).await?;
         Ok(Stream(Box::new(self.tls.connect(self.name.clone(), stream).await?)))
     }
 }
@@ -104,14 +105,14 @@ impl tower::Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
         Box::pin(async move {
-            let address = uri.authority().map_or("", |authority| authority.as_str());
-            connector.connect(address).await.map(TokioIo::new)
+            let authority = uri.authority().map_or("", |authority| authority.as_str());
+            connector.connect(&Destination::from_authority(authority)).await.map(TokioIo::new)
         })
     }
 }
 
 /// A TLS connection that hyper can pool.
-pub(crate) struct Stream(Box<TlsStream<TcpStream>>);
+pub(crate) struct Stream(Box<TlsStream<Box<dyn NodeStream>>>);
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {

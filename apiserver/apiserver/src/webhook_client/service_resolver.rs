@@ -9,6 +9,7 @@ use registry::{ListOptions, ReadAt, Registry};
 use serde_json::{Map, Value};
 
 use super::dial::is_routable;
+use crate::egress::Destination;
 
 /// A port of a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,8 +49,8 @@ impl ServiceReference {
         format!("{}.{}.svc", self.name, self.namespace)
     }
 
-    /// Returns the `host:port` of a random ready endpoint, from local state.
-    pub(crate) async fn resolve(&self, registry: &Registry) -> Result<String, Unresolved> {
+    /// Returns a random ready endpoint, from local state.
+    pub(crate) async fn resolve(&self, registry: &Registry) -> Result<Destination, Unresolved> {
         let catalog = registry.catalog().snapshot();
         let kind = |group, resource| catalog.stored_kind(group, resource).ok_or_else(ApiError::no_such_path);
         let (services, slices) = (kind("", "services")?, kind("discovery.k8s.io", "endpointslices")?);
@@ -58,11 +59,8 @@ impl ServiceReference {
             stored => registry::decode(services, &stored?).await?,
         };
         if service["spec"]["type"] == "ExternalName" {
-            return Ok(format!(
-                "{}:{}",
-                service["spec"]["externalName"].as_str().unwrap_or_default(),
-                self.port
-            ));
+            let name = service["spec"]["externalName"].as_str().unwrap_or_default();
+            return Ok(Destination { address: format!("{name}:{}", self.port), node: None });
         }
         let port = items(&service["spec"]["ports"]).find(|port| port["port"] == self.port && is_tcp(port));
         let port_name = name_of(port.ok_or_else(|| Unresolved::Port(self.port, self.name.clone()))?);
@@ -78,7 +76,7 @@ impl ServiceReference {
         for slice in stored.iter().cycle().skip(random % stored.len()).take(stored.len()) {
             let ready = ready_addresses(&registry::decode(slices, slice).await?, port_name);
             if let Some(address) = ready.get(random / stored.len() % ready.len().max(1)) {
-                return Ok(address.to_string());
+                return Ok(address.clone());
             }
         }
         Err(Unresolved::Endpoints { name: self.name.clone(), port_name: port_name.to_owned() })
@@ -97,16 +95,18 @@ fn is_tcp(port: &Value) -> bool {
     port["protocol"].as_str().is_none_or(|protocol| protocol == "TCP")
 }
 
-fn ready_addresses(slice: &Value, port_name: &str) -> Vec<SocketAddr> {
+fn ready_addresses(slice: &Value, port_name: &str) -> Vec<Destination> {
     let port = items(&slice["ports"]).find(|port| name_of(port) == port_name);
     let Some(port) = port.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else {
         return Vec::new();
     };
     items(&slice["endpoints"])
         .filter(|endpoint| endpoint["conditions"]["ready"] != false)
-        .filter_map(|endpoint| endpoint["addresses"][0].as_str()?.parse().ok())
-        .filter(|ip| is_routable(*ip))
-        .map(|ip| SocketAddr::new(ip, port))
+        .filter_map(|endpoint| {
+            let ip = endpoint["addresses"][0].as_str()?.parse().ok().filter(|ip| is_routable(*ip))?;
+            let node = endpoint["nodeName"].as_str().map(str::to_owned);
+            Some(Destination { address: SocketAddr::new(ip, port).to_string(), node })
+        })
         .collect()
 }
 
@@ -121,12 +121,12 @@ mod tests {
         let slice = json!({
             "ports": [{"name": "metrics", "port": 80}, {"name": "https", "port": 8443}],
             "endpoints": [
-                {"addresses": ["10.0.0.1"]},
+                {"addresses": ["10.0.0.1"], "nodeName": "n1"},
                 {"addresses": ["10.0.0.2"], "conditions": {"ready": false}},
                 {"addresses": ["169.254.169.254"], "conditions": {"ready": true}},
             ],
         });
-        assert_eq!(ready_addresses(&slice, "https"), [SocketAddr::from(([10, 0, 0, 1], 8443))]);
+        assert_eq!(ready_addresses(&slice, "https"), [Destination::from_authority("n1@10.0.0.1:8443")]);
         assert!(ready_addresses(&slice, "").is_empty());
     }
 }

@@ -364,3 +364,29 @@ async fn webhook_converts_objects_stored_in_different_versions() {
         assert_eq!(specs, json!([{field: 1}, {field: 2}]));
     }
 }
+
+#[tokio::test]
+async fn namespace_of_a_cluster_scoped_object_is_dropped() {
+    let mut definition = crd(json!({}));
+    definition["spec"]["scope"] = json!("Cluster");
+    let api = start(&definition).await;
+    for (collection, api_version, kind) in [
+        ("/apis/example.com/v1/widgets", "example.com/v1", "Widget"),
+        ("/apis/rbac.authorization.k8s.io/v1/clusterroles", "rbac.authorization.k8s.io/v1", "ClusterRole"),
+    ] {
+        let named = |name| json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "namespace": "default"}});
+        let (a, b) = (format!("{collection}/a"), format!("{collection}/b?fieldManager=t"));
+        let created = api.post(collection, &named("a")).await.expect(201);
+        let mut update = created.clone();
+        update["metadata"]["namespace"] = json!("default");
+        for stored in [
+            created,
+            api.put(&a, &update).await.expect(200),
+            api.merge(&a, &named("a")).await,
+            api.patch(&b, APPLY, &named("b")).await.expect(201),
+            api.patch(&b, APPLY, &named("b")).await.expect(200),
+        ] {
+            assert_eq!(stored["metadata"].get("namespace"), None, "{stored}");
+        }
+    }
+}

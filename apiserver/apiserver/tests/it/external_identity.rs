@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::api::{Api, send_as};
 
-/// Knows the token `open-sesame`, and lets `jo` do anything but create.
+/// Knows the token `open-sesame`, lets `jo` do anything but create, and lets `mo` patch.
 struct Provider;
 
 #[async_trait]
@@ -31,7 +31,7 @@ impl AuthorizerChain for Provider {
     async fn authorize(&self, attributes: &Attributes<'_>, built_in: Decision, _: Timestamp) -> Decision {
         match (attributes.user.name.as_str(), attributes.verb) {
             ("jo", "create") => Decision::Deny("not jo".to_owned()),
-            ("jo", _) => Decision::Allow(String::new()),
+            ("jo", _) | ("mo", "patch") => Decision::Allow(String::new()),
             _ => built_in,
         }
     }
@@ -59,6 +59,24 @@ async fn providers_decide_requests_reviews_impersonation_and_create_on_update() 
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}}).to_string();
     let apply = [("content-type", "application/apply-patch+yaml")];
     send_as(&jo, Method::PATCH, &format!("{maps}/a?fieldManager=t"), &apply, &map).await.expect(403);
+
+    // The chain lets `jo` escalate and bind, but not `mo`.
+    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
+    api.post(&format!("{rbac}/roles"), &json!({"metadata": {"name": "r"}})).await.expect(201);
+    let role_ref =
+        json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"});
+    api.post(&format!("{rbac}/rolebindings"), &json!({"metadata": {"name": "r"}, "roleRef": role_ref}))
+        .await
+        .expect(201);
+    let rules = json!({"rules": [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]}]});
+    for (resource, patch) in
+        [("roles", rules), ("rolebindings", json!({"subjects": [{"kind": "User", "name": "al"}]}))]
+    {
+        let (path, merge) =
+            (format!("{rbac}/{resource}/r"), [("content-type", "application/merge-patch+json")]);
+        send_as(&api.user("mo"), Method::PATCH, &path, &merge, &patch.to_string()).await.expect(403);
+        send_as(&jo, Method::PATCH, &path, &merge, &patch.to_string()).await.expect(200);
+    }
 
     let review =
         json!({"spec": {"user": "jo", "resourceAttributes": {"verb": "create", "resource": "pods"}}});

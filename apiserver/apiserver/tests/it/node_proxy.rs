@@ -40,6 +40,9 @@ impl NodeDialer for Echo {
 
 fn respond(mut request: Request<hyper::body::Incoming>) -> Result<Response<Body>, std::convert::Infallible> {
     assert_eq!(request.headers().get("authorization"), None);
+    if request.method() == Method::CONNECT {
+        return Ok(tunnel(request));
+    }
     let path = request.uri().to_string();
     if !request.headers().contains_key("upgrade") {
         return Ok(Response::new(Body::from(format!("log of {path}"))));
@@ -59,6 +62,20 @@ fn respond(mut request: Request<hyper::body::Incoming>) -> Result<Response<Body>
     response.headers_mut().insert("upgrade", HeaderValue::from_static("websocket"));
     response.headers_mut().insert("connection", HeaderValue::from_static("Upgrade"));
     Ok(response)
+}
+
+/// Accepts a tunnel to port 80, behind which a pod responds with the address.
+fn tunnel(request: Request<hyper::body::Incoming>) -> Response<Body> {
+    if request.uri().port_u16() != Some(80) {
+        return Response::builder().status(502).body(Body::from("connection refused")).expect("a response");
+    }
+    let address = request.uri().to_string();
+    tokio::spawn(async move {
+        let stream = hyper::upgrade::on(request).await.expect("an upgrade");
+        let pod = service_fn(|_| async { Ok::<_, io::Error>(Response::new(Body::from(address.clone()))) });
+        hyper::server::conn::http1::Builder::new().serve_connection(stream, pod).await
+    });
+    Response::new(Body::empty())
 }
 
 /// Returns the token of a new service account with administrator rights.
@@ -171,6 +188,20 @@ async fn client_certificate_is_presented_only_to_the_kubelet_port() {
     api.merge("/api/v1/nodes/n2/status", &status).await;
     let rejected = api.get("/api/v1/nodes/https:n2:6443/proxy/api/v1/secrets").await.expect(400);
     assert_eq!(rejected["message"], "address not allowed");
+}
+
+#[tokio::test]
+async fn pods_are_reached_through_their_kubelet() {
+    let (api, _) = with_pod().await;
+    let pod = "/api/v1/namespaces/default/pods/p";
+    api.merge(
+        &format!("{pod}/status"),
+        &json!({"status": {"podIP": "192.0.2.9", "podIPs": [{"ip": "192.0.2.9"}]}}),
+    )
+    .await;
+    assert_eq!(api.get(&format!("{pod}:80/proxy/")).await.bytes, "192.0.2.9:80");
+    let refused = api.get(&format!("{pod}:81/proxy/")).await.expect(503);
+    assert_eq!(refused["message"], "error trying to reach service: 192.0.2.9:81: connection refused");
 }
 
 #[tokio::test]

@@ -101,4 +101,12 @@ async fn webhook_before_rbac_denies_matching_requests_and_fails_closed() {
     assert_eq!(decide(&chain, &jo, "secrets", allow(), 0).await, Decision::Deny("no".to_owned()));
     server.set("/review", json!({"status": {"allowed": false}}));
     assert!(decide(&chain, &jo, "secrets", allow(), 90).await.allowed());
+
+    server.fail();
+    chain.reload(&complete).await.expect("the same configuration");
+    assert!(chain.reload("kind: Other").await.is_err());
+    assert!(!decide(&chain, &jo, "secrets", allow(), 90).await.allowed());
+    let built_in = config(json!([{"type": "Node", "name": "node"}, {"type": "RBAC", "name": "rbac"}]));
+    chain.reload(&built_in).await.expect("a configuration without the webhook");
+    assert!(decide(&chain, &jo, "secrets", allow(), 90).await.allowed());
 }

@@ -32,6 +32,10 @@ pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPol
 struct ValidatingPolicyStrategy;
 
 impl Strategy for ValidatingPolicyStrategy {
+    fn validation_is_expensive(&self) -> bool {
+        true
+    }
+
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
         match type_name {
             "ValidatingAdmissionPolicySpec" => set_if_absent(fields, "failurePolicy", "Fail"),
@@ -67,6 +71,10 @@ impl Strategy for ValidatingPolicyStrategy {
 struct MutatingPolicyStrategy;
 
 impl Strategy for MutatingPolicyStrategy {
+    fn validation_is_expensive(&self) -> bool {
+        true
+    }
+
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
         match type_name {
             "MutatingAdmissionPolicySpec" => set_if_absent(fields, "failurePolicy", "Fail"),

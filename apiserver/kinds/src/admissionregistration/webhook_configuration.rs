@@ -29,6 +29,10 @@ pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingWebhookConfi
 struct WebhookConfigurationStrategy;
 
 impl Strategy for WebhookConfigurationStrategy {
+    fn validation_is_expensive(&self) -> bool {
+        true
+    }
+
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
         match type_name {
             "ValidatingWebhook" => set_webhook_defaults(fields),

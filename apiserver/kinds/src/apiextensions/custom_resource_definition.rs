@@ -32,6 +32,10 @@ const APPROVAL: &str = "api-approved.kubernetes.io";
 struct CustomResourceDefinitionStrategy;
 
 impl Strategy for CustomResourceDefinitionStrategy {
+    fn validation_is_expensive(&self) -> bool {
+        true
+    }
+
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
         match type_name {
             "CustomResourceDefinitionSpec" => {

@@ -14,7 +14,7 @@ use super::validation::shown;
 use crate::field_ref::FieldRef;
 use crate::json::list;
 
-const KEYWORD: &str = "x-kubernetes-validations";
+pub(super) const KEYWORD: &str = "x-kubernetes-validations";
 /// Maximum estimated cost of one expression, and of all expressions of a schema.
 const EXPRESSION_COST_MAX: u64 = 10_000_000;
 const SCHEMA_COST_MAX: u64 = 100_000_000;

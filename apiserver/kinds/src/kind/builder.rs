@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::conversion::Conversion;
 use crate::kind::{Deletion, GarbageCollectionPolicy, Kind, ScalePaths, Scope, Subresource};
+use crate::lazy_schema::LazySchema;
 use crate::name_rule::NameRule;
 use crate::schema::{self, OpenApiSource};
 use crate::selectable_field::SelectableField;
@@ -52,9 +53,9 @@ impl Kind {
             deprecation_warning: None,
             definition: None,
             schema: schema::schemaless().clone(),
-            openapi: custom_openapi(Arc::new(
+            openapi: constant_openapi(
                 json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
-            )),
+            ),
             strategy: Arc::new(PlainStrategy),
             gvk,
         })
@@ -131,12 +132,14 @@ impl KindBuilder {
 
     /// Sets the OpenAPI v3 schema published for the kind. `apiVersion`, `kind` and `metadata` are added to
     /// it.
-    pub fn openapi_schema(self, schema: Value) -> Self {
-        self.shared_openapi_schema(Arc::new(schema))
+    pub fn openapi_schema(mut self, schema: Value) -> Self {
+        self.0.openapi = constant_openapi(schema);
+        self
     }
 
-    pub(crate) fn shared_openapi_schema(mut self, schema: Arc<Value>) -> Self {
-        self.0.openapi = custom_openapi(schema);
+    /// Like [`Self::openapi_schema`], but retains only `lazy`, which must decode to `schema`.
+    pub(crate) fn lazy_openapi_schema(mut self, schema: &Value, lazy: Arc<LazySchema>) -> Self {
+        self.0.openapi = OpenApiSource::Custom { schema: lazy, hash: content_hash(schema) };
         self
     }
 
@@ -216,8 +219,15 @@ impl KindBuilder {
     }
 }
 
-fn custom_openapi(schema: Arc<Value>) -> OpenApiSource {
+fn constant_openapi(schema: Value) -> OpenApiSource {
+    OpenApiSource::Custom {
+        hash: content_hash(&schema),
+        schema: Arc::new(LazySchema::new(move || schema.clone())),
+    }
+}
+
+fn content_hash(schema: &Value) -> u64 {
     let mut hasher = DefaultHasher::new();
     schema.hash(&mut hasher);
-    OpenApiSource::Custom { schema, hash: hasher.finish() }
+    hasher.finish()
 }

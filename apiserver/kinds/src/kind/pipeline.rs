@@ -149,6 +149,11 @@ impl Kind {
         }
     }
 
+    /// Returns whether validating even a small object can take long.
+    pub fn validation_is_expensive(&self) -> bool {
+        self.strategy.validation_is_expensive()
+    }
+
     /// Returns the `Warning` headers for a create (`old` is `None`) or an update of the main resource.
     pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
         self.strategy.warnings(new, old)

@@ -44,7 +44,7 @@ impl Dialect {
                     let name = custom_definition_name(&kind.gvk);
                     generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ListMeta>();
                     let list = kind.group_version().with_kind(&kind.list_kind);
-                    custom.push((name.clone(), self.custom_definition(kind, schema)));
+                    custom.push((name.clone(), self.custom_definition(kind, &schema.to_value())));
                     custom.push((custom_definition_name(&list), self.list_definition(&list, kind, &name)));
                     name
                 }

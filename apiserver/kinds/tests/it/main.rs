@@ -5,6 +5,7 @@ mod catalog;
 mod columns;
 mod conversion;
 mod custom_kinds;
+mod custom_resource_definitions;
 mod defaults;
 mod openapi;
 mod prepare;

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::files;
 
-/// How often the authentication configuration is checked for changes.
+/// How often configuration files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Args, Clone, Debug)]
@@ -66,6 +66,7 @@ pub(crate) struct IdentityArgs {
     #[arg(long, value_name = "DURATION", default_value = "2m")]
     authentication_token_webhook_cache_ttl: SignedDuration,
     /// AuthorizationConfiguration file that places webhooks before or after the Node and RBAC authorizers.
+    /// Changes are applied without a restart.
     #[arg(long, value_name = "FILE", conflicts_with = "authorization_webhook_config_file")]
     authorization_config: Option<PathBuf>,
     /// Kubeconfig file of a webhook that is asked about requests that RBAC does not allow.
@@ -91,8 +92,20 @@ pub(crate) struct Identity {
     pub(crate) token_authenticators: Vec<Arc<dyn TokenAuthenticator>>,
     pub(crate) authorizer_chain: Option<Arc<dyn AuthorizerChain>>,
     pub(crate) pod_security: PodSecurityConfig,
-    /// The issuers to reload, their file, and its content at startup.
-    reloaded: Option<(Arc<Oidc>, PathBuf, String)>,
+    reloaded: Vec<ReloadedFile>,
+}
+
+/// A configuration file whose changes are applied without a restart.
+struct ReloadedFile {
+    provider: Provider,
+    path: PathBuf,
+    /// The content at startup.
+    text: String,
+}
+
+enum Provider {
+    Issuers(Arc<Oidc>),
+    Authorizers(Arc<Authorizers>),
 }
 
 fn invalid(flag: &str, path: &Path) -> String {
@@ -108,7 +121,11 @@ impl IdentityArgs {
             let oidc =
                 Arc::new(Oidc::from_config(&text).with_context(|| invalid("authentication-config", path))?);
             identity.token_authenticators.push(oidc.clone());
-            identity.reloaded = Some((oidc, path.clone(), text));
+            identity.reloaded.push(ReloadedFile {
+                provider: Provider::Issuers(oidc),
+                path: path.clone(),
+                text,
+            });
         }
         if self.oidc_issuer_url.is_some() {
             let oidc = Oidc::from_flags(self.oidc_flags()?).context("invalid --oidc-* flags")?;
@@ -124,9 +141,15 @@ impl IdentityArgs {
             identity.token_authenticators.push(Arc::new(webhook));
         }
         if let Some(path) = &self.authorization_config {
-            let chain = Authorizers::from_config(&files::read_to_string(path)?).await;
-            identity.authorizer_chain =
-                Some(Arc::new(chain.with_context(|| invalid("authorization-config", path))?));
+            let text = files::read_to_string(path)?;
+            let chain = Authorizers::from_config(&text).await;
+            let chain = Arc::new(chain.with_context(|| invalid("authorization-config", path))?);
+            identity.authorizer_chain = Some(chain.clone());
+            identity.reloaded.push(ReloadedFile {
+                provider: Provider::Authorizers(chain),
+                path: path.clone(),
+                text,
+            });
         }
         if let Some(path) = &self.authorization_webhook_config_file {
             let chain = Authorizers::with_webhook(
@@ -162,20 +185,35 @@ impl IdentityArgs {
 }
 
 impl Identity {
-    /// Applies changes to the authentication configuration until dropped.
+    /// Applies changes to the authentication and authorization configurations until dropped.
     pub(crate) async fn reload(&self) -> Infallible {
-        let Some((oidc, path, text)) = &self.reloaded else { return std::future::pending().await };
-        let mut seen = Ok(text.clone());
+        futures::future::join_all(self.reloaded.iter().map(ReloadedFile::follow)).await;
+        std::future::pending().await
+    }
+}
+
+impl ReloadedFile {
+    async fn follow(&self) {
+        let (path, mut seen) = (self.path.display(), Ok(self.text.clone()));
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            let found = tokio::fs::read_to_string(path).await.map_err(|error| error.to_string());
+            let found = tokio::fs::read_to_string(&self.path).await.map_err(|error| error.to_string());
             if found == seen {
                 continue;
             }
-            match found.clone().and_then(|text| oidc.reload(&text).map_err(|error| error.to_string())) {
-                Ok(()) => tracing::info!(path = %path.display(), "reloaded authentication config"),
+            let applied = match (&found, &self.provider) {
+                (Ok(text), Provider::Issuers(issuers)) => {
+                    issuers.reload(text).map_err(|error| error.to_string())
+                }
+                (Ok(text), Provider::Authorizers(chain)) => {
+                    chain.reload(text).await.map_err(|error| error.to_string())
+                }
+                (Err(error), _) => Err(error.clone()),
+            };
+            match applied {
+                Ok(()) => tracing::info!(%path, "reloaded config"),
                 Err(error) => {
-                    tracing::error!(path = %path.display(), error, "failed to reload authentication config; keeping the previous one")
+                    tracing::error!(%path, error, "failed to reload config; keeping the previous one")
                 }
             }
             seen = found;

@@ -12,6 +12,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
+use crate::server::channels::Framing;
 use crate::server::query::Query;
 use crate::server::response::HttpError;
 
@@ -35,8 +36,12 @@ pub(super) fn ports(query: &Query) -> Result<Vec<u16>, HttpError> {
 }
 
 /// Forwards one connection to each port, until the client or all of the connections have closed.
-pub(super) async fn serve<S, C, F>(socket: WebSocketStream<S>, ports: &[u16], dial: impl Fn(u16) -> F)
-where
+pub(super) async fn serve<S, C, F>(
+    socket: WebSocketStream<S>,
+    framing: Framing,
+    ports: &[u16],
+    dial: impl Fn(u16) -> F,
+) where
     S: AsyncRead + AsyncWrite + Unpin,
     C: AsyncRead + AsyncWrite,
     F: Future<Output = Result<C, String>>,
@@ -44,7 +49,7 @@ where
     let (sink, mut source) = socket.split();
     let sink = &Mutex::new(sink);
     let send = move |channel: u8, data: &[u8]| {
-        let message = Message::Binary([&[channel][..], data].concat().into());
+        let message = framing.encode(Some(channel), data);
         async move { sink.lock().await.send(message).await.is_ok() }
     };
     let (mut inputs, mut forwards) = (Vec::new(), Vec::new());
@@ -89,6 +94,7 @@ where
                 Message::Close(_) => return,
                 _ => continue,
             };
+            let Some(data) = framing.decode(data) else { return };
             let channel = data.first().filter(|channel| **channel % 2 == 0);
             if let Some(input) = channel.and_then(|channel| inputs.get(usize::from(channel / 2))) {
                 // Data for a closed connection is dropped.
@@ -124,7 +130,12 @@ mod tests {
         let connection = parking_lot::Mutex::new(Some(connection));
         let dial =
             |port| std::future::ready(connection.lock().take_if(|_| port == 258).ok_or("refused".to_owned()));
-        let server = serve(WebSocketStream::from_raw_socket(ours, Role::Server, None).await, &[1, 258], dial);
+        let server = serve(
+            WebSocketStream::from_raw_socket(ours, Role::Server, None).await,
+            Framing::Binary,
+            &[1, 258],
+            dial,
+        );
         let mut client = WebSocketStream::from_raw_socket(theirs, Role::Client, None).await;
         client.send(Message::Binary(Bytes::from_static(b"\x02a"))).await?;
         let pod = async move {

@@ -66,7 +66,7 @@ async fn read(
     namespace: &str,
     reference: &Value,
 ) -> Result<Vec<Arc<Value>>, ApiError> {
-    let (lookup, stored) = (&context.server.lookup, kind.storage_resource());
+    let (lookup, stored) = (context.server.lookup, kind.storage_resource());
     let mut found: Vec<_> = match text(&reference["name"]) {
         "" => {
             let selector =
@@ -98,7 +98,7 @@ async fn may_read(
     let resource = kind(&context.call.catalog, policy).ok().flatten().map_or("*", |kind| &kind.plural);
     let target = ResourceTarget { group, version, resource, namespace, name, ..ResourceTarget::default() };
     let attributes = Attributes { user: &context.call.user, verb, target: Target::Resource(target) };
-    context.server.authorize(&attributes).await.allowed()
+    context.server.authorizer.authorize(&attributes, context.call.now).await.allowed()
 }
 
 /// Rejects a policy or a binding whose author may not read its parameters, which its messages could reveal.

@@ -1,0 +1,132 @@
+//! TCP connections from the API server to pods. The upstream counterpart is the `cluster` egress of
+//! `k8s.io/apiserver/pkg/server/egressselector`, with the kubelet in place of a Konnectivity agent.
+//!
+//! A master's host needs no route to pod IPs: it sends an HTTP `CONNECT` to the kubelet of the pod's node, over the
+//! mutually authenticated connection that logs and exec use. It dials the address itself if there is no node, or if
+//! the kubelet is unreachable or has no tunnel, as in earlier releases.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::BoxError;
+use axum::body::Body;
+use http::header::HOST;
+use http::{Request, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use registry::{ReadAt, Registry};
+use tokio::net::TcpStream;
+
+use crate::node_proxy::{NodeDialer, NodeStream, kubelet_address};
+
+/// Time after which a direct connection is tried alongside a tunnel that is still opening.
+const FALLBACK_DELAY: Duration = Duration::from_secs(1);
+const ERROR_BYTES_MAX: usize = 1024;
+
+/// The target of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Destination {
+    /// `host:port`
+    pub(crate) address: String,
+    /// The node of the pod that has the address, if any.
+    pub(crate) node: Option<String>,
+}
+
+impl Destination {
+    /// Returns a URI authority with the node as its user, by which a connection pool tells destinations apart.
+    pub(crate) fn to_authority(&self) -> String {
+        self.node.as_ref().map_or_else(|| self.address.clone(), |node| format!("{node}@{}", self.address))
+    }
+
+    pub(crate) fn from_authority(authority: &str) -> Destination {
+        let (node, address) = authority.split_once('@').unzip();
+        Destination { address: address.unwrap_or(authority).to_owned(), node: node.map(str::to_owned) }
+    }
+}
+
+/// Opens connections. The default has no kubelet client and dials only directly.
+#[derive(Clone, Default)]
+pub(crate) struct Egress {
+    kubelets: Option<(Arc<Registry>, Arc<dyn NodeDialer>)>,
+}
+
+type Dialed = io::Result<Box<dyn NodeStream>>;
+
+impl Egress {
+    pub(crate) fn new(registry: Arc<Registry>, nodes: Option<Arc<dyn NodeDialer>>) -> Egress {
+        Egress { kubelets: nodes.map(|nodes| (registry, nodes)) }
+    }
+
+    /// Connects to `destination`. The caller applies the timeout.
+    pub(crate) async fn dial(&self, Destination { address, node }: &Destination) -> Dialed {
+        let (Some((registry, dialer)), Some(node)) = (&self.kubelets, node) else {
+            return dial_directly(address).await;
+        };
+        let mut tunnel = Box::pin(open_tunnel(registry, dialer.as_ref(), node, address));
+        let mut direct = Box::pin(dial_directly(address));
+        let tunneled = match tokio::time::timeout(FALLBACK_DELAY, &mut tunnel).await {
+            Ok(tunneled) => tunneled,
+            Err(_) => tokio::select! {
+                tunneled = &mut tunnel => tunneled,
+                dialed = &mut direct => return match dialed {
+                    Err(error) => tunnel.await.unwrap_or_else(|no_tunnel| Err(both(&error, node, &no_tunnel))),
+                    connected => connected,
+                },
+            },
+        };
+        match tunneled {
+            Ok(dialed) => dialed,
+            Err(no_tunnel) => direct.await.map_err(|error| both(&error, node, &no_tunnel)),
+        }
+    }
+}
+
+fn both(direct: &io::Error, node: &str, tunnel: &BoxError) -> io::Error {
+    io::Error::new(
+        direct.kind(),
+        format!("{direct} (no tunnel through the kubelet of node {node}: {tunnel})"),
+    )
+}
+
+async fn dial_directly(address: &str) -> Dialed {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}
+
+/// Returns the outcome of the kubelet's attempt to connect, which is final, or the reason why it made none.
+async fn open_tunnel(
+    registry: &Registry,
+    dialer: &dyn NodeDialer,
+    node: &str,
+    address: &str,
+) -> Result<Dialed, BoxError> {
+    let catalog = registry.catalog().snapshot();
+    let nodes = catalog.stored_kind("", "nodes").ok_or("nodes are not served")?;
+    let stored = registry.get(nodes, "", node, ReadAt::Any).await?;
+    let kubelet = kubelet_address(&registry::decode(nodes, &stored).await?)?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(dialer.dial(&kubelet).await?)).await?;
+    let exchange = async {
+        let request = Request::connect(address).header(HOST, address).body(Body::empty())?;
+        let response = sender.send_request(request).await?;
+        match response.status() {
+            StatusCode::OK => {
+                let stream = TokioIo::new(hyper::upgrade::on(response).await?);
+                Ok::<Dialed, BoxError>(Ok(Box::new(stream)))
+            }
+            StatusCode::BAD_GATEWAY => {
+                let reason = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await?.to_bytes();
+                Ok(Err(io::Error::other(String::from_utf8_lossy(&reason).into_owned())))
+            }
+            status => Err(format!("unexpected status {status}").into()),
+        }
+    };
+    tokio::pin!(exchange);
+    tokio::select! {
+        result = &mut exchange => result,
+        // The connection completes when it hands over its stream.
+        _ = connection.with_upgrades() => exchange.await,
+    }
+}
