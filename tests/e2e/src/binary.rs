@@ -41,7 +41,7 @@ impl Output {
 }
 
 /// Returns Cargo's target directory, derived from the path of the test executable.
-pub(crate) fn target_dir() -> Result<PathBuf> {
+pub fn target_dir() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     own.ancestors()
         .find(|dir| dir.file_name().is_some_and(|name| name == "debug" || name == "release"))

@@ -143,6 +143,24 @@ pub(crate) fn wait_for_event(kubectl: &Kubectl, kind: &str, reason: &str) -> Res
     })
 }
 
+/// Returns the path of a file in `testdata`.
+pub(crate) fn testdata(name: &str) -> String {
+    format!("{}/testdata/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Returns the manifests in a file of `testdata`, with each `$NAME` replaced by its value.
+pub(crate) fn manifests(name: &str, variables: &[(&str, &str)]) -> Result<String> {
+    let text = std::fs::read_to_string(testdata(name))?;
+    Ok(variables.iter().fold(text, |text, (name, value)| text.replace(&format!("${name}"), value)))
+}
+
+/// Applies `manifests` and expects a rejection that contains `reason`.
+pub(crate) fn expect_rejection(kubectl: &Kubectl, manifests: &str, reason: &str) -> Result<()> {
+    let error = kubectl.run_with_input(&["apply", "-f", "-"], manifests)?.rejected()?;
+    ensure!(error.contains(reason), "expected {reason:?} in: {error}");
+    Ok(())
+}
+
 /// Returns the body of an HTTP GET.
 pub(crate) fn fetch(url: &str) -> Result<String> {
     let output = Command::new("curl").args(["-sS", "--max-time", "3", url]).output()?;

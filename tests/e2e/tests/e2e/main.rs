@@ -9,8 +9,10 @@ mod containers;
 mod controller_process;
 mod controllers;
 mod drills;
+mod ecosystem;
 mod etcdctl;
 mod examples;
+mod extensions;
 mod fixtures;
 mod ha;
 mod history;
@@ -31,7 +33,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use e2e::{Scenario, eventually, host_state, run_all};
+use e2e::{Scenario, eventually, host_state, is_acceptance, run_all};
 use parking_lot::Mutex;
 
 /// The host state before the first scenario.
@@ -68,6 +70,11 @@ fn main() -> ExitCode {
     scenarios.extend(kubelet::SCENARIOS.iter());
     scenarios.extend(containers::SCENARIOS.iter());
     scenarios.extend(admission::SCENARIOS.iter());
+    scenarios.extend(extensions::SCENARIOS.iter());
+    // These download and build other projects' programs, which takes too long for `make test`.
+    if is_acceptance() {
+        scenarios.extend(ecosystem::SCENARIOS.iter());
+    }
     scenarios.extend(controllers::SCENARIOS.iter());
     scenarios.extend(workloads::SCENARIOS.iter());
     scenarios.extend(examples::SCENARIOS.iter());

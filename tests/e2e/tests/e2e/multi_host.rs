@@ -176,6 +176,13 @@ fn three_masters_and_a_worker() -> Result<()> {
         Ok(())
     })?;
 
+    // Masters have no route to pod IPs here, so they need the kubelet's tunnel.
+    kubectl.apply(&pod("web", &image, &["httpd", "-f", "-p", "8080", "-h", "/var/www"], &json!({})))?;
+    eventually("a master reaches a pod", READY, || {
+        kubectl.ok(&["get", "--raw", "/api/v1/namespaces/default/pods/web:8080/proxy/"])
+    })?;
+    kubectl.ok(&["delete", "pod", "web", "--grace-period=1", "--timeout=60s"])?;
+
     // The cluster survives the loss of the first master, which rejoins with its original command line.
     drop(first);
     eventually("the remaining masters accept writes", READY, || {
