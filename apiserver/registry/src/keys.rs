@@ -4,7 +4,7 @@
 //! because no component contains a slash (callers validate names).
 
 use apimachinery::GroupResource;
-use store_api::KeyRange;
+use store_api::{Key, KeyRange};
 
 /// Key segment of the core group, whose name is empty. It cannot collide: custom groups contain a dot, and
 /// groups without one are reserved by Kubernetes.
@@ -54,9 +54,19 @@ pub fn collection_range(resource: &GroupResource, namespace: &str) -> KeyRange {
 /// Splits `key` into namespace and name, or returns `None` if it belongs to another resource. The namespace
 /// is empty for cluster-scoped resources.
 pub fn parse_object_key<'a>(resource: &GroupResource, key: &'a [u8]) -> Option<(&'a str, &'a str)> {
-    let rest = key.strip_prefix(resource_prefix(resource).as_bytes())?;
+    split_object_key(&resource_prefix(resource), key)
+}
+
+/// Like [`parse_object_key`], given the resource's prefix.
+pub(crate) fn split_object_key<'a>(prefix: &str, key: &'a [u8]) -> Option<(&'a str, &'a str)> {
+    let rest = key.strip_prefix(prefix.as_bytes())?;
     let rest = std::str::from_utf8(rest).ok()?;
     Some(rest.split_once('/').unwrap_or(("", rest)))
+}
+
+/// Returns the smallest key greater than `key`.
+pub(crate) fn successor(key: &[u8]) -> Key {
+    [key, &[0]].concat().into()
 }
 
 #[cfg(test)]

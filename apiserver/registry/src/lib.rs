@@ -16,7 +16,8 @@
 //!
 //! # Out of scope
 //! HTTP, authorization and admission plugins (called through [`AdmissionHook`]). There is no watch cache:
-//! reads and watches are served directly from the local store member.
+//! objects are read directly from the local store member, and `selector_index` holds only their keys and
+//! attributes.
 //!
 //! Start reading at [`keys`], [`codec`] and [`registry`]. Each operation has its own module.
 
@@ -39,6 +40,8 @@ pub mod options;
 pub mod registry;
 mod resources;
 mod selection;
+mod selector_attributes;
+mod selector_index;
 pub mod store_errors;
 mod ttl_leases;
 mod update;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use apimachinery::ApiError;
 use bytes::Bytes;
 use kinds::Kind;
-use store_api::{KeyRange, KeyValue, Range, ReadError, Revision, WatchRequest};
+use store_api::{KeyRange, Range, ReadError, Revision, WatchRequest};
 
 use crate::codec::StoredObject;
 use crate::continue_token::{ContinueToken, list_expiry};
@@ -15,6 +15,7 @@ use crate::keys;
 use crate::options::{ListOptions, ReadAt, WatchFrom, WatchOptions};
 use crate::registry::{READ_TIMEOUT, Registry, key_of, namespace_of};
 use crate::selection::{Selection, YIELD_INTERVAL};
+use crate::selector_index::SelectorIndex;
 use crate::store_errors;
 use crate::watch::{ApiWatch, WatchStart};
 
@@ -72,8 +73,8 @@ impl Registry {
         if let Some(token) = token.as_ref().filter(|token| token.is_expired(now)) {
             return Err(token.expired());
         }
-        let prefix = keys::collection_prefix(&selection.resource, &selection.namespace);
-        let mut range = selection.range();
+        let prefix = keys::collection_prefix(&kind.storage_resource(), namespace_of(kind, namespace));
+        let mut range = selection.range().clone();
         let mut pinned = None;
         match &token {
             Some(token) => {
@@ -93,7 +94,19 @@ impl Registry {
         if let Some(revision) = pinned {
             self.check_same_namespace(namespace_of(kind, namespace), revision)?;
         }
-        let page = self.scan(&selection, range, pinned, options.limit, token.as_ref()).await?;
+        let selected = match self.index_for(kind, &selection) {
+            Some(index) => index.list(&selection, range.clone(), pinned, options.limit).await,
+            None => None,
+        };
+        let page = match selected {
+            Some(selected) => Scanned {
+                items: selected.kvs.iter().map(|kv| StoredObject::from_kv(kv)).collect(),
+                revision: selected.revision,
+                next: selected.kvs.last().filter(|_| selected.has_more).map(|kv| keys::successor(&kv.key)),
+                remaining: None,
+            },
+            None => self.scan(&selection, range, pinned, options.limit, token.as_ref()).await?,
+        };
         let until = token.and_then(|token| token.until).unwrap_or_else(|| list_expiry(now));
         let next = page.next.map(|key| ContinueToken {
             revision: Some(page.revision),
@@ -106,6 +119,10 @@ impl Registry {
             continue_token: next.map(|token| token.encode()),
             remaining: page.remaining,
         })
+    }
+
+    fn index_for(&self, kind: &Arc<Kind>, selection: &Selection) -> Option<Arc<SelectorIndex>> {
+        selection.is_indexed().then(|| self.selector_indexes.get(&self.store, self.catalog(), kind))
     }
 
     /// Scans `range` at a single revision until `limit` objects match.
@@ -138,7 +155,7 @@ impl Registry {
                     return Ok(Scanned {
                         items,
                         revision: at,
-                        next: (left > 0).then(|| after(kv)),
+                        next: (left > 0).then(|| keys::successor(&kv.key)),
                         remaining: (left > 0 && whole).then_some(left),
                     });
                 }
@@ -147,7 +164,7 @@ impl Registry {
                 }
             }
             match result.kvs.last() {
-                Some(last) if result.more && in_page > 0 => range.start = after(last),
+                Some(last) if result.more && in_page > 0 => range.start = keys::successor(&last.key),
                 _ => return Ok(Scanned { items, revision: at, next: None, remaining: None }),
             }
         }
@@ -167,7 +184,9 @@ impl Registry {
             ..ListOptions::default()
         };
         let selection = self.selection(kind, namespace, &list)?;
-        let range = selection.range();
+        let range = selection.range().clone();
+        let index = self.index_for(kind, &selection);
+        let mut is_initial_selected = false;
         let (initial, revision) = match options.from {
             WatchFrom::After(revision) => (Vec::new(), revision),
             WatchFrom::Now => {
@@ -176,11 +195,18 @@ impl Registry {
             }
             WatchFrom::InitialEvents(at) => {
                 self.barrier(at).await?;
-                let result = self
-                    .store
-                    .range_local(&Range::now(range.clone()))
-                    .map_err(|error| store_errors::read_error(&error))?;
-                (result.kvs, result.revision)
+                if let Some(index) = &index
+                    && let Some(selected) = index.list(&selection, range.clone(), None, 0).await
+                {
+                    is_initial_selected = true;
+                    (selected.kvs, selected.revision)
+                } else {
+                    let result = self
+                        .store
+                        .range_local(&Range::now(range.clone()))
+                        .map_err(|error| store_errors::read_error(&error))?;
+                    (result.kvs, result.revision)
+                }
             }
         };
         if let Err(error) = self.check_same_namespace(namespace_of(kind, namespace), revision) {
@@ -188,13 +214,19 @@ impl Registry {
         }
         let start = WatchStart {
             initial,
+            is_initial_selected,
             revision,
             initial_bookmark: options.initial_bookmark,
             bookmarks: options.bookmarks,
             timeout: options.timeout.unwrap_or_else(|| self.default_watch_timeout()),
         };
         match self.store.watch(WatchRequest { range, start: Some(revision.next()) }) {
-            Ok(source) => Ok(ApiWatch::new(source, selection, start)),
+            Ok(source) => {
+                if let Some(index) = &index {
+                    index.prepare_watch(revision).await;
+                }
+                Ok(ApiWatch::new(source, index, selection, start))
+            }
             Err(error) => Ok(ApiWatch::failed(store_errors::watch_error(&error), selection)),
         }
     }
@@ -232,11 +264,4 @@ struct Scanned {
     revision: Revision,
     next: Option<Bytes>,
     remaining: Option<u64>,
-}
-
-/// Returns the smallest key greater than that of `kv`.
-fn after(kv: &KeyValue) -> Bytes {
-    let mut key = kv.key.to_vec();
-    key.push(0);
-    Bytes::from(key)
 }

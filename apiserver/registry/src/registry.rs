@@ -18,6 +18,7 @@ use crate::hooks::{HookContext, HookTable, SideOps};
 use crate::options::ReadAt;
 use crate::resources::service_allocator::ServiceRanges;
 use crate::selection::AttributeCache;
+use crate::selector_index::SelectorIndexes;
 use crate::ttl_leases::{REUSE_PERIOD, TtlLeases};
 use crate::{keys, resources, store_errors};
 
@@ -47,6 +48,7 @@ pub struct Registry {
     pub(crate) environment: Arc<dyn Environment>,
     pub(crate) service_ranges: ServiceRanges,
     pub(crate) attribute_cache: Arc<AttributeCache>,
+    pub(crate) selector_indexes: SelectorIndexes,
     hooks: HookTable,
     ttl_leases: TtlLeases,
 }
@@ -96,6 +98,7 @@ impl Registry {
             hooks: resources::builtin_hooks(service_ranges.clone()),
             service_ranges,
             attribute_cache: Arc::default(),
+            selector_indexes: SelectorIndexes::default(),
             ttl_leases: TtlLeases::default(),
         }
     }

@@ -1,30 +1,36 @@
 //! Label and field selector evaluation for lists and watches. The upstream counterpart is
 //! `SelectionPredicate` in `k8s.io/apiserver/pkg/storage`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use apimachinery::selector::{FieldSelector, LabelSelector};
-use apimachinery::{ApiError, GroupResource};
-use kinds::Kind;
+use apimachinery::ApiError;
+use apimachinery::selector::{FieldSelector, LabelSelector, Operator};
+use kinds::{Conversion, Kind};
 use parking_lot::Mutex;
-use serde_json::{Map, Value};
 use store_api::{Key, KeyRange, KeyValue, Revision};
 
-use crate::{codec, convert, keys};
+use crate::keys;
+use crate::selector_attributes::{Decoded, SelectorAttributes, Term};
 
 /// Number of objects evaluated between yields to the runtime, which takes a few milliseconds. The API server
 /// and the store share CPU cores, and a leader that misses heartbeats for about 300 ms loses leadership.
 pub(crate) const YIELD_INTERVAL: usize = 64;
 
+/// Maximum number of requirements, and of values in one, that an index evaluates. All watches of a kind share
+/// the index's task, so a costlier selector is evaluated by its own request.
+const INDEXED_REQUIREMENTS_MAX: usize = 16;
+
 /// A collection filtered by label and field selectors.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Selection {
     kind: Arc<Kind>,
-    /// Resource under which the objects are stored.
-    pub(crate) resource: GroupResource,
-    /// Namespace, or empty for all namespaces and for cluster-scoped resources.
-    pub(crate) namespace: String,
+    /// Key prefix of the resource.
+    prefix: String,
+    /// The namespace of the request or of the field selector. Empty for all namespaces and for cluster-scoped
+    /// resources.
+    namespace: String,
+    range: KeyRange,
     labels: LabelSelector,
     fields: FieldSelector,
     cache: Arc<AttributeCache>,
@@ -39,21 +45,54 @@ impl Selection {
         cache: Arc<AttributeCache>,
     ) -> Selection {
         let resource = kind.storage_resource();
-        Selection { kind, resource, namespace: namespace.to_owned(), labels, fields, cache }
+        let namespace = match fields.exact("metadata.namespace") {
+            Some(selected) if kind.namespaced() && namespace.is_empty() => selected,
+            _ => namespace,
+        };
+        let range = match fields.exact("metadata.name") {
+            Some(name) if !kind.namespaced() || !namespace.is_empty() => {
+                KeyRange::key(keys::object_key(&resource, namespace, name))
+            }
+            _ => keys::collection_range(&resource, namespace),
+        };
+        let (prefix, namespace) = (keys::resource_prefix(&resource), namespace.to_owned());
+        Selection { kind, prefix, namespace, range, labels, fields, cache }
     }
 
     /// Returns the key range to scan, which is a single key if the selectors fix both namespace and name.
-    pub(crate) fn range(&self) -> KeyRange {
-        let namespace = match self.fields.exact("metadata.namespace") {
-            Some(namespace) if self.kind.namespaced() && self.namespace.is_empty() => namespace,
-            _ => &self.namespace,
-        };
-        match self.fields.exact("metadata.name") {
-            Some(name) if !self.kind.namespaced() || !namespace.is_empty() => {
-                KeyRange::key(keys::object_key(&self.resource, namespace, name))
-            }
-            _ => keys::collection_range(&self.resource, namespace),
-        }
+    pub(crate) fn range(&self) -> &KeyRange {
+        &self.range
+    }
+
+    /// Returns the only namespace whose objects can match, or the empty string.
+    pub(crate) fn selected_namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// Returns whether the kind's selector index should serve this selection. A kind with a conversion webhook
+    /// has no index, because the webhook's result may change and its failures belong to a request.
+    pub(crate) fn is_indexed(&self) -> bool {
+        self.needs_object()
+            && !self.range.is_key()
+            && !matches!(self.kind.conversion, Conversion::External(_))
+            && self.labels.requirements().len() + self.fields.requirements().len() <= INDEXED_REQUIREMENTS_MAX
+    }
+
+    /// Returns, for each requirement that names its values, the terms of which a matching object has one.
+    pub(crate) fn terms(&self) -> Vec<Vec<Term>> {
+        let fields = self
+            .fields
+            .requirements()
+            .iter()
+            .filter(|field| field.equals)
+            .filter_map(|field| Some(vec![Term::field(self.position_of(&field.field)?, &field.value)?]));
+        let labels = self.labels.requirements().iter().filter(|label| {
+            matches!(label.operator, Operator::Equals | Operator::DoubleEquals | Operator::In)
+                && label.values.len() <= INDEXED_REQUIREMENTS_MAX
+        });
+        let labels =
+            labels.map(|label| label.values.iter().map(|value| Term::label(&label.key, value)).collect());
+        fields.chain(labels).collect()
     }
 
     /// Returns whether there are no selectors.
@@ -78,23 +117,22 @@ impl Selection {
         self.evaluate(kv, self.cache.attributes(&self.kind, kv)).await
     }
 
+    /// Returns whether the object with this key and these attributes is selected.
+    pub(crate) fn selects(&self, key: &[u8], attributes: &Decoded) -> bool {
+        self.range.contains(key) && self.matches_attributes(attributes) && self.matches_key(key)
+    }
+
     /// Evaluates the selectors. `attributes` is awaited only if the key alone does not decide.
     async fn evaluate(
         &self,
         kv: &KeyValue,
-        attributes: impl Future<Output = Decoded>,
+        attributes: impl Future<Output = Result<Decoded, ApiError>>,
     ) -> Result<bool, ApiError> {
-        let matches_key = self.matches_key(&kv.key);
-        if !matches_key || !self.needs_object() {
-            return Ok(matches_key);
-        }
-        Ok(attributes.await?.is_some_and(|attributes| {
-            self.labels.matches_labels(Some(&attributes.labels)) && self.matches_fields(&attributes.fields)
-        }))
+        Ok(self.matches_key(&kv.key) && (!self.needs_object() || self.matches_attributes(&attributes.await?)))
     }
 
     fn matches_key(&self, key: &[u8]) -> bool {
-        let Some((namespace, name)) = keys::parse_object_key(&self.resource, key) else { return false };
+        let Some((namespace, name)) = keys::split_object_key(&self.prefix, key) else { return false };
         self.fields.requirements().iter().all(|requirement| {
             let value = match requirement.field.as_str() {
                 "metadata.name" => name,
@@ -105,13 +143,20 @@ impl Selection {
         })
     }
 
-    fn matches_fields(&self, values: &BTreeMap<String, String>) -> bool {
-        self.fields.requirements().iter().filter(|requirement| !is_in_key(&requirement.field)).all(
-            |requirement| {
-                let value = values.get(&requirement.field).map_or("", String::as_str);
+    fn matches_attributes(&self, attributes: &Decoded) -> bool {
+        let Some(attributes) = attributes else { return false };
+        let mut fields =
+            self.fields.requirements().iter().filter(|requirement| !is_in_key(&requirement.field));
+        self.labels.matches(|key| attributes.label(key))
+            && fields.all(|requirement| {
+                let value =
+                    self.position_of(&requirement.field).map_or("", |position| attributes.field(position));
                 (value == requirement.value) == requirement.equals
-            },
-        )
+            })
+    }
+
+    fn position_of(&self, field: &str) -> Option<usize> {
+        self.kind.selectable_fields.iter().position(|selectable| selectable.label() == field)
     }
 }
 
@@ -119,42 +164,11 @@ fn is_in_key(field: &str) -> bool {
     matches!(field, "metadata.name" | "metadata.namespace")
 }
 
-/// The labels and selectable fields of an object.
-#[derive(Debug)]
-struct SelectorAttributes {
-    labels: Map<String, Value>,
-    fields: BTreeMap<String, String>,
-}
-
-/// The attributes of an object, or `None` if it is corrupt. Selectors skip corrupt objects.
-type Decoded = Result<Option<Arc<SelectorAttributes>>, ApiError>;
-
-impl SelectorAttributes {
-    async fn of(kind: &Kind, kv: &KeyValue) -> Decoded {
-        // Other kinds may select on fields at any depth, and their converters need the whole object.
-        let decoded =
-            if kind.is_builtin() { codec::decode_outline(&kv.value) } else { codec::decode(&kv.value) };
-        let mut object = match decoded {
-            Ok(object) => object,
-            Err(error) => {
-                tracing::error!(key = %String::from_utf8_lossy(&kv.key), %error, "failed to decode stored object");
-                return Ok(None);
-            }
-        };
-        if !kind.reads_as_stored() {
-            convert::from_storage(kind, std::slice::from_mut(&mut object)).await?;
-        }
-        let labels =
-            object.pointer("/metadata/labels").and_then(Value::as_object).cloned().unwrap_or_default();
-        Ok(Some(Arc::new(SelectorAttributes { labels, fields: kind.field_set(&object) })))
-    }
-}
-
 /// Capacity of the [`AttributeCache`]. It matches the number of recent revisions that the store buffers for
 /// watches.
 const CACHE_SLOTS: u64 = 128;
 
-/// Selector attributes of recently modified objects. A key has exactly one value per revision, so entries
+/// Selector attributes of recently modified objects, for the watches that no index serves. A key has exactly one value per revision, so entries
 /// never need invalidation.
 #[derive(Debug, Default)]
 pub(crate) struct AttributeCache {
@@ -172,7 +186,7 @@ struct CacheEntry {
 }
 
 impl AttributeCache {
-    async fn attributes(&self, kind: &Arc<Kind>, kv: &KeyValue) -> Decoded {
+    async fn attributes(&self, kind: &Arc<Kind>, kv: &KeyValue) -> Result<Decoded, ApiError> {
         let slot = kv.mod_revision.0 % CACHE_SLOTS;
         if let Some(entry) = self.entries.lock().get(&slot)
             && entry.revision == kv.mod_revision
@@ -199,6 +213,7 @@ mod tests {
     use store_api::StoreLeaseId;
 
     use super::*;
+    use crate::codec;
 
     fn config_map(revision: u64, label: &str) -> KeyValue {
         KeyValue {

@@ -4,17 +4,21 @@
 //! Each store event yields at most one API event. With selectors, an object that starts to match is `ADDED`,
 //! one that still matches is `MODIFIED`, and one that stops matching is `DELETED` with its previous state. At
 //! most one revision is buffered.
+//!
+//! A watch with selectors subscribes to its kind's selector index, which wakes it only for the changes that it
+//! selects. While it is further behind than the index's log, it reads and evaluates every event of its range.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::ApiError;
-use store_api::{Event, EventKind, KeyValue, Revision, Watch, WatchItem};
+use store_api::{Event, EventKind, Key, KeyRange, KeyValue, Revision, Watch, WatchItem};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::codec::StoredObject;
 use crate::selection::{Selection, YIELD_INTERVAL};
+use crate::selector_index::{SelectedChange, SelectorIndex, Step, Subscription};
 use crate::store_errors;
 
 /// Default interval between bookmarks, the same as upstream's.
@@ -45,11 +49,13 @@ pub enum WatchEvent {
 
 /// A running watch.
 pub struct ApiWatch {
-    /// The store watch, or the error to report if it failed to start.
-    source: Result<Watch, Option<ApiError>>,
-    selection: Selection,
+    /// The source of changes, or the error to report if the watch failed to start.
+    source: Result<Source, Option<ApiError>>,
+    index: Option<Arc<SelectorIndex>>,
+    selection: Arc<Selection>,
     /// Initial objects that have not been sent yet.
     initial: std::vec::IntoIter<Arc<KeyValue>>,
+    is_initial_selected: bool,
     /// Revision of the bookmark that ends the initial events, if the client requested one.
     initial_bookmark: Option<Revision>,
     pending: VecDeque<WatchEvent>,
@@ -61,9 +67,33 @@ pub struct ApiWatch {
     last_bookmark_sent: bool,
 }
 
+enum Source {
+    Store(Watch),
+    Index(Subscription),
+}
+
+enum Item {
+    Store(WatchItem),
+    Index(Step),
+}
+
+impl Source {
+    /// Returns the next item. An index reports progress only beyond `progress_after`. Cancel-safe.
+    async fn next(&mut self, progress_after: Option<Revision>) -> Result<Item, ApiError> {
+        match self {
+            Source::Store(watch) => {
+                watch.next().await.map(Item::Store).map_err(|error| store_errors::watch_error(&error))
+            }
+            Source::Index(subscription) => Ok(Item::Index(subscription.next(progress_after).await)),
+        }
+    }
+}
+
 /// Initial state and timing of a watch.
 pub(crate) struct WatchStart {
     pub(crate) initial: Vec<Arc<KeyValue>>,
+    /// Whether `initial` has been filtered by the selectors already.
+    pub(crate) is_initial_selected: bool,
     /// Revision after which the watch starts.
     pub(crate) revision: Revision,
     pub(crate) initial_bookmark: bool,
@@ -72,15 +102,22 @@ pub(crate) struct WatchStart {
 }
 
 impl ApiWatch {
-    pub(crate) fn new(source: Watch, selection: Selection, start: WatchStart) -> ApiWatch {
+    pub(crate) fn new(
+        source: Watch,
+        index: Option<Arc<SelectorIndex>>,
+        selection: Selection,
+        start: WatchStart,
+    ) -> ApiWatch {
         let bookmarks = start.bookmarks.map(|every| {
             let mut interval = tokio::time::interval_at(Instant::now() + every, every);
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
             interval
         });
         ApiWatch {
-            source: Ok(source),
-            selection,
+            source: Ok(Source::Store(source)),
+            index,
+            selection: Arc::new(selection),
+            is_initial_selected: start.is_initial_selected,
             initial: start.initial.into_iter(),
             initial_bookmark: start.initial_bookmark.then_some(start.revision),
             pending: VecDeque::new(),
@@ -96,7 +133,9 @@ impl ApiWatch {
     pub(crate) fn failed(error: ApiError, selection: Selection) -> ApiWatch {
         ApiWatch {
             source: Err(Some(error)),
-            selection,
+            index: None,
+            selection: Arc::new(selection),
+            is_initial_selected: false,
             initial: Vec::new().into_iter(),
             initial_bookmark: None,
             pending: VecDeque::new(),
@@ -132,23 +171,29 @@ impl ApiWatch {
             } else {
                 self.ends_at
             };
+            if let (Ok(Source::Store(_)), Some(index)) = (&self.source, &self.index)
+                && let Some(subscription) = index.subscribe(&self.selection, self.progress)
+            {
+                self.source = Ok(Source::Index(subscription));
+            }
+            // One report of progress arms the next bookmark, which then asks for the latest.
+            let progress_after =
+                (self.bookmarks.is_some() && self.progress <= self.bookmarked).then_some(self.progress);
             let source = match &mut self.source {
                 Ok(source) => source,
                 Err(error) => return error.take().map(Err),
             };
             tokio::select! {
                 biased;
-                item = source.next() => match item {
-                    Ok(WatchItem::Events { revision, events }) => {
+                item = source.next(progress_after) => {
+                    if let Ok(Item::Store(WatchItem::Events { events, .. })) = &item {
                         let values = events.iter().flat_map(|event| event.prev.iter().chain([&event.kv]));
                         skipped_bytes += values.map(|kv| kv.value.len().max(SKIPPED_BYTES_MIN)).sum::<usize>();
-                        if let Err(error) = self.take_events(revision, &events).await {
-                            return Some(Err(error));
-                        }
                     }
-                    Ok(WatchItem::Progress(revision)) => self.progress = self.progress.max(revision),
-                    Err(error) => return Some(Err(store_errors::watch_error(&error))),
-                },
+                    if let Err(error) = async { self.take(item?).await }.await {
+                        return Some(Err(error));
+                    }
+                }
                 () = tokio::time::sleep_until(wake_at) => {
                     if wake_at >= self.ends_at {
                         return None;
@@ -166,7 +211,7 @@ impl ApiWatch {
     /// Returns the next initial or queued event without waiting for the store.
     pub async fn next_ready(&mut self) -> Result<Option<WatchEvent>, ApiError> {
         while let Some(kv) = self.initial.next() {
-            if self.selection.matches(&kv).await? {
+            if self.is_initial_selected || self.selection.matches(&kv).await? {
                 return Ok(Some(WatchEvent::Added(StoredObject::from_kv(&kv))));
             }
             if self.initial.len().is_multiple_of(YIELD_INTERVAL) {
@@ -182,6 +227,9 @@ impl ApiWatch {
     }
 
     fn push_bookmark(&mut self) {
+        if let Ok(Source::Index(subscription)) = &self.source {
+            self.progress = self.progress.max(subscription.progress());
+        }
         if self.progress > self.bookmarked {
             self.bookmarked = self.progress;
             self.pending
@@ -189,12 +237,29 @@ impl ApiWatch {
         }
     }
 
-    async fn take_events(&mut self, revision: Revision, events: &[Event]) -> Result<(), ApiError> {
-        for event in events {
-            if let Some(event) = translate(&self.selection, revision, event).await? {
-                self.pending.push_back(event);
+    /// Queues the events of an item and advances the progress past it.
+    async fn take(&mut self, item: Item) -> Result<(), ApiError> {
+        let index = || self.index.as_ref().expect("invariant: a subscribed watch has an index");
+        let revision = match item {
+            Item::Store(WatchItem::Progress(revision)) | Item::Index(Step::Progress(revision)) => revision,
+            Item::Store(WatchItem::Events { revision, events }) => {
+                for event in events.iter() {
+                    self.pending.extend(translate(&self.selection, revision, event).await?);
+                }
+                revision
             }
-        }
+            Item::Index(Step::Changes(revision, changes)) => {
+                for change in changes {
+                    self.pending.extend(fetch(index(), revision, &change).await?);
+                }
+                revision
+            }
+            Item::Index(Step::Detached(revision)) => {
+                self.source =
+                    Ok(Source::Store(index().watch_store(self.selection.range().clone(), revision)?));
+                revision
+            }
+        };
         self.progress = self.progress.max(revision);
         Ok(())
     }
@@ -209,34 +274,57 @@ async fn tick(bookmarks: &mut Option<Interval>) {
     }
 }
 
-/// Translates a store event for `selection`. Fails with 410, which makes the client relist, if the previous
-/// state is needed but has been compacted.
+/// Translates a store event for `selection`.
 async fn translate(
     selection: &Selection,
     revision: Revision,
     event: &Event,
 ) -> Result<Option<WatchEvent>, ApiError> {
-    let previous = || event.prev.as_deref().ok_or_else(|| ApiError::expired_watch(revision.0, revision.0));
-    let gone = |before: &KeyValue| WatchEvent::Deleted(StoredObject::from_kv(before).at(revision));
-    if event.kind == EventKind::Delete {
-        let before = previous()?;
-        return Ok(selection.matches_change(before).await?.then(|| gone(before)));
+    let is_selected = event.kind == EventKind::Put && selection.matches_change(&event.kv).await?;
+    let was_selected = match event.kind {
+        EventKind::Put if event.is_create() => false,
+        EventKind::Put if !selection.needs_object() => is_selected,
+        _ => selection.matches_change(previous(revision, event)?).await?,
+    };
+    watch_event(revision, event, was_selected, is_selected)
+}
+
+/// Reads the objects of a change that the index has selected. Only a store watch still returns the previous
+/// state of an object at the compacted revision.
+async fn fetch(
+    index: &SelectorIndex,
+    revision: Revision,
+    change: &SelectedChange,
+) -> Result<Option<WatchEvent>, ApiError> {
+    let mut history =
+        index.watch_store(KeyRange::key(Key::copy_from_slice(&change.key)), Revision(revision.0 - 1))?;
+    match history.next().await.map_err(|error| store_errors::watch_error(&error))? {
+        WatchItem::Events { revision: found, events } if found == revision => {
+            watch_event(revision, &events[0], change.was_selected, change.is_selected)
+        }
+        _ => Err(ApiError::expired_watch(revision.0, revision.0)),
     }
-    let object = || StoredObject::from_kv(&event.kv);
-    let is_selected = selection.matches_change(&event.kv).await?;
-    if event.is_create() {
-        return Ok(is_selected.then(|| WatchEvent::Added(object())));
-    }
-    if !selection.needs_object() {
-        return Ok(is_selected.then(|| WatchEvent::Modified(object())));
-    }
-    let before = previous()?;
-    Ok(match (selection.matches_change(before).await?, is_selected) {
-        (true, true) => Some(WatchEvent::Modified(object())),
-        (false, true) => Some(WatchEvent::Added(object())),
-        (true, false) => Some(gone(before)),
+}
+
+fn watch_event(
+    revision: Revision,
+    event: &Event,
+    was_selected: bool,
+    is_selected: bool,
+) -> Result<Option<WatchEvent>, ApiError> {
+    Ok(match (was_selected, is_selected) {
+        (true, true) => Some(WatchEvent::Modified(StoredObject::from_kv(&event.kv))),
+        (false, true) => Some(WatchEvent::Added(StoredObject::from_kv(&event.kv))),
+        (true, false) => {
+            Some(WatchEvent::Deleted(StoredObject::from_kv(previous(revision, event)?).at(revision)))
+        }
         (false, false) => None,
     })
+}
+
+/// Returns the state before an event. Fails with 410, which makes the client relist, if it has been compacted.
+fn previous(revision: Revision, event: &Event) -> Result<&KeyValue, ApiError> {
+    event.prev.as_deref().ok_or_else(|| ApiError::expired_watch(revision.0, revision.0))
 }
 
 #[cfg(test)]
@@ -251,10 +339,10 @@ mod tests {
 
     const EVERY: Duration = Duration::from_millis(100);
 
-    struct Source(mpsc::Receiver<WatchItem>);
+    struct Items(mpsc::Receiver<WatchItem>);
 
     #[async_trait]
-    impl WatchSource for Source {
+    impl WatchSource for Items {
         async fn next(&mut self) -> Result<WatchItem, WatchError> {
             self.0.recv().await.ok_or_else(|| WatchError::Stopped("sender dropped".to_owned()))
         }
@@ -266,6 +354,7 @@ mod tests {
         let (labels, fields) = (LabelSelector::default(), FieldSelector::default());
         let start = WatchStart {
             initial: Vec::new(),
+            is_initial_selected: false,
             revision: Revision(1),
             initial_bookmark: false,
             bookmarks: Some(EVERY),
@@ -273,7 +362,7 @@ mod tests {
         };
         let (store, items) = mpsc::channel(1);
         let selection = Selection::new(kind, "", labels, fields, Arc::default());
-        let mut watch = ApiWatch::new(Watch::new(Box::new(Source(items))), selection, start);
+        let mut watch = ApiWatch::new(Watch::new(Box::new(Items(items))), None, selection, start);
         assert!(tokio::time::timeout(EVERY * 10, watch.next()).await.is_err());
         for (number, is_delayed) in [(2, false), (3, true)] {
             let start_time = Instant::now();

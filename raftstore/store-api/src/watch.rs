@@ -29,8 +29,8 @@ pub enum WatchItem {
         /// The events. Never empty.
         events: Arc<[Event]>,
     },
-    /// A progress notification: all events up to and including this revision have been delivered. Sent at
-    /// most once a second, when the watch is caught up and the store has advanced without an event for it.
+    /// A progress notification: all events up to and including this revision have been delivered. Sent on
+    /// request and otherwise at most once a second, when the watch is caught up and the store has advanced without an event for it.
     Progress(Revision),
 }
 
@@ -39,6 +39,9 @@ pub enum WatchItem {
 pub trait WatchSource: Send {
     /// Returns the next item. Cancel-safe. An error ends the watch.
     async fn next(&mut self) -> Result<WatchItem, WatchError>;
+
+    /// See [`Watch::request_progress`]. By default, the periodic progress notification answers the request.
+    fn request_progress(&mut self) {}
 }
 
 /// An active watch. Dropping it cancels the watch.
@@ -55,5 +58,11 @@ impl Watch {
     /// Returns the next item. Cancel-safe. An error ends the watch.
     pub async fn next(&mut self) -> Result<WatchItem, WatchError> {
         self.source.next().await
+    }
+
+    /// Makes the watch deliver an item at the currently applied revision or a later one without waiting for
+    /// further writes, unless it has done so already. The counterpart is etcd's `WatchProgressRequest`.
+    pub fn request_progress(&mut self) {
+        self.source.request_progress();
     }
 }

@@ -68,6 +68,7 @@ impl WatchHub {
             group,
             cursor,
             reported: cursor,
+            requested: Revision(0),
         })))
     }
 
@@ -306,6 +307,8 @@ struct Watcher {
     cursor: Revision,
     /// The latest revision reported to the consumer, by events or a progress notification.
     reported: Revision,
+    /// The revision that the consumer has asked to be reported.
+    requested: Revision,
 }
 
 /// The result of polling the group's ring.
@@ -387,15 +390,29 @@ impl WatchSource for Watcher {
             // Register before checking the ring, so that no notification is missed in between.
             let mut changed = std::pin::pin!(group.changed.notified());
             changed.as_mut().enable();
-            match self.take_from_ring(&group)? {
-                RingPosition::Item(item) => return Ok(item),
-                RingPosition::CaughtUp => changed.await,
-                RingPosition::Behind => match self.take_from_history().await? {
+            // Read before the ring, which then holds every event up to this revision.
+            let dispatched = (self.reported < self.requested).then(|| self.groups.lock().revision);
+            match (self.take_from_ring(&group)?, dispatched) {
+                (RingPosition::Item(item), _) => return Ok(item),
+                (RingPosition::CaughtUp, None) => changed.await,
+                (RingPosition::CaughtUp, Some(dispatched))
+                    if self.cursor.max(dispatched) >= self.requested =>
+                {
+                    self.cursor = self.cursor.max(dispatched);
+                    self.reported = self.cursor;
+                    return Ok(WatchItem::Progress(self.reported));
+                }
+                // A revision is applied before it is dispatched, so the requested one may be only in history.
+                (RingPosition::Behind | RingPosition::CaughtUp, _) => match self.take_from_history().await? {
                     Some(item) => return Ok(item),
                     None => yield_now().await,
                 },
             }
         }
+    }
+
+    fn request_progress(&mut self) {
+        self.requested = self.reader.revision();
     }
 }
 

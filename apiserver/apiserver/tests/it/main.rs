@@ -33,6 +33,7 @@ mod patches;
 mod pod_security;
 mod protobuf;
 mod quota;
+mod selector_index;
 mod services;
 mod watches;
 mod webhooks;

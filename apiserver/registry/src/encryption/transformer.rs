@@ -162,4 +162,8 @@ impl WatchSource for DecryptingWatch {
         }
         Ok(item)
     }
+
+    fn request_progress(&mut self) {
+        self.raw.request_progress();
+    }
 }

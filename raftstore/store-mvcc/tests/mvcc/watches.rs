@@ -236,3 +236,21 @@ fn stopped_hub_ends_all_watches() {
     let request = WatchRequest { range: KeyRange::all(), start: None };
     assert_eq!(store.hub.watch(request).err(), Some(stopped));
 }
+
+#[test]
+fn requested_progress_covers_revisions_that_are_not_dispatched_yet() {
+    let mut fixture = Fixture::new();
+    let request = WatchRequest { range: KeyRange::prefix("a"), start: None };
+    let mut watch = fixture.hub.watch(request).expect("starts");
+    fixture.put("b");
+    watch.request_progress();
+    assert_eq!(poll(&mut watch), Some(Ok(WatchItem::Progress(fixture.mvcc.reader().revision()))));
+
+    let late = [(2, "a"), (3, "b")]
+        .map(|(index, key)| fixture.mvcc.apply(LogIndex(index), Term(1), &txn(vec![put(key, "v")]), None));
+    watch.request_progress();
+    assert!(matches!(poll(&mut watch), Some(Ok(WatchItem::Events { .. }))));
+    assert_eq!(poll(&mut watch), Some(Ok(WatchItem::Progress(fixture.mvcc.reader().revision()))));
+    fixture.hub.publish(late.iter().map(|applied| &applied.effect));
+    assert_eq!(poll(&mut watch), None);
+}

@@ -1,0 +1,428 @@
+//! Selector indexes, which make the cost of a list or watch with selectors follow its result rather than the
+//! collection. They do the part of `k8s.io/apiserver/pkg/storage/cacher` that the store does not.
+//!
+//! The first request that selects on an attribute of a kind starts that kind's index. Its task decodes each
+//! object and each later write once, and keeps only the keys and attributes: objects are still read from the
+//! store. An index is an optimization. Whatever it cannot answer is served by scanning the store, with the same
+//! result.
+
+mod change_log;
+mod subscribers;
+mod table;
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use apimachinery::{ApiError, GroupVersionKind};
+use kinds::{Kind, SharedCatalog};
+use parking_lot::Mutex;
+use store_api::{
+    Event, EventKind, Key, KeyRange, KeyValue, Range, Revision, StoreHandle, Watch, WatchItem, WatchRequest,
+};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+
+use self::change_log::{Change, ChangeLog, Entry};
+use self::subscribers::Subscribers;
+pub(crate) use self::subscribers::{SelectedChange, Step};
+use self::table::Table;
+use crate::selection::Selection;
+use crate::selector_attributes::SelectorAttributes;
+use crate::{keys, store_errors};
+
+/// An index is dropped when it has not been used for between one and two of these periods.
+const IDLE_PERIOD: Duration = Duration::from_secs(300);
+/// Maximum time that a request waits for an index, or an index for the store's disk.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+/// Number of objects read at a time while an index is built.
+const LOAD_PAGE: u64 = 1000;
+/// Maximum number of revisions by which the log of a new index is extended into the past.
+const BACKFILL_REVISIONS_MAX: u64 = 100_000;
+
+/// The indexes of a registry. Dropping it stops their tasks.
+#[derive(Default)]
+pub(crate) struct SelectorIndexes(Mutex<Running>);
+
+#[derive(Default)]
+struct Running {
+    by_kind: HashMap<GroupVersionKind, Weak<SelectorIndex>>,
+    tasks: JoinSet<()>,
+}
+
+impl SelectorIndexes {
+    /// Returns the index of `kind`, and starts it if necessary.
+    pub(crate) fn get(
+        &self,
+        store: &StoreHandle,
+        catalog: &SharedCatalog,
+        kind: &Arc<Kind>,
+    ) -> Arc<SelectorIndex> {
+        let mut running = self.0.lock();
+        if let Some(index) = running.by_kind.get(&kind.gvk).and_then(Weak::upgrade)
+            && Arc::ptr_eq(&index.kind, kind)
+        {
+            index.is_used.store(true, Ordering::Relaxed);
+            return index;
+        }
+        while running.tasks.try_join_next().is_some() {}
+        running.by_kind.retain(|_, index| index.strong_count() > 0);
+        let index = Arc::new(SelectorIndex {
+            store: store.clone(),
+            kind: Arc::clone(kind),
+            prefix: keys::resource_prefix(&kind.storage_resource()),
+            state: Mutex::default(),
+            status: watch::Sender::new(Status::Building),
+            progress_wanted: Notify::new(),
+            backfill: tokio::sync::Mutex::default(),
+            is_used: AtomicBool::new(true),
+        });
+        running.by_kind.insert(kind.gvk.clone(), Arc::downgrade(&index));
+        running.tasks.spawn(Arc::clone(&index).run(catalog.clone()));
+        index
+    }
+}
+
+/// The index of one version of a resource.
+pub(crate) struct SelectorIndex {
+    store: StoreHandle,
+    kind: Arc<Kind>,
+    prefix: String,
+    state: Mutex<State>,
+    status: watch::Sender<Status>,
+    /// Signaled by a reader that needs the index to catch up with the store.
+    progress_wanted: Notify,
+    /// Held while the log is extended into the past.
+    backfill: tokio::sync::Mutex<()>,
+    is_used: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` unless the index is ready.
+    table: Option<Table>,
+    subscribers: Subscribers,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Status {
+    Building,
+    Ready(Revision),
+    Unavailable,
+}
+
+/// The objects that a list selects.
+pub(crate) struct Selected {
+    pub(crate) kvs: Vec<Arc<KeyValue>>,
+    pub(crate) revision: Revision,
+    /// Whether the list stopped at its limit and the range has further objects, selected or not.
+    pub(crate) has_more: bool,
+}
+
+impl SelectorIndex {
+    /// Returns the first `limit` selected objects in `range` (all if 0), at `revision` or else at the store's
+    /// current revision or a later one. Returns `None` if the caller has to scan the store.
+    pub(crate) async fn list(
+        &self,
+        selection: &Selection,
+        mut range: KeyRange,
+        revision: Option<Revision>,
+        limit: u64,
+    ) -> Option<Selected> {
+        if revision.is_some() {
+            // The index does not know whether the revision is compacted, or is still in the future.
+            let probe = Range { revision, ..Range::now(KeyRange::key(range.start.clone())) };
+            self.store.read(&probe, WAIT_MAX).await.ok()?;
+        }
+        let reached = self.reach(revision.unwrap_or_else(|| self.store.revision())).await?;
+        let revision = revision.unwrap_or(reached);
+        let terms = self.state.lock().table.as_ref()?.narrowest_terms(selection);
+        let (mut kvs, mut pacer) = (Vec::new(), Pacer::default());
+        loop {
+            let batch =
+                self.state.lock().table.as_ref()?.select(selection, terms.as_deref(), &range, revision)?;
+            for (key, modified) in batch.selected {
+                let kv = self.read(&key, modified, revision).await?;
+                pacer.count(kv.value.len()).await;
+                kvs.push(kv);
+                if kvs.len() as u64 == limit {
+                    range.start = keys::successor(&key);
+                    let has_more = self.state.lock().table.as_ref()?.has_objects(&range, revision)?;
+                    return Some(Selected { kvs, revision, has_more });
+                }
+            }
+            let Some(last) = batch.resume_after else {
+                return Some(Selected { kvs, revision, has_more: false });
+            };
+            range.start = keys::successor(&last);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Reads an object as of `revision`, at which it was last modified at `modified`.
+    async fn read(&self, key: &[u8], modified: Revision, revision: Revision) -> Option<Arc<KeyValue>> {
+        let latest = Range::now(KeyRange::key(Key::copy_from_slice(key)));
+        match self.store.range_local(&latest).ok()?.kvs.pop() {
+            Some(kv) if kv.mod_revision == modified => Some(kv),
+            _ => {
+                self.store.read(&Range { revision: Some(revision), ..latest }, WAIT_MAX).await.ok()?.kvs.pop()
+            }
+        }
+    }
+
+    /// Waits until the index has reached `revision`, which the store must have applied, and returns its revision.
+    async fn reach(&self, revision: Revision) -> Option<Revision> {
+        let has_reached = |status: &Status| match *status {
+            Status::Building => false,
+            Status::Ready(reached) => reached >= revision,
+            Status::Unavailable => true,
+        };
+        let mut status = self.status.subscribe();
+        if !has_reached(&status.borrow()) {
+            self.progress_wanted.notify_one();
+        }
+        match *tokio::time::timeout(WAIT_MAX, status.wait_for(has_reached)).await.ok()?.ok()? {
+            Status::Ready(reached) => Some(reached),
+            Status::Building | Status::Unavailable => None,
+        }
+    }
+
+    /// Tries to make the index ready for a watch that starts after `revision`. When all nodes move to another
+    /// master, the changes that they have missed are thus decoded once and not once per node.
+    pub(crate) async fn prepare_watch(&self, revision: Revision) {
+        let gap_end = || {
+            let state = self.state.lock();
+            let log = &state.table.as_ref()?.log;
+            let gap = log.floor().0.saturating_sub(revision.0);
+            (!log.is_full() && (1..=BACKFILL_REVISIONS_MAX).contains(&gap)).then(|| log.floor())
+        };
+        if self.reach(Revision(0)).await.is_none() || gap_end().is_none() {
+            return;
+        }
+        let _only_one = self.backfill.lock().await;
+        if let Some(floor) = gap_end()
+            && let Ok(Some(earlier)) = tokio::time::timeout(WAIT_MAX, self.read_log(revision, floor)).await
+            && let Some(table) = &mut self.state.lock().table
+            && table.log.floor() == floor
+            && !table.log.is_full()
+        {
+            table.log.prepend(earlier);
+        }
+    }
+
+    /// Reads the changes after `after` and up to `last` from the store's history.
+    async fn read_log(&self, after: Revision, last: Revision) -> Option<ChangeLog> {
+        let mut source = self.watch_store(self.range(), after).ok()?;
+        source.request_progress();
+        let (mut log, mut pacer, mut reached) = (ChangeLog::new(after), Pacer::default(), after);
+        while reached < last {
+            let (revision, events) = unpack(source.next().await.ok()?);
+            reached = revision;
+            for event in events.iter().filter(|_| revision <= last) {
+                let before = match &event.prev {
+                    Some(prev) => Some(self.entry(prev, &mut pacer).await.ok()?),
+                    None if event.is_create() => None,
+                    None => return None,
+                };
+                let after = self.entry_after(event, &mut pacer).await.ok()?;
+                log.push(Change { revision, key: (*event.kv.key).into(), before, after });
+            }
+        }
+        Some(log)
+    }
+
+    /// Subscribes to the selected changes after `revision`. Returns `None` if the index does not have them.
+    pub(crate) fn subscribe(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+        revision: Revision,
+    ) -> Option<Subscription> {
+        let State { table, subscribers } = &mut *self.state.lock();
+        let table = table.as_ref().filter(|table| table.log.floor() <= revision)?;
+        let (id, wake) = subscribers.add(table, Arc::clone(selection), revision);
+        Some(Subscription { index: Arc::clone(self), id, wake, status: self.status.subscribe() })
+    }
+
+    /// Starts a store watch on the changes in `range` after `revision`.
+    pub(crate) fn watch_store(&self, range: KeyRange, revision: Revision) -> Result<Watch, ApiError> {
+        let request = WatchRequest { range, start: Some(revision.next()) };
+        self.store.watch(request).map_err(|error| store_errors::watch_error(&error))
+    }
+
+    /// Maintains the index until it is idle or its kind is no longer served.
+    async fn run(self: Arc<Self>, catalog: SharedCatalog) {
+        let maintain = async {
+            let mut delay = Duration::from_secs(1);
+            loop {
+                let Err(error) = self.follow().await;
+                tracing::warn!(resource = %self.kind.plural, %error, "selector index failed; scanning until it is rebuilt");
+                self.discard();
+                tokio::time::sleep(delay).await;
+                delay = IDLE_PERIOD.min(delay * 2);
+            }
+        };
+        let idle = async {
+            while self.is_used.swap(false, Ordering::Relaxed) || Arc::strong_count(&self) > 1 {
+                tokio::time::sleep(IDLE_PERIOD).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = catalog.removed(&self.kind) => {}
+            () = idle => {}
+            () = maintain => {}
+        }
+        self.discard();
+    }
+
+    fn discard(&self) {
+        let mut state = self.state.lock();
+        let table = state.table.take();
+        if let Some(table) = &table {
+            state.subscribers.detach_all(table.revision);
+        }
+        drop(state);
+        self.status.send_replace(Status::Unavailable);
+    }
+
+    /// Builds the table and applies the store's changes to it.
+    async fn follow(&self) -> Result<Infallible, ApiError> {
+        let mut pacer = Pacer::default();
+        let table = self.load(&mut pacer).await?;
+        let mut source = self.watch_store(self.range(), table.revision)?;
+        let status = Status::Ready(table.revision);
+        self.state.lock().table = Some(table);
+        self.status.send_replace(status);
+        loop {
+            let item = tokio::select! {
+                biased;
+                item = source.next() => item.map_err(|error| store_errors::watch_error(&error))?,
+                () = self.progress_wanted.notified() => {
+                    source.request_progress();
+                    continue;
+                }
+            };
+            let (revision, events) = unpack(item);
+            let mut entries = Vec::with_capacity(events.len());
+            for event in events.iter() {
+                entries.push((&event.kv.key, self.entry_after(event, &mut pacer).await?));
+            }
+            self.apply(revision, entries);
+        }
+    }
+
+    async fn load(&self, pacer: &mut Pacer) -> Result<Table, ApiError> {
+        let mut table = Table::new(self.store.revision());
+        let mut page = Range { revision: Some(table.revision), limit: LOAD_PAGE, ..Range::now(self.range()) };
+        loop {
+            let read =
+                self.store.read(&page, WAIT_MAX).await.map_err(|error| store_errors::read_error(&error))?;
+            for kv in &read.kvs {
+                table.set(kv.mod_revision, &kv.key, Some(self.entry(kv, pacer).await?));
+            }
+            match read.kvs.last() {
+                Some(last) if read.more => page.range.start = keys::successor(&last.key),
+                _ => return Ok(table),
+            }
+        }
+    }
+
+    fn apply(&self, revision: Revision, entries: Vec<(&Key, Option<Entry>)>) {
+        let State { table, subscribers } = &mut *self.state.lock();
+        let table = table.as_mut().expect("invariant: only the index's task removes the table");
+        for (key, entry) in entries {
+            let change = table.set(revision, key, entry);
+            let (namespace, _) = keys::split_object_key(&self.prefix, key).unwrap_or_default();
+            subscribers.dispatch(namespace, &change);
+            table.log.push(change);
+        }
+        table.revision = revision;
+        self.status.send_replace(Status::Ready(revision));
+    }
+
+    async fn entry(&self, kv: &KeyValue, pacer: &mut Pacer) -> Result<Entry, ApiError> {
+        pacer.count(kv.value.len()).await;
+        Ok(Entry { revision: kv.mod_revision, attributes: SelectorAttributes::of(&self.kind, kv).await? })
+    }
+
+    async fn entry_after(&self, event: &Event, pacer: &mut Pacer) -> Result<Option<Entry>, ApiError> {
+        match event.kind {
+            EventKind::Put => self.entry(&event.kv, pacer).await.map(Some),
+            EventKind::Delete => Ok(None),
+        }
+    }
+
+    fn range(&self) -> KeyRange {
+        KeyRange::prefix(self.prefix.clone())
+    }
+}
+
+fn unpack(item: WatchItem) -> (Revision, Arc<[Event]>) {
+    match item {
+        WatchItem::Events { revision, events } => (revision, events),
+        WatchItem::Progress(revision) => (revision, Arc::default()),
+    }
+}
+
+/// A watch's registration with an index. Dropping it unsubscribes.
+pub(crate) struct Subscription {
+    index: Arc<SelectorIndex>,
+    id: u64,
+    wake: Arc<Notify>,
+    status: watch::Receiver<Status>,
+}
+
+impl Subscription {
+    /// Waits for the next selected changes, or for any progress beyond `progress_after`. Cancel-safe.
+    pub(crate) async fn next(&mut self, progress_after: Option<Revision>) -> Step {
+        loop {
+            let step = {
+                let State { table, subscribers } = &mut *self.index.state.lock();
+                subscribers.step(self.id, table.as_ref())
+            };
+            match step {
+                None => tokio::task::yield_now().await,
+                Some(Step::Progress(reached)) if progress_after.is_none_or(|after| reached <= after) => {
+                    tokio::select! {
+                        () = self.wake.notified() => {}
+                        _ = self.status.changed(), if progress_after.is_some() => {}
+                    }
+                }
+                Some(step) => return step,
+            }
+        }
+    }
+
+    /// Returns the revision up to which all selected changes have been returned.
+    pub(crate) fn progress(&self) -> Revision {
+        let state = self.index.state.lock();
+        state.subscribers.progress(self.id, state.table.as_ref())
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.index.state.lock().subscribers.remove(self.id);
+    }
+}
+
+/// Yields to the runtime after every few milliseconds of work on objects.
+#[derive(Default)]
+struct Pacer {
+    bytes: usize,
+}
+
+impl Pacer {
+    const BYTES_PER_OBJECT: usize = 1024;
+    const BYTES_PER_TURN: usize = 256 * 1024;
+
+    async fn count(&mut self, object_bytes: usize) {
+        self.bytes += Pacer::BYTES_PER_OBJECT + object_bytes;
+        if self.bytes >= Pacer::BYTES_PER_TURN {
+            self.bytes = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The recent changes of a [`Table`](super::table::Table), with the attributes before and after each. The
+//! upstream counterpart is the cyclic buffer of `cacher.watchCache`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use store_api::Revision;
+
+use crate::selection::Selection;
+use crate::selector_attributes::Decoded;
+
+/// Capacity of a log: about 8,000 changes of typical pods. Readers that are further behind scan the store.
+const LOG_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// A copy of a store key. The store's own would keep the object's value allocated.
+pub(super) type ObjectKey = Arc<[u8]>;
+
+/// One version of an object.
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    pub(super) revision: Revision,
+    pub(super) attributes: Decoded,
+}
+
+/// A create, update or delete of an object.
+#[derive(Debug)]
+pub(super) struct Change {
+    pub(super) revision: Revision,
+    pub(super) key: ObjectKey,
+    pub(super) before: Option<Entry>,
+    pub(super) after: Option<Entry>,
+}
+
+impl Change {
+    /// Returns whether the object is selected before and after the change.
+    pub(super) fn selected(&self, selection: &Selection) -> (bool, bool) {
+        let is_selected = |entry: &Option<Entry>| {
+            entry.as_ref().is_some_and(|entry| selection.selects(&self.key, &entry.attributes))
+        };
+        (is_selected(&self.before), is_selected(&self.after))
+    }
+
+    fn bytes(&self) -> usize {
+        let attributes = self.before.iter().chain(&self.after).filter_map(|entry| entry.attributes.as_ref());
+        size_of::<Change>() + self.key.len() + attributes.map(|attributes| attributes.bytes()).sum::<usize>()
+    }
+}
+
+/// Every change after a revision, in order.
+#[derive(Debug)]
+pub(super) struct ChangeLog {
+    floor: Revision,
+    changes: VecDeque<Change>,
+    bytes: usize,
+    is_full: bool,
+}
+
+impl ChangeLog {
+    pub(super) fn new(floor: Revision) -> ChangeLog {
+        ChangeLog { floor, changes: VecDeque::new(), bytes: 0, is_full: false }
+    }
+
+    /// Returns the revision after which the log is complete.
+    pub(super) fn floor(&self) -> Revision {
+        self.floor
+    }
+
+    /// Returns whether the log has ever dropped a change.
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    /// Returns the changes after `revision`, or `None` if some may be missing.
+    pub(super) fn after(&self, revision: Revision) -> Option<impl Iterator<Item = &Change>> {
+        let first = self.changes.partition_point(|change| change.revision <= revision);
+        (revision >= self.floor).then(|| self.changes.range(first..))
+    }
+
+    pub(super) fn push(&mut self, change: Change) {
+        self.bytes += change.bytes();
+        self.changes.push_back(change);
+        while self.bytes > LOG_BYTES_MAX
+            && let Some(dropped) = self.changes.pop_front()
+        {
+            self.bytes -= dropped.bytes();
+            (self.floor, self.is_full) = (dropped.revision, true);
+        }
+    }
+
+    /// Puts `earlier`, which must reach up to the floor, before this log.
+    pub(super) fn prepend(&mut self, earlier: ChangeLog) {
+        let later = std::mem::replace(self, earlier);
+        later.changes.into_iter().for_each(|change| self.push(change));
+    }
+}
