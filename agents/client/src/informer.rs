@@ -45,6 +45,7 @@ use tokio_util::task::TaskTracker;
 
 mod decode;
 mod dynamic;
+mod index;
 mod object;
 mod reflector;
 mod standby;
@@ -54,6 +55,7 @@ mod tests;
 
 use crate::discovery::ApiResource;
 pub use dynamic::DynamicInformer;
+pub use index::{Index, IndexValue};
 pub use object::{Kind, Metadata, ObjectKey};
 use reflector::{Collection, Reflector};
 use standby::StandbyBuffer;
@@ -101,6 +103,14 @@ impl<K: Kind> Informer<K> {
     /// Returns the objects in a namespace, sorted by name.
     pub fn list_in(&self, namespace: &str) -> Vec<Arc<K>> {
         self.store.list_in(namespace).into_iter().map(downcast).collect()
+    }
+
+    /// Returns the objects that `index` lists under all of `values`, in one namespace or in all, sorted by
+    /// namespace and name.
+    pub fn find(&self, index: &Index<K>, namespace: Option<&str>, values: &[IndexValue]) -> Vec<Arc<K>> {
+        let of_object = index.values;
+        self.store.ensure_index(index.name, Box::new(move |object| of_object(&downcast(object.clone()))));
+        self.store.find(index.name, namespace, values).into_iter().map(downcast).collect()
     }
 
     /// Returns the resourceVersion that the cache is synced to, or 0 before the initial list.

@@ -49,6 +49,7 @@ impl Reconciler for CronJobs {
     type Dependent = Job;
     type State = ();
     const NAME: &'static str = "cronjob-controller";
+    const READS_NAMESPACE: bool = true;
 
     fn new(_: &Informers) -> CronJobs {
         CronJobs

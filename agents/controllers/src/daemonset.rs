@@ -122,7 +122,7 @@ impl Reconciler for DaemonSets {
 pub struct View<'a> {
     /// The DaemonSet.
     pub set: &'a DaemonSet,
-    /// The pods in its namespace.
+    /// The pods that it may control or adopt.
     pub pods: Vec<Arc<Pod>>,
     /// All nodes.
     pub nodes: Vec<Arc<Node>>,

@@ -26,6 +26,7 @@ use crate::framework::controller::{Plan, Queue};
 use crate::framework::controller_ref::{self, controller_name, controller_of, selects};
 use crate::framework::expectations::CacheRef;
 use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::util::lookup;
 use crate::util::pod;
 use replica_sets::{ReplicaSets, replicas};
 use scaling::Resize;
@@ -51,6 +52,7 @@ impl Reconciler for Deployments {
     type Dependent = ReplicaSet;
     type State = ();
     const NAME: &'static str = "deployment-controller";
+    const READS_NAMESPACE: bool = true;
 
     fn new(informers: &Informers) -> Deployments {
         Deployments { pods: informers.of() }
@@ -78,7 +80,14 @@ impl Reconciler for Deployments {
     fn plan(&self, input: SyncInput<'_, Deployments>) -> Plan {
         let deployment = input.owner;
         let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
-        let pods = if is_rolling(deployment) { Vec::new() } else { self.pods.list_in(namespace) };
+        let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
+        let sets = input
+            .dependents
+            .iter()
+            .filter(|set| !is_rolling(deployment) && controller_ref::is_controlled_by(set.as_ref(), uid));
+        let pods = sets
+            .flat_map(|set| lookup::controlled_by(&self.pods, namespace, set.metadata.name.as_deref()))
+            .collect();
         plan(&View { deployment, sets: input.dependents, pods, now: input.now })
     }
 }
@@ -90,7 +99,7 @@ pub struct View<'a> {
     pub deployment: &'a Deployment,
     /// The ReplicaSets in its namespace.
     pub sets: Vec<Arc<ReplicaSet>>,
-    /// The pods in its namespace; needed only for the `Recreate` strategy.
+    /// The pods of its ReplicaSets; needed only for the `Recreate` strategy.
     pub pods: Vec<Arc<Pod>>,
     /// The current time.
     pub now: Timestamp,

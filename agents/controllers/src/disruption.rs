@@ -23,6 +23,7 @@ use crate::framework::controller_ref::{api_group, controller_of, is_kind, matche
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::{enqueue_on_change, keys_of};
 use crate::util::int_or_percent::{Round, count};
+use crate::util::lookup;
 use crate::util::pod::{count_i32, is_ready, is_terminating, seconds_between};
 
 /// How long an admitted eviction counts against the budget before the pod is seen terminating, in seconds.
@@ -118,7 +119,8 @@ impl Controller for DisruptionController {
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         let Some(budget) = self.budgets.get(key) else { return Plan::default() };
-        let mut pods = self.pods.list_in(&key.namespace);
+        let labels = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.match_labels.as_ref());
+        let mut pods = lookup::with_labels(&self.pods, &key.namespace, labels);
         pods.retain(|pod| selects(&budget, pod));
         let scale = |owner: &OwnerReference| self.scale(&key.namespace, owner);
         let mut planned = plan(&View { budget: &budget, pods: &pods, scale: &scale, now });

@@ -39,6 +39,7 @@ use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::keys_of;
 use crate::framework::key_state::KeyState;
 use crate::framework::resource_monitors::ResourceMonitors;
+use crate::util::lookup;
 use crate::util::stored_form::equivalent;
 use behavior::History;
 use custom_metrics::MetricError;
@@ -211,7 +212,8 @@ impl Controller for HorizontalPodAutoscalerController {
             None => Err(String::new()),
         };
         let scaled = self.scaled(&key.namespace, &autoscaler);
-        let mut pods = self.pods.list_in(&key.namespace);
+        let labels = scaled.as_ref().and_then(|scaled| scaled.selector.match_labels.as_ref());
+        let mut pods = lookup::with_labels(&self.pods, &key.namespace, labels);
         pods.retain(|pod| selects(scaled.as_ref().map(|scaled| &scaled.selector), pod.as_ref()));
         let competitors = self.competitors(&key.namespace, &pods);
         let view = View { autoscaler: &autoscaler, scaled, pods, competitors, metrics, now };

@@ -126,7 +126,7 @@ fn release_orphans(key: &ObjectKey, job_uid: Option<&str>, in_namespace: &[Arc<P
 pub struct View<'a> {
     /// The Job.
     pub job: &'a Job,
-    /// The pods in its namespace.
+    /// The pods that it may control or adopt.
     pub pods: Vec<Arc<Pod>>,
     /// The current time.
     pub now: Timestamp,

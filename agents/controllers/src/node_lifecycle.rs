@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
+use crate::util::lookup;
 use crate::util::pod::{condition, is_ready, node_name};
 
 /// The default node monitor grace period: the time without a heartbeat after which a node becomes `Unknown`.
@@ -45,6 +46,7 @@ pub struct NodeLifecycleController {
     /// When each node's last heartbeat was observed. A local monotonic clock makes this independent of clock
     /// skew and wall-clock changes.
     last_heartbeat: Arc<Mutex<BTreeMap<String, Instant>>>,
+    zones: Arc<Mutex<Zones>>,
     grace: Duration,
 }
 
@@ -56,6 +58,7 @@ impl NodeLifecycleController {
             leases: informers.of(),
             pods: informers.of(),
             last_heartbeat: Arc::default(),
+            zones: Arc::default(),
             grace,
         }
     }
@@ -79,10 +82,11 @@ impl Controller for NodeLifecycleController {
                 last_heartbeat.lock().insert(name, Instant::now());
             }
         });
-        let (queue, last_heartbeat) = (queue.clone(), self.last_heartbeat.clone());
+        let (queue, last_heartbeat, zones) = (queue.clone(), self.last_heartbeat.clone(), self.zones.clone());
         self.nodes.on_change(move |change| {
             let Some(node) = change.latest() else { return };
             let key = ObjectKey::of(node.as_ref());
+            zones.lock().set(&key.name, change.new.as_deref());
             let mut last_heartbeat = last_heartbeat.lock();
             if change.new.is_none() {
                 last_heartbeat.remove(&key.name);
@@ -111,9 +115,9 @@ impl Controller for NodeLifecycleController {
             last_heartbeat.entry(key.name.clone()).or_insert_with(Instant::now).elapsed()
         };
         let is_unknown = ready_status(&node) == "Unknown";
-        let mut pods = if is_unknown { self.pods.list() } else { Vec::new() };
+        let mut pods = if is_unknown { lookup::pods_on_node(&self.pods, &key.name) } else { Vec::new() };
         pods.retain(|pod| node_name(pod) == key.name);
-        let may_evict = may_evict(&node, &self.nodes.list());
+        let may_evict = self.zones.lock().may_evict(&node);
         let actions = plan(&View { node: &node, since_heartbeat, pods, may_evict, grace: self.grace, now });
         Plan { actions, requeue_after: Some(MONITOR_PERIOD) }
     }
@@ -140,25 +144,50 @@ fn ready_heartbeat(node: Option<&Node>) -> Option<Time> {
     conditions(node?).iter().find(|condition| condition.type_ == "Ready")?.last_heartbeat_time.clone()
 }
 
-/// Returns whether pods may be evicted from `node`.
-///
-/// If all nodes are down, the masters are probably partitioned, so nothing is evicted. If most of a small
-/// zone is down, only evictions that have already started continue.
-pub fn may_evict(node: &Node, all: &[Arc<Node>]) -> bool {
-    let zone = |node: &Node| -> (Option<String>, Option<String>) {
-        let labels = node.metadata.labels.as_ref();
-        let label = |key: &str| labels.and_then(|labels| labels.get(key)).cloned();
-        (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
-    };
-    if !all.iter().any(|node| ready_status(node) == "True") {
-        return false;
+/// The region and zone labels of a node.
+type Zone = [Option<String>; 2];
+
+fn zone_of(node: &Node) -> Zone {
+    ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"]
+        .map(|key| node.metadata.labels.as_ref()?.get(key).cloned())
+}
+
+/// The numbers of ready and other nodes in each zone, updated with each node event.
+#[derive(Debug, Default)]
+pub struct Zones {
+    /// The zone of each node, and whether the node is ready.
+    nodes: BTreeMap<String, (Zone, bool)>,
+    counts: BTreeMap<(Zone, bool), usize>,
+    ready: usize,
+}
+
+impl Zones {
+    /// Records the state of a node, or its deletion.
+    fn set(&mut self, name: &str, node: Option<&Node>) {
+        if let Some(before) = self.nodes.remove(name) {
+            self.ready -= usize::from(before.1);
+            if let Some(count @ 2..) = self.counts.remove(&before) {
+                self.counts.insert(before, count - 1);
+            }
+        }
+        if let Some(node) = node {
+            let state = (zone_of(node), ready_status(node) == "True");
+            self.ready += usize::from(state.1);
+            *self.counts.entry(state.clone()).or_default() += 1;
+            self.nodes.insert(name.to_owned(), state);
+        }
     }
-    let own = zone(node);
-    let in_zone: Vec<_> = all.iter().filter(|node| zone(node) == own).collect();
-    let ready = in_zone.iter().filter(|node| ready_status(node) == "True").count();
-    let down = in_zone.len() - ready;
-    let mostly_down = ready > 0 && down > 2 && down * 100 >= in_zone.len() * 55;
-    !mostly_down || in_zone.len() > LARGE_ZONE || evicting_taint(node).is_some()
+
+    /// Returns whether pods may be evicted from `node`.
+    ///
+    /// If all nodes are down, the masters are probably partitioned, so nothing is evicted. If most of a small
+    /// zone is down, only evictions that have already started continue.
+    pub fn may_evict(&self, node: &Node) -> bool {
+        let [ready, down] =
+            [true, false].map(|is_ready| self.counts.get(&(zone_of(node), is_ready)).copied().unwrap_or(0));
+        let mostly_down = ready > 0 && down > 2 && down * 100 >= (ready + down) * 55;
+        self.ready > 0 && (!mostly_down || ready + down > LARGE_ZONE || evicting_taint(node).is_some())
+    }
 }
 
 /// Returns the node's not-ready or unreachable `NoExecute` taint.
@@ -176,7 +205,7 @@ pub struct View<'a> {
     pub since_heartbeat: Duration,
     /// The pods bound to it.
     pub pods: Vec<Arc<Pod>>,
-    /// The result of [`may_evict`].
+    /// The result of [`Zones::may_evict`].
     pub may_evict: bool,
     /// The node monitor grace period.
     pub grace: Duration,
@@ -318,6 +347,14 @@ mod tests {
             "status": {"conditions": [{"type": "Ready", "status": ready}]},
         }))
         .expect("valid Node")
+    }
+
+    fn may_evict(node: &Node, all: &[Arc<Node>]) -> bool {
+        let mut zones = Zones::default();
+        // Earlier states of a node, and deleted nodes, must leave no trace.
+        (0..=all.len()).for_each(|name| zones.set(&name.to_string(), all.last().map(Arc::as_ref)));
+        (0..=all.len()).for_each(|name| zones.set(&name.to_string(), all.get(name).map(Arc::as_ref)));
+        zones.may_evict(node)
     }
 
     fn planned(node: &Node, seconds_since_heartbeat: u64, may_evict: bool) -> Vec<Action> {

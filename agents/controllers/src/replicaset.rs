@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use client::Informers;
 use client::k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus};
 use client::k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
+use client::{Informers, ObjectKey};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
@@ -102,9 +102,13 @@ impl<S: ReplicaKind> Reconciler for Replicas<S> {
     }
 
     fn plan(&self, input: SyncInput<'_, Replicas<S>>) -> Plan {
-        let related = related(input.workloads, input.owner);
+        let (mut pods, mut related) = (input.dependents, Vec::from_iter(input.owner.meta().uid.clone()));
+        for sibling in siblings(input.workloads, input.owner) {
+            pods.extend(input.workloads.dependents_of(&ObjectKey::of(sibling.as_ref())));
+            related.extend(sibling.meta().uid.clone());
+        }
         let failure = input.state.as_ref();
-        plan(&View { set: input.owner, pods: input.dependents, related, failure, now: input.now })
+        plan(&View { set: input.owner, pods, related, failure, now: input.now })
     }
 
     fn on_result(
@@ -120,18 +124,20 @@ impl<S: ReplicaKind> Reconciler for Replicas<S> {
     }
 }
 
-/// Returns the UIDs of all sets with the same controller as `set`, or only its own if it has none.
-fn related<S: ReplicaKind>(sets: &Workloads<S>, set: &S) -> Vec<String> {
-    let Some(deployment) = controller_of(set) else { return set.meta().uid.clone().into_iter().collect() };
-    let sets = sets.list_in(set.meta().namespace.as_deref().unwrap_or_default());
-    let siblings = sets.iter().filter(|set| is_controlled_by(set.as_ref(), &deployment.uid));
-    siblings.filter_map(|set| set.meta().uid.clone()).collect()
+/// Returns the other sets with the same controller as `set`.
+fn siblings<S: ReplicaKind>(sets: &Workloads<S>, set: &S) -> Vec<Arc<S>> {
+    let Some(deployment) = controller_of(set) else { return Vec::new() };
+    let mut sets = sets.controlled_by(set.meta().namespace.as_deref().unwrap_or_default(), &deployment.name);
+    sets.retain(|other| {
+        is_controlled_by(other.as_ref(), &deployment.uid) && other.meta().name != set.meta().name
+    });
+    sets
 }
 
 /// Counts the active pods of the related sets on each node.
-fn colocated<'a>(related: &[String], in_namespace: &'a [Arc<Pod>]) -> BTreeMap<&'a str, usize> {
+fn colocated<'a>(related: &[String], pods: &'a [Arc<Pod>]) -> BTreeMap<&'a str, usize> {
     let mut counts = BTreeMap::new();
-    for pod in in_namespace.iter().filter(|pod| pod::is_active(pod)) {
+    for pod in pods.iter().filter(|pod| pod::is_active(pod)) {
         if controller_of(pod.as_ref()).is_some_and(|owner| related.contains(&owner.uid)) {
             *counts.entry(pod::node_name(pod)).or_insert(0) += 1;
         }
@@ -144,7 +150,7 @@ fn colocated<'a>(related: &[String], in_namespace: &'a [Arc<Pod>]) -> BTreeMap<&
 pub struct View<'a, S> {
     /// The ReplicaSet or ReplicationController.
     pub set: &'a S,
-    /// The pods in its namespace.
+    /// The pods that it may control or adopt, and those of the related sets.
     pub pods: Vec<Arc<Pod>>,
     /// The UIDs of the sets with the same controller. Scale-down prefers nodes with many of their pods.
     pub related: Vec<String>,

@@ -141,7 +141,7 @@ fn claim_event(set: &StatefulSet, claim: &Value, result: Result<&Response, &Acti
 pub struct View<'a> {
     /// The StatefulSet.
     pub set: &'a StatefulSet,
-    /// The pods in its namespace.
+    /// The pods that it may control or adopt.
     pub pods: Vec<Arc<Pod>>,
     /// The claims in its namespace, by name.
     pub claims: BTreeMap<String, Arc<PersistentVolumeClaim>>,

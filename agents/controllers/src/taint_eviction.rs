@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use crate::framework::action::Action;
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
+use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, mark_disrupted, node_name};
 
 /// The taint eviction controller. Keys identify nodes.
@@ -98,7 +99,7 @@ impl Controller for TaintEvictionController {
         }
         seen.insert(key.clone(), taints.clone());
         drop(seen);
-        let mut pods = self.pods.list();
+        let mut pods = lookup::pods_on_node(&self.pods, &key.name);
         pods.retain(|pod| node_name(pod) == key.name && !is_terminating(pod) && !is_finished(pod));
         plan(&taints, &pods, now)
     }

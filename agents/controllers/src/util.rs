@@ -3,6 +3,7 @@
 pub mod burst;
 pub mod history;
 pub mod int_or_percent;
+pub mod lookup;
 pub mod pod;
 pub mod stored_form;
 pub mod template_hash;

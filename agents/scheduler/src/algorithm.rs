@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::Pod;
@@ -61,7 +62,7 @@ struct PreFilterState<'a> {
 impl<'a> PreFilterState<'a> {
     /// Computes the state, substituting `changed` for the node with the same name.
     fn new(pod: &'a Pod, view: &'a ClusterView, changed: Option<&'a NodeView>) -> PreFilterState<'a> {
-        let nodes = view.nodes_with(changed);
+        let nodes = view.influencing(pod, changed);
         PreFilterState {
             claims_held: volume_binding::conflicting_claims(pod, &nodes, view),
             spread: topology_spread::constraints(pod, "DoNotSchedule", &nodes),
@@ -118,9 +119,24 @@ impl<'a> Filters<'a> {
     }
 }
 
-/// Selects a node for `pod`: its nominated node if that fits, otherwise the highest-scoring one. `tie_break`
-/// picks among equal scores.
-pub fn schedule(pod: &Pod, view: &ClusterView, tie_break: u64) -> Result<String, Unschedulable> {
+/// The state that gives all nodes an equal chance over successive attempts.
+#[derive(Debug, Default)]
+pub struct Rotation {
+    /// The node at which the last search stopped early. The next one starts after it.
+    last_examined: String,
+    /// Picks among equal scores.
+    tie_break: usize,
+}
+
+/// Returns the number of feasible nodes at which a search stops. This is upstream's default for
+/// `percentageOfNodesToScore`: from half of a small cluster down to 5% of a large one, and at least 100.
+fn feasible_nodes_wanted(nodes: usize) -> usize {
+    (nodes * 50_usize.saturating_sub(nodes / 125).max(5) / 100).max(100)
+}
+
+/// Selects a node for `pod`: its nominated node if that fits, otherwise the highest-scoring one of a sample of
+/// the feasible nodes. A pod is unschedulable only if no node at all fits.
+pub fn schedule(pod: &Pod, view: &ClusterView, rotation: &mut Rotation) -> Result<String, Unschedulable> {
     if let Some(why) = view.volumes.unready(pod) {
         let unresolvable = |name: &String| (name.clone(), vec![FilterFailure::unresolvable(why.clone())]);
         let failures = view.nodes.keys().map(unresolvable).collect();
@@ -131,25 +147,33 @@ pub fn schedule(pod: &Pod, view: &ClusterView, tie_break: u64) -> Result<String,
     if let Some((name, _)) = nominated.filter(|(_, node)| filters.failures(node).is_empty()) {
         return Ok(name.clone());
     }
-    let mut rejected = BTreeMap::new();
-    let mut fitting: Vec<(String, &NodeView)> = Vec::new();
-    for (name, node) in &view.nodes {
+    let (mut rejected, mut fitting) = (Vec::new(), Vec::new());
+    let wanted = feasible_nodes_wanted(view.nodes.len());
+    let last = rotation.last_examined.as_str();
+    let ranges = [(Bound::Excluded(last), Bound::Unbounded), (Bound::Unbounded, Bound::Included(last))];
+    for (name, node) in ranges.map(|range| view.nodes.range::<str, _>(range)).into_iter().flatten() {
         let failures = filters.failures(node);
-        if failures.is_empty() {
-            fitting.push((name.clone(), node.as_ref()));
-        } else {
-            rejected.insert(name.clone(), failures);
+        if !failures.is_empty() {
+            rejected.push((name, failures));
+            continue;
+        }
+        fitting.push((name, node.as_ref()));
+        if fitting.len() == wanted {
+            rotation.last_examined.clone_from(name);
+            break;
         }
     }
-    let (names, nodes): (Vec<String>, Vec<&NodeView>) = fitting.into_iter().unzip();
-    let scores = score::scores(pod, &nodes, &names, view);
-    let Some(best) = scores.values().max() else {
-        return Err(Unschedulable { failures: rejected, unready: None });
+    let (names, nodes): (Vec<&String>, Vec<&NodeView>) = fitting.into_iter().unzip();
+    let scores = score::scores(pod, &nodes, view);
+    let Some(best) = scores.iter().max() else {
+        let failures = rejected.into_iter().map(|(name, failures)| (name.clone(), failures)).collect();
+        return Err(Unschedulable { failures, unready: None });
     };
     let winners: Vec<&String> =
-        scores.iter().filter(|(_, score)| *score == best).map(|(name, _)| name).collect();
-    let chosen = usize::try_from(tie_break % winners.len() as u64).unwrap_or(0);
-    Ok(winners[chosen].clone())
+        names.into_iter().zip(&scores).filter(|(_, score)| *score == best).map(|(name, _)| name).collect();
+    let chosen = winners[rotation.tie_break % winners.len()];
+    rotation.tie_break = rotation.tie_break.wrapping_add(1);
+    Ok(chosen.clone())
 }
 
 #[cfg(test)]
@@ -199,11 +223,27 @@ mod tests {
     ) {
         let view = ClusterView::of(nodes, existing_pods);
         let pod = pod("incoming", "", spec);
-        match (schedule(&pod, &view, 0), expected) {
+        match (schedule(&pod, &view, &mut Rotation::default()), expected) {
             (Ok(node), Ok(allowed)) => assert!(allowed.contains(&node.as_str()), "scheduled to {node}"),
             (Err(why), Err(text)) => assert_eq!(why.to_string(), text),
             (outcome, _) => panic!("{outcome:?}"),
         }
+    }
+
+    #[test]
+    fn a_large_cluster_is_sampled_in_rotation() {
+        assert_eq!([10, 200, 1000, 5000, 10_000].map(feasible_nodes_wanted), [100, 100, 420, 500, 500]);
+        let nodes = (0..200).map(|n| node(&format!("n{n:03}"), json!({}))).collect();
+        let (view, mut rotation) = (ClusterView::of(nodes, Vec::new()), Rotation::default());
+        assert!(view.influencing(&pod("p", "", json!({})), None).is_empty());
+        for last_examined in ["n099", "n199", "n099"] {
+            schedule(&pod("p", "", json!({})), &view, &mut rotation).expect("fits");
+            assert_eq!(rotation.last_examined, last_examined);
+        }
+        let mut select =
+            |zone| schedule(&pod("p", "", json!({"nodeSelector": {"zone": zone}})), &view, &mut rotation);
+        assert_eq!(select("n099").as_deref(), Ok("n099"));
+        assert_eq!(select("none").map_err(|why| why.failures.len()), Err(200));
     }
 
     #[test]
@@ -360,7 +400,7 @@ mod tests {
     fn nominated_node_is_preferred() {
         let nodes = vec![node("a", json!({})), node("b", json!({}))];
         let view = ClusterView::of(nodes, vec![pod("p", "a", json!({}))]);
-        assert_eq!(schedule(&nominated(5), &view, 0).as_deref(), Ok("a"));
+        assert_eq!(schedule(&nominated(5), &view, &mut Rotation::default()).as_deref(), Ok("a"));
     }
 
     #[test]

@@ -12,7 +12,37 @@ use crate::snapshot::{
     ClusterView, NodeView, VolumeView, is_finished, is_waiting, node_name, nominated_node,
 };
 
-type Nodes = BTreeMap<String, Arc<NodeView>>;
+/// The nodes, shared with snapshots and copied on write.
+#[derive(Debug, Default)]
+struct Nodes {
+    by_name: Arc<BTreeMap<String, Arc<NodeView>>>,
+    with_affinity: Arc<BTreeSet<String>>,
+    /// The pods whose node has not been observed, by its name.
+    unknown: BTreeSet<(String, ObjectKey)>,
+}
+
+impl Nodes {
+    /// Changes a node, and returns whether it is known.
+    fn change(&mut self, name: &str, change: impl FnOnce(&mut NodeView)) -> bool {
+        let Some(node) = Arc::make_mut(&mut self.by_name).get_mut(name).map(Arc::make_mut) else {
+            return false;
+        };
+        change(node);
+        match (node.with_affinity.is_empty(), self.with_affinity.contains(name)) {
+            (true, true) => _ = Arc::make_mut(&mut self.with_affinity).remove(name),
+            (false, false) => _ = Arc::make_mut(&mut self.with_affinity).insert(name.to_owned()),
+            _ => {}
+        }
+        true
+    }
+
+    fn remove(&mut self, name: &str) {
+        let Some(node) = Arc::make_mut(&mut self.by_name).remove(name) else { return };
+        Arc::make_mut(&mut self.with_affinity).remove(name);
+        let pods = node.pods.iter().chain(&node.nominated);
+        self.unknown.extend(pods.map(|pod| (name.to_owned(), ObjectKey::of(pod.as_ref()))));
+    }
+}
 
 /// The scheduler's view of the cluster. Applying an event twice has no further effect.
 #[derive(Debug, Default)]
@@ -34,7 +64,7 @@ struct CachedPod {
 /// A placement that the informer has not observed yet. The pod already counts against the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Assumed {
-    /// The binding has been written.
+    /// The binding is being written, or has been.
     Bound(String),
     /// The pod is not bound yet, but its volumes are being provisioned on this node.
     Reserved(String),
@@ -73,13 +103,14 @@ impl SchedulerCache {
             self.nodes.remove(&name);
             return;
         };
-        if let Some(known) = self.nodes.get_mut(&name) {
-            Arc::make_mut(known).update(node.clone());
+        if self.nodes.change(&name, |known| known.update(node.clone())) {
             return;
         }
-        self.nodes.insert(name.clone(), Arc::new(NodeView::new(node.clone())));
-        for known in self.pods.values().filter(|known| known.node() == Some(name.as_str())) {
-            known.join(&mut self.nodes);
+        Arc::make_mut(&mut self.nodes.by_name).insert(name.clone(), Arc::new(NodeView::new(node.clone())));
+        let waiting = self.nodes.unknown.range((name.clone(), ObjectKey::default())..);
+        for entry in waiting.take_while(|(node, _)| *node == name).cloned().collect::<Vec<_>>() {
+            self.nodes.unknown.remove(&entry);
+            self.pods[&entry.1].join(&mut self.nodes);
         }
     }
 
@@ -98,6 +129,9 @@ impl SchedulerCache {
         let Some(known) = self.pods.get_mut(&ObjectKey::of(pod)) else { return };
         if is_waiting(&known.pod) && known.pod.metadata.uid == pod.metadata.uid {
             known.leave(&mut self.nodes);
+            if matches!(assumed, Some(Assumed::Bound(_))) {
+                self.tried.remove(&ObjectKey::of(pod));
+            }
             known.assumed = assumed;
             known.join(&mut self.nodes);
         }
@@ -114,7 +148,7 @@ impl SchedulerCache {
         };
         let mut view = self.view();
         // The pod's own reservation must not count against it.
-        if let Some(node) = reserved.and_then(|name| view.nodes.get_mut(name)) {
+        if let Some(node) = reserved.and_then(|name| Arc::make_mut(&mut view.nodes).get_mut(name)) {
             Arc::make_mut(node).remove(&known.pod);
         }
         self.tried.insert(key.clone());
@@ -126,10 +160,11 @@ impl SchedulerCache {
         self.tried.iter().filter_map(move |key| self.pods.get(key)).map(|known| &known.pod)
     }
 
-    /// Returns a snapshot. Nodes are shared and copied on write.
+    /// Returns a snapshot. Drop it before the cache changes, or the change copies the map of all nodes.
     fn view(&self) -> ClusterView {
         ClusterView {
-            nodes: self.nodes.clone(),
+            nodes: self.nodes.by_name.clone(),
+            with_affinity: self.nodes.with_affinity.clone(),
             namespaces: self.namespaces.clone(),
             volumes: VolumeView::default(),
         }
@@ -151,18 +186,18 @@ impl CachedPod {
     }
 
     fn join(&self, nodes: &mut Nodes) {
-        let Some(node) = self.node().and_then(|name| nodes.get_mut(name)) else { return };
-        let node = Arc::make_mut(node);
-        if self.placed_on().is_some() {
-            node.place(self.pod.clone());
-        } else {
-            node.nominate(self.pod.clone());
+        let Some(name) = self.node() else { return };
+        let add = if self.placed_on().is_some() { NodeView::place } else { NodeView::nominate };
+        if !nodes.change(name, |node| add(node, self.pod.clone())) {
+            nodes.unknown.insert((name.to_owned(), ObjectKey::of(self.pod.as_ref())));
         }
     }
 
     fn leave(&self, nodes: &mut Nodes) {
-        if let Some(node) = self.node().and_then(|name| nodes.get_mut(name)) {
-            Arc::make_mut(node).remove(&self.pod);
+        if let Some(name) = self.node()
+            && !nodes.change(name, |node| node.remove(&self.pod))
+        {
+            nodes.unknown.remove(&(name.to_owned(), ObjectKey::of(self.pod.as_ref())));
         }
     }
 }
@@ -187,7 +222,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::algorithm::schedule;
+    use crate::algorithm::{Rotation, schedule};
 
     fn node(name: &str, cpu: usize) -> Arc<Node> {
         let allocatable = json!({"cpu": cpu.to_string(), "pods": "10"});
@@ -241,9 +276,9 @@ mod tests {
         nodes: &BTreeMap<String, Arc<Node>>,
         pods: &BTreeMap<ObjectKey, Arc<Pod>>,
         assumed: &BTreeMap<String, String>,
-    ) -> Nodes {
+    ) -> BTreeMap<String, Arc<NodeView>> {
         let empty = nodes.iter().map(|(name, node)| (name.clone(), Arc::new(NodeView::new(node.clone()))));
-        let mut found: Nodes = empty.collect();
+        let mut found: BTreeMap<_, _> = empty.collect();
         for pod in pods.values().filter(|pod| !is_finished(pod)) {
             let assumed = pod.metadata.uid.as_ref().and_then(|uid| assumed.get(uid));
             let placed = node_name(pod).or(assumed.map(String::as_str));
@@ -310,12 +345,16 @@ mod tests {
                 };
                 assumed.retain(|uid, _| waits(uid));
             }
-            assert_eq!(cluster.view().nodes, rebuild(&nodes, &pods, &assumed), "step {step}");
+            let (view, expected) = (cluster.view(), rebuild(&nodes, &pods, &assumed));
+            assert_eq!(*view.nodes, expected, "step {step}");
+            let with_affinity = expected.keys().filter(|name| !expected[*name].with_affinity.is_empty());
+            assert!(view.with_affinity.iter().eq(with_affinity), "step {step}");
         }
         for pod in pods.into_values() {
             cluster.pod_changed(&Change { old: Some(pod), new: None });
         }
         assert!(cluster.pods.is_empty() && cluster.tried.is_empty(), "deleted pods must leave no state");
+        assert_eq!(cluster.nodes.unknown, BTreeSet::new());
     }
 
     #[test]
@@ -329,7 +368,7 @@ mod tests {
         let fits = |cluster: &mut SchedulerCache| {
             ["first", "second"].map(|name| {
                 let attempt = cluster.attempt(&ObjectKey::new("ns", name));
-                attempt.is_some_and(|(pod, view)| schedule(&pod, &view, 0).is_ok())
+                attempt.is_some_and(|(pod, view)| schedule(&pod, &view, &mut Rotation::default()).is_ok())
             })
         };
         let mut check = |assumed: Option<Assumed>, expected: [bool; 2]| {

@@ -11,7 +11,7 @@ use client::{Change, ObjectKey, Workqueue};
 use parking_lot::Mutex;
 
 use crate::cache::SchedulerCache;
-use crate::snapshot::{is_finished, is_waiting, node_name, priority};
+use crate::snapshot::{depends_on_other_pods, is_finished, is_waiting, node_name, priority};
 
 /// Delay before unschedulable pods are retried after a cluster change, which coalesces bursts of events.
 const REQUEUE_DELAY: Duration = Duration::from_millis(100);
@@ -108,6 +108,13 @@ impl LeaderState {
         }
     }
 
+    /// Releases the capacity that was assumed for a pod whose binding failed, and retries the pod.
+    pub(crate) fn binding_failed(&mut self, pod: &Pod) {
+        self.cluster.assume(pod, None);
+        self.queue.retry(Queued::of(pod));
+        self.retry(|_| true);
+    }
+
     /// Requeues the unschedulable pods selected by `may_fit_now`. All other pending pods are already queued.
     fn retry(&self, may_fit_now: fn(&Pod) -> bool) {
         for pod in self.cluster.tried().filter(|pod| may_fit_now(pod)) {
@@ -144,14 +151,6 @@ fn affected(change: &Change<Pod>) -> Requeue {
     } else {
         Requeue::None
     }
-}
-
-/// Returns whether a pod's placement depends on other pods.
-fn depends_on_other_pods(pod: &Pod) -> bool {
-    let Some(spec) = &pod.spec else { return false };
-    let affinity = spec.affinity.as_ref();
-    affinity.is_some_and(|affinity| affinity.pod_affinity.is_some() || affinity.pod_anti_affinity.is_some())
-        || spec.topology_spread_constraints.is_some()
 }
 
 /// Returns whether a pod requests less of any resource than before, as after a resize.
@@ -226,6 +225,26 @@ mod tests {
         check("meanwhile", 1);
         drop(state);
         check("afterwards", 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_binding_requeues_the_pod_and_those_that_it_kept_out() {
+        let queue = Queue::default();
+        let mut state = LeaderState::new(queue.clone());
+        for name in ["assumed", "waits"] {
+            state.pod_changed(&Change { old: None, new: named(name, name, "") });
+            queue.take().await.finish();
+            assert!(state.cluster.attempt(&ObjectKey::new("ns", name)).is_some());
+        }
+        let pod = named("assumed", "assumed", "").expect("a pod");
+        state.cluster.assume(&pod, Some(crate::cache::Assumed::Bound("n".to_owned())));
+        state.binding_failed(&pod);
+        for expected in ["assumed", "waits"] {
+            let taken = queue.take().await;
+            assert_eq!(taken.key().key.name, expected);
+            assert!(state.cluster.attempt(&taken.key().key).is_some());
+            taken.finish();
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@
 //!   decision is made before the informers have reached the term's first revision.
 //! - The cache is updated incrementally, and only on the lease holder. Other pods are examined only if
 //!   affinity, spread or volume rules require it.
-//! - A pod counts against its node as soon as its binding is written or its volumes are being provisioned.
+//! - A pod counts against its node as soon as its binding is sent or its volumes are being provisioned.
 //! - Capacity freed by preemption is reserved for the preemptor; only a higher-priority pod can take it.
 //!
 //! # Non-goals
@@ -21,6 +21,6 @@ pub mod preemption;
 mod run;
 pub mod snapshot;
 
-pub use algorithm::{Unschedulable, schedule};
+pub use algorithm::{Rotation, Unschedulable, schedule};
 pub use run::{SchedulerConfig, run};
 pub use snapshot::ClusterView;

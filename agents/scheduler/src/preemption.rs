@@ -198,7 +198,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::algorithm::schedule;
+    use crate::algorithm::{Rotation, schedule};
 
     /// Returns a pod that requests one CPU by default.
     fn pod(name: &str, priority: i32, more: Value) -> Arc<Pod> {
@@ -247,7 +247,7 @@ mod tests {
         view: &ClusterView,
         budgets: &[Arc<PodDisruptionBudget>],
     ) -> Result<Preemption, String> {
-        let why = schedule(incoming, view, 0).expect_err("the nodes are full");
+        let why = schedule(incoming, view, &mut Rotation::default()).expect_err("the nodes are full");
         preemption(incoming, view, &why, budgets).map_err(|reason| reason.to_string())
     }
 

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::algorithm::{Unschedulable, schedule};
+use crate::algorithm::{Rotation, Unschedulable, schedule};
 use crate::cache::Assumed;
 use crate::event_handlers::{LeaderState, Queue, Queued, Slot, handler};
 use crate::preemption::{NoPreemption, PREEMPTED, Preemption, preemption};
@@ -46,6 +46,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 const EVENT_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum interval between attempts while a pod's volumes are being provisioned.
 const PROVISIONING_RETRY: Duration = Duration::from_secs(5);
+
+/// Maximum number of bindings in flight. As upstream, the next pod does not wait for the previous one's write.
+const BINDINGS_MAX: usize = 16;
 
 /// The scheduler's dependencies.
 pub struct SchedulerConfig {
@@ -164,9 +167,13 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
         client,
         events,
         event_limiter: EventLimiter::since(Instant::now()),
-        count: 0,
+        rotation: Rotation::default(),
+        bindings: JoinSet::new(),
     };
     loop {
+        while scheduler.bindings.len() >= BINDINGS_MAX {
+            scheduler.bindings.join_next().await;
+        }
         let taken = queue.take().await;
         let key = &taken.key().key;
         let pod = scheduler
@@ -195,7 +202,9 @@ struct Scheduler {
     client: Client,
     events: EventQueue,
     event_limiter: EventLimiter,
-    count: u64,
+    rotation: Rotation,
+    /// The bindings in flight. Dropping the scheduler cancels them.
+    bindings: JoinSet<()>,
 }
 
 /// Rate-limits `FailedScheduling` events per pod.
@@ -220,13 +229,11 @@ impl EventLimiter {
 
 impl Scheduler {
     async fn schedule_one(&mut self, queued: &Queued) {
-        let key = &queued.key;
         let Some((pod, view)) = self.attempt(queued) else {
             self.queue.forget(queued);
             return;
         };
-        self.count = self.count.wrapping_add(1);
-        match schedule(&pod, &view, self.count) {
+        match schedule(&pod, &view, &mut self.rotation) {
             Ok(node) if !view.volumes.to_bind(&pod).is_empty() => {
                 if self.choose_node(&view.volumes.to_bind(&pod), &node).await {
                     // The volumes tie the pod to this node, so reserve its resources or it could stay pending
@@ -236,18 +243,11 @@ impl Scheduler {
                 // A change to its claims requeues the pod sooner.
                 self.queue.add_after(queued.clone(), PROVISIONING_RETRY);
             }
-            Ok(node) => match self.bind(&pod, &node).await {
-                Ok(()) => {
-                    self.assume(&pod, Some(Assumed::Bound(node.clone())));
-                    self.queue.forget(queued);
-                    let message = format!("Successfully assigned {key} to {node}");
-                    self.events.normal(reference(&pod), "Scheduled", message);
-                }
-                Err(error) => {
-                    tracing::warn!(pod = %key, node, %error, "binding failed");
-                    self.queue.retry(queued.clone());
-                }
-            },
+            Ok(node) => {
+                drop(view);
+                self.assume(&pod, Some(Assumed::Bound(node.clone())));
+                self.spawn_binding(pod, node);
+            }
             Err(why) => {
                 self.assume(&pod, None);
                 self.handle_unschedulable(&pod, &view, &why).await;
@@ -314,19 +314,24 @@ impl Scheduler {
         is_chosen
     }
 
-    async fn bind(&self, pod: &Pod, node: &str) -> Result<(), kube::Error> {
-        let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
-        let binding = json!({
-            "apiVersion": "v1",
-            "kind": "Binding",
-            "metadata": {"name": name, "namespace": namespace, "uid": pod.uid()},
-            "target": {"apiVersion": "v1", "kind": "Node", "name": node},
+    /// Binds a pod that is assumed on `node`.
+    fn spawn_binding(&mut self, pod: Arc<Pod>, node: String) {
+        let (client, state) = (self.client.clone(), self.state.clone());
+        let (queue, events) = (self.queue.clone(), self.events.clone());
+        self.bindings.spawn(async move {
+            let queued = Queued::of(&pod);
+            match bind(&client, &pod, &node).await {
+                Ok(()) => {
+                    queue.forget(&queued);
+                    let message = format!("Successfully assigned {} to {node}", queued.key);
+                    events.normal(reference(&pod), "Scheduled", message);
+                }
+                Err(error) => {
+                    tracing::warn!(pod = %queued.key, node, %error, "binding failed");
+                    state.lock().binding_failed(&pod);
+                }
+            }
         });
-        let request = Request::post(format!("/api/v1/namespaces/{namespace}/pods/{name}/binding"))
-            .header("content-type", "application/json")
-            .body(binding.to_string().into_bytes())
-            .map_err(kube::Error::HttpError)?;
-        self.client.request::<Value>(request).await.map(|_| ())
     }
 
     async fn preempt(&self, pod: &Pod, preemption: &Preemption) {
@@ -393,6 +398,21 @@ impl Scheduler {
             Err(error) => tracing::debug!(pod = pod.name_any(), %error, "failed to update the pod status"),
         }
     }
+}
+
+async fn bind(client: &Client, pod: &Pod, node: &str) -> Result<(), kube::Error> {
+    let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+    let binding = json!({
+        "apiVersion": "v1",
+        "kind": "Binding",
+        "metadata": {"name": name, "namespace": namespace, "uid": pod.uid()},
+        "target": {"apiVersion": "v1", "kind": "Node", "name": node},
+    });
+    let request = Request::post(format!("/api/v1/namespaces/{namespace}/pods/{name}/binding"))
+        .header("content-type", "application/json")
+        .body(binding.to_string().into_bytes())
+        .map_err(kube::Error::HttpError)?;
+    client.request_text(request).await.map(|_| ())
 }
 
 /// Returns whether the pod's `PodScheduled` condition already has this message.

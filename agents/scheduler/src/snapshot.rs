@@ -1,6 +1,6 @@
 //! A snapshot of the cluster for one scheduling attempt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::ObjectKey;
@@ -12,6 +12,7 @@ use client::pod_resources::{
 };
 
 pub use client::pod_resources::{Resources, requests};
+use client::volume_claims::claim_names;
 
 /// The `spec.schedulerName` that this scheduler handles.
 pub const NAME: &str = "default-scheduler";
@@ -41,7 +42,9 @@ pub struct NodeView {
 #[derive(Debug, Default)]
 pub struct ClusterView {
     /// The nodes, by name.
-    pub nodes: BTreeMap<String, Arc<NodeView>>,
+    pub nodes: Arc<BTreeMap<String, Arc<NodeView>>>,
+    /// The names of the nodes that have a pod with inter-pod affinity or anti-affinity.
+    pub with_affinity: Arc<BTreeSet<String>>,
     /// The namespaces by name, for the namespace selectors of affinity terms.
     pub namespaces: Arc<BTreeMap<String, Arc<Namespace>>>,
     /// The pod's claims and their candidate volumes.
@@ -60,15 +63,18 @@ pub struct VolumeView {
 }
 
 impl ClusterView {
-    /// Returns all nodes, substituting `changed` for the node with the same name.
-    pub fn nodes_with<'a>(&'a self, changed: Option<&'a NodeView>) -> Vec<&'a NodeView> {
-        let current = |node: &'a Arc<NodeView>| -> &'a NodeView {
-            match changed {
-                Some(changed) if changed.node.metadata.name == node.node.metadata.name => changed,
-                _ => node,
-            }
+    /// Returns the nodes whose pods can influence the placement of `pod` on other nodes, substituting `changed`
+    /// for the node with the same name. For most pods in most clusters there are none.
+    pub fn influencing<'a>(&'a self, pod: &Pod, changed: Option<&'a NodeView>) -> Vec<&'a NodeView> {
+        let is_unchanged = |node: &&NodeView| {
+            changed.is_none_or(|changed| changed.node.metadata.name != node.node.metadata.name)
         };
-        self.nodes.values().map(current).collect()
+        if depends_on_other_pods(pod) || !claim_names(pod).is_empty() {
+            self.nodes.values().map(Arc::as_ref).filter(is_unchanged).chain(changed).collect()
+        } else {
+            let nodes = self.with_affinity.iter().map(|name| self.nodes[name].as_ref());
+            nodes.filter(is_unchanged).chain(changed).collect()
+        }
     }
 }
 
@@ -204,6 +210,11 @@ pub fn nominated_node(pod: &Pod) -> Option<&str> {
 fn has_terms(pod: &Pod) -> bool {
     let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
     affinity.is_some_and(|all| all.pod_affinity.is_some() || all.pod_anti_affinity.is_some())
+}
+
+/// Returns whether a pod's own rules make its placement depend on other pods.
+pub fn depends_on_other_pods(pod: &Pod) -> bool {
+    has_terms(pod) || pod.spec.as_ref().is_some_and(|spec| spec.topology_spread_constraints.is_some())
 }
 
 /// Returns the pod's priority, defaulting to 0.

@@ -4,6 +4,14 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+/// Returns the type and the object of a complete watch event in the layout that API servers write, without
+/// parsing the object. Returns `None` for any other layout.
+pub(super) fn split_event(line: &[u8]) -> Option<(&str, &str)> {
+    let members = str::from_utf8(line).ok()?.strip_prefix("{\"type\":\"")?.strip_suffix("}\n")?;
+    let (event_type, rest) = members.split_once('"')?;
+    Some((event_type, rest.strip_prefix(",\"object\":").filter(|object| object.ends_with('}'))?))
+}
+
 /// Replaces `metadata.managedFields` with `null`, because skipping the field is faster than decoding it.
 /// Returns `None` if the field is absent or the JSON is not compact (this API server writes compact JSON).
 pub(super) fn without_managed_fields(object: &str) -> Option<String> {

@@ -17,7 +17,7 @@ use kube::core::{Request, Status};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::decode::parse_version;
+use super::decode::{parse_version, split_event};
 use super::standby::StandbyBuffer;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -143,21 +143,17 @@ impl Reflector {
         let requests = Request::new(&self.collection.path);
         let mut params = ListParams { limit: Some(LIST_PAGE_SIZE), ..ListParams::default() };
         params.field_selector.clone_from(&self.collection.fields);
-        let mut pages = Vec::new();
+        let mut items: Vec<Box<str>> = Vec::new();
         let resource_version = loop {
             let body = self.client.request_text(requests.list(&params)?).await.map_err(Box::new)?;
-            let ListMetadata { resource_version, continue_token } =
-                serde_json::from_str::<Page>(&body)?.metadata;
-            pages.push(body);
+            let page: Page = serde_json::from_str(&body)?;
+            items.extend(page.items.iter().map(|item| item.get().into()));
+            let ListMetadata { resource_version, continue_token } = page.metadata;
             match continue_token.filter(|token| !token.is_empty()) {
                 Some(token) => params.continue_token = Some(token),
                 None => break resource_version,
             }
         };
-        let mut items = Vec::new();
-        for body in &pages {
-            items.extend(serde_json::from_str::<Page>(body)?.items);
-        }
         self.sink.replace(&items, parse_version(&resource_version));
         Ok(resource_version)
     }
@@ -186,7 +182,11 @@ impl Reflector {
     }
 
     fn apply_event(&self, line: &[u8], resource_version: &mut String) -> Result<(), ReflectorError> {
-        let WatchEvent { event_type, object } = serde_json::from_slice(line)?;
+        let (event_type, object) = match split_event(line) {
+            Some(event) => event,
+            None => serde_json::from_slice(line)
+                .map(|event: WatchEvent| (event.event_type, event.object.get()))?,
+        };
         match event_type {
             "ADDED" | "MODIFIED" | "DELETED" => {
                 let version = self.sink.change(object, event_type == "DELETED")?;
@@ -195,11 +195,11 @@ impl Reflector {
                 }
             }
             "BOOKMARK" => {
-                *resource_version = serde_json::from_str::<Bookmark>(object.get())?.metadata.resource_version;
+                *resource_version = serde_json::from_str::<Bookmark>(object)?.metadata.resource_version;
                 self.sink.advance(parse_version(resource_version));
             }
             _ => {
-                let status: Status = serde_json::from_str(object.get())?;
+                let status: Status = serde_json::from_str(object)?;
                 return Err(match status.code {
                     410 => ReflectorError::Expired,
                     _ => ReflectorError::ErrorEvent(status.message),

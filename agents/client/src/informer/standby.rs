@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde_json::value::RawValue;
 
 use super::decode::{Named, Names, parse_version};
 use super::object::ObjectKey;
@@ -28,7 +27,7 @@ pub(super) struct StandbyBuffer {
 struct State {
     is_standby: bool,
     /// The latest state of each changed object, and whether it was deleted. Empty unless on standby.
-    buffered: BTreeMap<ObjectKey, (Box<RawValue>, bool)>,
+    buffered: BTreeMap<ObjectKey, (Box<str>, bool)>,
     buffered_bytes: usize,
     /// The resourceVersion that the store will be synced to once the buffer is drained.
     resource_version: u64,
@@ -67,13 +66,13 @@ impl StandbyBuffer {
 
     fn drain_one(&self, state: &mut State) {
         let Some((_, (object, is_deleted))) = state.buffered.pop_first() else { return };
-        state.buffered_bytes -= object.get().len();
+        state.buffered_bytes -= object.len();
         // This fails only if the metadata is undecodable, and it was decoded when the event was buffered.
         self.store.change(&object, is_deleted).ok();
     }
 
     /// Replaces the store's contents with a list taken at `resource_version`, discarding buffered events.
-    pub(super) fn replace(&self, listed: &[&RawValue], resource_version: u64) {
+    pub(super) fn replace(&self, listed: &[Box<str>], resource_version: u64) {
         let mut state = self.state.lock();
         // Reset the version too, so that a concurrent activation cannot advance the store ahead of the list.
         *state = State { is_standby: state.is_standby, ..State::default() };
@@ -82,7 +81,7 @@ impl StandbyBuffer {
     }
 
     /// Applies or buffers a watch event and returns the object's resourceVersion.
-    pub(super) fn change(&self, object: &RawValue, is_deleted: bool) -> Result<String, serde_json::Error> {
+    pub(super) fn change(&self, object: &str, is_deleted: bool) -> Result<String, serde_json::Error> {
         let mut state = self.state.lock();
         if !state.is_standby {
             drop(state);
@@ -90,13 +89,12 @@ impl StandbyBuffer {
             self.store.advance(parse_version(&resource_version));
             return Ok(resource_version);
         }
-        let Named { metadata } = serde_json::from_str(object.get())?;
+        let Named { metadata } = serde_json::from_str(object)?;
         let Names { namespace, name, resource_version } = metadata;
         state.resource_version = state.resource_version.max(parse_version(&resource_version));
-        state.buffered_bytes += object.get().len();
-        let replaced =
-            state.buffered.insert(ObjectKey::new(namespace, name), (object.to_owned(), is_deleted));
-        state.buffered_bytes -= replaced.map_or(0, |(replaced, _)| replaced.get().len());
+        state.buffered_bytes += object.len();
+        let replaced = state.buffered.insert(ObjectKey::new(namespace, name), (object.into(), is_deleted));
+        state.buffered_bytes -= replaced.map_or(0, |(replaced, _)| replaced.len());
         while state.buffered_bytes > BUFFERED_BYTES_MAX {
             self.drain_one(&mut state);
         }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use kube::core::ObjectMeta;
 use parking_lot::{Mutex, RwLock};
-use serde_json::value::RawValue;
 use tokio::sync::watch;
 
 use super::decode::{Named, with_transition_times, without_managed_fields};
+use super::index::{IndexValue, Postings};
 use super::object::{Kind, ObjectKey};
 
 /// A cached object of any kind.
@@ -40,11 +40,38 @@ pub(super) fn decode<K: Kind>(json: &str) -> Result<Object, serde_json::Error> {
     Ok(Arc::new(object))
 }
 
+/// Returns the values under which an object is indexed.
+pub(super) type Indexer = Box<dyn Fn(&Object) -> Vec<IndexValue> + Send + Sync>;
+
+/// The objects and their indexes, which change together.
+#[derive(Default)]
+struct Contents {
+    by_key: BTreeMap<Arc<ObjectKey>, Object>,
+    indexes: BTreeMap<&'static str, (Indexer, Postings)>,
+}
+
+impl Contents {
+    /// Sets or removes an object and returns its previous state.
+    fn set(&mut self, key: ObjectKey, new: Option<&Object>) -> Option<Object> {
+        let key =
+            self.by_key.get_key_value(&key).map(|(known, _)| known.clone()).unwrap_or_else(|| Arc::new(key));
+        let old = match new {
+            Some(new) => self.by_key.insert(key.clone(), new.clone()),
+            None => self.by_key.remove(&key),
+        };
+        for (indexer, postings) in self.indexes.values_mut() {
+            let [before, after] = [old.as_ref(), new].map(|object| object.map(&*indexer).unwrap_or_default());
+            postings.update(&key, &before, &after);
+        }
+        old
+    }
+}
+
 pub(super) struct Store {
     /// The kind name, for logs.
     kind: String,
     decode: Decoder,
-    objects: RwLock<BTreeMap<ObjectKey, Object>>,
+    objects: RwLock<Contents>,
     handlers: Mutex<Vec<Handler>>,
     /// The resourceVersion that the store is synced to; 0 before the initial list.
     synced_version: watch::Sender<u64>,
@@ -62,20 +89,38 @@ impl Store {
     }
 
     pub(super) fn get(&self, key: &ObjectKey) -> Option<Object> {
-        self.objects.read().get(key).cloned()
+        self.objects.read().by_key.get(key).cloned()
     }
 
     pub(super) fn list(&self) -> Vec<Object> {
-        self.objects.read().values().cloned().collect()
+        self.objects.read().by_key.values().cloned().collect()
     }
 
     pub(super) fn list_in(&self, namespace: &str) -> Vec<Object> {
         self.objects
             .read()
-            .range(ObjectKey::new(namespace, "")..)
+            .by_key
+            .range::<ObjectKey, _>(ObjectKey::new(namespace, "")..)
             .take_while(|(key, _)| key.namespace == namespace)
             .map(|(_, object)| object.clone())
             .collect()
+    }
+
+    /// Builds the index `name` unless it exists.
+    pub(super) fn ensure_index(&self, name: &'static str, indexer: Indexer) {
+        if self.objects.read().indexes.contains_key(name) {
+            return;
+        }
+        let Contents { by_key, indexes } = &mut *self.objects.write();
+        let mut postings = Postings::default();
+        by_key.iter().for_each(|(key, object)| postings.update(key, &[], &indexer(object)));
+        indexes.insert(name, (indexer, postings));
+    }
+
+    pub(super) fn find(&self, index: &str, namespace: Option<&str>, values: &[IndexValue]) -> Vec<Object> {
+        let contents = self.objects.read();
+        let (_, postings) = &contents.indexes[index];
+        postings.find(namespace, values).into_iter().map(|key| contents.by_key[key].clone()).collect()
     }
 
     pub(super) fn synced_version(&self) -> u64 {
@@ -107,32 +152,32 @@ impl Store {
         }
     }
 
-    fn read(&self, object: &RawValue) -> Result<Object, serde_json::Error> {
-        let json = without_managed_fields(object.get());
-        let json = json.as_deref().unwrap_or(object.get());
+    fn read(&self, object: &str) -> Result<Object, serde_json::Error> {
+        let json = without_managed_fields(object);
+        let json = json.as_deref().unwrap_or(object);
         (self.decode)(json).or_else(|error| (self.decode)(&with_transition_times(json).ok_or(error)?))
     }
 
     /// Logs an object that failed to decode, and returns its key and resourceVersion.
     fn report_undecodable(
         &self,
-        object: &RawValue,
+        object: &str,
         error: &serde_json::Error,
     ) -> Result<(ObjectKey, String), serde_json::Error> {
-        let Named { metadata } = serde_json::from_str(object.get())?;
+        let Named { metadata } = serde_json::from_str(object)?;
         let key = ObjectKey::new(metadata.namespace, metadata.name);
         tracing::error!(kind = %self.kind, %key, %error, "failed to decode object; ignoring this version");
         Ok((key, metadata.resource_version))
     }
 
     fn insert(&self, object: &Object) {
-        let old = self.objects.write().insert(key_of(object), object.clone());
+        let old = self.objects.write().set(key_of(object), Some(object));
         self.notify(old.as_ref(), Some(object));
     }
 
     /// Removes an object. Handlers receive `last_state`, which may be newer than the cached state.
     fn remove(&self, last_state: &Object) {
-        let was_cached = self.objects.write().remove(&key_of(last_state)).is_some();
+        let was_cached = self.objects.write().set(key_of(last_state), None).is_some();
         if was_cached {
             self.notify(Some(last_state), None);
         }
@@ -145,14 +190,24 @@ fn key_of(object: &Object) -> ObjectKey {
 
 impl Store {
     /// Replaces the contents with a list taken at `resource_version`.
-    pub(super) fn replace(&self, listed: &[&RawValue], resource_version: u64) {
+    pub(super) fn replace(&self, listed: &[Box<str>], resource_version: u64) {
         let decoded = listed.iter().filter_map(|object| match self.read(object) {
             Ok(object) => Some(object),
             // Keep the last state that could be decoded.
             Err(error) => self.get(&self.report_undecodable(object, &error).ok()?.0),
         });
         let current: BTreeMap<ObjectKey, Object> = decoded.map(|object| (key_of(&object), object)).collect();
-        let mut previous = std::mem::replace(&mut *self.objects.write(), current.clone());
+        let mut previous = {
+            let mut contents = self.objects.write();
+            let previous = contents.by_key.clone();
+            for key in previous.keys().filter(|key| !current.contains_key(&***key)) {
+                contents.set(ObjectKey::clone(key), None);
+            }
+            for (key, object) in &current {
+                contents.set(key.clone(), Some(object));
+            }
+            previous
+        };
         for (key, new) in &current {
             let old = previous.remove(key);
             let version = &new.metadata().resource_version;
@@ -167,7 +222,7 @@ impl Store {
     }
 
     /// Applies a watch event and returns the object's resourceVersion. An undecodable object is skipped.
-    pub(super) fn change(&self, object: &RawValue, is_deleted: bool) -> Result<String, serde_json::Error> {
+    pub(super) fn change(&self, object: &str, is_deleted: bool) -> Result<String, serde_json::Error> {
         let object = match self.read(object) {
             Ok(object) => object,
             // Keep the last state that could be decoded until the object is deleted.

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tower::service_fn;
 
 use super::decode::without_managed_fields;
-use super::{Informers, ObjectKey};
+use super::{Index, IndexValue, Informers, ObjectKey};
 
 /// A server that sends the scripted responses in order and then hangs. It records the request URIs.
 #[derive(Clone, Default)]
@@ -240,4 +240,47 @@ async fn metadata_informers_are_separate_per_kind() {
     assert_eq!((maps.list().len(), nodes.list().len()), (1, 0));
     assert_eq!(informers.metadata::<ConfigMap>().list()[0].name_any(), "a");
     informers.stop().await;
+}
+
+#[tokio::test]
+async fn an_index_follows_watch_events_and_relists() {
+    static INDEXED: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
+    let labeled = |name: &str, version: u64, labels: Value| {
+        let mut object = map(name, version);
+        object["metadata"]["labels"] = labels;
+        object
+    };
+    // Unlike `line`, this is the layout that API servers write.
+    let event = |name: &str, object: Value| format!("{{\"type\":\"{name}\",\"object\":{object}}}\n");
+    let expired = json!({"kind": "Status", "code": 410, "reason": "Expired", "message": "too old"});
+    let (both, one) = (json!({"x": "", "y": ""}), json!({"x": ""}));
+    let script = Script::default()
+        .then(200, list(3, None, &[labeled("a", 1, both.clone()), labeled("b", 2, one.clone())]))
+        .then(
+            200,
+            event("MODIFIED", labeled("b", 4, both.clone()))
+                + &event("DELETED", labeled("a", 5, one.clone()))
+                + &event("ERROR", expired),
+        )
+        .then(200, list(9, None, &[labeled("c", 8, both), labeled("d", 9, one)]));
+    let informers = script.informers();
+    let maps = informers.of::<ConfigMap>();
+    let cache = maps.clone();
+    let find = move |namespace: Option<&str>, labels: &[&str]| {
+        let values = |map: &ConfigMap| {
+            INDEXED.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            map.labels().keys().map(IndexValue::of).collect()
+        };
+        let wanted: Vec<IndexValue> = labels.iter().map(IndexValue::of).collect();
+        let found = cache.find(&Index { name: "label", values }, namespace, &wanted);
+        found.iter().map(|map| map.name_any()).collect::<String>()
+    };
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let (recorded, in_handler) = (seen.clone(), find.clone());
+    maps.on_change(move |_| recorded.lock().push(in_handler(Some("ns"), &["x", "y"])));
+    maps.wait_for_version(9).await;
+    assert_eq!(*seen.lock(), ["a", "a", "ab", "b", "c", "c", "c"]);
+    let indexed = INDEXED.load(std::sync::atomic::Ordering::Relaxed);
+    assert_eq!([find(None, &["x"]), find(Some("n"), &["x"]), find(None, &["x", "z"])], ["cd", "", ""]);
+    assert_eq!(INDEXED.load(std::sync::atomic::Ordering::Relaxed), indexed, "a lookup examines no object");
 }

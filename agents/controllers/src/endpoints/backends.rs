@@ -9,6 +9,7 @@ use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use client::{Change, Informer, ObjectKey};
 
 use crate::framework::controller::Queue;
+use crate::util::lookup;
 use crate::util::pod::is_finished;
 
 /// A Service port resolved against one pod.
@@ -49,6 +50,15 @@ fn selects(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool
             .into_iter()
             .flatten()
             .all(|(key, value)| labels.and_then(|all| all.get(key)) == Some(value))
+}
+
+/// Returns the cached pods that a Service may select.
+pub(super) fn candidates(service: &Service, pods: &Informer<Pod>) -> Vec<Arc<Pod>> {
+    if !has_selector(service) {
+        return Vec::new();
+    }
+    let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    lookup::with_labels(pods, service.metadata.namespace.as_deref().unwrap_or_default(), selector)
 }
 
 /// Returns the pods that a Service selects, excluding terminated ones.

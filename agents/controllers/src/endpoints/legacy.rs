@@ -69,7 +69,7 @@ impl Controller for EndpointsController {
         let Some(service) = self.services.get(key) else {
             return delete_leftover(existing.as_deref()).into_iter().collect::<Vec<_>>().into();
         };
-        let pods = backends::selected(&service, &self.pods.list_in(&key.namespace));
+        let pods = backends::selected(&service, &backends::candidates(&service, &self.pods));
         plan(&service, &pods, existing.as_deref()).into_iter().collect::<Vec<_>>().into()
     }
 }

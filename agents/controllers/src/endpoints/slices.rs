@@ -83,7 +83,7 @@ impl Controller for EndpointSliceController {
         let Some(service) = self.services.get(key) else { return Plan::default() };
         let mut slices = self.slices.list_in(&key.namespace);
         slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
-        let pods = backends::selected(&service, &self.pods.list_in(&key.namespace));
+        let pods = backends::selected(&service, &backends::candidates(&service, &self.pods));
         let zone = |node: &str| {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
             node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone").cloned()

@@ -16,6 +16,7 @@ use crate::framework::controller_ref::controller_of;
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::{controller_key, enqueue_controller_on_change, enqueue_on_change, keys_of};
 use crate::framework::key_state::KeyState;
+use crate::util::lookup;
 
 /// A kind whose objects control dependents of kind `P`.
 pub trait Workload<P: Kind = Pod>: Kind {
@@ -72,6 +73,26 @@ impl<O: Workload<P>, P: Kind> Workloads<O, P> {
         self.owners.list_in(namespace)
     }
 
+    /// Returns the workloads in a namespace whose own controller has this name.
+    pub fn controlled_by(&self, namespace: &str, controller: &str) -> Vec<Arc<O>> {
+        lookup::controlled_by(&self.owners, namespace, Some(controller))
+    }
+
+    /// Returns the dependents whose controller has the name in `key`.
+    pub fn dependents_of(&self, key: &ObjectKey) -> Vec<Arc<P>> {
+        lookup::controlled_by(&self.dependents, &key.namespace, Some(&key.name))
+    }
+
+    /// Returns the dependents that the workload with this key may control or adopt, sorted by name.
+    fn candidates(&self, key: &ObjectKey) -> Vec<Arc<P>> {
+        let mut found = self.dependents_of(key);
+        found.extend(lookup::controlled_by(&self.dependents, &key.namespace, None));
+        found.sort_by(|one, other| one.meta().name.cmp(&other.meta().name));
+        // An object may have been released between the two lookups.
+        found.dedup_by(|one, other| one.meta().name == other.meta().name);
+        found
+    }
+
     /// Returns the dependent with this key.
     pub fn dependent(&self, key: &ObjectKey) -> Option<Arc<P>> {
         self.dependents.get(key)
@@ -88,6 +109,8 @@ pub trait Reconciler: Sized + Send + Sync + 'static {
     type State: Clone + Send + 'static;
     /// The controller name used in events and logs.
     const NAME: &'static str;
+    /// Whether a sync also needs the dependents of other owners in the namespace, to avoid their names.
+    const READS_NAMESPACE: bool = false;
 
     /// Creates the reconciler on the shared informers.
     fn new(informers: &Informers) -> Self;
@@ -129,7 +152,8 @@ pub struct SyncInput<'a, R: Reconciler> {
     pub workloads: &'a Workloads<R::Owner, R::Dependent>,
     /// The workload.
     pub owner: &'a R::Owner,
-    /// All objects of the dependent kind in its namespace, regardless of owner.
+    /// The objects of the dependent kind that it may control or adopt. With [`Reconciler::READS_NAMESPACE`],
+    /// all those in its namespace.
     pub dependents: Vec<Arc<R::Dependent>>,
     /// Its in-memory state.
     pub state: Option<R::State>,
@@ -185,7 +209,12 @@ impl<R: Reconciler> Controller for WorkloadController<R> {
     }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        let (workloads, dependents) = (&self.workloads, self.workloads.dependents.list_in(&key.namespace));
+        let workloads = &self.workloads;
+        let dependents = if R::READS_NAMESPACE {
+            workloads.dependents.list_in(&key.namespace)
+        } else {
+            workloads.candidates(key)
+        };
         match workloads.owners.get(key) {
             Some(owner) => {
                 let state = self.states.get(key);

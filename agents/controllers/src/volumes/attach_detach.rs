@@ -26,6 +26,7 @@ use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::keys_of;
+use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, node_name};
 
 /// The controller that creates and deletes VolumeAttachments. Keys identify volumes, which serializes the
@@ -136,7 +137,7 @@ impl Controller for VolumeAttacher {
             volume: &volume,
             driver: driver.as_deref(),
             claim: self.claims.get(&claim).as_deref(),
-            pods: self.pods.list_in(&claim.namespace),
+            pods: lookup::pods_with_claim(&self.pods, &claim.namespace, &claim.name),
             attachments: self.attachments.list(),
         })
         .into()
@@ -152,7 +153,7 @@ pub struct View<'a> {
     pub driver: Option<&'a CSIDriver>,
     /// The claim that its `claimRef` points to.
     pub claim: Option<&'a PersistentVolumeClaim>,
-    /// All pods in the claim's namespace.
+    /// The pods that may use the claim.
     pub pods: Vec<Arc<Pod>>,
     /// All attachments.
     pub attachments: Vec<Arc<VolumeAttachment>>,
@@ -334,7 +335,11 @@ impl Controller for AttachedVolumes {
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(node) = self.nodes.get(key) else { return Plan::default() };
         let find = |name: &str| self.volumes.get(&ObjectKey::new("", name));
-        let pods = |namespace: &str| self.pods.list_in(namespace);
+        let pods = |namespace: &str| {
+            let mut pods = lookup::pods_on_node(&self.pods, &key.name);
+            pods.retain(|pod| pod.metadata.namespace.as_deref() == Some(namespace));
+            pods
+        };
         plan_node_status(&node, &self.attachments.list(), &find, &pods).into()
     }
 }

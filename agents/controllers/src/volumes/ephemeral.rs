@@ -13,6 +13,7 @@ use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
 use crate::framework::expectations::CacheRef;
+use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating};
 
 /// The ephemeral volume controller. Keys identify pods.
@@ -53,7 +54,8 @@ impl Controller for EphemeralVolumeController {
             // A pod may be waiting for the claim of a previous pod with the same name to be deleted.
             if let (Some(deleted), None) = (&change.old, &change.new) {
                 let key = ObjectKey::of(deleted.as_ref());
-                for pod in waiting_for(&key.name, &pods.list_in(&key.namespace)) {
+                for pod in waiting_for(&key.name, &lookup::pods_with_claim(&pods, &key.namespace, &key.name))
+                {
                     own.add(pod);
                 }
             }

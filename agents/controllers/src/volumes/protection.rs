@@ -16,6 +16,7 @@ use crate::framework::action::Action;
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::util::lookup;
 use crate::util::pod::node_name;
 
 /// The finalizer that protects a bound volume.
@@ -103,7 +104,7 @@ impl Controller for ClaimProtection {
         else {
             return Plan::default();
         };
-        let is_used = is_used(&claim, &self.pods.list_in(&key.namespace));
+        let is_used = is_used(&claim, &lookup::pods_with_claim(&self.pods, &key.namespace, &key.name));
         protect(claim.as_ref(), CLAIM, is_used).into_iter().collect::<Vec<_>>().into()
     }
 }

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use client::k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use client::kube::ResourceExt;
-use client::kube::core::{Selector, SelectorExt};
 
 use crate::plugins::node_fit::FilterFailure;
 use crate::snapshot::{ClusterView, NodeView};
@@ -30,9 +29,19 @@ pub fn sum_for_node(node: &NodeView, domains: &Domains<'_>) -> i64 {
 
 /// Returns whether `selector` matches `labels`. A missing or invalid selector matches nothing.
 pub fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
-    selector
-        .and_then(|selector| Selector::try_from(selector.clone()).ok())
-        .is_some_and(|selector| selector.matches(labels))
+    // Evaluated in place, because an attempt can call this for every pod in the cluster.
+    let Some(selector) = selector else { return false };
+    selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
+        && selector.match_expressions.iter().flatten().all(|requirement| {
+            let value = labels.get(&requirement.key);
+            match (requirement.operator.as_str(), &requirement.values) {
+                ("In", Some(values)) => value.is_some_and(|value| values.contains(value)),
+                ("NotIn", Some(values)) => value.is_none_or(|value| !values.contains(value)),
+                ("Exists", _) => value.is_some(),
+                ("DoesNotExist", _) => value.is_none(),
+                _ => false,
+            }
+        })
 }
 
 /// Returns whether a term of `owner` matches `other` by namespace and labels.

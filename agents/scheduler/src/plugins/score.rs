@@ -1,7 +1,5 @@
 //! Scores the feasible nodes, using the weights of upstream's default score plugins.
 
-use std::collections::BTreeMap;
-
 use client::k8s_openapi::api::core::v1::Pod;
 
 use crate::plugins::node_fit::{is_tolerated, term_matches};
@@ -14,11 +12,11 @@ const NODE_AFFINITY_WEIGHT: i64 = 2;
 const POD_AFFINITY_WEIGHT: i64 = 2;
 const SPREAD_WEIGHT: i64 = 2;
 
-/// Returns the score of each node by name; higher is better.
-pub fn scores(pod: &Pod, nodes: &[&NodeView], names: &[String], view: &ClusterView) -> BTreeMap<String, i64> {
+/// Returns the score of each of `nodes`; higher is better.
+pub fn scores(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<i64> {
     let raw = |of: &dyn Fn(&NodeView) -> i64| nodes.iter().map(|node| of(node)).collect::<Vec<i64>>();
     let requested = nonzero_requests(pod);
-    let everywhere = view.nodes_with(None);
+    let everywhere = view.influencing(pod, None);
     let near = inter_pod_affinity::preferences(pod, &everywhere, view);
     let soft = topology_spread::constraints(pod, "ScheduleAnyway", &everywhere);
     let parts = [
@@ -29,11 +27,7 @@ pub fn scores(pod: &Pod, nodes: &[&NodeView], names: &[String], view: &ClusterVi
         (POD_AFFINITY_WEIGHT, scaled(raw(&|node| inter_pod_affinity::sum_for_node(node, &near)))),
         (SPREAD_WEIGHT, reversed(raw(&|node| topology_spread::crowding(pod, &soft, node)))),
     ];
-    names
-        .iter()
-        .enumerate()
-        .map(|(i, name)| (name.clone(), parts.iter().map(|(weight, part)| weight * part[i]).sum()))
-        .collect()
+    (0..nodes.len()).map(|i| parts.iter().map(|(weight, part)| weight * part[i]).sum()).collect()
 }
 
 /// Normalizes scores to the range 0..=100.

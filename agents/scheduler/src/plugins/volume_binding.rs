@@ -168,7 +168,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::algorithm::schedule;
+    use crate::algorithm::{Rotation, schedule};
 
     fn volume(name: &str, on: &str) -> Arc<PersistentVolume> {
         let term = json!({"matchExpressions": [{"key": "host", "operator": "In", "values": [on]}]});
@@ -224,7 +224,7 @@ mod tests {
             "spec": {"containers": [], "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]},
         });
         let pod: Pod = serde_json::from_value(pod).expect("a Pod");
-        let outcome = schedule(&pod, &view, 0).map_err(|why| why.to_string());
+        let outcome = schedule(&pod, &view, &mut Rotation::default()).map_err(|why| why.to_string());
         assert_eq!(outcome, expected.map(str::to_owned).map_err(str::to_owned), "{class} {volume_name}");
     }
 
@@ -273,7 +273,7 @@ mod tests {
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"},
             "spec": {"containers": [], "volumes": volumes}});
         let pod: Pod = serde_json::from_value(pod).expect("a Pod");
-        assert_eq!(schedule(&pod, &view, 0).as_deref(), Ok("b"));
+        assert_eq!(schedule(&pod, &view, &mut Rotation::default()).as_deref(), Ok("b"));
     }
 
     #[test]
