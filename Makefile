@@ -16,11 +16,13 @@ FUZZ_SECONDS ?= 300
 RUNS ?= 5
 BENCH_DIR ?= $(CARGO_TARGET_DIR)/bench-etcd
 BENCH_FLAGS ?= --minutes 55
+BENCHMARK ?= api
+BENCHMARK_FLAGS ?=
 
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build lint check test acceptance conformance fuzz api-diff bench-etcd registry audit
+.PHONY: up down build lint check test acceptance conformance fuzz api-diff bench-etcd bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -77,6 +79,14 @@ api-diff: build
 bench-etcd: build
 	@etcd=$$(tests/e2e/scripts/etcd $(BENCH_DIR)/peer etcd) && \
 	  $(XEBEC) bench store --etcd $$etcd --runs $(RUNS) --dir $(BENCH_DIR) $(BENCH_FLAGS)
+
+# Benchmarks one master against upstream, three times each. BENCHMARK is `api` or `scale`.
+bench-upstream: build
+	@.ci/packages api-diff
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd \
+	  $(if $(filter scale,$(BENCHMARK)),kube-scheduler kube-controller-manager)
+	tests/e2e/scripts/bench-upstream $(XEBEC) $(CARGO_TARGET_DIR)/upstream/bin $(CARGO_TARGET_DIR)/bench-upstream 3 \
+	  $(BENCHMARK) $(BENCHMARK_FLAGS)
 
 # Starts a local image registry that the workers can reach, and prints an image reference.
 registry:

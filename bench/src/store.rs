@@ -17,7 +17,6 @@ mod keyspace;
 mod load;
 mod message;
 mod noop_server;
-mod process;
 mod ratios;
 mod read_back;
 mod suite;

@@ -60,11 +60,8 @@ impl Cluster<'_> {
 /// Returns the RSS of a master plus that of its controller process, in MiB. Pages that they share count twice.
 pub(crate) fn master_resident_mib(pid: u64) -> Result<f64> {
     let mut total = resident_mib(pid)?;
-    for entry in fs::read_dir("/proc")?.flatten() {
-        let status = fs::read_to_string(entry.path().join("status")).unwrap_or_default();
-        if status.lines().any(|line| line.strip_prefix("PPid:").map(str::trim) == Some(&pid.to_string())) {
-            total += resident_mib(entry.file_name().to_string_lossy().parse()?)?;
-        }
+    for child in crate::process::children(pid.try_into()?)? {
+        total += resident_mib(child.into())?;
     }
     Ok(total)
 }

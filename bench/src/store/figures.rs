@@ -6,8 +6,8 @@ use anyhow::{Result, anyhow};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use super::process::Resident;
 use super::target::{Target, Used};
+use crate::process::Resident;
 
 /// The upper bound of the latency histogram in nanoseconds: one minute.
 const LATENCY_MAX_NS: u64 = 60_000_000_000;

@@ -5,13 +5,8 @@ use std::fmt::{self, Write};
 use super::cluster::System;
 use super::compare::Measured;
 use super::ratios::{Medians, Metric, Ratio};
+use crate::html::{self, Bar, escape, shown};
 
-const WIDTH: f64 = 720.0;
-const LABEL: f64 = 210.0;
-const BAR: f64 = 11.0;
-const GROUP: f64 = 30.0;
-/// Space for the value label after the longest bar.
-const FIGURE: f64 = 90.0;
 const PLOTS: [Metric; 6] =
     [Metric::Throughput, Metric::P99, Metric::ServerCpu, Metric::ClientCpu, Metric::Busy, Metric::Syncs];
 const COLUMNS: [Metric; 10] = [
@@ -26,10 +21,6 @@ const COLUMNS: [Metric; 10] = [
     Metric::Syncs,
     Metric::Resident,
 ];
-const STYLE: &str = "body{font:14px sans-serif;max-width:60em;margin:2em auto;color:#222}\
-table{border-collapse:collapse;margin:1em 0}td,th{padding:2px 10px;text-align:right;border-bottom:1px solid #ddd}\
-td:first-child,th:first-child{text-align:left}\
-svg{display:block;margin:1em 0}";
 
 /// The report's title and description.
 pub(crate) struct About<'a> {
@@ -41,17 +32,8 @@ pub(crate) struct About<'a> {
 /// Renders the page.
 pub(crate) fn page(about: &About<'_>, measured: &Measured, table: &[Ratio]) -> Result<String, fmt::Error> {
     let medians = Medians::of(measured);
-    let mut html = String::new();
-    let title = escape(about.title);
-    write!(
-        html,
-        "<!doctype html><html lang=en><meta charset=utf-8><title>{title}</title><style>{STYLE}</style>"
-    )?;
-    write!(html, "<h1>{title}</h1><ul>")?;
-    for line in about.lines {
-        write!(html, "<li>{}</li>", escape(line))?;
-    }
-    html.push_str("</ul><h2>Ratios</h2>");
+    let mut html = html::start(about.title, about.lines)?;
+    html.push_str("<h2>Ratios</h2>");
     ratio_table(&mut html, table)?;
     html.push_str("<h2>Plots</h2><p>Bars show the median of all runs; lines show the range.</p>");
     for metric in PLOTS {
@@ -88,55 +70,19 @@ fn ratio_table(html: &mut String, table: &[Ratio]) -> fmt::Result {
 
 /// Draws a pair of bars for each workload that has `metric`. Each pair has its own scale.
 fn plot(html: &mut String, medians: &Medians<'_>, metric: Metric) -> fmt::Result {
-    let has = |workload: &&&str| !medians.all(System::Xebec, workload, metric).is_empty();
-    let workloads: Vec<&&str> = medians.workloads.iter().filter(has).collect();
-    if workloads.is_empty() {
-        return Ok(());
-    }
+    let bars = |workload: &str| {
+        let bar = |system: System| {
+            let (median, runs) =
+                (medians.get(system, workload, metric)?, medians.all(system, workload, metric));
+            Some(Bar { system: system.name(), is_peer: system == System::Etcd, median, runs })
+        };
+        [System::Etcd, System::Xebec].into_iter().filter_map(bar).collect()
+    };
+    let workloads =
+        medians.workloads.iter().filter(|workload| !medians.all(System::Xebec, workload, metric).is_empty());
+    let groups: Vec<_> = workloads.map(|workload| (*workload, bars(workload))).collect();
     let (title, unit) = metric.title();
-    let height = GROUP * workloads.len() as f64 + 30.0;
-    write!(html, "<svg width={WIDTH} height={height} font-size=11 role=img aria-label='{title}'>")?;
-    write!(html, "<text x=0 y=14 font-size=14>{title} {unit}</text>")?;
-    for (row, workload) in workloads.into_iter().enumerate() {
-        let top = 24.0 + GROUP * row as f64;
-        let both = [(System::Etcd, "#9aa0a6"), (System::Xebec, "#1f6feb")];
-        let most = both
-            .iter()
-            .flat_map(|(system, _)| medians.all(*system, workload, metric))
-            .fold(1e-9_f64, f64::max);
-        let scale = (WIDTH - LABEL - FIGURE) / most;
-        write!(html, "<text x=0 y={}>{}</text>", top + BAR, escape(workload))?;
-        for (place, (system, color)) in both.into_iter().enumerate() {
-            let all = medians.all(system, workload, metric);
-            let Some(middle) = medians.get(system, workload, metric) else { continue };
-            let y = top + place as f64 * BAR;
-            let (least, most) =
-                all.iter().fold((f64::MAX, 0.0_f64), |(least, most), one| (least.min(*one), most.max(*one)));
-            write!(
-                html,
-                "<rect x={LABEL} y={y} width={:.1} height={} fill='{color}'/>",
-                middle * scale,
-                BAR - 1.0
-            )?;
-            write!(
-                html,
-                "<line x1={:.1} x2={:.1} y1={line} y2={line} stroke='#222'/>",
-                LABEL + least * scale,
-                LABEL + most * scale,
-                line = y + BAR / 2.0
-            )?;
-            write!(
-                html,
-                "<text x={:.1} y={}>{} {}</text>",
-                LABEL + most * scale + 4.0,
-                y + BAR - 2.0,
-                shown(middle),
-                system.name()
-            )?;
-        }
-    }
-    html.push_str("</svg>");
-    Ok(())
+    html::plot(html, &format!("{title} {unit}"), &groups)
 }
 
 fn figure_table(html: &mut String, medians: &Medians<'_>, system: System) -> fmt::Result {
@@ -158,12 +104,4 @@ fn figure_table(html: &mut String, medians: &Medians<'_>, system: System) -> fmt
     }
     html.push_str("</table>");
     Ok(())
-}
-
-fn shown(figure: f64) -> String {
-    if figure >= 100.0 { format!("{figure:.0}") } else { format!("{figure:.2}") }
-}
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -10,7 +10,7 @@ use super::cluster::System;
 use super::compaction::median;
 use super::compare::Measured;
 use super::figures::Figures;
-use super::process::Resident;
+use crate::process::Resident;
 
 /// One row of the ratio table.
 #[derive(Clone, Debug, Serialize)]

@@ -15,9 +15,9 @@ use super::fan_out::FanOut;
 use super::figures::Figures;
 use super::keyspace::Keyspace;
 use super::load::{Extent, Load};
-use super::process::Resident;
 use super::read_back::read_back;
 use super::target::Target;
+use crate::process::Resident;
 
 /// The number of keys for point reads and writes.
 const KEYS: usize = 10_000;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 
 use super::grpc::Connection;
 use super::message::{HeaderOnly, MoveLeaderRequest, StatusRequest, StatusResponse, path};
-use super::process::{self, Resident};
+use crate::process::{self, Resident};
 
 /// etcd's counters of WAL fsyncs and backend commits. Each commit also syncs.
 const SYNC_COUNTERS: [&str; 2] =

@@ -1,4 +1,4 @@
-//! `xebec bench`: runs the footprint, pod startup and store benchmarks.
+//! `xebec bench`: runs the benchmarks.
 
 use std::process::ExitCode;
 
@@ -8,8 +8,10 @@ use clap::Subcommand;
 /// Run benchmarks.
 #[derive(Subcommand, Debug)]
 pub(crate) enum BenchCommand {
+    Api(bench::control_plane::Api),
     Footprint(bench::footprint::Footprint),
     Pods(bench::pods::Pods),
+    Scale(bench::control_plane::Scale),
     Store(Box<bench::store::Store>),
 }
 
@@ -17,6 +19,8 @@ pub(crate) enum BenchCommand {
 pub(crate) fn run(command: &BenchCommand) -> Result<ExitCode> {
     let out = &mut std::io::stdout();
     let passed = match command {
+        BenchCommand::Api(options) => bench::control_plane::run_api(options, out)?,
+        BenchCommand::Scale(options) => bench::control_plane::run_scale(options, out)?,
         BenchCommand::Footprint(options) => bench::footprint::run(options, out)?,
         BenchCommand::Pods(options) => bench::pods::run(options, out)?,
         BenchCommand::Store(options) => {

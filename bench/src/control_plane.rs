@@ -1,0 +1,124 @@
+//! `xebec bench api` and `xebec bench scale`: load on any Kubernetes cluster through its API. The upstream
+//! counterparts are ClusterLoader2 and Kubemark.
+//!
+//! Each invocation is one run against one cluster. It adds its results to a directory and rewrites the report of
+//! all runs there, so systems are compared by running them in turn.
+
+mod api;
+mod client;
+mod hollow_node;
+mod meter;
+mod report;
+mod scale;
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use anyhow::Result;
+use clap::Args;
+use http::Method;
+use serde_json::json;
+
+use self::client::Client;
+use self::meter::Meter;
+use self::report::Run;
+
+/// The cluster to measure, and where the results go.
+#[derive(Args, Clone, Debug)]
+struct Target {
+    /// Path to an administrator's kubeconfig [default: $KUBECONFIG, then ~/.kube/config].
+    #[arg(long)]
+    kubeconfig: Option<PathBuf>,
+    /// Name of the measured system in the report. Others are compared with the one named `upstream`.
+    #[arg(long, default_value = "xebec")]
+    name: String,
+    /// PIDs of the control plane on this host, for CPU and memory statistics. Their children are included.
+    #[arg(long, value_delimiter = ',')]
+    pids: Vec<u32>,
+    /// Directory for the results of all runs and their report.
+    #[arg(long, default_value = "bench-results")]
+    dir: PathBuf,
+    /// Keep the objects that the benchmark creates.
+    #[arg(long)]
+    keep: bool,
+}
+
+/// Benchmark the API server of any cluster: writes, reads, lists and watches.
+#[derive(Args, Clone, Debug)]
+pub struct Api {
+    #[command(flatten)]
+    target: Target,
+    /// Number of pods, which are never scheduled. The other workloads are sized in proportion.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..))]
+    pods: u32,
+}
+
+/// Benchmark the control plane of any cluster with hollow nodes, from Deployments to running pods.
+#[derive(Args, Clone, Debug)]
+pub struct Scale {
+    #[command(flatten)]
+    target: Target,
+    /// Number of hollow nodes. Each holds a connection, so `ulimit -n` must be higher.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    nodes: u32,
+    /// Number of pods, in Deployments of 100.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pods: u32,
+    /// Maximum time for all pods to run, in seconds.
+    #[arg(long, default_value_t = 600)]
+    timeout: u32,
+    /// Duration of the steady state that follows, with 50 pod writes a second, in seconds.
+    #[arg(long, default_value_t = 30)]
+    steady: u32,
+}
+
+/// Runs `xebec bench api`. Returns `false` if any operation failed.
+pub fn run_api(options: &Api, out: &mut dyn Write) -> Result<bool> {
+    let pods = options.pods as usize;
+    let workloads = async |client: &Client, meter: &mut Meter| api::run(client, meter, pods).await;
+    run(&options.target, "api", format!("{pods} pods"), workloads, out)
+}
+
+/// Runs `xebec bench scale`. Returns `false` if any operation failed.
+pub fn run_scale(options: &Scale, out: &mut dyn Write) -> Result<bool> {
+    let plan = scale::Plan {
+        nodes: options.nodes as usize,
+        pods: options.pods as usize,
+        timeout: std::time::Duration::from_secs(options.timeout.into()),
+        steady_seconds: options.steady as usize,
+        keeps_nodes: options.target.keep,
+    };
+    let workloads = async |client: &Client, meter: &mut Meter| scale::run(client, meter, &plan).await;
+    run(&options.target, "scale", format!("{} nodes, {} pods", plan.nodes, plan.pods), workloads, out)
+}
+
+/// Runs `workloads` in a new namespace, records the run and reports.
+fn run(
+    target: &Target,
+    benchmark: &str,
+    size: String,
+    workloads: impl AsyncFnOnce(&Client, &mut Meter) -> Result<()>,
+    out: &mut dyn Write,
+) -> Result<bool> {
+    let namespace = format!("xebec-bench-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
+    let mut meter = Meter::new(&target.pids)?;
+    let version = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let client = Client::connect(target.kubeconfig.as_deref(), &namespace).await?;
+        let version = client.get("/version").await?["gitVersion"].as_str().unwrap_or_default().to_owned();
+        eprintln!("measuring {} {version} with {size}, in namespace {namespace}", target.name);
+        client.create("/api/v1/namespaces", &json!({"metadata": {"name": namespace}})).await?;
+        // Not the default account, which exists only where controllers run.
+        let account = json!({"metadata": {"name": client::SERVICE_ACCOUNT}});
+        client.create(&client.namespaced("serviceaccounts"), &account).await?;
+        let outcome = workloads(&client, &mut meter).await;
+        if !target.keep {
+            let deleted = client.discard(Method::DELETE, &format!("/api/v1/namespaces/{namespace}")).await;
+            return outcome.and(deleted).map(|()| version);
+        }
+        outcome.map(|()| version)
+    })?;
+    let run = Run { system: target.name.clone(), version, size, measurements: meter.finish() };
+    report::record(&target.dir.join(benchmark), &namespace, &run, out)?;
+    Ok(run.measurements.iter().all(|measurement| measurement.errors == 0))
+}

@@ -1,0 +1,142 @@
+//! The benchmarks' HTTP client. It does not decode what it does not need, retry, or limit its rate, and it uses
+//! one HTTP/1.1 connection per concurrent request.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use client::kube::client::Body;
+use client::kube::config::{KubeConfigOptions, Kubeconfig};
+use client::kube::{self, Config};
+use http::header::{ACCEPT, CONTENT_TYPE};
+use http::{Method, Request};
+use http_body_util::BodyExt;
+use serde_json::{Value, json};
+
+pub(super) const JSON: &str = "application/json";
+/// The ServiceAccount of all pods.
+pub(super) const SERVICE_ACCOUNT: &str = "bench";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A connection pool, and the namespace of this run.
+#[derive(Clone)]
+pub(super) struct Client {
+    http: kube::Client,
+    pub(super) namespace: String,
+}
+
+impl Client {
+    pub(super) async fn connect(kubeconfig: Option<&Path>, namespace: &str) -> Result<Client> {
+        let file = kubeconfig.map_or_else(Kubeconfig::read, Kubeconfig::read_from);
+        let file = file.context("failed to read the kubeconfig; specify one with --kubeconfig")?;
+        let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
+        (config.default_retry, config.read_timeout, config.proxy_url) = (false, None, None);
+        Ok(Client { http: config.try_into()?, namespace: namespace.to_owned() })
+    }
+
+    /// Returns the path of a core resource in this run's namespace.
+    pub(super) fn namespaced(&self, resource: &str) -> String {
+        format!("/api/v1/namespaces/{}/{resource}", self.namespace)
+    }
+
+    pub(super) async fn get(&self, path: &str) -> Result<Value> {
+        decode(self.send(Method::GET, path, JSON, None).await?).await
+    }
+
+    /// Creates an object and returns it.
+    pub(super) async fn create_and_read(&self, path: &str, object: &Value) -> Result<Value> {
+        decode(self.send(Method::POST, path, JSON, Some(object)).await?).await
+    }
+
+    pub(super) async fn create(&self, path: &str, object: &Value) -> Result<()> {
+        drain(self.send(Method::POST, path, JSON, Some(object)).await?).await
+    }
+
+    /// Sends a strategic merge patch.
+    pub(super) async fn patch(&self, path: &str, patch: &Value) -> Result<()> {
+        drain(self.send(Method::PATCH, path, JSON, Some(patch)).await?).await
+    }
+
+    /// Sends a request without a body and discards the response.
+    pub(super) async fn discard(&self, method: Method, path: &str) -> Result<()> {
+        drain(self.send(method, path, JSON, None).await?).await
+    }
+
+    /// Reads a response in the media type `accept` and discards it.
+    pub(super) async fn download(&self, path: &str, accept: &str) -> Result<()> {
+        drain(self.send(Method::GET, path, accept, None).await?).await
+    }
+
+    /// Starts a watch.
+    pub(super) async fn watch(&self, path: &str) -> Result<Watch> {
+        Ok(Watch { body: self.send(Method::GET, path, JSON, None).await?, buffer: Vec::new(), start: 0 })
+    }
+
+    async fn send(&self, method: Method, path: &str, accept: &str, body: Option<&Value>) -> Result<Body> {
+        let content_type =
+            if method == Method::PATCH { "application/strategic-merge-patch+json" } else { JSON };
+        let request = Request::builder()
+            .method(&method)
+            .uri(path)
+            .header(ACCEPT, accept)
+            .header(CONTENT_TYPE, content_type)
+            .body(body.map(Value::to_string).unwrap_or_default().into_bytes().into())?;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.http.send(request)).await;
+        let response = response.with_context(|| format!("{method} {path}"))?;
+        let (head, body) = response.with_context(|| format!("{method} {path}"))?.into_parts();
+        if !head.status.is_success() {
+            let status = decode(body).await.unwrap_or_default();
+            bail!("{method} {path}: {}: {}", head.status, status["message"].as_str().unwrap_or_default());
+        }
+        Ok(body)
+    }
+}
+
+async fn decode(body: Body) -> Result<Value> {
+    Ok(serde_json::from_slice(&tokio::time::timeout(REQUEST_TIMEOUT, body.collect_bytes()).await??)?)
+}
+
+async fn drain(mut body: Body) -> Result<()> {
+    while tokio::time::timeout(REQUEST_TIMEOUT, body.frame()).await?.transpose()?.is_some() {}
+    Ok(())
+}
+
+/// The event stream of a watch.
+pub(super) struct Watch {
+    body: Body,
+    buffer: Vec<u8>,
+    /// The offset of the first unread line in `buffer`.
+    start: usize,
+}
+
+impl Watch {
+    /// Returns the next event as JSON, or `None` when the server ends the watch.
+    pub(super) async fn next(&mut self) -> Result<Option<&[u8]>> {
+        loop {
+            if let Some(length) = self.buffer[self.start..].iter().position(|byte| *byte == b'\n') {
+                let line = self.start..self.start + length;
+                self.start = line.end + 1;
+                return Ok(Some(&self.buffer[line]));
+            }
+            self.buffer.drain(..std::mem::take(&mut self.start));
+            let Some(frame) = self.body.frame().await else { return Ok(None) };
+            self.buffer.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        }
+    }
+}
+
+/// Returns the spec of a small web server. Without a grace period, its deletion needs no kubelet.
+pub(super) fn pod_spec() -> Value {
+    json!({
+        "serviceAccountName": SERVICE_ACCOUNT,
+        "terminationGracePeriodSeconds": 0,
+        "containers": [{
+            "name": "app",
+            "image": "example.invalid/app:1",
+            "ports": [{"containerPort": 8080}],
+            "env": [{"name": "A", "value": "1"}, {"name": "B", "value": "2"}],
+            "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
+            "readinessProbe": {"httpGet": {"path": "/", "port": 8080}},
+        }],
+    })
+}

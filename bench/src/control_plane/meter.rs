@@ -1,0 +1,167 @@
+//! Timing of workloads, with the CPU time and memory of the server's processes.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use serde::{Deserialize, Serialize};
+
+use crate::process;
+use crate::table::percentile;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The results of one workload in one run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Measurement {
+    pub(super) workload: String,
+    /// The number of successful operations.
+    pub(super) operations: usize,
+    pub(super) per_second: f64,
+    pub(super) p50_ms: f64,
+    pub(super) p99_ms: f64,
+    /// The server's CPU time per operation, if its PIDs are known.
+    pub(super) server_cpu_ms: Option<f64>,
+    /// The server's resident memory at the end, if its PIDs are known.
+    pub(super) resident_mib: Option<f64>,
+    pub(super) errors: usize,
+    pub(super) first_error: Option<String>,
+}
+
+/// The outcomes of a workload's operations.
+#[derive(Default)]
+pub(super) struct Outcomes {
+    milliseconds: Vec<f64>,
+    errors: usize,
+    first_error: Option<String>,
+}
+
+impl Outcomes {
+    pub(super) fn record(&mut self, outcome: Result<Duration>) {
+        match outcome {
+            Ok(latency) => self.milliseconds.push(latency.as_secs_f64() * 1e3),
+            Err(error) => {
+                self.errors += 1;
+                self.first_error.get_or_insert_with(|| format!("{error:#}"));
+            }
+        }
+    }
+}
+
+/// Returns how long an operation took.
+pub(super) async fn timed(operation: impl Future<Output = Result<()>>) -> Result<Duration> {
+    let started = Instant::now();
+    operation.await.map(|()| started.elapsed())
+}
+
+/// A workload in progress.
+pub(super) struct Interval {
+    workload: String,
+    started: Instant,
+    reported: Instant,
+    /// `None` if the server's CPU time is not to be attributed to this workload.
+    cpu_seconds: Option<f64>,
+}
+
+impl Interval {
+    /// Starts a workload that runs beside others.
+    pub(super) fn in_background(workload: &str) -> Interval {
+        let started = Instant::now();
+        Interval { workload: workload.to_owned(), started, reported: started, cpu_seconds: None }
+    }
+
+    /// Prints the progress every few seconds.
+    pub(super) fn progress(&mut self, done: usize, total: usize) {
+        if self.reported.elapsed() >= PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            eprintln!("  {}: {done} of {total}", self.workload);
+        }
+    }
+}
+
+/// Collects the measurements of one run.
+pub(super) struct Meter {
+    pids: Vec<u32>,
+    measurements: Vec<Measurement>,
+}
+
+impl Meter {
+    pub(super) fn new(pids: &[u32]) -> Result<Meter> {
+        let mut all = pids.to_vec();
+        for pid in pids {
+            all.extend(process::children(*pid)?);
+        }
+        all.sort_unstable();
+        all.dedup();
+        Ok(Meter { pids: all, measurements: Vec::new() })
+    }
+
+    /// Runs `operation` for each index below `total`, `clients` at a time.
+    pub(super) async fn measure<F: Future<Output = Result<()>>>(
+        &mut self,
+        workload: &str,
+        clients: usize,
+        total: usize,
+        operation: impl Fn(usize) -> F,
+    ) -> Result<()> {
+        let mut interval = self.start(workload)?;
+        let outcomes =
+            run(&mut interval, clients, total, &|index| timed(operation(index)).boxed_local()).await;
+        self.stop(interval, outcomes)
+    }
+
+    pub(super) fn start(&self, workload: &str) -> Result<Interval> {
+        Ok(Interval { cpu_seconds: self.total(process::cpu_seconds)?, ..Interval::in_background(workload) })
+    }
+
+    pub(super) fn stop(&mut self, interval: Interval, outcomes: Outcomes) -> Result<()> {
+        let Outcomes { milliseconds, errors, first_error } = outcomes;
+        let operations = milliseconds.len();
+        let cpu_seconds = self.total(process::cpu_seconds)?.zip(interval.cpu_seconds);
+        let measurement = Measurement {
+            workload: interval.workload,
+            operations,
+            per_second: operations as f64 / interval.started.elapsed().as_secs_f64(),
+            p50_ms: percentile(&milliseconds, 0.5),
+            p99_ms: percentile(&milliseconds, 0.99),
+            server_cpu_ms: cpu_seconds
+                .map(|(after, before)| (after - before) * 1e3 / operations.max(1) as f64),
+            resident_mib: self.total(|pid| Ok(process::resident(pid)?.total() as f64 / 1_048_576.0))?,
+            errors,
+            first_error,
+        };
+        let Measurement { workload, per_second, p50_ms, p99_ms, .. } = &measurement;
+        eprintln!("{workload:<32} {per_second:>9.1}/s  p50 {p50_ms:>9.2} ms  p99 {p99_ms:>9.2} ms");
+        if let Some(error) = &measurement.first_error {
+            eprintln!("  {errors} operations failed; first error: {error}");
+        }
+        self.measurements.push(measurement);
+        Ok(())
+    }
+
+    pub(super) fn finish(self) -> Vec<Measurement> {
+        self.measurements
+    }
+
+    fn total(&self, of: fn(u32) -> Result<f64>) -> Result<Option<f64>> {
+        let total = self.pids.iter().map(|pid| of(*pid)).sum::<Result<f64>>();
+        Ok(Some(total.context("a process in --pids is not running")?).filter(|_| !self.pids.is_empty()))
+    }
+}
+
+/// Runs operations that time themselves. Not generic, to limit compile time.
+pub(super) async fn run<'a>(
+    interval: &mut Interval,
+    clients: usize,
+    total: usize,
+    operation: &dyn Fn(usize) -> LocalBoxFuture<'a, Result<Duration>>,
+) -> Outcomes {
+    let mut outcomes = Outcomes::default();
+    let mut running = stream::iter(0..total).map(operation).buffer_unordered(clients).enumerate();
+    while let Some((done, outcome)) = running.next().await {
+        outcomes.record(outcome);
+        interval.progress(done + 1, total);
+    }
+    outcomes
+}

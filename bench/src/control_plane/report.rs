@@ -1,0 +1,187 @@
+//! The report of all runs in a directory: medians per system, and ratios against the peer.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::meter::Measurement;
+use crate::html::{self, Bar, escape, shown};
+use crate::table::percentile;
+
+/// The name of the system that the others are compared with.
+const PEER: &str = "upstream";
+const METRICS: [(&str, Metric); 5] = [
+    ("operations/s", |one| Some(one.per_second)),
+    ("p50 ms", |one| Some(one.p50_ms)),
+    ("p99 ms", |one| Some(one.p99_ms)),
+    ("server CPU ms", |one| one.server_cpu_ms),
+    ("resident MiB", |one| one.resident_mib),
+];
+
+type Metric = fn(&Measurement) -> Option<f64>;
+
+/// The results of one invocation.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Run {
+    pub(super) system: String,
+    pub(super) version: String,
+    /// The size of the workloads. Only runs of one size are compared.
+    pub(super) size: String,
+    pub(super) measurements: Vec<Measurement>,
+}
+
+/// One workload of one system, over all of its runs.
+#[derive(Debug, Serialize)]
+struct Row<'a> {
+    workload: &'a str,
+    system: &'a str,
+    runs: Vec<&'a Measurement>,
+    /// The median throughput as a multiple of the peer's.
+    speed: Option<f64>,
+}
+
+impl Row<'_> {
+    fn values(&self, metric: Metric) -> Vec<f64> {
+        self.runs.iter().filter_map(|one| metric(one)).collect()
+    }
+
+    fn throughput(&self) -> f64 {
+        percentile(&self.values(|one| Some(one.per_second)), 0.5)
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let medians = METRICS.map(|(_, metric)| match self.values(metric) {
+            values if values.is_empty() => "-".to_owned(),
+            values => shown(percentile(&values, 0.5)),
+        });
+        let errors: usize = self.runs.iter().map(|one| one.errors).sum();
+        let speed = self.speed.map_or("-".to_owned(), |speed| format!("{speed:.2}x"));
+        [self.workload, self.system]
+            .map(str::to_owned)
+            .into_iter()
+            .chain(medians)
+            .chain([errors.to_string(), speed])
+            .collect()
+    }
+}
+
+/// Saves `run` as `id`, and writes the report of all runs of its size in `dir`.
+pub(super) fn record(dir: &Path, id: &str, run: &Run, out: &mut dyn Write) -> Result<()> {
+    let runs_dir = dir.join("runs");
+    fs::create_dir_all(&runs_dir).with_context(|| format!("failed to create {}", runs_dir.display()))?;
+    fs::write(runs_dir.join(format!("{id}.json")), serde_json::to_vec_pretty(run)?)?;
+    let mut runs: Vec<Run> = Vec::new();
+    for file in fs::read_dir(&runs_dir)? {
+        let path = file?.path();
+        runs.push(
+            serde_json::from_slice(&fs::read(&path)?)
+                .with_context(|| format!("invalid run {}", path.display()))?,
+        );
+    }
+    runs.retain(|other| other.size == run.size);
+    runs.sort_by(|one, other| one.system.cmp(&other.system));
+    let systems: Vec<&[Run]> = runs.chunk_by(|one, other| one.system == other.system).collect();
+    let mut about =
+        vec![format!("{}; medians of all runs; one HTTP/1.1 connection per concurrent request", run.size)];
+    about.extend(
+        systems.iter().map(|runs| format!("{} {}: {} run(s)", runs[0].system, runs[0].version, runs.len())),
+    );
+    let rows = rows(run, &systems);
+
+    let headings =
+        ["workload", "system"].into_iter().chain(METRICS.map(|(title, _)| title)).chain(["errors", "speed"]);
+    let table: Vec<Vec<String>> =
+        [headings.map(str::to_owned).collect()].into_iter().chain(rows.iter().map(Row::cells)).collect();
+    for cells in &table {
+        write!(out, "{:<32}", cells[0])?;
+        cells[1..].iter().try_for_each(|cell| write!(out, " {cell:>13}"))?;
+        writeln!(out)?;
+    }
+    fs::write(dir.join("report.json"), serde_json::to_vec_pretty(&json!({"about": about, "rows": rows}))?)?;
+    fs::write(dir.join("report.html"), page(&about, &table, &rows)?)?;
+    writeln!(out, "\nReport: {}", dir.join("report.html").display())?;
+    Ok(())
+}
+
+/// Returns a row for each workload of `latest` and each system that has run it.
+fn rows<'a>(latest: &'a Run, systems: &[&'a [Run]]) -> Vec<Row<'a>> {
+    let mut rows = Vec::new();
+    for Measurement { workload, .. } in &latest.measurements {
+        let of_system = |runs: &&'a [Run]| {
+            let all = runs.iter().flat_map(|run| &run.measurements);
+            let own = all.filter(|one| one.workload == *workload).collect();
+            Row { workload, system: &runs[0].system, runs: own, speed: None }
+        };
+        let mut group: Vec<Row<'a>> =
+            systems.iter().map(of_system).filter(|row| !row.runs.is_empty()).collect();
+        let peer =
+            group.iter().find(|row| row.system == PEER).map(Row::throughput).filter(|peer| *peer > 0.0);
+        for row in group.iter_mut().filter(|row| row.system != PEER) {
+            row.speed = peer.map(|peer| row.throughput() / peer);
+        }
+        rows.extend(group);
+    }
+    rows
+}
+
+fn page(about: &[String], table: &[Vec<String>], rows: &[Row<'_>]) -> Result<String> {
+    let mut html = html::start("Control plane benchmark", about)?;
+    html.push_str("<h2>Results</h2><table>");
+    for (index, cells) in table.iter().enumerate() {
+        let tag = if index == 0 { "th" } else { "td" };
+        html.push_str("<tr>");
+        cells.iter().try_for_each(|cell| write!(html, "<{tag}>{}", escape(cell)))?;
+    }
+    html.push_str("</table><h2>Plots</h2><p>Bars show the median of all runs; lines show the range.</p>");
+    for (title, metric) in METRICS {
+        let mut groups = Vec::new();
+        for group in rows.chunk_by(|one, other| one.workload == other.workload) {
+            let values =
+                group.iter().map(|row| (row.system, row.values(metric))).filter(|(_, runs)| !runs.is_empty());
+            let bars = values.map(|(system, runs)| Bar {
+                system,
+                is_peer: system == PEER,
+                median: percentile(&runs, 0.5),
+                runs,
+            });
+            groups.push((group[0].workload, bars.collect::<Vec<_>>()));
+        }
+        groups.retain(|(_, bars)| !bars.is_empty());
+        html::plot(&mut html, title, &groups)?;
+    }
+    Ok(html + "</html>\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_of_one_size_are_compared_by_their_medians() {
+        let (dir, mut out) = (tempfile::tempdir().expect("a directory"), Vec::new());
+        let runs = [
+            (PEER, "large", 10.0),
+            ("<a>", "small", 1.0),
+            ("<a>", "large", 20.0),
+            ("<a>", "large", 90.0),
+            ("<a>", "large", 30.0),
+        ];
+        for (id, (system, size, per_second)) in runs.into_iter().enumerate() {
+            let get = json!({"workload": "get", "operations": 1, "per_second": per_second, "p50_ms": 1, "p99_ms": 2, "errors": 1});
+            let run = json!({"system": system, "version": "v1", "size": size, "measurements": [get]});
+            out.clear();
+            record(dir.path(), &id.to_string(), &serde_json::from_value(run).expect("a run"), &mut out)
+                .expect("recorded");
+        }
+        let text = String::from_utf8(out).expect("text");
+        let row: Vec<&str> = text.lines().nth(1).expect("a row").split_whitespace().collect();
+        assert_eq!(row, ["get", "<a>", "30.00", "1.00", "2.00", "-", "-", "3", "3.00x"]);
+        let page = fs::read_to_string(dir.path().join("report.html")).expect("a page");
+        assert_eq!((page.matches("<svg").count(), page.contains("<a>")), (3, false));
+    }
+}

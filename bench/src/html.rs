@@ -1,0 +1,78 @@
+//! The parts that all HTML reports share: a self-contained page, and SVG bar plots.
+
+use std::fmt::{self, Write};
+
+use crate::table::percentile;
+
+const WIDTH: f64 = 720.0;
+const LABEL: f64 = 210.0;
+const BAR: f64 = 11.0;
+const GROUP_GAP: f64 = 8.0;
+/// Space for the value label after the longest bar.
+const FIGURE: f64 = 90.0;
+const STYLE: &str = "body{font:14px sans-serif;max-width:60em;margin:2em auto;color:#222}\
+table{border-collapse:collapse;margin:1em 0}td,th{padding:2px 10px;text-align:right;border-bottom:1px solid #ddd}\
+td:first-child,th:first-child{text-align:left}\
+svg{display:block;margin:1em 0}";
+
+/// One system's results for one workload.
+pub(crate) struct Bar<'a> {
+    pub(crate) system: &'a str,
+    /// Whether this is the system that the others are compared with.
+    pub(crate) is_peer: bool,
+    pub(crate) median: f64,
+    /// The result of each run.
+    pub(crate) runs: Vec<f64>,
+}
+
+/// Starts a page with its title and the lines that describe the host, the versions and the method.
+pub(crate) fn start(title: &str, about: &[String]) -> Result<String, fmt::Error> {
+    let (mut html, title) = (String::new(), escape(title));
+    write!(
+        html,
+        "<!doctype html><html lang=en><meta charset=utf-8><title>{title}</title><style>{STYLE}</style>"
+    )?;
+    write!(html, "<h1>{title}</h1><ul>")?;
+    for line in about {
+        write!(html, "<li>{}</li>", escape(line))?;
+    }
+    html.push_str("</ul>");
+    Ok(html)
+}
+
+/// Draws a group of bars for each workload. Each group has its own scale.
+pub(crate) fn plot(html: &mut String, title: &str, groups: &[(&str, Vec<Bar<'_>>)]) -> fmt::Result {
+    if groups.is_empty() {
+        return Ok(());
+    }
+    let height = 30.0 + groups.iter().map(|(_, bars)| BAR * bars.len() as f64 + GROUP_GAP).sum::<f64>();
+    write!(html, "<svg width={WIDTH} height={height} font-size=11 role=img aria-label='{title}'>")?;
+    write!(html, "<text x=0 y=14 font-size=14>{title}</text>")?;
+    let mut y = 24.0;
+    for (workload, bars) in groups {
+        let scale =
+            (WIDTH - LABEL - FIGURE) / bars.iter().flat_map(|bar| &bar.runs).fold(1e-9, |a, b| b.max(a));
+        write!(html, "<text x=0 y={}>{}</text>", y + BAR, escape(workload))?;
+        for bar in bars {
+            let [least, most] = [0.0, 1.0].map(|share| LABEL + percentile(&bar.runs, share) * scale);
+            let (width, color) = (bar.median * scale, if bar.is_peer { "#9aa0a6" } else { "#1f6feb" });
+            write!(html, "<rect x={LABEL} y={y} width={width:.1} height={} fill='{color}'/>", BAR - 1.0)?;
+            write!(html, "<line x1={least:.1} x2={most:.1} y1={0} y2={0} stroke='#222'/>", y + BAR / 2.0)?;
+            let text = format!("{} {}", shown(bar.median), escape(bar.system));
+            write!(html, "<text x={:.1} y={}>{text}</text>", most + 4.0, y + BAR - 2.0)?;
+            y += BAR;
+        }
+        y += GROUP_GAP;
+    }
+    html.push_str("</svg>");
+    Ok(())
+}
+
+/// Formats a figure with about three significant digits.
+pub(crate) fn shown(figure: f64) -> String {
+    if figure >= 100.0 { format!("{figure:.0}") } else { format!("{figure:.2}") }
+}
+
+pub(crate) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
