@@ -3,6 +3,7 @@
 
 pub(crate) mod delivery;
 pub(crate) mod encode;
+pub(crate) mod encoding_cache;
 mod protobuf;
 mod yaml;
 

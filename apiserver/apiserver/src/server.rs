@@ -156,6 +156,7 @@ impl ApiServer {
             nodes: config.nodes,
             audit: config.audit,
             tasks: tasks.clone(),
+            encodings: Arc::default(),
             quota_locks: KeyedMutex::default(),
             service_port: addresses.first().map_or(DEFAULT_PORT, SocketAddr::port),
             store: config.store,
@@ -185,6 +186,12 @@ impl ApiServer {
                 .run_until_cancelled_owned(Arc::clone(&server.custom_resources).run())
                 .map(drop),
         );
+        tasks.spawn({
+            let server = Arc::clone(&server);
+            async move {
+                server.tasks.stop.run_until_cancelled(server.encodings.expire()).await;
+            }
+        });
         tasks.spawn({
             let server = Arc::clone(&server);
             async move {

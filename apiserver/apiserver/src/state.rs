@@ -21,6 +21,7 @@ use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
 use crate::node_proxy::NodeDialer;
 use crate::quorum::QuorumMonitor;
+use crate::response::encoding_cache::EncodingCaches;
 use crate::tasks::Tasks;
 use crate::webhook_client::WebhookClient;
 
@@ -47,6 +48,8 @@ pub(crate) struct ServerState {
     pub(crate) tasks: Tasks,
     /// Per-namespace locks that serialize quota charging.
     pub(crate) quota_locks: KeyedMutex,
+    /// Encoded objects that lists and watches share.
+    pub(crate) encodings: Arc<EncodingCaches>,
     /// Target port of the `kubernetes` Service.
     pub(crate) service_port: u16,
 }

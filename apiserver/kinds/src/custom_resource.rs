@@ -35,7 +35,7 @@ use crate::kind::{Kind, ScalePaths};
 use crate::lazy_schema::LazySchema;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
-use crate::table::{Column, Row, human_duration};
+use crate::table::{Column, Row};
 
 /// The finalizer that keeps a CRD until its objects have been deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
@@ -47,7 +47,7 @@ pub fn definitions_resource() -> GroupResource {
 
 /// Returns the status of a CRD's condition, or the empty string.
 pub fn condition_status<'a>(crd: &'a Value, name: &str) -> &'a str {
-    Row { object: crd, now: 0 }.condition(name)
+    Row { object: crd, now: None }.condition(name)
 }
 
 /// Sets a condition of a CRD. Its transition time is `now` only if its status changes.
@@ -334,14 +334,14 @@ impl Strategy for CustomResourceStrategy {
     fn cells(&self, row: &Row<'_>) -> Vec<Value> {
         let cells = self.columns.iter().map(|(column, path)| {
             let value = path.as_ref().and_then(|path| path.first(row.object));
-            value.map_or(Value::Null, |value| cell(&column.column_type, value, row.now))
+            value.map_or(Value::Null, |value| cell(&column.column_type, value, row))
         });
         [row.name()].into_iter().chain(cells).collect()
     }
 }
 
 /// Converts a value to a cell of the column's type, or to null if it does not fit.
-fn cell(column_type: &str, value: &Value, now: i64) -> Value {
+fn cell(column_type: &str, value: &Value, row: &Row<'_>) -> Value {
     match (column_type, value) {
         (_, Value::Null) => Value::Null,
         ("string", Value::String(_)) | ("boolean", Value::Bool(_)) | ("number", Value::Number(_)) => {
@@ -350,7 +350,7 @@ fn cell(column_type: &str, value: &Value, now: i64) -> Value {
         ("string", other) => other.to_string().into(),
         ("integer", Value::Number(number)) => json!(number.as_i64().or(number.as_f64().map(|n| n as i64))),
         ("date", Value::String(text)) => {
-            time::parse_time(text).map_or("<invalid>".into(), |then| human_duration(now - then).into())
+            time::parse_time(text).map_or("<invalid>".into(), |then| row.elapsed(then).into())
         }
         _ => Value::Null,
     }

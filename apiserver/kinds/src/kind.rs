@@ -238,7 +238,12 @@ impl Kind {
 
     /// Returns the table cells of `object`, one per column.
     pub fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        self.strategy.cells(&Row { object, now: now.as_second() })
+        self.strategy.cells(&Row { object, now: Some(now.as_second()) })
+    }
+
+    /// Like [`Kind::cells`], for any time: see [`crate::table::resolve_elapsed_times`].
+    pub fn timeless_cells(&self, object: &Value) -> Vec<Value> {
+        self.strategy.cells(&Row { object, now: None })
     }
 
     /// Returns the `TableRowCondition` of `object`, if it has one.

@@ -7,6 +7,7 @@ pub(crate) mod format;
 
 use std::borrow::Cow;
 
+use apimachinery::time;
 use serde_json::{Value, json};
 
 pub use self::format::human_duration;
@@ -73,13 +74,34 @@ impl Column {
     }
 }
 
+/// Encloses a timestamp in a cell. It is a Unicode noncharacter, which JSON does not escape.
+const PLACEHOLDER: &str = "\u{fdd0}";
+
+/// Returns whether an object's JSON has text that [`resolve_elapsed_times`] could mistake for a placeholder.
+pub fn may_contain_placeholder(json: &[u8]) -> bool {
+    json.contains(&PLACEHOLDER.as_bytes()[0]) && String::from_utf8_lossy(json).contains(PLACEHOLDER)
+}
+
+/// Appends a row that was rendered without a time to `out`, as it reads at `now`.
+pub fn resolve_elapsed_times(row: &[u8], now: i64, out: &mut Vec<u8>) {
+    for (index, part) in String::from_utf8_lossy(row).split(PLACEHOLDER).enumerate() {
+        match part.parse::<i64>() {
+            Ok(then) if index % 2 == 1 => {
+                out.extend_from_slice(human_duration(now.saturating_sub(then)).as_bytes())
+            }
+            _ => out.extend_from_slice(part.as_bytes()),
+        }
+    }
+}
+
 /// An object that is being rendered as a table row.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'a> {
     /// The object.
     pub object: &'a Value,
-    /// The time of the request, in seconds since the Unix epoch.
-    pub now: i64,
+    /// The time of the request, in seconds since the Unix epoch. Without it, elapsed times are rendered as
+    /// placeholders for [`resolve_elapsed_times`].
+    pub now: Option<i64>,
 }
 
 impl<'a> Row<'a> {
@@ -132,7 +154,20 @@ impl<'a> Row<'a> {
 
     /// Returns the time elapsed since the timestamp at `path`, such as `5m3s`.
     pub fn since(&self, path: &[&str]) -> String {
-        format::since(self.text(path), self.now)
+        self.since_timestamp(self.text(path))
+    }
+
+    /// Returns the time elapsed since an RFC 3339 timestamp.
+    pub fn since_timestamp(&self, timestamp: &str) -> String {
+        time::parse_time(timestamp).map_or_else(|| "<unknown>".to_owned(), |then| self.elapsed(then))
+    }
+
+    /// Returns the time elapsed since `then`, in seconds since the Unix epoch.
+    pub fn elapsed(&self, then: i64) -> String {
+        match self.now {
+            Some(now) => human_duration(now - then),
+            None => format!("{PLACEHOLDER}{then}{PLACEHOLDER}"),
+        }
     }
 
     /// Returns the cell of the `Age` column.

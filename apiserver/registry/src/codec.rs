@@ -14,8 +14,8 @@ use std::sync::Arc;
 use apimachinery::object;
 use bytes::Bytes;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value};
-use store_api::{KeyValue, Revision};
+use serde_json::{Map, Value, json};
+use store_api::{Key, KeyValue, Revision};
 
 /// Common prefix of all stored objects, up to and including the opening quote of the first metadata key.
 const HEAD: &[u8] = b"{\"metadata\":{\"";
@@ -27,12 +27,14 @@ const METADATA_FIELDS: usize = HEAD.len() - 1;
 pub struct StoredObject {
     body: Bytes,
     revision: Revision,
+    /// The key and revision under which `body` was read from the store.
+    origin: Option<(Key, Revision)>,
 }
 
 impl StoredObject {
     /// Encodes `value` at `revision`. Revision 0 marks an object that has not been persisted.
     pub fn new(value: &Value, revision: Revision) -> StoredObject {
-        StoredObject { body: encode(value), revision }
+        StoredObject { body: encode(value), revision, origin: None }
     }
 
     /// Records the version of a custom object, whose storage version can change. Such an object must be decoded
@@ -40,22 +42,31 @@ impl StoredObject {
     pub(crate) fn with_api_version(self, api_version: &Value) -> StoredObject {
         let open = self.body.strip_suffix(b"}").expect("invariant: an encoded object ends with a brace");
         let body = [open, format!(",\"apiVersion\":{api_version}}}").as_bytes()].concat();
-        StoredObject { body: body.into(), ..self }
+        StoredObject { body: body.into(), revision: self.revision, origin: None }
     }
 
     /// Wraps a key-value read from the store.
     pub fn from_kv(kv: &KeyValue) -> StoredObject {
-        StoredObject { body: kv.value.clone(), revision: kv.mod_revision }
+        StoredObject {
+            body: kv.value.clone(),
+            revision: kv.mod_revision,
+            origin: Some((kv.key.clone(), kv.mod_revision)),
+        }
     }
 
     /// Returns the same object at another revision, for example that of its delete event.
     pub fn at(&self, revision: Revision) -> StoredObject {
-        StoredObject { body: self.body.clone(), revision }
+        StoredObject { revision, ..self.clone() }
     }
 
     /// Returns the revision of the last modification, or 0 if the object has not been persisted.
     pub fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// Returns the key and revision that identify the bytes of an object that was read from the store.
+    pub fn origin(&self) -> Option<(&[u8], Revision)> {
+        self.origin.as_ref().map(|(key, revision)| (key.as_ref(), *revision))
     }
 
     /// Returns the encoded bytes.
@@ -92,6 +103,23 @@ impl StoredObject {
     /// Appends the object to `out` as a list item. As upstream, list items omit `apiVersion` and `kind`.
     pub fn write_item_json(&self, out: &mut Vec<u8>) {
         self.write(None, out);
+    }
+
+    /// Appends an object of the given type to `out` that has only this object's metadata.
+    pub fn write_metadata_json(&self, api_version: &str, kind: &str, out: &mut Vec<u8>) {
+        let start = METADATA_FIELDS - 1;
+        let mut values = serde_json::Deserializer::from_slice(self.body.get(start..).unwrap_or_default())
+            .into_iter::<IgnoredAny>();
+        if self.body.starts_with(HEAD) && values.next().is_some_and(|metadata| metadata.is_ok()) {
+            let body = self.body.slice(..start + values.byte_offset());
+            StoredObject { body, revision: self.revision, origin: None }.write_json(api_version, kind, out);
+            out.push(b'}');
+        } else {
+            let metadata =
+                self.to_untyped_value().ok().and_then(|mut value| value.get_mut("metadata").map(Value::take));
+            let object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata.unwrap_or_else(|| json!({}))});
+            out.extend_from_slice(&object::canonical_bytes(&object));
+        }
     }
 
     fn write(&self, type_meta: Option<(&str, &str)>, out: &mut Vec<u8>) {
@@ -237,8 +265,6 @@ impl<'de> Visitor<'de> for Outline {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -114,14 +114,15 @@ impl Registry {
         namespace_revision: Option<Revision>,
     ) -> Result<Result<StoredObject, CreateConflict>, ApiError> {
         let key = key_of(kind, namespace, &change.name);
-        let object = change.object.take().unwrap_or_default();
-        let mut allocated = object.clone();
+        let mut allocated = change.object.take().unwrap_or_default();
+        // Only a hook changes the object, and it may do so before it fails.
+        let unallocated = self.has_hook(kind).then(|| allocated.clone());
         let side = match self.before_commit(kind, None, Some(&mut allocated)) {
             Ok(side) => side,
             Err(_) => {
                 // Allocation may have failed on stale local state, so retry after a linearizable read.
                 self.barrier(crate::options::ReadAt::Newest).await?;
-                allocated = object;
+                allocated = unallocated.unwrap_or(allocated);
                 self.before_commit(kind, None, Some(&mut allocated))?
             }
         };

@@ -155,6 +155,11 @@ impl Registry {
         HookContext { store: &self.store, environment: self.environment.as_ref() }
     }
 
+    /// Returns whether `kind` has a storage hook.
+    pub(crate) fn has_hook(&self, kind: &Kind) -> bool {
+        self.hooks.get(&kind.storage_resource()).is_some()
+    }
+
     /// Runs the storage hook of `kind`, if it has one.
     pub(crate) fn before_commit(
         &self,

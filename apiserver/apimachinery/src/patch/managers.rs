@@ -80,10 +80,11 @@ impl ManagerEntry {
         let mut entry = json!({
             "apiVersion": self.api_version,
             "fieldsType": "FieldsV1",
-            "fieldsV1": self.fields.to_fields_v1(),
             "manager": self.manager,
             "operation": operation,
         });
+        // Assigned separately because `json!` would copy the tree.
+        entry["fieldsV1"] = self.fields.to_fields_v1();
         if !self.subresource.is_empty() {
             entry["subresource"] = json!(self.subresource);
         }

@@ -39,7 +39,7 @@ const INITIAL_OBJECT_BYTES: usize = 160;
 const INITIAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
-    let encoder = Encoder::new(resource.call, resource.kind)?;
+    let encoder = Encoder::new(resource.call, resource.kind)?.sharing(&resource.server.encodings);
     let eager = resource.call.headers.contains_key(EAGER_BOOKMARKS);
     let bookmark_interval = if eager { EAGER_BOOKMARK_INTERVAL } else { BOOKMARK_INTERVAL };
     let mut options = watch_options(&resource.call.query, bookmark_interval)?;

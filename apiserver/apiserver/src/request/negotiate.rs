@@ -32,7 +32,7 @@ pub(crate) enum BodyEncoding {
 }
 
 /// The representation of objects in a response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum View {
     /// Full objects.
     Full,

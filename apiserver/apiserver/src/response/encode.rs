@@ -2,7 +2,8 @@
 //! `PartialObjectMetadata`. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/endpoints/handlers/response.go`.
 //!
-//! Plain JSON in the storage version is copied from the stored bytes. All other formats decode the object.
+//! JSON in the storage version, whole or only its metadata, is copied from the stored bytes. All other formats
+//! decode the object, and lists and watches share the result through the `encoding_cache`.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use axum::body::Body;
 use futures::{StreamExt, stream};
 use http::{Response, StatusCode};
 use jiff::Timestamp;
-use kinds::Kind;
+use kinds::{Conversion, Kind, table};
 use registry::{ListPage, StoredObject, WatchEvent};
 use serde_json::{Value, json};
 use store_api::Revision;
@@ -20,6 +21,7 @@ use store_api::Revision;
 use crate::flow_control::{Account, LARGE_BYTES, Pool, Reservation};
 use crate::request::call::ApiCall;
 use crate::request::negotiate::{self, Encoding, Format, View};
+use crate::response::encoding_cache::{EncodingCaches, IncludeObject, Representation};
 use crate::response::{self, HandlerResult, protobuf};
 
 /// Number of list items decoded and converted in one batch. The task yields to the runtime between batches.
@@ -32,13 +34,7 @@ const PROTOBUF_LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Approximate maximum size of a batch of watch events written as one chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
-/// The `includeObject` parameter: how much of each object a Table row embeds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum IncludeObject {
-    None,
-    Metadata,
-    Object,
-}
+const PARTIAL_KIND: &str = "PartialObjectMetadata";
 
 /// Encoder for the response to one request.
 #[derive(Clone, Debug)]
@@ -51,6 +47,7 @@ pub(crate) struct Encoder {
     accepts_json: bool,
     include: IncludeObject,
     now: Timestamp,
+    caches: Option<Arc<EncodingCaches>>,
 }
 
 impl Encoder {
@@ -75,7 +72,34 @@ impl Encoder {
             accepts_json: call.format().is_ok_and(|format| format.encoding == Encoding::Json),
             include,
             now: call.now,
+            caches: None,
         })
+    }
+
+    /// Shares encoded list items and watch events with other requests. The results of a conversion webhook are
+    /// not shared, because they may change.
+    pub(crate) fn sharing(self, caches: &Arc<EncodingCaches>) -> Encoder {
+        let is_shared = self.format.encoding == Encoding::Json
+            && !matches!(self.kind.conversion, Conversion::External(_));
+        Encoder { caches: is_shared.then(|| Arc::clone(caches)), ..self }
+    }
+
+    fn representation(&self, event_type: &'static str) -> Representation {
+        let Format { view, meta_version, .. } = self.format;
+        Representation {
+            view,
+            meta_version,
+            is_protobuf: self.is_protobuf,
+            include: self.include,
+            event_type,
+        }
+    }
+
+    /// Returns whether the response has only metadata, which can be copied from the stored bytes.
+    fn splices_metadata(&self) -> bool {
+        (self.format.view, self.format.encoding) == (View::Metadata, Encoding::Json)
+            && !self.is_protobuf
+            && self.kind.reads_as_stored()
     }
 
     /// Sets the time relative to which Table cells show ages.
@@ -138,14 +162,14 @@ impl Encoder {
     async fn protobuf_list(&self, metadata: &Value, items: &[StoredObject]) -> HandlerResult {
         let own_version = self.kind.api_version();
         let (api_version, kind, list_kind) = match self.format.view {
-            View::Metadata => ("meta.k8s.io/v1", "PartialObjectMetadata", "PartialObjectMetadataList"),
+            View::Metadata => ("meta.k8s.io/v1", PARTIAL_KIND, "PartialObjectMetadataList"),
             _ => (own_version.as_str(), self.kind.gvk.kind.as_str(), self.kind.list_kind.as_str()),
         };
         let list = kinds::protobuf::messages().list_encoder(api_version, kind);
         let list = list.ok_or_else(|| protobuf::unsupported(kind))?;
         let (mut start, mut stored_bytes, mut measured) = (Vec::new(), 0, Vec::new());
         for chunk in list_chunks(items) {
-            let encoded = self.protobuf_items(list, &chunk).await?;
+            let encoded = self.encode_items(&chunk, Some(list), true, Vec::new()).await?;
             stored_bytes += chunk.iter().map(|item| item.body().len()).sum::<usize>();
             if stored_bytes <= PROTOBUF_LIST_BYTES_MAX {
                 start.extend_from_slice(&encoded);
@@ -162,26 +186,13 @@ impl Encoder {
         let rest = stream::iter(measured).then(move |(chunk, length)| {
             let (encoder, account) = (encoder.clone(), Arc::clone(&encoder.account));
             async move {
-                let encoded = async move { encoder.protobuf_items(list, &chunk).await };
+                let encoded = async move { encoder.encode_items(&chunk, Some(list), true, Vec::new()).await };
                 let encoded = account.run_unattended(usize::MAX, encoded).await??;
                 let changed = || ApiError::internal("a conversion webhook gave two results for one object");
                 (encoded.len() == length).then_some(encoded).ok_or_else(changed)
             }
         });
         Ok(response::streamed_list(MEDIA_TYPE, stream::iter([Ok(start)]).chain(rest)))
-    }
-
-    async fn protobuf_items(
-        &self,
-        list: ListEncoder<'_>,
-        items: &[StoredObject],
-    ) -> Result<Vec<u8>, ApiError> {
-        let mut out = Vec::new();
-        for batch in items.chunks(DECODE_BATCH) {
-            registry::decode_all(&self.kind, batch).await?.iter().for_each(|item| list.push(item, &mut out));
-            tokio::task::yield_now().await;
-        }
-        Ok(out)
     }
 
     /// Encodes a list chunk by chunk as the client reads it.
@@ -235,53 +246,122 @@ impl Encoder {
             .await?
     }
 
-    /// Appends list items to `out`, decoding few at a time because decoded objects are many times larger.
+    /// Appends JSON or YAML list items to `out`.
     async fn append_items(
         &self,
         items: &[StoredObject],
-        mut is_first: bool,
+        is_first: bool,
         mut out: Vec<u8>,
     ) -> Result<Vec<u8>, ApiError> {
         let bytes: usize = items.iter().map(|item| item.body().len() + 64).sum();
+        if !self.splices() {
+            return self.account.run(bytes, self.encode_items(items, None, is_first, out)).await;
+        }
+        out.reserve(bytes);
+        for (index, item) in items.iter().enumerate() {
+            out.extend((index > 0 || !is_first).then_some(b','));
+            item.write_item_json(&mut out);
+        }
+        Ok(out)
+    }
+
+    /// Appends list items that are not plain copies, decoding few at a time because decoded objects are many
+    /// times larger.
+    async fn encode_items(
+        &self,
+        items: &[StoredObject],
+        protobuf: Option<ListEncoder<'_>>,
+        mut is_first: bool,
+        mut out: Vec<u8>,
+    ) -> Result<Vec<u8>, ApiError> {
+        let has_commas = protobuf.is_none() && self.format.encoding == Encoding::Json;
         let mut separate =
-            move |out: &mut Vec<u8>| out.extend((!std::mem::take(&mut is_first)).then_some(b','));
-        if self.splices() {
-            out.reserve(bytes);
+            |out: &mut Vec<u8>| out.extend((!std::mem::take(&mut is_first) && has_commas).then_some(b','));
+        if self.splices_metadata() {
             for item in items {
                 separate(&mut out);
-                item.write_item_json(&mut out);
+                item.write_metadata_json(self.format.meta_version, PARTIAL_KIND, &mut out);
             }
             return Ok(out);
         }
-        let encoded = async {
-            for (index, batch) in items.chunks(DECODE_BATCH).enumerate() {
-                if index > 0 {
-                    tokio::task::yield_now().await;
+        let (cache, representation) =
+            (self.caches.as_ref().map(|caches| &caches.list_items), self.representation(""));
+        for batch in items.chunks(DECODE_BATCH) {
+            let hits: Vec<_> =
+                batch.iter().map(|item| cache?.get(&self.kind, representation, item)).collect();
+            let missing = batch.iter().zip(&hits).filter(|(_, hit)| hit.is_none());
+            let missing: Vec<StoredObject> = missing.map(|(item, _)| item.clone()).collect();
+            let mut decoded = registry::decode_all(&self.kind, &missing).await?.into_iter();
+            for (item, hit) in batch.iter().zip(hits) {
+                separate(&mut out);
+                if let Some(shared) = hit {
+                    self.append_shared(&shared, item, &mut out);
+                    continue;
                 }
-                for mut value in registry::decode_all(&self.kind, batch).await? {
-                    let item = match self.format.view {
-                        View::Table => self.row(value),
-                        View::Metadata => self.partial(&value),
-                        // Upstream omits the type only from the items of built-in kinds.
-                        View::Full if self.kind.definition.is_some() => value,
-                        View::Full => {
-                            object::clear_type_meta(&mut value);
-                            value
-                        }
-                    };
-                    let text = match self.format.encoding {
-                        Encoding::Json => {
-                            separate(&mut out);
-                            item.to_string()
-                        }
-                        Encoding::Yaml => response::yaml_item(item),
-                    };
-                    out.extend_from_slice(text.as_bytes());
-                }
+                let value = decoded.next().expect("invariant: each missing item was decoded");
+                let is_row = self.format.view == View::Table;
+                let Some(cache) = cache.filter(|_| !is_row || !table::may_contain_placeholder(item.body()))
+                else {
+                    out.extend(self.item(value, protobuf));
+                    continue;
+                };
+                let shared = if is_row { self.shared_row(value) } else { self.item(value, protobuf) };
+                cache.insert(&self.kind, representation, item, &shared);
+                self.append_shared(&shared, item, &mut out);
             }
-            Ok(out)
+            if !missing.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(out)
+    }
+
+    /// Encodes one list item.
+    fn item(&self, mut value: Value, protobuf: Option<ListEncoder<'_>>) -> Vec<u8> {
+        if let Some(list) = protobuf {
+            let mut out = Vec::new();
+            list.push(&value, &mut out);
+            return out;
+        }
+        let item = match self.format.view {
+            View::Table => self.row(value),
+            View::Metadata => self.partial(&value),
+            // Upstream omits the type only from the items of built-in kinds.
+            View::Full if self.kind.definition.is_some() => value,
+            View::Full => {
+                object::clear_type_meta(&mut value);
+                value
+            }
         };
-        self.account.run(bytes, encoded).await
+        match self.format.encoding {
+            Encoding::Json => object::canonical_bytes(&item),
+            Encoding::Yaml => response::yaml_item(item).into_bytes(),
+        }
+    }
+
+    /// Encodes a Table row for any time, without an object that can be copied from the stored bytes.
+    fn shared_row(&self, value: Value) -> Vec<u8> {
+        let include = if self.kind.reads_as_stored() { IncludeObject::None } else { self.include };
+        object::canonical_bytes(&self.row_with(self.kind.timeless_cells(&value), value, include))
+    }
+
+    /// Appends a list item from its shared encoding, completing a [`Encoder::shared_row`].
+    fn append_shared(&self, shared: &[u8], stored: &StoredObject, out: &mut Vec<u8>) {
+        if self.format.view != View::Table {
+            return out.extend_from_slice(shared);
+        }
+        table::resolve_elapsed_times(shared, self.now.as_second(), out);
+        if self.kind.reads_as_stored() && self.include != IncludeObject::None {
+            out.pop();
+            out.extend_from_slice(b",\"object\":");
+            match self.include {
+                IncludeObject::Object => {
+                    stored.write_json(&self.kind.api_version(), &self.kind.gvk.kind, out)
+                }
+                _ => stored.write_metadata_json(self.format.meta_version, PARTIAL_KIND, out),
+            }
+            out.push(b'}');
+        }
     }
 
     /// Reserves memory for the objects of `page`, which the response keeps alive even if the store drops them,
@@ -337,6 +417,14 @@ impl Encoder {
             out.extend_from_slice(b"}\n");
             return Ok(());
         }
+        // A Table event depends on the time and on its position in the watch.
+        let cache =
+            self.caches.as_ref().filter(|_| self.format.view != View::Table).map(|caches| &caches.events);
+        if let Some(shared) = cache.and_then(|cache| cache.get(&self.kind, self.representation(name), stored))
+        {
+            out.extend_from_slice(&shared);
+            return Ok(());
+        }
         let value = registry::decode(&self.kind, stored).await?;
         let value = match self.format.view {
             View::Full => value,
@@ -346,7 +434,12 @@ impl Encoder {
                 self.table(metadata, vec![self.row(value)], first)
             }
         };
-        self.write_event(name, &value, out)
+        let start = out.len();
+        self.write_event(name, &value, out)?;
+        if let Some(cache) = cache {
+            cache.insert(&self.kind, self.representation(name), stored, &out[start..]);
+        }
+        Ok(())
     }
 
     fn write_event(&self, name: &str, object: &Value, out: &mut Vec<u8>) -> Result<(), ApiError> {
@@ -420,16 +513,19 @@ impl Encoder {
 
     fn partial(&self, value: &Value) -> Value {
         json!({
-            "kind": "PartialObjectMetadata",
+            "kind": PARTIAL_KIND,
             "apiVersion": self.format.meta_version,
             "metadata": value.get("metadata").cloned().unwrap_or_else(|| json!({})),
         })
     }
 
     fn row(&self, value: Value) -> Value {
-        let cells = self.kind.cells(&value, self.now);
+        self.row_with(self.kind.cells(&value, self.now), value, self.include)
+    }
+
+    fn row_with(&self, cells: Vec<Value>, value: Value, include: IncludeObject) -> Value {
         let condition = self.kind.row_condition(&value);
-        let object = match self.include {
+        let object = match include {
             IncludeObject::None => Value::Null,
             IncludeObject::Metadata => self.partial(&value),
             IncludeObject::Object => value,

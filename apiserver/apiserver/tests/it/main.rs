@@ -35,6 +35,7 @@ mod protobuf;
 mod quota;
 mod selector_index;
 mod services;
+mod shared_encodings;
 mod watches;
 mod webhooks;
 mod zero_values;

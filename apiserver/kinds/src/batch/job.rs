@@ -144,7 +144,7 @@ impl Strategy for JobStrategy {
             None => format!("{succeeded}/1"),
         };
         let start = time::parse_time(row.text(&["status", "startTime"]));
-        let end = time::parse_time(row.text(&["status", "completionTime"])).unwrap_or(row.now);
+        let end = time::parse_time(row.text(&["status", "completionTime"]));
         let is = |condition: &str| row.condition(condition) == "True";
         let status = if is("Complete") {
             "Complete"
@@ -160,7 +160,11 @@ impl Strategy for JobStrategy {
             row.name(),
             json!(status),
             json!(completions),
-            json!(start.map(|start| human_duration(end - start)).unwrap_or_default()),
+            json!(
+                start
+                    .map(|start| end.map_or_else(|| row.elapsed(start), |end| human_duration(end - start)))
+                    .unwrap_or_default()
+            ),
             row.age(),
             containers_cell(row, TEMPLATE, "name"),
             containers_cell(row, TEMPLATE, "image"),

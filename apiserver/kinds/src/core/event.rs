@@ -15,7 +15,7 @@ use crate::kind::GarbageCollectionPolicy;
 use crate::name_rule::NameRule;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
-use crate::table::{Column, Row, format};
+use crate::table::{Column, Row};
 
 /// The lifetime of an Event, equal to the default of upstream's `--event-ttl`.
 pub(crate) const EVENT_TTL: Duration = Duration::from_secs(3600);
@@ -135,7 +135,7 @@ pub(crate) fn event_cells(row: &Row<'_>) -> Vec<Value> {
     let either = |core: &[&str], events: &[&str]| {
         if row.at(core).is_null() { row.at(events) } else { row.at(core) }
     };
-    let since = |value: &Value| format::since(text(value, &[]), row.now);
+    let since = |value: &Value| row.since_timestamp(text(value, &[]));
     let first = either(&["firstTimestamp"], &["deprecatedFirstTimestamp"]);
     let first = if first.is_null() { since(row.at(&["eventTime"])) } else { since(first) };
     let last = either(&["lastTimestamp"], &["deprecatedLastTimestamp"]);

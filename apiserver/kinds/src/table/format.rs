@@ -1,7 +1,6 @@
 //! Formatting of durations, selectors and lists in table cells.
 
 use apimachinery::selector::LabelSelector;
-use apimachinery::time;
 use serde_json::Value;
 
 use crate::json::{entries, text};
@@ -27,14 +26,6 @@ pub fn human_duration(seconds: i64) -> String {
 
 fn with_remainder(whole: i64, unit: &str, rest: i64, rest_unit: &str) -> String {
     if rest == 0 { format!("{whole}{unit}") } else { format!("{whole}{unit}{rest}{rest_unit}") }
-}
-
-/// Formats the time elapsed since an RFC 3339 timestamp.
-pub(crate) fn since(timestamp: &str, now: i64) -> String {
-    match time::parse_time(timestamp) {
-        Some(then) => human_duration(now - then),
-        None => "<unknown>".to_owned(),
-    }
 }
 
 /// Formats a map of labels, or `<none>` if it is empty.

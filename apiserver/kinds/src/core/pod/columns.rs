@@ -9,13 +9,12 @@ use serde_json::{Value, json};
 
 use crate::json::{at, int, is_true, list, text};
 use crate::table::Row;
-use crate::table::format::human_duration;
 
 /// Returns the cells of a Pod.
 pub(crate) fn pod_cells(row: &Row<'_>) -> Vec<Value> {
     let summary = Summary::of(row);
     let restarts = match summary.last_restart.filter(|_| summary.restarts != 0) {
-        Some(last) => format!("{} ({} ago)", summary.restarts, human_duration(row.now - last)),
+        Some(last) => format!("{} ({} ago)", summary.restarts, row.elapsed(last)),
         None => summary.restarts.to_string(),
     };
     let ip = text(row.at(&["status", "podIPs"]).get(0).unwrap_or(&Value::Null), &["ip"]);
