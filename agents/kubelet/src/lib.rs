@@ -162,6 +162,7 @@ async fn serve(
         stats: stats.clone(),
         pods: pods.clone(),
         tunnels: Arc::new(Semaphore::new(server::tunnel::TUNNELS_MAX)),
+        streams: server::stream_limit::StreamLimit::default(),
         stop: stop.clone(),
         tasks: TaskTracker::new(),
     });

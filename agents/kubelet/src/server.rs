@@ -20,6 +20,7 @@ mod response;
 mod routes;
 pub(crate) mod spdy;
 pub(crate) mod state;
+pub(crate) mod stream_limit;
 mod summary;
 pub(crate) mod tunnel;
 mod unauthorized;

@@ -43,6 +43,7 @@ pub(crate) async fn handle(
     query: &Query,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
+    let slot = server.stream_slot(pod)?;
     let id = running(server, pod, container).await?;
     let either = |ours: &str, also: &str| query.flag(ours) || query.flag(also);
     let tty = query.flag("tty");
@@ -56,10 +57,7 @@ pub(crate) async fn handle(
     let url = server.node.cri.attach_url(&id, options.stdin, options.stdout, options.stderr, tty).await;
     let url = url.map_err(|error| HttpError::internal(error.to_string()))?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
-    let stop = server.stop.clone();
-    server.tasks.spawn(async move {
-        stop.run_until_cancelled(Box::pin(bridge(upgrading, url, options))).await;
-    });
+    server.spawn_stream(slot, bridge(upgrading, url, options));
     Ok(response)
 }
 

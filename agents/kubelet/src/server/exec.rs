@@ -50,14 +50,12 @@ pub(crate) async fn handle(
     if !(command.stdin || command.stdout || command.stderr) {
         return Err(HttpError::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
+    let slot = server.stream_slot(pod)?;
     let container_id = running(server, pod, container).await?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
     let session =
         Session { cri: server.node.cri.clone(), dir: server.node.config.exec_dir(), container_id, command };
-    let stop = server.stop.clone();
-    server.tasks.spawn(async move {
-        stop.run_until_cancelled(Box::pin(session.run(upgrading))).await;
-    });
+    server.spawn_stream(slot, async move { session.run(upgrading).await });
     Ok(response)
 }
 

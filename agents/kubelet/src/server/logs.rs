@@ -81,6 +81,7 @@ pub(crate) async fn handle(
 ) -> Result<Response<Body>, HttpError> {
     let options = LogOptions::parse(query, Timestamp::now()).map_err(HttpError::bad_request)?;
     let name = pod.metadata.name.clone().unwrap_or_default();
+    let slot = server.stream_slot(pod)?;
     let observed = observed(server, pod).await?;
     let newest = observed.newest(container);
     let target: Option<&Container> = if query.flag("previous") {
@@ -103,23 +104,22 @@ pub(crate) async fn handle(
     let (sender, mut receiver) = mpsc::channel::<io::Result<Bytes>>(CHUNKS_MAX);
     let log =
         Log { path: target.log_path.clone(), id: target.id.clone(), cri: Some(server.node.cri.clone()) };
-    let stop = server.stop.clone();
-    server.tasks.spawn(async move {
-        let reading = log.read(&options, &sender);
-        if let Some(Err(error)) = stop.run_until_cancelled(reading).await {
+    server.spawn_stream(slot.clone(), async move {
+        if let Err(error) = log.read(&options, &sender).await {
             // The client may have disconnected already.
             let _ = sender.send(Err(error)).await;
         }
     });
     if channels::wants(&request, "websocket") {
         let (response, upgrading) = channels::accept(request, &channels::PLAIN)?;
-        let stop = server.stop.clone();
-        server.tasks.spawn(async move {
-            stop.run_until_cancelled(Box::pin(send_messages(upgrading, receiver))).await;
-        });
+        server.spawn_stream(slot, send_messages(upgrading, receiver));
         return Ok(response);
     }
-    let stream = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
+    let stream = futures::stream::poll_fn(move |context| {
+        // An unread body keeps its connection after the log has been read.
+        let _held = &slot;
+        receiver.poll_recv(context)
+    });
     let body = StreamBody::new(futures::StreamExt::map(stream, |chunk| chunk.map(Frame::data)));
     let mut response = Response::new(body.boxed_unsync());
     *response.status_mut() = StatusCode::OK;

@@ -57,6 +57,7 @@ pub(crate) async fn handle(
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
+    let slot = server.stream_slot(pod)?;
     let seen = observed(server, pod).await?;
     let sandbox = seen
         .ready_sandbox()
@@ -64,7 +65,6 @@ pub(crate) async fn handle(
     let namespace = server.node.cri.sandbox_network(&sandbox.id).await;
     let namespace = namespace.map_err(|error| HttpError::internal(error.to_string()))?;
     let target = Arc::new(Target { sandbox: sandbox.id.clone(), namespace });
-    let stop = server.stop.clone();
     let (response, transport) = if channels::wants(&request, UPGRADE_TO) {
         let mut response = channels::switching(UPGRADE_TO);
         response.headers_mut().insert("x-stream-protocol-version", HeaderValue::from_static(PROTOCOL));
@@ -72,15 +72,12 @@ pub(crate) async fn handle(
     } else {
         let (response, upgrading) = channels::accept(request, &WEBSOCKET_PROTOCOLS)?;
         if upgrading.protocol() != TUNNELED {
-            let forward = Box::pin(run_plain(upgrading, websocket::ports(query)?, target));
-            server.tasks.spawn(stop.run_until_cancelled_owned(forward));
+            server.spawn_stream(slot, run_plain(upgrading, websocket::ports(query)?, target));
             return Ok(response);
         }
         (response, Transport::WebSocket(upgrading))
     };
-    server.tasks.spawn(async move {
-        stop.run_until_cancelled(Box::pin(run(transport, target))).await;
-    });
+    server.spawn_stream(slot, run(transport, target));
     Ok(response)
 }
 

@@ -13,6 +13,7 @@ use crate::pod::identity::runtime_uid;
 use crate::runtime::observed::{Observed, observe};
 use crate::server::delegation::Delegation;
 use crate::server::response::HttpError;
+use crate::server::stream_limit::{StreamLimit, StreamSlot};
 use crate::stats::Stats;
 
 /// State shared by the request handlers.
@@ -23,8 +24,25 @@ pub(crate) struct Server {
     pub(crate) pods: Informer<Pod>,
     /// One permit for each open tunnel.
     pub(crate) tunnels: Arc<Semaphore>,
+    pub(crate) streams: StreamLimit,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
+}
+
+impl Server {
+    /// Takes a slot for a stream of `pod`, or fails with 429.
+    pub(crate) fn stream_slot(&self, pod: &Pod) -> Result<StreamSlot, HttpError> {
+        self.streams.acquire(pod.metadata.namespace.as_deref().unwrap_or_default())
+    }
+
+    /// Runs `stream` in a task that holds `slot`, until the server stops.
+    pub(crate) fn spawn_stream(&self, slot: StreamSlot, stream: impl Future<Output = ()> + Send + 'static) {
+        let stream = self.stop.clone().run_until_cancelled_owned(Box::pin(stream));
+        self.tasks.spawn(async move {
+            stream.await;
+            drop(slot);
+        });
+    }
 }
 
 /// Reads a pod's state from the runtime.
