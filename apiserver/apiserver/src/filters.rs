@@ -37,9 +37,10 @@ use crate::response::{self, AUDIT_ID, HandlerResult};
 use crate::routes;
 use crate::state::ServerState;
 
-/// Response extension that tells the listener that the request had a valid credential, and of which tenant.
-#[derive(Clone, Debug)]
-pub(crate) struct Authenticated(pub(crate) String);
+/// Request extension through which the listener learns that the request has a valid credential, and of which
+/// tenant. It is called before the request is served, so that a flood cannot displace a client that is waiting.
+#[derive(Clone)]
+pub(crate) struct OnAuthenticated(pub(crate) Arc<dyn Fn(&str) + Send + Sync>);
 
 /// The request pipeline between the listener and the handlers.
 pub(crate) struct FilterChain {
@@ -132,9 +133,6 @@ impl FilterChain {
             response.headers_mut().insert(AUDIT_ID, value);
         }
         flow.add_headers(response.headers_mut());
-        if !matches!(audit_context.user.name.as_str(), "" | auth::ANONYMOUS) {
-            response.extensions_mut().insert(Authenticated(tenant_of(&audit_context.user)));
-        }
         let code = response.status().as_u16();
         let kind = catalog.resource(&info.group, &info.version, &info.resource);
         let is_known = kind
@@ -164,12 +162,17 @@ impl FilterChain {
         peer: &Peer,
         catalog: Arc<Catalog>,
         info: &RequestInfo,
-        request: Request<Body>,
+        mut request: Request<Body>,
         audit_id: &str,
         audit_context: &mut AuditContext,
         flow: &mut priority_and_fairness::Outcome,
     ) -> HandlerResult {
         let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
+        if let Some(OnAuthenticated(notify)) = request.extensions_mut().remove()
+            && caller.name != auth::ANONYMOUS
+        {
+            notify(&tenant_of(&caller));
+        }
         audit_context.user.clone_from(&caller);
         let mut request = audit_context.begin(info, request).await;
         let user = authentication::impersonate(&self.server, caller, request.headers()).await?;

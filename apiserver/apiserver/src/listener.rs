@@ -27,7 +27,7 @@ use self::client_auth::ClientVerifier;
 use self::connections::{ConnectionSlot, Connections};
 use self::counted_stream::CountedStream;
 use crate::filters::authentication::Peer;
-use crate::filters::{Authenticated, FilterChain};
+use crate::filters::{FilterChain, OnAuthenticated};
 use crate::flow_control::tenant_of;
 
 /// Timeout for the TLS handshake.
@@ -172,16 +172,12 @@ impl Acceptor {
         let chain = Arc::clone(&self.chain);
         let got_request = CancellationToken::new();
         let first = got_request.clone();
-        let service = service_fn(move |request: Request<Incoming>| {
+        let on_authenticated = OnAuthenticated(Arc::new(move |tenant| slot.mark_authenticated(tenant)));
+        let service = service_fn(move |mut request: Request<Incoming>| {
             first.cancel();
-            let (chain, peer, slot) = (Arc::clone(&chain), Arc::clone(&peer), Arc::clone(&slot));
-            async move {
-                let response = chain.serve(&peer, request.map(Body::new)).await;
-                if let Some(Authenticated(tenant)) = response.extensions().get() {
-                    slot.mark_authenticated(tenant);
-                }
-                Ok::<_, Infallible>(response)
-            }
+            request.extensions_mut().insert(on_authenticated.clone());
+            let (chain, peer) = (Arc::clone(&chain), Arc::clone(&peer));
+            async move { Ok::<_, Infallible>(chain.serve(&peer, request.map(Body::new)).await) }
         });
         let tasks = &self.chain.server.tasks;
         let mut builder = auto::Builder::new(tasks.clone());

@@ -227,5 +227,9 @@ fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
             forwarded.append(name.clone(), value.clone());
         }
     }
+    if !upgrades {
+        // The connection is not reused, so the backend need not keep it until the client has read the response.
+        forwarded.insert(CONNECTION, HeaderValue::from_static("close"));
+    }
     forwarded
 }
