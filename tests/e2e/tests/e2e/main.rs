@@ -26,6 +26,7 @@ mod startup_errors;
 mod store_faults;
 mod store_soak;
 mod stress;
+mod tenants;
 mod up_options;
 mod workloads;
 
@@ -81,6 +82,8 @@ fn main() -> ExitCode {
     scenarios.extend(ha::SCENARIOS.iter());
     scenarios.extend(power_loss::SCENARIOS.iter());
     scenarios.extend(stress::SCENARIOS.iter());
+    // A debug build on a shared host has elections without any attack.
+    scenarios.extend(tenants::SCENARIOS.iter().filter(|_| is_acceptance()));
     scenarios.extend(drills::SCENARIOS.iter());
     let mut scenarios: Vec<Scenario> =
         scenarios.into_iter().map(|scenario| Scenario { name: scenario.name, run: scenario.run }).collect();

@@ -1,0 +1,124 @@
+//! One tenant runs every known attack at once, and neither the cluster nor another tenant notices.
+
+mod attacks;
+mod tenant;
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, Scenario, check_interrupt, note, p50_and_max};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::{Value, json};
+
+use self::attacks::{Attacker, restricted};
+use self::tenant::{Request, Tenant};
+use crate::fixtures::{get, object};
+
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[Scenario { name: "tenants::all_attacks_at_once", run: all_attacks_at_once }];
+
+const MEMORY_MIB_MAX: u64 = 512;
+/// Longer than the time after which a silent node leaves Ready, and than the timeout of an unread response.
+const DURATION: Duration = Duration::from_secs(75);
+
+/// Writes and reads through every master for [`DURATION`], and returns the latencies.
+fn work(tenant: &Tenant, masters: &[SocketAddr]) -> Result<Vec<Duration>> {
+    let (mut latencies, until) = (Vec::new(), Instant::now() + DURATION);
+    for (n, master) in masters.iter().cycle().take_while(|_| Instant::now() < until).enumerate() {
+        check_interrupt()?;
+        let (all, one) = (&tenant.config_maps, format!("{}/c{n}", tenant.config_maps));
+        let body = json!({"metadata": {"name": format!("c{n}")}, "data": {"a": "x".repeat(n % 4 * 20_000)}});
+        for request in [
+            Request::new("POST", all, &body.to_string()),
+            Request::new("GET", all, ""),
+            Request::new("GET", &format!("{all}?watch=1"), ""),
+            Request::new("GET", "/api/v1/namespaces/other/pods/a/log", ""),
+            Request::new("DELETE", &one, ""),
+        ] {
+            let started = Instant::now();
+            tenant.ok(*master, request).context("a request of the other tenant failed")?;
+            latencies.push(started.elapsed());
+        }
+        thread::sleep(Duration::from_millis(200));
+    }
+    Ok(latencies)
+}
+
+/// Returns what an election, a restart or a node that leaves Ready would change.
+fn stable_state(cluster: &Cluster) -> Result<Value> {
+    let kubectl = cluster.kubectl()?;
+    let leader: Value = serde_json::from_str(&kubectl.ok(&["get", "--raw", "/xebec/v1/leader"])?)?;
+    let processes = [cluster.masters()?, cluster.workers()?].concat();
+    let pids = processes.iter().map(|process| cluster.pid(process)).collect::<Result<Vec<_>>>()?;
+    let condition = |field| {
+        get(&kubectl, &["nodes"], &format!(r#".items[*].status.conditions[?(@.type=="Ready")].{field}"#))
+    };
+    let ready = [condition("status")?, condition("lastTransitionTime")?];
+    Ok(json!({"term": leader["term"].as_u64().context("a term")?, "pids": pids, "ready": ready}))
+}
+
+fn peak_mib(pid: u32) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("missing VmHWM")?;
+    Ok(line.trim_end_matches("kB").trim().parse::<u64>()? / 1024)
+}
+
+fn all_attacks_at_once() -> Result<()> {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+    // Its own cluster, because the peak memory of a process cannot be attributed to one scenario.
+    let cluster = Cluster::up(&["--masters", "3", "--workers", "1"])?;
+    let address = |master: &String| -> Result<SocketAddr> {
+        Ok(cluster.url(master)?.trim_start_matches("https://").trim_end_matches('/').parse()?)
+    };
+    let (image, masters) =
+        (cluster.registry()?, cluster.masters()?.iter().map(address).collect::<Result<Vec<_>>>()?);
+    let other = Tenant::create(&cluster, &masters, "other")?;
+    let pod = object("v1", "Pod", "a", restricted(&image, "echo started; sleep 3600", &[]));
+    other.ok(masters[0], Request::new("POST", "/api/v1/namespaces/other/pods", &pod))?;
+    other.kubectl.ok(&["wait", "--for=condition=Ready", "pod/a", "--timeout=120s"])?;
+    let attacker = &Attacker::prepare(Tenant::create(&cluster, &masters, "hostile")?, masters[0], &image)?;
+    let (before, is_over) = (stable_state(&cluster)?, &AtomicBool::new(false));
+
+    attacker.attack_with_objects(masters[0])?;
+    // This needs the controllers, the scheduler and the worker while they are under attack.
+    let mut spec = restricted(&image, "true", &[]);
+    spec["restartPolicy"] = json!("Never");
+    let job = object("batch/v1", "Job", "a", json!({"template": {"spec": spec}}));
+    other.ok(masters[0], Request::new("POST", "/apis/batch/v1/namespaces/other/jobs", &job))?;
+    let (latencies, succeeded, connections) = thread::scope(|scope| {
+        let attack = |master: &SocketAddr| {
+            let master = *master;
+            scope.spawn(move || attacker.attack_with_requests(master, is_over))
+        };
+        let attacks: Vec<_> = masters.iter().map(attack).collect();
+        let (latencies, succeeded) =
+            (work(&other, &masters), get(&other.kubectl, &["job", "a"], ".status.succeeded"));
+        is_over.store(true, Ordering::Relaxed);
+        (
+            latencies,
+            succeeded,
+            attacks.into_iter().map(|attack| attack.join().unwrap_or(0)).min().unwrap_or(0),
+        )
+    });
+
+    let mut peaks = Vec::new();
+    for master in cluster.masters()? {
+        peaks.push(peak_mib(cluster.pid(&master)?)?);
+    }
+    let after = stable_state(&cluster)?;
+    note(format!(
+        "the masters peaked at {peaks:?} MiB; term {} before, {} after",
+        before["term"], after["term"]
+    ));
+    let latencies = latencies?;
+    note(format!("{} requests of the other tenant: {}", latencies.len(), p50_and_max(&latencies)));
+    ensure!(connections > 3000, "the attack opened only {connections} connections to a master");
+    ensure!(after == before, "before: {before}\nafter: {after}");
+    ensure!(peaks.iter().all(|peak| *peak < MEMORY_MIB_MAX), "the masters peaked at {peaks:?} MiB");
+    ensure!(succeeded? == "1", "the other tenant's Job did not complete");
+    attacker.wait_for_cleanup()
+}
