@@ -29,7 +29,7 @@ const CONFIG_KEY_ERR: &str = "a valid config key must consist of alphanumeric ch
 
 /// Validates a DNS-1123 label, as used for namespace and container names.
 pub fn dns1123_label(value: &str) -> Vec<String> {
-    let mut errors = too_long(value, DNS_LABEL_MAX);
+    let mut errors = too_many_characters(value, DNS_LABEL_MAX);
     if !is_dns_label(value, false) {
         if is_dns_subdomain(value) {
             errors.push("must not contain dots".into());
@@ -42,7 +42,7 @@ pub fn dns1123_label(value: &str) -> Vec<String> {
 
 /// Validates a DNS-1123 subdomain, as used for most object names.
 pub fn dns1123_subdomain(value: &str) -> Vec<String> {
-    let mut errors = too_long(value, DNS_SUBDOMAIN_MAX);
+    let mut errors = too_many_characters(value, DNS_SUBDOMAIN_MAX);
     if !is_dns_subdomain(value) {
         errors.push(regex_message(SUBDOMAIN_1123_ERR, &subdomain_fmt(), &["example.com"]));
     }
@@ -51,7 +51,7 @@ pub fn dns1123_subdomain(value: &str) -> Vec<String> {
 
 /// Validates a DNS-1123 subdomain prefixed with `*.`, as used for Ingress hosts.
 pub fn wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
-    let mut errors = too_long(value, DNS_SUBDOMAIN_MAX);
+    let mut errors = too_many_characters(value, DNS_SUBDOMAIN_MAX);
     if !value.strip_prefix("*.").is_some_and(is_dns_subdomain) {
         let format = format!(r"\*\.{}", subdomain_fmt());
         errors.push(regex_message(WILDCARD_ERR, &format, &["*.example.com"]));
@@ -61,7 +61,7 @@ pub fn wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
 
 /// Validates a DNS-1035 label, which must start with a letter.
 pub fn dns1035_label(value: &str) -> Vec<String> {
-    let mut errors = too_long(value, DNS_LABEL_MAX);
+    let mut errors = too_many_characters(value, DNS_LABEL_MAX);
     if !is_dns_label(value, true) {
         errors.push(regex_message(LABEL_1035_ERR, LABEL_1035_FMT, &["my-name", "abc-123"]));
     }
@@ -167,7 +167,7 @@ pub fn env_var_name(value: &str) -> Vec<String> {
 
 /// Validates a ConfigMap or Secret key.
 pub fn config_map_key(value: &str) -> Vec<String> {
-    let mut errors = too_long(value, DNS_SUBDOMAIN_MAX);
+    let mut errors = too_many_characters(value, DNS_SUBDOMAIN_MAX);
     if value.is_empty() || !value.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b)) {
         errors.push(regex_message(CONFIG_KEY_ERR, CONFIG_KEY_FMT, &["key.name", "KEY_NAME", "key-name"]));
     }
@@ -252,6 +252,11 @@ pub fn generated_name(prefix: &str, random: [u32; GENERATED_SUFFIX_LEN]) -> Stri
     let cut = prefix.floor_char_boundary(DNS_LABEL_MAX - GENERATED_SUFFIX_LEN);
     let suffix = random.map(|r| char::from(GENERATED_ALPHABET[r as usize % GENERATED_ALPHABET.len()]));
     prefix[..cut].chars().chain(suffix).collect()
+}
+
+/// Like [`too_long`], in the wording that upstream has for DNS names and keys.
+fn too_many_characters(value: &str, max: usize) -> Vec<String> {
+    Vec::from_iter((value.len() > max).then(|| format!("must be no more than {max} characters")))
 }
 
 fn too_long(value: &str, max: usize) -> Vec<String> {

@@ -10,6 +10,7 @@ pub(crate) mod event;
 mod limit_range;
 mod namespace;
 mod node;
+pub(crate) mod node_labels;
 pub(crate) mod persistent_volume;
 pub(crate) mod persistent_volume_claim;
 pub(crate) mod pod;

@@ -5,6 +5,7 @@
 
 use apimachinery::selector::LabelSelector;
 use apimachinery::{FieldError, FieldErrors, Path, names};
+use resources::Quantity;
 use serde_json::Value;
 
 use crate::json::{at, is_zero, semantic_eq};
@@ -68,6 +69,11 @@ impl<'a> FieldRef<'a> {
     /// Returns the integer value.
     pub fn int(&self) -> Option<i64> {
         self.value.as_i64()
+    }
+
+    /// Returns the quantity value.
+    pub fn quantity(&self) -> Option<Quantity> {
+        Quantity::from_value(self.value)
     }
 
     /// Returns the boolean value, or `false`.
@@ -142,6 +148,25 @@ impl<'a> FieldRef<'a> {
         }
     }
 
+    /// Checks the value against a name syntax `rule`. A missing value is invalid rather than required.
+    pub fn valid_name(&self, errors: &mut FieldErrors, rule: fn(&str) -> Vec<String>) {
+        errors.push_invalid(&self.path, self.text(), rule(self.text()));
+    }
+
+    /// Checks that the value is one of `allowed`. A missing value is unsupported rather than required.
+    pub fn supported(&self, errors: &mut FieldErrors, allowed: &[&str]) {
+        if !allowed.contains(&self.text()) {
+            errors.push(FieldError::not_supported(&self.path, self.text(), allowed));
+        }
+    }
+
+    /// Checks that a string has at most `max` bytes.
+    pub fn at_most_bytes(&self, errors: &mut FieldErrors, max: usize) {
+        if self.len() > max {
+            errors.push(FieldError::too_long(&self.path, max));
+        }
+    }
+
     /// Checks that the value, if set, is within `low..=high`.
     pub fn in_range(&self, errors: &mut FieldErrors, low: i64, high: i64) {
         if self.int().is_some_and(|number| !(low..=high).contains(&number)) {
@@ -191,9 +216,13 @@ impl<'a> FieldRef<'a> {
 
     /// Checks that the value, if set, is not negative.
     pub fn non_negative(&self, errors: &mut FieldErrors) {
-        if self.int().is_some_and(|number| number < 0) {
+        if self.int().is_some_and(|number| number < 0) || self.quantity_is_negative() {
             self.invalid(errors, "must be greater than or equal to 0");
         }
+    }
+
+    fn quantity_is_negative(&self) -> bool {
+        self.text().starts_with('-') && self.quantity().is_some_and(|amount| amount.is_negative())
     }
 
     /// Requires a port number.
@@ -271,14 +300,17 @@ impl<'a> FieldRef<'a> {
 
     /// Requires an IP address and returns it.
     pub fn ip(&self, errors: &mut FieldErrors) -> Option<std::net::IpAddr> {
-        let ip = self.text().parse::<std::net::IpAddr>();
-        match ip {
-            Ok(ip) => Some(ip),
-            Err(_) => {
-                self.invalid(errors, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
-                None
-            }
-        }
+        let is_padded = |octets: &str| {
+            octets.split('.').count() == 4 && octets.split('.').all(|octet| octet.parse::<u8>().is_ok())
+        };
+        let detail = match self.text().parse::<std::net::IpAddr>() {
+            Ok(ip) if ip == ip.to_canonical() => return Some(ip),
+            Ok(_) => "must not be an IPv4-mapped IPv6 address",
+            Err(_) if is_padded(self.text()) => "must not have leading 0s",
+            Err(_) => "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
+        };
+        self.invalid(errors, detail);
+        None
     }
 
     /// Requires the value to be semantically equal to `old`.

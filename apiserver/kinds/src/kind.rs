@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use crate::conversion::{Conversion, ConversionError, Direction};
 use crate::custom_resource::Definition;
+use crate::generic::disabled_fields::DisabledField;
 use crate::name_rule::NameRule;
 use crate::schema::OpenApiSource;
 use crate::selectable_field::SelectableField;
@@ -80,6 +81,10 @@ pub struct Kind {
     pub definition: Option<Arc<Definition>>,
     /// Upstream's Go type; `None` for a custom resource.
     pub(crate) go_type: Option<GoType>,
+
+    pub(crate) disabled_fields: Vec<DisabledField>,
+    /// Whether a finalizer may be any qualified name, even one without a domain.
+    pub(crate) plain_finalizers: bool,
     pub(crate) schema: OwnedSchema,
     pub(crate) openapi: OpenApiSource,
     pub(crate) strategy: Arc<dyn Strategy>,

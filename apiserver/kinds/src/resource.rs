@@ -3,6 +3,7 @@
 //! The upstream counterparts are `pkg/apis/resource` and `pkg/registry/resource`.
 
 mod device_class;
+mod devices;
 mod resource_claim;
 mod resource_claim_template;
 mod resource_slice;

@@ -67,7 +67,6 @@ pub(crate) const DELETE_OPTIONS: ApiType = ApiType {
 
 /// Types that accept any JSON value, regardless of their declared schema.
 const ANY: &[&str] = &[
-    "io.k8s.apimachinery.pkg.runtime.RawExtension",
     "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1",
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSON",
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOrArray",
@@ -76,6 +75,7 @@ const ANY: &[&str] = &[
 ];
 pub(crate) const QUANTITY: &str = "io.k8s.apimachinery.pkg.api.resource.Quantity";
 pub(crate) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+const RAW_EXTENSION: &str = "io.k8s.apimachinery.pkg.runtime.RawExtension";
 const MICRO_TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime";
 
 /// Generates the schemas of `types` in one shared table.
@@ -164,6 +164,11 @@ impl Reader<'_> {
         match name {
             _ if ANY.contains(&name) => SchemaNode::Any,
             QUANTITY => SchemaNode::Quantity,
+
+            RAW_EXTENSION => {
+                let additional = Some(self.table.add(SchemaNode::Any));
+                SchemaNode::Object(ObjectSchema { additional, atomic: true, ..ObjectSchema::default() })
+            }
             MICRO_TIME => scalar(ScalarType::String, Format::MicroTime),
             _ => self.node(name, schema, None),
         }
@@ -244,18 +249,18 @@ impl Reader<'_> {
         })
     }
 
-    /// Gives each field that is atomic, while its type is not, a private atomic copy of the type's node.
+    /// Gives each field whose atomicity differs from that of its type a private copy of the type's node.
     fn mark_atomic_fields(&mut self, name: &str, facts: &HashMap<&str, FieldFacts>) {
         let Some(id) = self.ids.get(name).copied() else { return };
         let SchemaNode::Object(mut object) = self.table.node(id).clone() else { return };
         let mut changed = false;
         for field in &mut object.fields {
-            let atomic = facts.get(field.name.as_ref()).is_some_and(|facts| facts.map_atomic);
+            let facts = facts.get(field.name.as_ref()).filter(|facts| facts.map_atomic || facts.map_granular);
             if let SchemaNode::Object(value) = self.table.node(field.schema)
-                && atomic
-                && !value.atomic
+                && let Some(facts) = facts
+                && facts.map_atomic != value.atomic
             {
-                let copy = SchemaNode::Object(ObjectSchema { atomic: true, ..value.clone() });
+                let copy = SchemaNode::Object(ObjectSchema { atomic: facts.map_atomic, ..value.clone() });
                 field.schema = self.table.add(copy);
                 changed = true;
             }

@@ -31,6 +31,11 @@ pub trait Strategy: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the spec is written once, by the server, so that no field manager owns it.
+    fn owns_spec(&self) -> bool {
+        false
+    }
+
     /// Normalizes a new object after its status has been cleared. The name, UID and creation time are set.
     fn prepare_for_create(&self, object: &mut Fields) {}
 
@@ -77,6 +82,11 @@ pub trait Strategy: Send + Sync + 'static {
 
     /// Returns the `Warning` headers for a create (`old` is `None`) or an update of the main resource.
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns the `Warning` headers for an update of the status subresource.
+    fn status_warnings(&self, new: &Value) -> Vec<String> {
         Vec::new()
     }
 

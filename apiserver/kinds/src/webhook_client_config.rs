@@ -13,7 +13,11 @@ pub(crate) fn validate_client_config(config: &FieldRef<'_>, errors: &mut FieldEr
     match (url.is_absent(), service.is_absent()) {
         (false, true) => validate_url(&url, errors),
         (true, false) => {
-            validate_service_reference(&service, errors);
+            // Upstream reports a missing name as a missing namespace, and the reverse.
+            for (name, reported) in [("namespace", "name"), ("name", "namespace")] {
+                service.get(name).with_path(service.path.child(reported)).require(errors);
+            }
+            validate_port(&service.get("port"), errors);
             validate_path(&service.get("path"), errors);
         }
         _ => config.required(errors, "exactly one of url or service is required"),
@@ -24,7 +28,10 @@ pub(crate) fn validate_client_config(config: &FieldRef<'_>, errors: &mut FieldEr
 pub(crate) fn validate_service_reference(service: &FieldRef<'_>, errors: &mut FieldErrors) {
     service.get("namespace").require(errors);
     service.get("name").require(errors);
-    let port = service.get("port");
+    validate_port(&service.get("port"), errors);
+}
+
+fn validate_port(port: &FieldRef<'_>, errors: &mut FieldErrors) {
     for reason in names::port_number(port.int().unwrap_or(443)) {
         port.invalid(errors, &format!("port is not valid: {reason}"));
     }

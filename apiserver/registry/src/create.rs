@@ -96,6 +96,8 @@ impl Registry {
         check_weight(&object, None)?;
         kind.prepare_for_create(&mut object);
         kind.normalize(&mut object);
+        // A strategy may name the object.
+        object::name(&object).clone_into(&mut change.name);
         object::set_type_meta(&mut object, &kind.api_version(), &kind.gvk.kind);
         kind.validate_create(&object).aggregate(&kind.gvk.group_kind(), &change.name)?;
         change.object = Some(object);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use apimachinery::{ApiError, object};
 use futures::stream::{self, StreamExt};
-use kinds::Kind;
+use kinds::{Deletion, Kind};
 use serde_json::Value;
 use store_api::{KeyRange, Op, Revision};
 
@@ -84,7 +84,15 @@ impl Registry {
             DeletePlan::Pending => return Ok(Err(self.read_state(key, true).await?)),
             DeletePlan::Remove => {
                 let op = Op::Delete { range: KeyRange::key(key.as_bytes().to_vec()) };
-                (true, op, current.clone(), self.before_commit(kind, Some(&value), None)?)
+                // Upstream records the end of a grace period before it removes the object, and returns that.
+                let last = if kind.deletion == Deletion::Graceful {
+                    let mut last = Value::clone(&value);
+                    deletion::mark_as_deleting(&mut last, context.now);
+                    convert::encode(kind, &last, current.revision()).await?
+                } else {
+                    current.clone()
+                };
+                (true, op, last, self.before_commit(kind, Some(&value), None)?)
             }
             DeletePlan::Mark(marked) => {
                 let stored = convert::encode(kind, &marked, current.revision()).await?;

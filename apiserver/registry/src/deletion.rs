@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use kinds::{Deletion, Kind};
 use serde_json::Value;
 
-pub(crate) use self::finalizers::DeletePlan;
+pub(crate) use self::finalizers::{DeletePlan, mark_as_deleting};
 use crate::options::DeleteOptions;
 
 /// Decides what a delete request does to `current`.

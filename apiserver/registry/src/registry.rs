@@ -259,7 +259,7 @@ pub(crate) fn track_fields(
         api_version: &kind.api_version(),
         subresource,
         time: &stamp,
-        reset_fields: reset_fields(kind, subresource),
+        reset_fields: kind.reset_fields(subresource),
     };
     match old {
         Some(old) => track_update(old, new, kind.schema(), writer),
@@ -268,15 +268,5 @@ pub(crate) fn track_fields(
             kind.normalize(&mut zero);
             track_create(&zero, new, kind.schema(), writer);
         }
-    }
-}
-
-/// Returns the fields that writes through this subresource cannot set, and therefore must not gain ownership
-/// of.
-pub fn reset_fields(kind: &Kind, subresource: &str) -> &'static [&'static str] {
-    match subresource {
-        "" if kind.has_status() => &["status"],
-        "status" => &["spec"],
-        _ => &[],
     }
 }

@@ -156,6 +156,9 @@ impl Registry {
         kind.apply_defaults(&mut old);
         let mut new = (update.change)(&old)?;
         check_resource_version(kind, update, &new, current.revision())?;
+        if update.part == UpdatePart::Main {
+            check_not_deleted(kind, update, &old, &new)?;
+        }
         preserve_system_metadata(kind, &old, &mut new)?;
         kind.apply_defaults(&mut new);
         check_weight(&new, Some(&old))?;
@@ -254,6 +257,15 @@ fn check_resource_version(
         return Err(ApiError::modified(&kind.group_resource(), update.name));
     }
     Ok(())
+}
+
+/// Rejects an update that sets `deletionTimestamp`, which only a delete may do.
+fn check_not_deleted(kind: &Kind, update: &Update<'_>, old: &Value, new: &Value) -> Result<(), ApiError> {
+    let is_same_object = [object::uid(old), ""].contains(&object::uid(new));
+    let added = object::deletion_timestamp(new)
+        .filter(|_| is_same_object && object::deletion_timestamp(old).is_none());
+    let errors = added.map(|time| FieldError::immutable(&Path::new("metadata.deletionTimestamp"), time));
+    FieldErrors::from_iter(errors).aggregate(&kind.gvk.group_kind(), update.name)
 }
 
 /// Copies server-owned metadata from `old` to `new`. Fails if `new` names a different UID.

@@ -49,9 +49,18 @@ impl GoType {
     /// Removes the zero values that Go omits and adds those that it always serializes. Resource lists are
     /// rounded up to thousandths, as upstream's defaulting does. Idempotent.
     pub fn normalize(self, value: &mut Value) {
+        self.rewrite(value, Stage::Stored);
+    }
+
+    /// Like [`normalize`](Self::normalize), but keeps the empty lists that only storage turns into nil.
+    pub fn normalize_decoded(self, value: &mut Value) {
+        self.rewrite(value, Stage::Decoded);
+    }
+
+    fn rewrite(self, value: &mut Value, stage: Stage) {
         match value {
-            Value::Array(items) => items.iter_mut().for_each(|item| self.normalize(item)),
-            Value::Object(fields) => TABLE.structs[self.0].normalize(fields),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.rewrite(item, stage)),
+            Value::Object(fields) => TABLE.structs[self.0].normalize(fields, stage),
             _ => {}
         }
     }
@@ -62,6 +71,13 @@ impl GoType {
         self.normalize(&mut right);
         left == right
     }
+}
+
+/// How far an object has traveled through upstream's API server.
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    Decoded,
+    Stored,
 }
 
 #[derive(Default)]
@@ -104,7 +120,7 @@ enum Content {
 }
 
 impl Struct {
-    fn normalize(&self, fields: &mut Map<String, Value>) {
+    fn normalize(&self, fields: &mut Map<String, Value>, stage: Stage) {
         for (name, zero) in &self.always_present {
             if fields.get(*name).is_none_or(Value::is_null) {
                 fields.insert((*name).to_owned(), zero.clone());
@@ -112,25 +128,25 @@ impl Struct {
         }
         fields.retain(|name, value| {
             let index = self.fields.binary_search_by(|field| field.name.cmp(name.as_str()));
-            index.map_or(true, |index| self.fields[index].normalize(value))
+            index.map_or(true, |index| self.fields[index].normalize(value, stage))
         });
     }
 }
 
 impl Field {
     /// Normalizes the field's value and returns whether it is serialized.
-    fn normalize(&self, value: &mut Value) -> bool {
+    fn normalize(&self, value: &mut Value, stage: Stage) -> bool {
         match (self.content, &mut *value) {
-            (Content::Structs(of), value) => of.normalize(value),
+            (Content::Structs(of), value) => of.rewrite(value, stage),
             (Content::StructsByKey(of), Value::Object(map)) => {
-                map.values_mut().for_each(|value| of.normalize(value));
+                map.values_mut().for_each(|value| of.rewrite(value, stage));
             }
             (Content::Quantities, Value::Object(map)) => map.values_mut().for_each(round_up),
             _ => {}
         }
         match self.empty {
             WhenEmpty::Omit => !is_empty(value),
-            WhenEmpty::Nil if value.as_array().is_some_and(Vec::is_empty) => {
+            WhenEmpty::Nil if stage == Stage::Stored && value.as_array().is_some_and(Vec::is_empty) => {
                 *value = Value::Null;
                 true
             }

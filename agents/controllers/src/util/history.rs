@@ -106,14 +106,14 @@ pub fn current<O: Resource<DynamicType = ()>>(
     })
 }
 
-/// Deletes the oldest unused revisions beyond `limit`.
+/// Deletes the oldest unused revisions beyond `limit`. A negative limit retains all of them.
 pub fn truncate(
     older: &[Arc<ControllerRevision>],
     is_used: impl Fn(&ControllerRevision) -> bool,
     limit: i32,
 ) -> Vec<Action> {
     let unused: Vec<_> = older.iter().filter(|revision| !is_used(revision)).collect();
-    let surplus = unused.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+    let surplus = unused.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
     unused.into_iter().take(surplus).map(|revision| Action::delete(revision.as_ref(), "")).collect()
 }
 

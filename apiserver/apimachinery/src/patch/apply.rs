@@ -121,7 +121,8 @@ pub fn apply(
     if !object::managed_fields(config).is_empty() {
         return Err(ApplyError::BadRequest("metadata.managedFields must be nil".into()));
     }
-    let mut owned = typed::field_set(config, schema).map_err(|reason| untyped(config, reason))?;
+    let applied = typed::field_set(config, schema).map_err(|reason| untyped(config, reason))?;
+    let mut owned = applied.clone();
     strip(&mut owned, writer.reset_fields);
 
     let mut others = managers::decode(object::managed_fields(live)).unwrap_or_default();
@@ -133,7 +134,7 @@ pub fn apply(
 
     let mut merged = typed::merge(live, config, schema);
     if let Some(previous) = &previous {
-        remove_dropped_fields(&mut merged, &previous.fields, &applier.fields, &others, schema);
+        remove_dropped_fields(&mut merged, &previous.fields, &applied, &others, schema);
     }
     resolve_conflicts(live, &merged, schema, writer, &mut others, force)?;
 
@@ -141,13 +142,9 @@ pub fn apply(
         let text = last_applied(config);
         object::set_annotation(&mut merged, LAST_APPLIED, &text);
     }
-    // A no-op apply keeps its timestamp so that the object stays unchanged.
-    if let Some(previous) = previous
-        && previous.fields == applier.fields
-        && previous.api_version == applier.api_version
-        && merged == *live
-    {
-        applier.time = previous.time;
+    // The timestamp records the manager's last change to the object, not to its ownership.
+    if merged == *live {
+        applier.time = previous.map(|previous| previous.time).unwrap_or_default();
     }
     others.push(applier);
     managers::cap(&mut others);
@@ -330,7 +327,7 @@ fn last_applied(config: &Value) -> String {
     let mut config = config.clone();
     object::remove_annotation(&mut config, LAST_APPLIED);
     object::set_managed_fields(&mut config, Vec::new());
-    config.to_string()
+    format!("{config}\n")
 }
 
 fn conflict(mut conflicts: Vec<(String, FieldSet)>) -> ApplyError {

@@ -1,6 +1,6 @@
 //! Patch errors and their HTTP status codes.
 
-use crate::status::{ApiError, StatusCause, StatusDetails, StatusReason};
+use crate::status::{ApiError, StatusDetails, StatusReason};
 
 /// An error from applying a patch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,16 +28,9 @@ impl From<PatchError> for ApiError {
             PatchError::Unprocessable(reason) => ApiError::new(
                 422,
                 StatusReason::Invalid,
-                "the server rejected our request due to an error in our request",
+                format!("the server rejected our request due to an error in our request: {reason}"),
             )
-            .with_details(StatusDetails {
-                causes: vec![StatusCause {
-                    reason: "UnexpectedServerResponse".into(),
-                    message: reason,
-                    field: String::new(),
-                }],
-                ..StatusDetails::default()
-            }),
+            .with_details(StatusDetails::default()),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! JSON patch (RFC 6902). The `json-patch` crate applies the operations; this module adds upstream's limits,
-//! error messages and extensions (negative array indices, and `test` of a missing path against `null`).
+//! error messages and extensions (negative array indices, `replace` of a missing field, and `null` for a
+//! missing value or path).
 //!
 //! The number of operations and the bytes added by `copy` are limited, because a short patch could otherwise
 //! double an object repeatedly. So is the number of list items that insertions and removals shift.
@@ -65,14 +66,19 @@ fn apply_one(document: &mut Value, operation: &Value, cost: &mut Cost) -> Result
     let checked = |value: &Value| check_depth(op, path, value).map(|()| value.clone());
     let operation = match op {
         "add" => {
-            let value = checked(member(operation, op, "value")?)?;
+            let value = checked(&operation["value"])?;
             PatchOperation::Add(AddOperation { path: resolve(path, true)?, value })
         }
         "remove" if path.is_empty() => PatchOperation::Replace(ReplaceOperation::default()),
         "remove" => PatchOperation::Remove(RemoveOperation { path: resolve(path, false)? }),
         "replace" => {
-            let value = checked(member(operation, op, "value")?)?;
-            PatchOperation::Replace(ReplaceOperation { path: resolve(path, false)?, value })
+            let (value, path) = (checked(&operation["value"])?, resolve(path, false)?);
+            // Upstream replaces a missing field too, such as one that is omitted because it is `false`.
+            if document.pointer(parent(path.as_str())).is_some_and(Value::is_object) {
+                PatchOperation::Add(AddOperation { path, value })
+            } else {
+                PatchOperation::Replace(ReplaceOperation { path, value })
+            }
         }
         "move" => {
             let (from, pointer, value) = source()?;

@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
+use base64::{Engine, alphabet};
 use serde_json::{Map, Value};
 
 use super::{Field, Format, ObjectSchema, ScalarSchema, ScalarType, Schema, SchemaNode};
@@ -131,7 +133,7 @@ impl<'a> Schema<'a> {
                 let canonical = match scalar.format {
                     Format::DateTime => time::canonical_time(text),
                     Format::MicroTime => time::canonical_micro_time(text),
-                    Format::Byte if text.contains(LINE_BREAKS) => Some(text.replace(LINE_BREAKS, "")),
+                    Format::Byte => canonical_base64(text),
                     _ => None,
                 };
                 if let Some(canonical) = canonical {
@@ -296,11 +298,22 @@ fn fits(number: &serde_json::Number, format: Format) -> bool {
 /// Characters that Go's base64 decoder ignores and the `base64` command emits.
 const LINE_BREAKS: [char; 2] = ['\n', '\r'];
 
+/// Go's decoder also ignores the unused bits of the last symbol.
+const LENIENT_BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+
+/// Returns the canonical form of valid base64 text if the text differs from it.
+fn canonical_base64(text: &str) -> Option<String> {
+    let is_canonical = !text.contains(LINE_BREAKS)
+        && STANDARD.decode(&text.as_bytes()[text.len().saturating_sub(4)..]).is_ok();
+    if is_canonical {
+        return None;
+    }
+    LENIENT_BASE64.decode(text.replace(LINE_BREAKS, "")).ok().map(|bytes| STANDARD.encode(bytes))
+}
+
 fn base64_error(text: &str) -> Option<String> {
-    use base64::Engine as _;
-    let clean = text.replace(LINE_BREAKS, "");
-    let engine = base64::engine::general_purpose::STANDARD;
-    engine.decode(clean).err().map(|error| match error {
+    LENIENT_BASE64.decode(text.replace(LINE_BREAKS, "")).err().map(|error| match error {
         base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _) => {
             format!("illegal base64 data at input byte {at}")
         }

@@ -1,7 +1,7 @@
 //! The default backend: serves every kind in the catalog by dispatching on verb and subresource. The upstream
 //! counterpart is the API installer, `k8s.io/apiserver/pkg/endpoints/installer.go`.
 
-use apimachinery::{ApiError, GroupVersion};
+use apimachinery::{ApiError, GroupVersion, names};
 use async_trait::async_trait;
 use axum::body::Body;
 use http::Request;
@@ -45,6 +45,11 @@ impl ApiBackend for CatalogBackend {
         let resource = ResourceRequest { server, call, kind, policy: &overrides.policy };
         if !path_matches_scope(&resource, info) {
             return Err(ApiError::no_such_path());
+        }
+        if info.name_in_path
+            && let Some(reason) = names::path_segment_name(&info.name).first()
+        {
+            return Err(ApiError::bad_request(format!("Name parameter invalid: {:?}: {reason}", info.name)));
         }
         if let Some(warning) = overrides.policy.deprecation_warning.or(kind.deprecation_warning.as_deref()) {
             call.warn(warning);
@@ -99,7 +104,9 @@ async fn serve_resource(
     // Only reads may span all namespaces, so that omitting the namespace cannot delete everything.
     let all_namespaces = kind.namespaced() && info.namespace.is_empty();
     let is_served = Methods::of("").accepts(request.method()) && kind.has_verb(verb);
-    if !is_served || (all_namespaces && !matches!(verb, "list" | "watch")) {
+    let needs_name = matches!(verb, "update" | "patch");
+    let is_misdirected = (needs_name && info.name.is_empty()) || (verb == "create" && info.name_in_path);
+    if !is_served || is_misdirected || (all_namespaces && !matches!(verb, "list" | "watch")) {
         return Err(ApiError::method_not_allowed());
     }
     match (verb, overrides.create) {

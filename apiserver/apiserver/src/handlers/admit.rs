@@ -292,10 +292,12 @@ impl AdmissionHook for RequestAdmission<'_> {
         validated?;
         diagnostics.warnings.into_iter().for_each(|warning| call.warn(warning));
         if let Some(object) = &request.object {
-            if call.info.subresource.is_empty() {
-                let warnings = self.resource.kind.warnings(object, change.old.as_deref());
-                warnings.into_iter().for_each(|warning| call.warn(warning));
-            }
+            let warnings = match call.info.subresource.as_str() {
+                "" => self.resource.kind.warnings(object, change.old.as_deref()),
+                "status" => self.resource.kind.status_warnings(object),
+                _ => Vec::new(),
+            };
+            warnings.into_iter().for_each(|warning| call.warn(warning));
             self.check_permissions(&request, object, change.old.as_deref()).await?;
         }
         self.validate_dynamically(&request).await?;

@@ -1,5 +1,7 @@
 //! Request body decoding, pruning and server-side field validation (KEP-2885).
 
+use std::collections::HashSet;
+
 use apimachinery::decode::{self, FieldValidation};
 use apimachinery::{ApiError, FieldErrors, GroupVersionKind, object};
 use axum::body::Body;
@@ -44,7 +46,28 @@ pub(crate) fn object_from(
     check(resource, expected, &mut value, &duplicates, &|_, reason| {
         decode::cannot_be_handled(expected, reason)
     })?;
+    dedup_owner_references(resource, &mut value);
     Ok(value)
+}
+
+/// Drops repeated owner references, with a warning.
+pub(crate) fn dedup_owner_references(resource: &ResourceRequest<'_>, object: &mut Value) {
+    let owners = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
+    let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
+    let (mut seen, mut repeated) = (HashSet::new(), Vec::new());
+    owners.retain(|owner| {
+        let is_first = seen.insert(owner.clone());
+        if !is_first {
+            repeated.push(owner["uid"].as_str().unwrap_or_default().to_owned());
+        }
+        is_first
+    });
+    if !repeated.is_empty() {
+        resource.call.warn(format!(
+                ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in \
+             1.20+, and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) \
+             observed: {}", repeated.join(", ")));
+    }
 }
 
 /// Validates `value` against the schema of `kind` and prunes it. Unknown fields become warnings or an error,

@@ -41,7 +41,10 @@ pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
 /// Parses the query parameters of a list.
 pub(crate) fn list_options(query: &Query) -> Result<ListOptions, ApiError> {
     let (labels, fields) = selectors(query)?;
-    let limit = query.number("limit")?.unwrap_or(0);
+    let is_negative =
+        query.get("limit").is_some_and(|limit| limit.parse::<i64>().is_ok_and(i64::is_negative));
+    let limit = if is_negative { 0 } else { query.number("limit")?.unwrap_or(0) };
+    query.number("timeoutSeconds")?;
     let continue_token = query.get("continue").filter(|token| !token.is_empty()).map(str::to_owned);
     let at = read_at(
         query.get("resourceVersion").unwrap_or_default(),

@@ -7,7 +7,7 @@ use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupVersionKin
 use axum::body::Body;
 use bytes::Bytes;
 use http::StatusCode;
-use registry::registry::reset_fields;
+
 use registry::{RequestContext, Update, UpdatePart};
 use serde_json::{Value, json};
 
@@ -117,7 +117,7 @@ impl Patch {
                     api_version: &resource.kind.api_version(),
                     subresource,
                     time: &stamp,
-                    reset_fields: reset_fields(resource.kind, subresource),
+                    reset_fields: resource.kind.reset_fields(subresource),
                 };
                 apply::apply(current, config, schema, writer, *force)?
             }
@@ -152,6 +152,7 @@ impl Patch {
             return Err(ApiError::bad_request("a patch cannot change apiVersion or kind"));
         }
         self.check(resource, &resource.kind.gvk, &mut new)?;
+        decode::dedup_owner_references(resource, &mut new);
         decode::check_namespace(resource, &new)?;
         if object::name(&new) != object::name(current) {
             return decode::check_name(resource, &new).map(|()| new);

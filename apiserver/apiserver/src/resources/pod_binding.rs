@@ -2,7 +2,7 @@
 //! `BindingREST` in `pkg/registry/core/pod/storage`.
 
 use admission::Operation;
-use apimachinery::{ApiError, GroupVersionKind, object, time};
+use apimachinery::{ApiError, FieldError, GroupVersionKind, Path, object, time};
 use axum::body::Body;
 use http::Request;
 use kinds::Kind;
@@ -28,6 +28,10 @@ pub(super) async fn create(resource: &ResourceRequest<'_>, request: Request<Body
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     if node.is_empty() {
         return Err(ApiError::bad_request("Binding is invalid: target.name: Required value"));
+    }
+    if let Some(kind) = binding["target"]["kind"].as_str().filter(|kind| !matches!(*kind, "" | "Node")) {
+        let error = FieldError::not_supported(&Path::new("target.kind"), kind, &["Node", "<empty>"]);
+        return Err(ApiError::bad_request(format!("Binding is invalid: {error}")));
     }
     let stamp = time::format_time(resource.call.now.as_second());
     let change = |current: &Value| bind(pods, current, &binding, &node, &stamp);

@@ -48,8 +48,7 @@ impl Impersonation {
             return Ok(None);
         }
         if requested.user.is_empty() {
-            // Upstream also responds with a 500 here.
-            return Err(ApiError::internal(format_args!(
+            return Err(ApiError::bad_request(format!(
                 "requested uid {:?}, groups {:?} and extra {:?} without impersonating a user",
                 requested.uid, requested.groups, requested.extra
             )));

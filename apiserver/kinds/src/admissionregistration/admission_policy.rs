@@ -22,11 +22,11 @@ const AUDIT_ANNOTATIONS_MAX: usize = 20;
 const VALUE_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingAdmissionPolicy>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(ValidatingPolicyStrategy)
+    kind.generation(true).unconditional_update(false).plain_finalizers().strategy(ValidatingPolicyStrategy)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPolicy>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(MutatingPolicyStrategy)
+    kind.generation(true).unconditional_update(false).plain_finalizers().strategy(MutatingPolicyStrategy)
 });
 
 struct ValidatingPolicyStrategy;
@@ -122,7 +122,7 @@ impl Strategy for MutatingPolicyStrategy {
 
 /// Validates the fields that both policy kinds share.
 fn validate_common_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
-    spec.get("failurePolicy").one_of(errors, &["Fail", "Ignore"]);
+    spec.get("failurePolicy").given_one_of(errors, &["Fail", "Ignore"]);
     let matched = spec.get("matchConstraints");
     if matched.is_absent() {
         matched.required(errors, "");
@@ -211,7 +211,7 @@ fn validate_validation(validation: &FieldRef<'_>, errors: &mut FieldErrors) {
         message.invalid(errors, "must not contain line breaks");
     }
     if !validation.get("reason").is_absent() {
-        validation.get("reason").one_of(errors, &["Forbidden", "Invalid", "RequestEntityTooLarge"]);
+        validation.get("reason").given_one_of(errors, &["Forbidden", "Invalid", "RequestEntityTooLarge"]);
     }
 }
 

@@ -19,11 +19,11 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingAdmissionPolicyBinding>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Validating)
+    kind.generation(true).unconditional_update(false).plain_finalizers().strategy(BindingStrategy::Validating)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingAdmissionPolicyBinding>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(BindingStrategy::Mutating)
+    kind.generation(true).unconditional_update(false).plain_finalizers().strategy(BindingStrategy::Mutating)
 });
 
 enum BindingStrategy {
@@ -87,7 +87,7 @@ fn validate_actions(actions: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
     let mut seen = HashSet::new();
     for action in actions.items() {
-        action.one_of(errors, &["Audit", "Deny", "Warn"]);
+        action.given_one_of(errors, &["Audit", "Deny", "Warn"]);
         if !seen.insert(action.text()) {
             errors.push(FieldError::duplicate(&action.path, action.text()));
         }

@@ -26,7 +26,7 @@ pub(super) fn validate_match_resources(matched: &FieldRef<'_>, errors: &mut Fiel
     if matched.is_absent() {
         return;
     }
-    matched.get("matchPolicy").one_of(errors, &["Equivalent", "Exact"]);
+    matched.get("matchPolicy").given_one_of(errors, &["Equivalent", "Exact"]);
     matched.get("namespaceSelector").selector(errors);
     matched.get("objectSelector").selector(errors);
     validate_resource_rules(&matched.get("resourceRules"), errors);
@@ -39,7 +39,7 @@ pub(super) fn validate_mutable_operations(matched: &FieldRef<'_>, errors: &mut F
     for operation in rules.items().iter().flat_map(|rule| rule.get("operations").items()) {
         operation
             .with_path(rules.path.child("operations"))
-            .one_of(errors, &["*", "CONNECT", "CREATE", "UPDATE"]);
+            .given_one_of(errors, &["*", "CONNECT", "CREATE", "UPDATE"]);
     }
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn validate_resource_rules(rules: &FieldRef<'_>, errors: &mut FieldEr
             }
         }
         for operation in rule.get("operations").items() {
-            operation.one_of(errors, &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"]);
+            operation.given_one_of(errors, &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"]);
         }
         for (list, what) in
             [("operations", "operations"), ("apiGroups", "API groups"), ("apiVersions", "API versions")]
@@ -66,7 +66,7 @@ pub(crate) fn validate_resource_rules(rules: &FieldRef<'_>, errors: &mut FieldEr
             item.require(errors);
         }
         validate_resource_wildcards(&rule.get("resources"), errors);
-        rule.get("scope").one_of(errors, &["*", "Cluster", "Namespaced"]);
+        rule.get("scope").given_one_of(errors, &["*", "Cluster", "Namespaced"]);
     }
 }
 

@@ -19,11 +19,17 @@ use crate::table::{Column, Row};
 use crate::webhook_client_config::validate_client_config;
 
 pub(super) const VALIDATING: BuiltinKind = BuiltinKind::new::<ValidatingWebhookConfiguration>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
+    kind.generation(true)
+        .unconditional_update(false)
+        .plain_finalizers()
+        .strategy(WebhookConfigurationStrategy)
 });
 
 pub(super) const MUTATING: BuiltinKind = BuiltinKind::new::<MutatingWebhookConfiguration>(|kind| {
-    kind.generation(true).unconditional_update(false).strategy(WebhookConfigurationStrategy)
+    kind.generation(true)
+        .unconditional_update(false)
+        .plain_finalizers()
+        .strategy(WebhookConfigurationStrategy)
 });
 
 struct WebhookConfigurationStrategy;
@@ -58,14 +64,14 @@ impl Strategy for WebhookConfigurationStrategy {
             }
             seen.insert(name.text());
             validate_resource_rules(&hook.get("rules"), errors);
-            hook.get("failurePolicy").one_of(errors, &["Fail", "Ignore"]);
-            hook.get("matchPolicy").one_of(errors, &["Equivalent", "Exact"]);
-            hook.get("reinvocationPolicy").one_of(errors, &["IfNeeded", "Never"]);
+            hook.get("failurePolicy").given_one_of(errors, &["Fail", "Ignore"]);
+            hook.get("matchPolicy").given_one_of(errors, &["Equivalent", "Exact"]);
+            hook.get("reinvocationPolicy").given_one_of(errors, &["IfNeeded", "Never"]);
             let effects = hook.get("sideEffects");
             if effects.is_absent() {
                 effects.required(errors, "must specify one of None, NoneOnDryRun");
             }
-            effects.one_of(errors, &["None", "NoneOnDryRun"]);
+            effects.given_one_of(errors, &["None", "NoneOnDryRun"]);
             let timeout = hook.get("timeoutSeconds");
             if timeout.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
                 timeout.invalid(errors, "the timeout value must be between 1 and 30 seconds");

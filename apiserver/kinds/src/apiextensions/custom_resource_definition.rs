@@ -23,6 +23,7 @@ pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CustomResourceDefinition
     kind.deletion(Deletion::FinalizeInstances)
         .generation(true)
         .unconditional_update(false)
+        .plain_finalizers()
         .name_rule(NameRule::FromSpec)
         .strategy(CustomResourceDefinitionStrategy)
 });
@@ -34,6 +35,13 @@ struct CustomResourceDefinitionStrategy;
 impl Strategy for CustomResourceDefinitionStrategy {
     fn validation_is_expensive(&self) -> bool {
         true
+    }
+
+    fn set_defaults(&self, fields: &mut Fields) {
+        let stored = stored_versions(fields, &[]);
+        if let Some(status) = ensure_object(fields, &["status"]) {
+            set_if_zero(status, "storedVersions", stored);
+        }
     }
 
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
@@ -80,30 +88,15 @@ impl Strategy for CustomResourceDefinitionStrategy {
         }
         let expected = format!("{}.{}", plural.text(), group.text());
         let name = object.get2("metadata", "name");
-        if !name.is_zero() && name.text() != expected {
+        if old.is_none() && !name.is_zero() && name.text() != expected {
             let detail = "must be spec.names.plural+\".\"+spec.group".to_owned();
             errors.push(FieldError::invalid(&name.path, name.text(), detail));
         }
         spec.get("scope").require_one_of(errors, &["Cluster", "Namespaced"]);
-        plural.require_name(errors, names::dns1035_label);
-        spec.get2("names", "singular").require_name(errors, names::dns1035_label);
-        for kind in ["kind", "listKind"].map(|name| spec.get2("names", name)) {
-            if kind.require(errors) {
-                let messages = names::dns1035_label(&kind.text().to_lowercase()).into_iter();
-                let messages = messages
-                    .map(|reason| format!("may have mixed case, but should otherwise match: {reason}"));
-                errors.push_invalid(&kind.path, kind.text(), messages);
-            }
+        for name in ["plural", "singular", "kind", "listKind"] {
+            spec.get2("names", name).require(errors);
         }
-        let (kind, list_kind) = (spec.get2("names", "kind"), spec.get2("names", "listKind"));
-        if !kind.is_zero() && kind.text() == list_kind.text() {
-            list_kind.invalid(errors, "kind and listKind may not be the same");
-        }
-        for alias in
-            ["shortNames", "categories"].into_iter().flat_map(|name| spec.get2("names", name).items())
-        {
-            alias.require_name(errors, names::dns1035_label);
-        }
+        validate_names(&spec.get("names"), errors);
         versions::validate(&spec.get("versions"), errors);
         versions::validate_conversion(&spec.get("conversion"), errors);
         let preserves = spec.get("preserveUnknownFields");
@@ -113,16 +106,14 @@ impl Strategy for CustomResourceDefinitionStrategy {
                           spec.versions[*].schema instead";
             preserves.invalid(errors, detail);
         }
-        match old {
-            None => validate_approval(object, errors),
-            Some(_) => versions::validate_stored(object, errors),
+        versions::validate_stored(object, errors);
+        if old.is_none() {
+            validate_approval(object, errors);
         }
     }
 
-    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        if new.value["status"]["storedVersions"] != old.value["status"]["storedVersions"] {
-            versions::validate_stored(new, errors);
-        }
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_names(&new.get2("status", "acceptedNames"), errors);
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -136,6 +127,28 @@ impl Strategy for CustomResourceDefinitionStrategy {
             after.get("scope").require_unchanged(&before.get("scope"), errors);
             after.get2("names", "kind").require_unchanged(&before.get2("names", "kind"), errors);
         }
+    }
+}
+
+/// Validates the names that are set in `spec.names` or `status.acceptedNames`.
+fn validate_names(all: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for name in ["plural", "singular"] {
+        all.get(name).check_name(errors, names::dns1035_label);
+    }
+    let (kind, list_kind) = (all.get("kind"), all.get("listKind"));
+    for name in [&kind, &list_kind] {
+        name.check_name(errors, |name| {
+            let reasons = names::dns1035_label(&name.to_lowercase()).into_iter();
+            reasons
+                .map(|reason| format!("may have mixed case, but should otherwise match: {reason}"))
+                .collect()
+        });
+    }
+    if !kind.is_zero() && kind.text() == list_kind.text() {
+        list_kind.invalid(errors, "kind and listKind may not be the same");
+    }
+    for alias in ["shortNames", "categories"].into_iter().flat_map(|name| all.get(name).items()) {
+        alias.valid_name(errors, names::dns1035_label);
     }
 }
 

@@ -15,7 +15,10 @@ use crate::table::{Column, Row};
 use crate::webhook_client_config::validate_service_reference;
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<APIService>(|kind| {
-    kind.unconditional_update(false).name_rule(NameRule::FromSpec).strategy(APIServiceStrategy)
+    kind.unconditional_update(false)
+        .plain_finalizers()
+        .name_rule(NameRule::FromSpec)
+        .strategy(APIServiceStrategy)
 });
 
 struct APIServiceStrategy;

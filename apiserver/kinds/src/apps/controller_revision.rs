@@ -17,8 +17,11 @@ pub(super) const KIND: BuiltinKind =
 struct ControllerRevisionStrategy;
 
 impl Strategy for ControllerRevisionStrategy {
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         object.get("revision").non_negative(errors);
+        if old.is_some() {
+            return;
+        }
         let data = object.get("data");
         if data.is_absent() {
             data.required(errors, "data is mandatory");

@@ -1,31 +1,51 @@
 //! DaemonSet: defaults, validation and printer columns. The upstream counterpart is
 //! `pkg/registry/apps/daemonset`.
 
-use apimachinery::{FieldError, FieldErrors};
+use apimachinery::{FieldError, FieldErrors, object};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use serde_json::{Value, json};
 
 use crate::apps::selector::validate_workload_selector;
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
 use crate::core::pod::warnings::template_warnings;
 use crate::core::pod_template::{
     TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
     validate_workload_status,
 };
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, ensure_object, field, set_if_absent, set_if_zero};
+use crate::json::{Fields, at, ensure_object, field, semantic_eq, set_if_absent, set_if_zero};
 use crate::strategy::Strategy;
 use crate::table::format::{labels, selector};
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<DaemonSet>(|kind| kind.generation(true).strategy(DaemonSetStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<DaemonSet>(|kind| {
+    kind.generation(true)
+        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
+        .strategy(DaemonSetStrategy)
+});
+
+/// The annotation that counts the changes of the pod template.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 struct DaemonSetStrategy;
 
 impl Strategy for DaemonSetStrategy {
+    fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        let before =
+            object::annotation(old, TEMPLATE_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(1_i64);
+        let is_changed = !semantic_eq(at(new, TEMPLATE), at(old, TEMPLATE));
+        object::set_annotation(
+            new,
+            TEMPLATE_GENERATION,
+            &before.saturating_add(is_changed.into()).to_string(),
+        );
+    }
+
     fn set_defaults(&self, fields: &mut Fields) {
+        if let Some(annotations) = ensure_object(fields, &["metadata", "annotations"]) {
+            set_if_absent(annotations, TEMPLATE_GENERATION, "1");
+        }
         let Some(strategy) = ensure_object(fields, &["spec", "updateStrategy"]) else { return };
         set_if_zero(strategy, "type", "RollingUpdate");
         if field(strategy, "type") == "RollingUpdate"
@@ -50,6 +70,7 @@ impl Strategy for DaemonSetStrategy {
         let spec = object.get("spec");
         validate_workload_selector(&spec, "daemonset", false, errors);
         validate_workload_counts(&spec, errors);
+        spec.get("revisionHistoryLimit").non_negative(errors);
         validate_long_running_template(&spec.get("template"), "DaemonSet", errors);
         validate_update_strategy(&spec.get("updateStrategy"), errors);
     }
@@ -58,8 +79,8 @@ impl Strategy for DaemonSetStrategy {
         new.get2("spec", "selector").require_unchanged(&old.get2("spec", "selector"), errors);
     }
 
-    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        validate_workload_status(new, errors);
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_workload_status(new, old, errors);
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
@@ -116,9 +137,9 @@ fn validate_update_strategy(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
                 surge.invalid(errors, "may not be set when maxUnavailable is non-zero");
             }
         }
-        other => errors.push(FieldError::not_supported(
-            &strategy.path.child("type"),
-            other,
+        _ => errors.push(FieldError::not_supported(
+            &strategy.path,
+            strategy.value.clone(),
             &["RollingUpdate", "OnDelete"],
         )),
     }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::apps::selector::validate_workload_selector;
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
 use crate::core::pod::warnings::workload_warnings;
 use crate::core::pod_template::{
     TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
@@ -20,8 +20,11 @@ use crate::strategy::Strategy;
 use crate::table::format::selector_or_empty;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<Deployment>(|kind| kind.generation(true).strategy(DeploymentStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Deployment>(|kind| {
+    kind.generation(true)
+        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
+        .strategy(DeploymentStrategy)
+});
 
 struct DeploymentStrategy;
 
@@ -62,6 +65,7 @@ impl Strategy for DeploymentStrategy {
         let spec = object.get("spec");
         validate_workload_selector(&spec, "deployment", true, errors);
         validate_workload_counts(&spec, errors);
+        spec.get("revisionHistoryLimit").non_negative(errors);
         validate_long_running_template(&spec.get("template"), "ReplicaSet", errors);
         validate_rollout(&spec, errors);
     }
@@ -70,8 +74,8 @@ impl Strategy for DeploymentStrategy {
         new.get2("spec", "selector").require_unchanged(&old.get2("spec", "selector"), errors);
     }
 
-    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        validate_workload_status(new, errors);
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_workload_status(new, old, errors);
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {

@@ -26,6 +26,7 @@ pub(crate) fn validate_workload_selector(
     }
     match parsed {
         Some(parsed) => validate_selector_matches_template(&parsed, spec, errors),
-        None => selector.invalid(errors, "invalid label selector"),
+        None if required => selector.invalid(errors, "invalid label selector"),
+        None => {}
     }
 }

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::apps::selector::validate_workload_selector;
 use crate::builtin_kind::BuiltinKind;
-use crate::core::persistent_volume_claim::validate_claim_spec;
-use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::persistent_volume_claim::{claim_spec_warnings, validate_claim_spec};
+use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
 use crate::core::pod::warnings::template_warnings;
 use crate::core::pod_template::{
     TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
@@ -23,7 +23,10 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<StatefulSet>(|kind| {
-    kind.generation(true).name_rule(NameRule::Label).strategy(StatefulSetStrategy)
+    kind.generation(true)
+        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
+        .name_rule(NameRule::Label)
+        .strategy(StatefulSetStrategy)
 });
 
 struct StatefulSetStrategy;
@@ -72,9 +75,7 @@ impl Strategy for StatefulSetStrategy {
         validate_workload_selector(&spec, "statefulset", true, errors);
         validate_workload_counts(&spec, errors);
         let (template, claims) = (spec.get("template"), spec.get("volumeClaimTemplates"));
-        let with_volumes = (!claims.is_empty()).then(|| template_with_claim_volumes(&claims, template.value));
-        let template =
-            FieldRef { value: with_volumes.as_ref().unwrap_or(template.value), path: template.path };
+        let template = FieldRef { value: &effective_template(&claims, template.value), path: template.path };
         validate_long_running_template(&template, "StatefulSet", errors);
         validate_policies(&spec, old.is_none(), errors);
     }
@@ -109,12 +110,21 @@ impl Strategy for StatefulSetStrategy {
         }
     }
 
-    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        validate_workload_status(new, errors);
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_workload_status(new, old, errors);
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        template_warnings(TEMPLATE, new, old)
+        let (mut warnings, spec) = (template_warnings(TEMPLATE, new, old), FieldRef::root(new).get("spec"));
+        for claim in spec.get("volumeClaimTemplates").items() {
+            let path = if old.is_some() { claim.path.child("Spec") } else { claim.path.clone() };
+            warnings.extend(claim_spec_warnings(&claim.get("spec").with_path(path)));
+        }
+        if spec.get("revisionHistoryLimit").int().is_some_and(i64::is_negative) {
+            let advice = "a negative value retains all historical revisions; a value >= 0 is recommended";
+            warnings.push(format!("spec.revisionHistoryLimit: {advice}"));
+        }
+        warnings
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -142,11 +152,13 @@ impl Strategy for StatefulSetStrategy {
     }
 }
 
-/// Returns the template with one volume per claim template, as the StatefulSet controller builds it.
-fn template_with_claim_volumes(claims: &FieldRef<'_>, template: &Value) -> Value {
+/// Returns the template as the StatefulSet controller uses it: with one volume per claim template, and without
+/// the host name that the controller assigns.
+fn effective_template(claims: &FieldRef<'_>, template: &Value) -> Value {
     let names: Vec<&str> = claims.items().iter().map(|claim| claim.get2("metadata", "name").text()).collect();
     let mut template = template.clone();
     let Some(spec) = template.get_mut("spec").and_then(Value::as_object_mut) else { return template };
+    spec.retain(|name, _| name != "hostname" && name != "subdomain");
     let volumes = spec.entry("volumes").or_insert_with(|| Value::Array(Vec::new()));
     if volumes.is_null() {
         *volumes = Value::Array(Vec::new());
@@ -191,10 +203,11 @@ fn validate_policies(spec: &FieldRef<'_>, is_create: bool, errors: &mut FieldErr
         let policy = spec.get2("persistentVolumeClaimRetentionPolicy", field);
         policy.one_of(errors, &["Retain", "Delete"]);
     }
-    spec.get("serviceName").check_name(errors, names::dns1123_label);
+
     spec.get2("ordinals", "start").non_negative(errors);
-    // Claim templates are immutable, so those accepted by an earlier release are not revalidated.
+    // These are immutable, so what an earlier release accepted is not revalidated.
     if is_create {
+        spec.get("serviceName").check_name(errors, names::dns1123_label);
         for claim in spec.get("volumeClaimTemplates").items() {
             validate_claim_spec(&claim.get("spec"), errors);
         }

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::conversion::Conversion;
+use crate::core::resource_list::validate_container_resource_name;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, at, ensure_object, set_if_absent, set_if_zero, text};
 use crate::strategy::Strategy;
@@ -41,6 +42,17 @@ enum AutoscalerStrategy {
 }
 
 impl Strategy for AutoscalerStrategy {
+    fn set_defaults(&self, fields: &mut Fields) {
+        let has_metrics = fields
+            .get("metadata")
+            .is_some_and(|metadata| !metadata["annotations"][conversion::METRICS_ANNOTATION].is_null());
+        if matches!(self, Self::V1)
+            && !has_metrics
+            && let Some(spec) = ensure_object(fields, &["spec"])
+        {
+            set_if_absent(spec, "targetCPUUtilizationPercentage", 80);
+        }
+    }
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
         if type_name == "HorizontalPodAutoscalerSpec" {
             set_if_absent(fields, "minReplicas", 1);
@@ -129,6 +141,19 @@ fn validate_autoscaler_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if min.int().is_some_and(|min| max.int().unwrap_or(0) < min) {
         max.invalid(errors, "must be greater than or equal to `minReplicas`");
     }
+    let (metrics, cpu) = (spec.get("metrics"), spec.get("targetCPUUtilizationPercentage"));
+    let scales_from_zero =
+        metrics.items().iter().any(|metric| matches!(metric.get("type").text(), "Object" | "External"));
+    if min.int() == Some(0) && !scales_from_zero {
+        metrics.forbidden(
+            errors,
+            "must specify at least one Object or External metric to support scaling to zero replicas",
+        );
+    }
+    if cpu.int().is_some_and(|percent| percent < 1) {
+        cpu.with_path(metrics.path.index(0).child("resource.target.averageUtilization"))
+            .invalid(errors, "must be greater than 0");
+    }
     for name in ["kind", "name"] {
         spec.get("scaleTargetRef").get(name).require_name(errors, names::path_segment_name);
     }
@@ -151,6 +176,7 @@ fn validate_scaling_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
         0..=WINDOW_SECONDS_MAX => {}
         _ => window.invalid(errors, &format!("must be less than or equal to {WINDOW_SECONDS_MAX}")),
     }
+    rules.get("tolerance").non_negative(errors);
     rules.get("selectPolicy").given_one_of(errors, &["Disabled", "Max", "Min"]);
     let policies = rules.get("policies");
     if policies.is_empty() {
@@ -242,22 +268,26 @@ fn validate_metric_source(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
     let kind = metric.get("type");
     if kind.is_zero() {
         kind.required(errors, "must specify a metric source type");
-        return;
     }
-    kind.one_of(errors, &METRIC_SOURCES.map(|(name, _)| name));
-    let Some((_, expected)) = METRIC_SOURCES.iter().find(|(name, _)| *name == kind.text()) else { return };
-    for (_, field) in METRIC_SOURCES {
-        let source = metric.get(field);
-        match (source.is_absent(), field == *expected) {
-            (true, true) => source.required(errors, "must populate information for the given metric source"),
-            (false, false) => source.forbidden(errors, "must populate the given metric source only"),
+    kind.supported(errors, &METRIC_SOURCES.map(|(name, _)| name));
+    let given: Vec<&str> = METRIC_SOURCES
+        .iter()
+        .map(|(_, field)| *field)
+        .filter(|field| !metric.get(field).is_absent())
+        .collect();
+    for (name, field) in METRIC_SOURCES {
+        match (given.contains(&field), name == kind.text()) {
+            (false, true) => {
+                metric.get(field).required(errors, "must populate information for the given metric source")
+            }
+            (true, false) if given.len() > 1 => {
+                metric.get(field).forbidden(errors, "must populate the given metric source only")
+            }
             _ => {}
         }
     }
+    let Some(expected) = given.first() else { return };
     let source = metric.get(expected);
-    if source.is_absent() {
-        return;
-    }
     validate_metric_target(&source.get("target"), errors);
     if !expected.ends_with("esource") {
         return validate_named_metric(expected, &source, errors);
@@ -267,6 +297,9 @@ fn validate_metric_source(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
         source.get("name").required(errors, "must specify a resource name");
     }
     if *expected == "containerResource" {
+        if !source.get("name").is_zero() {
+            validate_container_resource_name(source.get("name").text(), &source.get("name"), errors);
+        }
         source.get("container").require_name(errors, names::dns1123_label);
     }
 }

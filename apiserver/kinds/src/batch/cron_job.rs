@@ -7,8 +7,9 @@ use cron::Schedule;
 use k8s_openapi::api::batch::v1::CronJob;
 use serde_json::{Value, json};
 
-use crate::batch::job::{set_job_spec_defaults, validate_job_spec};
+use crate::batch::job::{index_tracking_warning, set_job_spec_defaults, validate_job_spec};
 use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::defaults::DISABLED_POD_FIELDS;
 use crate::core::pod::warnings::workload_warnings;
 use crate::core::pod_template::containers_cell;
 use crate::field_ref::FieldRef;
@@ -22,8 +23,11 @@ const CRON_JOB_NAME_MAX: usize = 52;
 
 const JOB_TEMPLATE: &[&str] = &["spec", "jobTemplate", "spec", "template"];
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<CronJob>(|kind| kind.generation(true).strategy(CronJobStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CronJob>(|kind| {
+    kind.generation(true)
+        .disabled_fields("spec.jobTemplate.spec.template.spec", DISABLED_POD_FIELDS)
+        .strategy(CronJobStrategy)
+});
 
 struct CronJobStrategy;
 
@@ -70,7 +74,9 @@ impl Strategy for CronJobStrategy {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        workload_warnings(JOB_TEMPLATE, new, old)
+        let mut warnings = workload_warnings(JOB_TEMPLATE, new, old);
+        warnings.extend(index_tracking_warning(&FieldRef::root(new).get("spec").get2("jobTemplate", "spec")));
+        warnings
     }
 
     fn columns(&self) -> Vec<Column> {

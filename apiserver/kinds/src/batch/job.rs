@@ -5,6 +5,7 @@
 mod policies;
 mod status;
 
+use apimachinery::selector::LabelSelector;
 use apimachinery::{FieldError, FieldErrors, names, time};
 use k8s_openapi::api::batch::v1::Job;
 use serde_json::{Value, json};
@@ -13,7 +14,7 @@ use crate::batch::job::policies::{
     validate_pod_failure_policy, validate_pod_replacement_policy, validate_success_policy,
 };
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
 use crate::core::pod::validation::validate_pod_template;
 use crate::core::pod::warnings::workload_warnings;
 use crate::core::pod_template::{
@@ -40,6 +41,7 @@ const ORPHANED_PODS_WARNING: &str = "child pods are preserved by default when jo
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Job>(|kind| {
     kind.generation(true)
+        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
         .garbage_collection(GarbageCollectionPolicy::OrphanDependents)
         .selectable_fields([SelectableField::new("status.successful")
             .with_path("status.succeeded")
@@ -66,26 +68,28 @@ impl Strategy for JobStrategy {
         default_labels_from_template(fields);
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
+        validate_generated_selector(object, old, errors);
         validate_job_spec(&spec, errors);
         validate_pod_hostnames(&object.get2("metadata", "name"), &spec, errors);
         let selector = spec.get("selector");
         if selector.is_absent() {
             selector.required(errors, "");
-        } else if let Some(parsed) = selector.selector(errors) {
+        }
+        if let Some(parsed) = selector.selector(errors) {
             validate_selector_matches_template(&parsed, &spec, errors);
         }
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         let (after, before) = (new.get("spec"), old.get("spec"));
-        let indexed = before.get("completionMode").text() == "Indexed";
+        let indexed = after.get("completionMode").text() == "Indexed";
         let (count, previous) = (after.get("completions"), before.get("completions"));
         if !semantic_eq(count.value, previous.value) {
             if !indexed {
                 count.require_unchanged(&previous, errors);
-            } else if count.value != after.get("parallelism").value {
+            } else if !count.is_absent() && count.value != after.get("parallelism").value {
                 count.invalid(errors, "can only be modified in tandem with spec.parallelism");
             }
         }
@@ -115,7 +119,9 @@ impl Strategy for JobStrategy {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        workload_warnings(TEMPLATE, new, old)
+        let mut warnings = workload_warnings(TEMPLATE, new, old);
+        warnings.extend(index_tracking_warning(&FieldRef::root(new).get("spec")));
+        warnings
     }
 
     fn default_propagation_warning(&self) -> Option<&str> {
@@ -222,6 +228,54 @@ fn generate_selector(job: &mut Fields) {
     }
 }
 
+/// Requires the labels and the selector that [`generate_selector`] sets, so that a Job copied from another one
+/// cannot adopt that one's pods.
+fn validate_generated_selector(job: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    let (spec, metadata) = (job.get("spec"), job.get("metadata"));
+    let Ok(selector) = LabelSelector::from_value(spec.value.get("selector")) else { return };
+    if spec.get("manualSelector").is_true() || spec.get("selector").is_absent() {
+        return;
+    }
+    let (uid, name) = (metadata.get("uid").text(), metadata.get("name").text());
+    let labels = spec.get("template").get2("metadata", "labels");
+    let mut generated = Fields::new();
+    let keys = [
+        ("controller-uid", uid),
+        ("job-name", name),
+        ("batch.kubernetes.io/controller-uid", uid),
+        ("batch.kubernetes.io/job-name", name),
+    ];
+    for (key, expected) in keys {
+        generated.insert(key.to_owned(), expected.into());
+        let label = labels.get(key).with_path(labels.path.key(key));
+        let is_unchanged =
+            old.is_some_and(|old| old.value["spec"]["template"]["metadata"]["labels"][key] == *label.value);
+        if is_unchanged || label.value == expected {
+            continue;
+        }
+        let detail = format!("must be '{expected}'");
+        if label.is_absent() {
+            label.required(errors, &detail)
+        } else {
+            labels.with_path(label.path).invalid(errors, &detail)
+        }
+    }
+    let is_new = old.is_none_or(|old| old.get2("spec", "selector").value != spec.get("selector").value);
+    if is_new && !selector.matches_labels(Some(&generated)) {
+        spec.get("selector").invalid(errors, "`selector` not auto-generated");
+    }
+}
+
+/// Warns about an Indexed Job whose indexes may not fit in its status.
+pub(crate) fn index_tracking_warning(spec: &FieldRef<'_>) -> Option<String> {
+    let is_large = spec.get("completionMode").text() == "Indexed"
+        && spec.get("completions").int() > Some(INDEXES_MAX)
+        && spec.get("parallelism").int() > Some(LARGE_JOB_INDEXES_MAX);
+    is_large.then(|| format!(
+            "{}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
+             Kubernetes might not be able to track completedIndexes when a big number of indexes fail", spec.path))
+}
+
 /// Validates a `JobSpec`, except for its selector.
 pub(crate) fn validate_job_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in [
@@ -253,7 +307,9 @@ pub(crate) fn validate_job_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
         validate_index_limits(spec, errors);
     } else {
         for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
-            if !spec.get(field).is_absent() {
+            if !spec.get(field).is_absent()
+                && (field == "successPolicy" || mode.is_absent() || mode.text() == "NonIndexed")
+            {
                 spec.get(field).invalid(errors, "requires indexed completion mode");
             }
         }

@@ -58,6 +58,10 @@ pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CertificateSigningReques
 struct CertificateSigningRequestStrategy;
 
 impl Strategy for CertificateSigningRequestStrategy {
+    fn owns_spec(&self) -> bool {
+        true
+    }
+
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         restore_field(new, old, "spec");
     }
@@ -88,13 +92,11 @@ impl Strategy for CertificateSigningRequestStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
         let request = spec.get("request");
-        if request.require(errors) {
-            let pem = STANDARD.decode(request.text()).unwrap_or_default();
-            if !pem.starts_with(b"-----BEGIN CERTIFICATE REQUEST-----") {
-                request.invalid(errors, "PEM block type must be CERTIFICATE REQUEST");
-            }
+        let pem = STANDARD.decode(request.text()).unwrap_or_default();
+        if pem_labels(&String::from_utf8_lossy(&pem)).next() != Some("CERTIFICATE REQUEST") {
+            request.invalid(errors, "PEM block type must be CERTIFICATE REQUEST");
         }
-        spec.get("signerName").require_name(errors, names::domain_prefixed_path);
+        spec.get("signerName").require_name(errors, signer_name);
         if spec.get("signerName").text() == "kubernetes.io/legacy-unknown" {
             spec.get("signerName")
                 .invalid(errors, "the legacy signerName is not allowed via this API version");
@@ -118,6 +120,21 @@ impl Strategy for CertificateSigningRequestStrategy {
     }
 
     fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let (certificate, issued) = (new.get2("status", "certificate"), old.get2("status", "certificate"));
+        if !issued.is_zero() && certificate.value != issued.value {
+            certificate.forbidden(errors, "updates may not modify existing certificate content");
+        } else if issued.is_zero() && !certificate.is_zero() {
+            let pem = String::from_utf8_lossy(&STANDARD.decode(certificate.text()).unwrap_or_default())
+                .into_owned();
+            let reason =
+                match (pem_labels(&pem).next(), pem_labels(&pem).find(|label| *label != "CERTIFICATE")) {
+                    (None, _) => Some("must contain at least one CERTIFICATE PEM block".to_owned()),
+                    (_, other) => {
+                        other.map(|label| format!("only CERTIFICATE PEM blocks are allowed, found {label:?}"))
+                    }
+                };
+            errors.push_invalid(&certificate.path, "<certificate data>", reason);
+        }
         // Permission to sign does not imply permission to approve.
         validate_conditions_update(new, old, errors);
         let (new, old) = (new.get2("status", "conditions"), old.get2("status", "conditions"));
@@ -194,9 +211,11 @@ fn validate_conditions_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
     let mut seen = BTreeSet::new();
     for condition in new.items() {
         let name = condition.get("type");
-        if matches!(name.text(), "Approved" | "Denied" | "Failed") {
-            condition.get("status").one_of(errors, &["True"]);
-        }
+        name.require(errors);
+        let is_final = matches!(name.text(), "Approved" | "Denied" | "Failed");
+        condition
+            .get("status")
+            .require_one_of(errors, if is_final { &["True"] } else { &["False", "True", "Unknown"] });
         let excluded = match name.text() {
             "Approved" => Some("Denied"),
             "Denied" => Some("Approved"),
@@ -213,4 +232,30 @@ fn validate_conditions_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
 
 fn count_conditions(conditions: &FieldRef<'_>, name: &str) -> usize {
     conditions.items().iter().filter(|condition| condition.get("type").text() == name).count()
+}
+
+/// Returns the labels of the PEM blocks in `text`.
+fn pem_labels(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter_map(|line| line.trim_end().strip_prefix("-----BEGIN ")?.strip_suffix("-----"))
+}
+
+/// Validates a name such as `example.com/signer-name`.
+fn signer_name(name: &str) -> Vec<String> {
+    let Some((domain, path)) = name.split_once('/').filter(|(_, path)| !path.contains('/')) else {
+        return vec![
+            "must be a fully qualified domain and path of the form 'example.com/signer-name'".to_owned(),
+        ];
+    };
+    let first_invalid = |labels: &str, rule: fn(&str) -> Vec<String>| {
+        labels
+            .split('.')
+            .find_map(|label| Some(format!("validating label {label:?}: {}", rule(label).first()?)))
+    };
+    let is_short = !domain.contains('.');
+    let short =
+        is_short.then(|| "should be a domain with at least two segments separated by dots".to_owned());
+    [first_invalid(domain, names::dns1123_label), short, first_invalid(path, names::dns1123_subdomain)]
+        .into_iter()
+        .flatten()
+        .collect()
 }

@@ -10,7 +10,11 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Lease>(|kind| {
-    kind.create_on_update(true).unconditional_update(false).strategy(LeaseStrategy)
+    kind.create_on_update(true)
+        .unconditional_update(false)
+        .plain_finalizers()
+        .disabled_fields("spec", &["strategy", "preferredHolder"])
+        .strategy(LeaseStrategy)
 });
 
 struct LeaseStrategy;

@@ -60,6 +60,12 @@ pub(crate) fn validate_cidr(
         .and_then(|(ip, prefix_len)| IpNet::new(ip.parse().ok()?, prefix_len.parse().ok()?).ok());
     let detail = match parsed {
         None => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
+        Some(net) if net.addr() != net.addr().to_canonical() => "must not have an IPv4-mapped IPv6 address",
+        Some(_)
+            if cidr.text().contains("/+") || (cidr.text().contains("/0") && !cidr.text().ends_with("/0")) =>
+        {
+            "must not have leading 0s in IP or prefix length"
+        }
         Some(net) if net.network() != net.addr() => "must not have bits set beyond the prefix length",
         Some(_) => return parsed,
     };
@@ -67,6 +73,30 @@ pub(crate) fn validate_cidr(
         cidr.invalid(errors, detail);
     }
     parsed
+}
+
+/// Warns about an IPv6 address or CIDR that is not written in canonical form.
+pub(crate) fn non_canonical_warning(field: &FieldRef<'_>) -> Option<String> {
+    let text = field.text();
+    if !text.contains(':') {
+        return None;
+    }
+    let (what, canonical) = match text.parse::<IpNet>() {
+        Ok(net) => ("CIDR value", net.to_string()),
+        Err(_) => ("address", text.parse::<IpAddr>().ok()?.to_string()),
+    };
+    (canonical != text).then(|| {
+        format!("{}: IPv6 {what} {text:?} should be in RFC 5952 canonical format ({canonical:?})", field.path)
+    })
+}
+
+/// Returns the warnings for the addresses in `status.loadBalancer.ingress` of a Service or an Ingress.
+pub(crate) fn load_balancer_warnings(object: &Value) -> Vec<String> {
+    let ingress = FieldRef::root(object).get2("status", "loadBalancer").get("ingress").items();
+    ingress
+        .into_iter()
+        .filter_map(|entry| non_canonical_warning(&entry.get("ip").with_path(entry.path)))
+        .collect()
 }
 
 /// Returns `status.loadBalancer.ingress` of a Service or an Ingress if the update changes it.

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Endpoints;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::address::{PROTOCOLS, validate_endpoint_ip};
+use crate::core::address::{PROTOCOLS, non_canonical_warning, validate_endpoint_ip};
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, int, list, set_if_zero, text};
 use crate::strategy::Strategy;
@@ -51,6 +51,16 @@ impl Strategy for EndpointsStrategy {
                 port.get("appProtocol").check_given_name(errors, names::qualified_name);
             }
         }
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let subsets = FieldRef::root(new).get("subsets").items();
+        let addresses =
+            subsets.iter().flat_map(|subset| ["addresses", "notReadyAddresses"].map(|name| subset.get(name)));
+        addresses
+            .flat_map(|list| list.items())
+            .filter_map(|address| non_canonical_warning(&address.get("ip")))
+            .collect()
     }
 
     fn columns(&self) -> Vec<Column> {

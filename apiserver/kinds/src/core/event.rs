@@ -36,6 +36,7 @@ const FIELDS: EventFields = EventFields {
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Event>(|kind| {
     kind.create_on_update(true)
         .name_rule(NameRule::PathSegment)
+        .plain_finalizers()
         .ttl(EVENT_TTL)
         .garbage_collection(GarbageCollectionPolicy::Unsupported)
         .selectable_fields([

@@ -8,9 +8,9 @@ use resources::Quantity;
 use serde_json::Value;
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::resource_list::validate_container_resource_name;
+use crate::core::resource_list::{is_native, validate_container_resource_name};
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, ensure_object, field};
+use crate::json::{Fields, ensure_object, field, set_if_zero};
 use crate::strategy::Strategy;
 
 pub(super) const KIND: BuiltinKind =
@@ -22,6 +22,13 @@ impl Strategy for LimitRangeStrategy {
     fn set_nested_defaults(&self, type_name: &str, fields: &mut Fields) {
         if type_name == "LimitRangeItem" && field(fields, "type") == "Container" {
             set_container_limit_defaults(fields);
+        }
+    }
+
+    fn prepare_for_create(&self, fields: &mut Fields) {
+        if let Some(metadata) = ensure_object(fields, &["metadata"]) {
+            let uid = field(metadata, "uid").to_owned();
+            set_if_zero(metadata, "name", uid);
         }
     }
 
@@ -53,6 +60,19 @@ impl Strategy for LimitRangeStrategy {
                 }
             }
             validate_ratios(&item, errors);
+            for (resource, request) in item.get("defaultRequest").entries() {
+                let limit = item.get2("default", resource);
+                let may_overcommit = is_native(resource) && !resource.starts_with("hugepages-");
+                if !may_overcommit && !limit.is_absent() && limit.quantity() != request.quantity() {
+                    let (limit, value) = (limit.text(), request.text());
+                    request.invalid(
+                        errors,
+                        &format!(
+                            "default value {limit} must equal to defaultRequest value {value} in {resource}"
+                        ),
+                    );
+                }
+            }
             for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
                 for (resource, amount) in item.get(list).entries() {
                     if matches!(name, "Pod" | "Container") {

@@ -61,6 +61,19 @@ impl Strategy for NamespaceStrategy {
         validate_finalizers(&object.get2("spec", "finalizers"), errors);
     }
 
+    fn validate_subresource_update(
+        &self,
+        _subresource: &str,
+        new: &FieldRef<'_>,
+        old: &FieldRef<'_>,
+        errors: &mut FieldErrors,
+    ) {
+        let finalizers = new.get2("spec", "finalizers");
+        if finalizers.len() >= old.get2("spec", "finalizers").len() {
+            validate_finalizers(&finalizers, errors);
+        }
+    }
+
     fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
         let phase = new.get2("status", "phase").with_path(Path::new("status").child("Phase"));
         let (expected, state) = match new.get2("metadata", "deletionTimestamp").is_absent() {

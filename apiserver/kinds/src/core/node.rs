@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::address::validate_cidr;
+use crate::core::address::{non_canonical_warning, validate_cidr};
 use crate::core::resource_list::validate_amount;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, entries, set_if_absent, text};
@@ -19,6 +19,7 @@ use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Node>(|kind| {
     kind.selectable_fields([SelectableField::new("spec.unschedulable").with_default("false")])
+        .disabled_fields("", &["spec.configSource", "status.config"])
         .strategy(NodeStrategy)
 });
 
@@ -53,11 +54,22 @@ impl Strategy for NodeStrategy {
         validate_status(&object.get("status"), errors);
     }
 
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let spec = FieldRef::root(new).get("spec");
+        let deprecated = "spec.externalID: this field is deprecated, and is unused by Kubernetes";
+        let mut warnings = Vec::from_iter((!spec.get("externalID").is_zero()).then(|| deprecated.to_owned()));
+        warnings.extend(spec.get("podCIDRs").items().iter().filter_map(non_canonical_warning));
+        warnings
+    }
+
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         let (after, before) = (new.get("spec"), old.get("spec"));
         if !before.get("podCIDRs").is_empty() && after.get("podCIDRs").value != before.get("podCIDRs").value {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
             after.get("podCIDRs").forbidden(errors, detail);
+        }
+        if after.get("externalID").text() != before.get("externalID").text() {
+            after.get("externalID").forbidden(errors, "may not be updated");
         }
         if !before.get("providerID").is_zero()
             && after.get("providerID").value != before.get("providerID").value
@@ -148,10 +160,39 @@ fn validate_status(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     for list in [status.get("capacity"), status.get("allocatable")] {
         list.entries().iter().for_each(|(name, _)| validate_amount(name, &list.get(name), errors));
     }
+    validate_declared_features(&status.get("declaredFeatures"), errors);
     let mut seen = HashSet::new();
     for address in status.get("addresses").items() {
         if !seen.insert(address.value) {
             errors.push(FieldError::duplicate(&address.path, address.value.clone()));
+        }
+    }
+}
+
+/// Requires sorted, unique names such as `MyFeature/mySubFeature` (KEP-5328).
+fn validate_declared_features(features: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let is_word = |part: &str| {
+        part.starts_with(|first: char| first.is_ascii_alphabetic())
+            && part.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    };
+    let mut previous = None;
+    for feature in features.items() {
+        let name = feature.text();
+        if name.len() > names::DNS_SUBDOMAIN_MAX
+            || !name.starts_with(char::is_uppercase)
+            || !name.split('/').all(is_word)
+        {
+            feature.invalid(errors, &format!(
+                "invalid feature name {name:?}: must start with an UpperCamelCase segment, with subsequent segments \
+                 separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), and contain only alphanumeric \
+                 characters and slashes"));
+        }
+        match previous.replace(name) {
+            Some(previous) if previous == name => feature.duplicate(errors),
+            Some(previous) if previous > name => {
+                feature.invalid(errors, "list must be sorted alphabetically")
+            }
+            _ => {}
         }
     }
 }

@@ -7,12 +7,14 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::node_labels::{expression_warnings, stable_label};
 use crate::core::persistent_volume_claim::{
     format_access_modes, phase_or_terminating, set_pending_phase, validate_access_modes,
     validate_storage_size, validate_volume_mode_update,
 };
 use crate::core::pod::scheduling::validate_node_selector;
 use crate::core::pod::volume::validate_volume_source;
+use crate::core::pod::volume_warnings::removed_plugin_warning;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, semantic_eq, set_if_absent, set_if_zero, text};
 use crate::strategy::Strategy;
@@ -62,6 +64,20 @@ impl Strategy for PersistentVolumeStrategy {
         spec.get("storageClassName").check_name(errors, names::dns1123_subdomain);
         spec.get("persistentVolumeReclaimPolicy").one_of(errors, &["Delete", "Recycle", "Retain"]);
         validate_single_source(&spec, errors);
+        let class = spec.get("volumeAttributesClassName");
+        if class.value == "" {
+            class.required(errors, "an empty string is disallowed");
+        }
+        class.check_name(errors, names::dns1123_subdomain);
+        if !class.is_absent() && spec.get("csi").is_absent() {
+            spec.get("csi").required(errors, "has to be specified when using volumeAttributesClassName");
+        }
+        let (policy, host_path) =
+            (spec.get("persistentVolumeReclaimPolicy"), spec.get2("hostPath", "path").text());
+        let is_root = host_path.starts_with('/') && host_path.split('/').all(|part| matches!(part, "" | "."));
+        if is_root && policy.text() == "Recycle" {
+            policy.forbidden(errors, "may not be 'recycle' for a hostPath mount of '/'");
+        }
         let required = spec.get2("nodeAffinity", "required");
         if !required.is_absent() {
             validate_node_selector(&required, errors);
@@ -75,7 +91,17 @@ impl Strategy for PersistentVolumeStrategy {
         let source_values = |spec: &FieldRef<'_>| -> Vec<(String, Value)> {
             sources(spec).into_iter().map(|(name, source)| (name.to_owned(), source.value.clone())).collect()
         };
-        let (new_sources, previous) = (source_values(&after), source_values(&before));
+        let (mut new_sources, previous) = (source_values(&after), source_values(&before));
+        // The secret for expanding a volume may be added later.
+        if before.get2("csi", "controllerExpandSecretRef").is_absent() {
+            for source in new_sources.iter_mut().filter_map(|(_, source)| source.as_object_mut()) {
+                source.remove("controllerExpandSecretRef");
+            }
+        }
+        let class = after.get("volumeAttributesClassName");
+        if class.is_absent() && !before.get("volumeAttributesClassName").is_absent() {
+            class.forbidden(errors, "update from non-nil value to nil is forbidden");
+        }
         let unchanged = new_sources.len() == previous.len()
             && new_sources
                 .iter()
@@ -88,17 +114,39 @@ impl Strategy for PersistentVolumeStrategy {
         validate_volume_mode_update(new, old, errors);
         let affinity = after.get("nodeAffinity").with_path(Path::new("nodeAffinity"));
         let previous = before.get("nodeAffinity");
-        if !previous.is_absent() && !semantic_eq(affinity.value, previous.value) {
+        if !previous.is_absent()
+            && !semantic_eq(&with_stable_labels(affinity.value), &with_stable_labels(previous.value))
+        {
             affinity.invalid(errors, "field is immutable, except for updating from beta label to GA");
         }
     }
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        let warning = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the \
-            recommended approach is to use dynamic provisioning.";
-        Vec::from_iter(
-            (text(new, &["spec", "persistentVolumeReclaimPolicy"]) == "Recycle").then(|| warning.to_owned()),
-        )
+        let volume = FieldRef::root(new);
+        let (annotations, spec) = (volume.get2("metadata", "annotations"), volume.get("spec"));
+        let mut warnings = Vec::new();
+        for (key, since, field) in [
+            ("volume.beta.kubernetes.io/storage-class", "v1.8", "storageClassName"),
+            ("volume.beta.kubernetes.io/mount-options", "v1.31", "mountOptions"),
+        ] {
+            if !annotations.get(key).is_absent() {
+                warnings.push(format!(
+                    "{}: deprecated since {since}; use {field:?} attribute instead",
+                    annotations.path.key(key)
+                ));
+            }
+        }
+        if spec.get("persistentVolumeReclaimPolicy").text() == "Recycle" {
+            warnings.push(
+                "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the \
+                 recommended approach is to use dynamic provisioning."
+                    .to_owned(),
+            );
+        }
+        let terms = spec.get2("nodeAffinity", "required").get("nodeSelectorTerms").items();
+        warnings.extend(terms.iter().flat_map(expression_warnings));
+        warnings.extend(removed_plugin_warning(&spec));
+        warnings
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -150,6 +198,43 @@ pub(crate) fn set_volume_spec_defaults(type_name: &str, fields: &mut Fields) {
         "HostPathVolumeSource" => set_if_absent(fields, "type", ""),
         _ => {}
     }
+}
+
+/// Returns a node affinity in which the stable topology labels replace their beta predecessors.
+fn with_stable_labels(affinity: &Value) -> Value {
+    let mut affinity = affinity.clone();
+    let terms = affinity
+        .pointer_mut("/required/nodeSelectorTerms")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten();
+    let expressions = terms.filter_map(|term| term.get_mut("matchExpressions")?.as_array_mut()).flatten();
+    for key in expressions.filter_map(|expression| expression.get_mut("key")) {
+        if let Some((_, stable)) = key.as_str().and_then(stable_label) {
+            *key = stable.into();
+        }
+    }
+    affinity
+}
+
+/// Validates the spec of a volume that a VolumeAttachment embeds.
+pub(crate) fn validate_inline_volume_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    const CONTEXT: &str = "in the context of inline volumes";
+    for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"].map(|name| spec.get(name)) {
+        if !field.is_absent() {
+            field.forbidden(errors, &format!("may not be specified {CONTEXT}"));
+        }
+    }
+    if spec.get("csi").is_absent() {
+        spec.get("csi").required(errors, &format!("has to be specified {CONTEXT}"));
+    }
+    for (name, only) in [("persistentVolumeReclaimPolicy", "Retain"), ("volumeMode", "Filesystem")] {
+        if spec.get(name).text() != only {
+            spec.get(name).forbidden(errors, &format!("may only be {only} {CONTEXT}"));
+        }
+    }
+    validate_access_modes(spec, "", errors);
+    validate_single_source(spec, errors);
 }
 
 /// Returns the volume sources that are set in the spec, with their field names.

@@ -2,18 +2,27 @@
 //!
 //! The upstream counterpart is `pkg/registry/core/persistentvolumeclaim`.
 
-use apimachinery::{FieldErrors, Path, names};
+use apimachinery::{FieldError, FieldErrors, Path, names};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use resources::Quantity;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::resource_list::{fractional_bytes_warning, is_native};
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, ensure_object, semantic_eq, set_if_absent, set_if_zero, text};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
+
+const RESIZE_STATES: &[&str] = &[
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
+    "NodeResizePending",
+];
 
 pub(super) const KIND: BuiltinKind =
     BuiltinKind::new::<PersistentVolumeClaim>(|kind| kind.strategy(PersistentVolumeClaimStrategy));
@@ -103,6 +112,50 @@ impl Strategy for PersistentVolumeClaimStrategy {
             after.forbidden(errors, "field can not be less than status.capacity");
         }
         validate_volume_mode_update(new, old, errors);
+        let class = new.get2("spec", "volumeAttributesClassName");
+        let is_in_use = !old.get2("status", "currentVolumeAttributesClassName").is_absent();
+        if is_in_use && class.is_zero() && class.value != old.get2("spec", "volumeAttributesClassName").value
+        {
+            let value = if class.is_absent() { "nil" } else { "empty string" };
+            class.forbidden(
+                errors,
+                &format!(
+                    "update to {value} is forbidden when status.currentVolumeAttributesClassName is not nil"
+                ),
+            );
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let status = new.get("status");
+        let (allocated, states) = (status.get("allocatedResources"), status.get("allocatedResourceStatuses"));
+        for (_, amount) in status.get("capacity").entries().into_iter().chain(allocated.entries()) {
+            if amount.quantity().is_some_and(|amount| amount.is_negative()) {
+                amount.invalid(errors, "must be a valid resource quantity");
+            }
+        }
+        for map in [&allocated, &states] {
+            for (name, _) in map.entries() {
+                let reasons = names::qualified_name(name);
+                if reasons.is_empty() && is_native(name) && name != "storage" {
+                    errors.push(FieldError::not_supported(&map.path, name, &["storage"]));
+                }
+                errors.push_invalid(&map.path, name, reasons);
+            }
+        }
+        for (name, _) in states.entries().iter().filter(|(_, state)| !RESIZE_STATES.contains(&state.text())) {
+            errors.push(FieldError::not_supported(&states.path, *name, RESIZE_STATES));
+        }
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let (claim, key) = (FieldRef::root(new), "volume.beta.kubernetes.io/storage-class");
+        let mut warnings = Vec::new();
+        if !claim.get("metadata").get2("annotations", key).is_absent() {
+            warnings.push(format!("metadata.annotations[{key}]: deprecated since v1.8; use \"storageClassName\" attribute instead"));
+        }
+        warnings.extend(claim_spec_warnings(&claim.get("spec")));
+        warnings
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -180,14 +233,30 @@ pub(crate) fn validate_claim_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors)
             kind.with_path(source.path.clone()).invalid(errors, detail);
         }
     }
-    if sources.iter().all(|source| !source.is_absent()) && sources[0].value != sources[1].value {
+    if sources.iter().all(|source| !source.is_absent())
+        && ["apiGroup", "kind", "name"].iter().any(|name| sources[0].value[name] != sources[1].value[name])
+    {
         sources[0].with_path(spec.path.clone()).invalid(errors, "must match dataSourceRef");
     }
+}
+
+/// Returns the warnings for the spec of a claim or of a claim template.
+pub(crate) fn claim_spec_warnings(spec: &FieldRef<'_>) -> Vec<String> {
+    ["requests", "limits"]
+        .iter()
+        .filter_map(|part| fractional_bytes_warning(&spec.get2("resources", part), "storage"))
+        .collect()
 }
 
 /// Copies `dataSource` to `dataSourceRef` or the reverse (KEP-1495). On its own, a new `dataSource` that is
 /// neither a claim nor a snapshot is dropped, as upstream does for backward compatibility.
 fn sync_data_sources(spec: &mut Fields, was_set: bool) {
+    // Cross-namespace sources are disabled, so such a reference is dropped.
+    if !was_set
+        && spec.get("dataSourceRef").is_some_and(|reference| !text(reference, &["namespace"]).is_empty())
+    {
+        spec.remove("dataSourceRef");
+    }
     match (spec.get("dataSource").cloned(), spec.get("dataSourceRef").cloned()) {
         (Some(source), None) => {
             let kind = (text(&source, &["apiGroup"]), text(&source, &["kind"]));
@@ -222,7 +291,7 @@ pub(crate) fn validate_access_modes(spec: &FieldRef<'_>, required_detail: &str, 
         .for_each(|mode| mode.with_path(modes.path.clone()).given_one_of(errors, ACCESS_MODES));
     let (exclusive, others): (Vec<_>, Vec<_>) =
         modes.items().into_iter().partition(|mode| mode.text() == "ReadWriteOncePod");
-    if !exclusive.is_empty() && !others.is_empty() {
+    if !exclusive.is_empty() && others.iter().any(|mode| ACCESS_MODES.contains(&mode.text())) {
         modes.forbidden(errors, "may not use ReadWriteOncePod with other access modes");
     }
     spec.get("volumeMode").given_one_of(errors, &["Block", "Filesystem"]);

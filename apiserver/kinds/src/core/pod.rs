@@ -3,6 +3,7 @@
 //! The submodules also serve the kinds that embed a pod template. The upstream counterpart is
 //! `pkg/registry/core/pod`.
 
+mod annotations;
 mod columns;
 pub(crate) mod container;
 pub(crate) mod defaults;
@@ -14,10 +15,13 @@ mod probe;
 mod resize;
 pub(crate) mod scheduling;
 mod security_context;
+mod status;
 mod update;
 pub(crate) mod validation;
 pub(crate) mod volume;
+pub(crate) mod volume_warnings;
 pub(crate) mod warnings;
+mod windows;
 
 use apimachinery::FieldErrors;
 use k8s_openapi::api::core::v1::Pod;
@@ -27,17 +31,20 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::core::pod::columns::pod_cells;
-use crate::core::pod::defaults::{set_pod_defaults, set_pod_spec_defaults};
+use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_defaults, set_pod_spec_defaults};
 use crate::core::pod::ephemeral_containers::{
     prepare_ephemeral_containers, validate_ephemeral_containers_update,
 };
 use crate::core::pod::resize::{prepare_resize, validate_resize};
-use crate::core::pod::update::{validate_pod_status_update, validate_pod_update};
+use crate::core::pod::status::{
+    DISABLED_STATUS_FIELDS, pod_status_warnings, prepare_pod_status, validate_pod_status_update,
+};
+use crate::core::pod::update::validate_pod_update;
 use crate::core::pod::validation::validate_pod;
 use crate::core::pod::warnings::pod_warnings;
 use crate::field_ref::FieldRef;
-use crate::generic::prepare::{restore_metadata_field, restore_user_metadata, update_generation};
-use crate::json::{Fields, at, ensure_object, field, list, set_if_absent, text};
+use crate::generic::prepare::{restore_user_metadata, update_generation};
+use crate::json::{Fields, at, list, set_if_absent, text};
 use crate::kind::Deletion;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
@@ -46,6 +53,8 @@ use crate::table::{Column, Row};
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Pod>(|kind| {
     kind.generation(true)
         .deletion(Deletion::Graceful)
+        .disabled_fields("spec", DISABLED_POD_FIELDS)
+        .disabled_fields("status", DISABLED_STATUS_FIELDS)
         .selectable_fields([
             SelectableField::new("spec.nodeName"),
             SelectableField::new("spec.restartPolicy"),
@@ -54,6 +63,9 @@ pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Pod>(|kind| {
             SelectableField::new("spec.hostNetwork").with_default("false"),
             SelectableField::new("status.phase"),
             SelectableField::new("status.podIP"),
+            // Upstream accepts this selector, but no pod has a value for it.
+            SelectableField::new("status.podIPs"),
+            SelectableField::new("spec.host").with_path("spec.nodeName"),
             SelectableField::new("status.nominatedNodeName"),
         ])
         .strategy(PodStrategy)
@@ -76,6 +88,7 @@ impl Strategy for PodStrategy {
 
     fn prepare_for_create(&self, fields: &mut Fields) {
         scheduling::merge_label_keys(fields);
+        annotations::copy_app_armor_annotations(fields);
         let spec = fields.get("spec").unwrap_or(&Value::Null);
         let mut status = json!({"phase": "Pending", "qosClass": QosClass::of(&JsonPodSpec(spec)).as_str()});
         if !list(spec, &["schedulingGates"]).is_empty() {
@@ -90,23 +103,11 @@ impl Strategy for PodStrategy {
     }
 
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
-        restore_metadata_field(new, old, "ownerReferences");
-        let qos = at(old, &["status", "qosClass"]).clone();
-        let Some(status) = new.as_object_mut().and_then(|fields| ensure_object(fields, &["status"])) else {
-            return;
-        };
-        if status.get("qosClass").is_none_or(Value::is_null) && !qos.is_null() {
-            status.insert("qosClass".into(), qos);
-        }
-        // The singular field wins, because older clients know only that one.
-        let primary = field(status, "podIP").to_owned();
-        match status.get("podIPs").and_then(|ips| ips.pointer("/0/ip")).cloned() {
-            Some(first) if primary.is_empty() => status.insert("podIP".into(), first),
-            first if !primary.is_empty() && first.as_ref().is_none_or(|first| *first != primary) => {
-                status.insert("podIPs".into(), json!([{"ip": primary}]))
-            }
-            _ => None,
-        };
+        prepare_pod_status(new, old);
+    }
+
+    fn status_warnings(&self, new: &Value) -> Vec<String> {
+        pod_status_warnings(new)
     }
 
     fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::PodTemplate;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::set_pod_spec_defaults;
+use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
 use crate::core::pod::validation::validate_pod_template;
 use crate::core::pod::warnings::template_warnings;
 use crate::field_ref::FieldRef;
@@ -20,8 +20,9 @@ use crate::table::{Column, Row};
 /// The path of the pod template in most workload kinds.
 pub(crate) const TEMPLATE: &[&str] = &["spec", "template"];
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<PodTemplate>(|kind| kind.generation(true).strategy(PodTemplateStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<PodTemplate>(|kind| {
+    kind.generation(true).disabled_fields("template.spec", DISABLED_POD_FIELDS).strategy(PodTemplateStrategy)
+});
 
 struct PodTemplateStrategy;
 
@@ -89,9 +90,9 @@ pub(crate) fn validate_selector_matches_template(
     }
 }
 
-/// Rejects negative replica counts, history limits and durations in the spec of a long-running workload.
+/// Rejects negative replica counts and durations in the spec of a long-running workload.
 pub(crate) fn validate_workload_counts(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
-    for field in ["replicas", "minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"] {
+    for field in ["replicas", "minReadySeconds", "progressDeadlineSeconds"] {
         spec.get(field).non_negative(errors);
     }
 }
@@ -111,8 +112,16 @@ pub(crate) fn validate_long_running_template(template: &FieldRef<'_>, owner: &st
 }
 
 /// Rejects negative and inconsistent counters in the status of a workload.
-pub(crate) fn validate_workload_status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_workload_status(object: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let status = object.get("status");
+    let collisions = status.get("collisionCount");
+    if collisions.int() < old.get2("status", "collisionCount").int() {
+        errors.push(FieldError::invalid(
+            &collisions.path,
+            collisions.int().unwrap_or(0),
+            "cannot be decremented",
+        ));
+    }
     for (name, value) in status.value.as_object().into_iter().flatten() {
         if value.is_i64() {
             status.get(name).non_negative(errors);
@@ -122,9 +131,10 @@ pub(crate) fn validate_workload_status(object: &FieldRef<'_>, errors: &mut Field
     let count = |name: &str| status.get(name).int().unwrap_or(0);
     let subsets =
         ["updatedReplicas", "fullyLabeledReplicas", "currentReplicas", "readyReplicas", "availableReplicas"];
-    for name in
-        subsets.into_iter().filter(|name| count(name) > count("replicas") && !status.get(name).is_absent())
-    {
+    // An omitted count is zero, which exceeds a negative total.
+    let has_field =
+        |name: &str| !status.get(name).is_absent() || matches!(name, "readyReplicas" | "availableReplicas");
+    for name in subsets.into_iter().filter(|name| count(name) > count("replicas") && has_field(name)) {
         errors.push(FieldError::invalid(
             &status.path.child(name),
             count(name),

@@ -14,7 +14,8 @@ pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-fn is_extended(name: &str) -> bool {
+/// Returns whether `name` is a valid name for an extended resource.
+pub(crate) fn is_extended(name: &str) -> bool {
     // Quota prefixes the name, which must remain valid.
     !is_native(name)
         && !name.starts_with("requests.")
@@ -109,4 +110,13 @@ fn is_whole_pages(name: &str, amount: &FieldRef<'_>) -> bool {
     let page = page.filter(|page| page.is_integer() && page.value() > 0);
     page.zip(Quantity::from_value(amount.value))
         .is_some_and(|(page, total)| total.value() % page.value() == 0)
+}
+
+/// Warns about a fractional byte count, such as `100m` of memory where `100M` was intended.
+pub(crate) fn fractional_bytes_warning(amounts: &FieldRef<'_>, resource: &str) -> Option<String> {
+    let amount = Quantity::from_value(&amounts.value[resource]).filter(|amount| !amount.is_integer())?;
+    Some(format!(
+        "{}: fractional byte value \"{amount}\" is invalid, must be an integer",
+        amounts.path.key(resource)
+    ))
 }

@@ -4,10 +4,11 @@
 
 use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::core::v1::ResourceQuota;
-use resources::Quantity;
+
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::resource_list::is_extended;
 use crate::field_ref::FieldRef;
 use crate::json::{at, entries, text};
 use crate::strategy::Strategy;
@@ -53,23 +54,7 @@ struct ResourceQuotaStrategy;
 impl Strategy for ResourceQuotaStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
-        for (name, amount) in spec.get("hard").entries() {
-            errors.push_invalid(&amount.path, name, names::qualified_name(name));
-            if !name.contains('/') && !is_standard_resource(name) {
-                if name != "storage" {
-                    let detail = "must be a standard resource type or fully qualified";
-                    errors.push(FieldError::invalid(&amount.path, name, detail));
-                }
-                errors.push(FieldError::invalid(&amount.path, name, "must be a standard resource for quota"));
-            }
-            let Some(quantity) = Quantity::from_value(amount.value) else { continue };
-            if quantity.is_negative() {
-                amount.invalid(errors, "must be greater than or equal to 0");
-            }
-            if is_integer_resource(name) && !quantity.is_integer() {
-                amount.invalid(errors, "must be an integer");
-            }
-        }
+        validate_quota_amounts(&spec.get("hard"), errors);
         let listed = spec.get("scopes");
         let names: Vec<&str> = listed.items().iter().map(FieldRef::text).collect();
         validate_scopes(&listed, &names, &spec, errors);
@@ -97,6 +82,29 @@ impl Strategy for ResourceQuotaStrategy {
         }
     }
 
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        for name in ["hard", "used"] {
+            validate_quota_amounts(&new.get2("status", name), errors);
+        }
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        let hard = FieldRef::root(new).get2("spec", "hard");
+        let warning = |resource: &str| {
+            let aliases = [format!("requests.{resource}"), resource.to_owned()];
+            let aliases = if matches!(resource, "cpu" | "memory") { &aliases[..] } else { &aliases[..1] };
+            let (name, request) = aliases.iter().find_map(|name| Some((name, hard.get(name).quantity()?)))?;
+            let limit =
+                hard.get(&format!("limits.{resource}")).quantity().filter(|limit| *limit < request)?;
+            Some(format!("ResourceQuota {name} ({request}) should be less than limits.{resource} ({limit})"))
+        };
+        ["cpu", "memory", "storage", "ephemeral-storage"]
+            .into_iter()
+            .filter(|_| old.is_none())
+            .filter_map(warning)
+            .collect()
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![Column::name(), Column::string("Request"), Column::string("Limit"), Column::age()]
     }
@@ -112,6 +120,28 @@ impl Strategy for ResourceQuotaStrategy {
             into.push(format!("{name}: {used}/{}", text(hard, &[])));
         }
         vec![row.name(), json!(requests.join(", ")), json!(limits.join(", ")), row.age()]
+    }
+}
+
+fn validate_quota_amounts(amounts: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for (name, amount) in amounts.entries() {
+        errors.push_invalid(&amount.path, name, names::qualified_name(name));
+        if !name.contains('/') && !is_standard_resource(name) {
+            if name != "storage" {
+                errors.push(FieldError::invalid(
+                    &amount.path,
+                    name,
+                    "must be a standard resource type or fully qualified",
+                ));
+            }
+            errors.push(FieldError::invalid(&amount.path, name, "must be a standard resource for quota"));
+        }
+        amount.non_negative(errors);
+        if (is_integer_resource(name) || is_extended(name))
+            && amount.quantity().is_some_and(|amount| !amount.is_integer())
+        {
+            amount.invalid(errors, "must be an integer");
+        }
     }
 }
 

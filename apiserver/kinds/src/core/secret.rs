@@ -86,6 +86,21 @@ impl Strategy for SecretStrategy {
         validate_immutable_data(new, old, errors);
     }
 
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let secret = FieldRef::root(new);
+        if secret.get("type").text() != "kubernetes.io/tls" {
+            return Vec::new();
+        }
+        let lacks_pem = |key: &str| {
+            !String::from_utf8_lossy(&decode_base64(&secret.get2("data", key))).contains("-----BEGIN ")
+        };
+        let malformed =
+            [("tls.crt", "certificate"), ("tls.key", "key")].into_iter().find(|(key, _)| lacks_pem(key));
+        Vec::from_iter(
+            malformed.map(|(_, input)| format!("tls: failed to find any PEM data in {input} input")),
+        )
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![Column::name(), Column::string("Type"), Column::string("Data"), Column::age()]
     }

@@ -5,6 +5,7 @@
 
 mod prepare;
 mod validation;
+mod warnings;
 
 use apimachinery::FieldErrors;
 use k8s_openapi::api::core::v1::Service;
@@ -12,12 +13,13 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::core::address::{
-    changed_load_balancer_ingress, load_balancer_addresses, validate_load_balancer_ingress,
+    changed_load_balancer_ingress, load_balancer_addresses, load_balancer_warnings,
+    validate_load_balancer_ingress,
 };
 use crate::core::service::prepare::{default_cluster_ips, preserve_allocated_values};
 use crate::core::service::validation::{validate_service, validate_service_update};
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, ensure_object, field, int, list, set_if_absent, set_if_zero, text};
+use crate::json::{Fields, ensure_object, field, int, set_if_absent, set_if_zero, text};
 use crate::name_rule::NameRule;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
@@ -113,9 +115,11 @@ impl Strategy for ServiceStrategy {
     }
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        let has_external_ips = !list(new, &["spec", "externalIPs"]).is_empty();
-        let warning = "spec.externalIPs is deprecated and may no longer be implemented in some clusters";
-        Vec::from_iter(has_external_ips.then(|| warning.to_owned()))
+        warnings::service_warnings(&FieldRef::root(new))
+    }
+
+    fn status_warnings(&self, new: &Value) -> Vec<String> {
+        load_balancer_warnings(new)
     }
 
     fn columns(&self) -> Vec<Column> {

@@ -23,8 +23,11 @@ const ADDRESSES_MAX: usize = 100;
 const HINTS_MAX: usize = 8;
 const PORTS_MAX: usize = 20_000;
 
-pub(super) const KIND: BuiltinKind =
-    BuiltinKind::new::<EndpointSlice>(|kind| kind.generation(true).strategy(EndpointSliceStrategy));
+pub(super) const KIND: BuiltinKind = BuiltinKind::new::<EndpointSlice>(|kind| {
+    kind.generation(true)
+        .disabled_fields("endpoints", &["deprecatedTopology"])
+        .strategy(EndpointSliceStrategy)
+});
 
 struct EndpointSliceStrategy;
 
@@ -37,10 +40,10 @@ impl Strategy for EndpointSliceStrategy {
     }
 
     fn generation_metadata(&self) -> &[&str] {
-        &["labels", "annotations"]
+        &["labels"]
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let family = object.get("addressType");
         family.require_one_of(errors, &["FQDN", "IPv4", "IPv6"]);
         let ports = object.get("ports");
@@ -58,6 +61,9 @@ impl Strategy for EndpointSliceStrategy {
             port.get("appProtocol").check_given_name(errors, names::qualified_name);
         }
         let endpoints = object.get("endpoints");
+        if old.is_some_and(|old| old.get("endpoints").value == endpoints.value) {
+            return;
+        }
         if endpoints.len() > ENDPOINTS_MAX {
             errors.push(FieldError::too_many(&endpoints.path, endpoints.len(), ENDPOINTS_MAX));
             return;
@@ -81,6 +87,11 @@ impl Strategy for EndpointSliceStrategy {
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         new.get("addressType").require_unchanged(&old.get("addressType"), errors);
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        let is_deprecated = old.is_none() && new["addressType"] == "FQDN";
+        Vec::from_iter(is_deprecated.then(|| "spec.addressType: FQDN endpoints are deprecated".to_owned()))
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -123,15 +134,30 @@ fn validate_endpoint_address(
 ) {
     match family {
         "IPv4" | "IPv6" => {}
-        "FQDN" => return address.check_name(errors, names::dns1123_subdomain),
+        "FQDN" => return address.require_name(errors, fully_qualified_domain),
         _ => return,
     }
     let Some(ip) = address.ip(errors) else { return };
+    if family == "IPv6" && ip.to_string() != address.text() {
+        return address.invalid(errors, &format!("must be in canonical form (\"{ip}\")"));
+    }
     if (family == "IPv4") != ip.is_ipv4() {
         let detail = format!("must be an {family} address");
         errors.push(FieldError::invalid(&list.path, address.text(), detail));
     }
     validate_endpoint_ip(address, ip, errors);
+}
+
+fn fully_qualified_domain(name: &str) -> Vec<String> {
+    let name = name.strip_suffix('.').unwrap_or(name);
+    let reasons = names::dns1123_subdomain(name);
+    if !reasons.is_empty() {
+        reasons
+    } else if name.contains('.') {
+        name.split('.').flat_map(names::dns1123_label).collect()
+    } else {
+        vec!["should be a domain with at least two segments separated by dots".to_owned()]
+    }
 }
 
 fn format_ports(ports: &[Value]) -> Vec<String> {

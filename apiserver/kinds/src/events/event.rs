@@ -91,7 +91,9 @@ impl Strategy for EventStrategy {
 fn validate_strict(event: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     // Upstream's errors use the core/v1 field names.
     let field = |name: &str| {
-        let core_name = RENAMED_FIELDS.iter().find(|(_, new)| *new == name).map_or(name, |(old, _)| *old);
+        let renamed =
+            RENAMED_FIELDS.iter().find(|(_, new)| *new == name && name != FIELDS.reporting_controller);
+        let core_name = renamed.map_or(name, |(old, _)| *old);
         event.get(name).with_path(Path::new(core_name))
     };
     let series = event.get("series");

@@ -22,6 +22,8 @@ pub(crate) fn validate_conditions(conditions: &FieldRef<'_>, errors: &mut FieldE
         condition.get("status").given_one_of(errors, &["False", "True", "Unknown"]);
         condition.get("observedGeneration").non_negative(errors);
         condition.get("lastTransitionTime").require(errors);
+        reason.at_most_bytes(errors, 1024);
+        condition.get("message").at_most_bytes(errors, 32 * 1024);
         let text = reason.text();
         let is_valid = text.starts_with(|first: char| first.is_ascii_alphabetic())
             && !text.ends_with([',', ':'])

@@ -14,7 +14,7 @@ const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 pub(crate) fn validate_create(
     name_rule: NameRule,
     namespaced: bool,
-    is_extension: bool,
+    plain_finalizers: bool,
     metadata: &FieldRef<'_>,
     errors: &mut FieldErrors,
 ) {
@@ -34,13 +34,13 @@ pub(crate) fn validate_create(
         namespace.forbidden(errors, "not allowed on this type");
     }
     metadata.get("generation").non_negative(errors);
-    validate_common(metadata, is_extension, errors);
+    validate_common(metadata, plain_finalizers, errors);
 }
 
 pub(crate) fn validate_update(
     new: &FieldRef<'_>,
     old: &FieldRef<'_>,
-    is_extension: bool,
+    plain_finalizers: bool,
     errors: &mut FieldErrors,
 ) {
     if !old.get("deletionTimestamp").is_absent() {
@@ -69,15 +69,15 @@ pub(crate) fn validate_update(
     {
         new.get(name).require_unchanged(&old.get(name), errors);
     }
-    validate_common(new, is_extension, errors);
+    validate_common(new, plain_finalizers, errors);
 }
 
-/// The finalizers of CRDs and custom objects (`is_extension`) need no path, unlike those of other kinds.
-fn validate_common(metadata: &FieldRef<'_>, is_extension: bool, errors: &mut FieldErrors) {
+/// Finalizers need a domain unless the kind has `plain_finalizers`.
+fn validate_common(metadata: &FieldRef<'_>, plain_finalizers: bool, errors: &mut FieldErrors) {
     metadata.get("labels").labels(errors);
     validate_annotations(&metadata.get("annotations"), errors);
     validate_owners(&metadata.get("ownerReferences"), errors);
-    let validate = if is_extension { validate_finalizer_syntax } else { validate_finalizers };
+    let validate = if plain_finalizers { validate_finalizer_syntax } else { validate_finalizers };
     validate(&metadata.get("finalizers"), errors);
 }
 
@@ -90,6 +90,17 @@ pub(crate) fn validate_annotations(annotations: &FieldRef<'_>, errors: &mut Fiel
     }
     if bytes > ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long(&annotations.path, ANNOTATIONS_BYTES_MAX));
+    }
+}
+
+/// Validates the metadata of a claim template, which may have only labels and annotations.
+pub(crate) fn validate_template_metadata(metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for (name, _) in metadata.entries() {
+        match name {
+            "labels" => metadata.get(name).labels(errors),
+            "annotations" => validate_annotations(&metadata.get(name), errors),
+            _ => metadata.get(name).forbidden(errors, "cannot be set"),
+        }
     }
 }
 
@@ -112,8 +123,8 @@ fn validate_owners(references: &FieldRef<'_>, errors: &mut FieldErrors) {
                 empty(errors, name, "must not be empty");
             }
         }
-        if text("kind") == "Event" && matches!(text("apiVersion"), "v1" | "events.k8s.io/v1") {
-            let detail = format!("{}, Kind=Event is disallowed from being an owner", text("apiVersion"));
+        if text("kind") == "Event" && text("apiVersion") == "v1" {
+            let detail = "/v1, Kind=Event is disallowed from being an owner";
             errors.push(FieldError::invalid(&references.path, owner.value.clone(), detail));
         }
         if owner.get("controller").is_true() {
@@ -137,9 +148,12 @@ pub(crate) fn validate_finalizers(finalizers: &FieldRef<'_>, errors: &mut FieldE
     const PLAIN: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
     for item in finalizers.items() {
         let name = item.text();
-        if !name.contains('/') && !PLAIN.contains(&name) && names::qualified_name(name).is_empty() {
+        if !name.contains('/') && !PLAIN.contains(&name) {
             let detail = "name is neither a standard finalizer name nor is it fully qualified";
-            errors.push(FieldError::invalid(&finalizers.path, name, detail));
+            // Upstream omits the index for the finalizers in a spec.
+            let path =
+                if finalizers.path.as_str().starts_with("spec") { &finalizers.path } else { &item.path };
+            errors.push(FieldError::invalid(path, name, detail));
         }
     }
     validate_finalizer_syntax(finalizers, errors);

@@ -9,6 +9,7 @@ use apimachinery::schema::OwnedSchema;
 use serde_json::{Value, json};
 
 use crate::conversion::Conversion;
+use crate::generic::disabled_fields::DisabledField;
 use crate::kind::{Deletion, GarbageCollectionPolicy, Kind, ScalePaths, Scope, Subresource};
 use crate::lazy_schema::LazySchema;
 use crate::name_rule::NameRule;
@@ -50,6 +51,8 @@ impl Kind {
             protobuf: false,
             not_enforced: None,
             go_type: None,
+            disabled_fields: Vec::new(),
+            plain_finalizers: false,
             deprecation_warning: None,
             definition: None,
             schema: schema::schemaless().clone(),
@@ -194,6 +197,18 @@ impl KindBuilder {
     /// Marks the kind as accepted but not enforced, so that writes return a warning with `consequence`.
     pub fn not_enforced(mut self, consequence: &'static str) -> Self {
         self.0.not_enforced = Some(consequence);
+        self
+    }
+
+    /// Drops the fields at the dotted `paths` below `parent`, because their features are disabled.
+    pub(crate) fn disabled_fields(mut self, parent: &'static str, paths: &[&'static str]) -> Self {
+        self.0.disabled_fields.extend(paths.iter().map(|path| DisabledField::new(parent, path)));
+        self
+    }
+
+    /// Allows finalizers without a domain, as the kinds do that upstream validates without its core helpers.
+    pub(crate) fn plain_finalizers(mut self) -> Self {
+        self.0.plain_finalizers = true;
         self
     }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::{restore_all_except, restore_field, restore_generation, update_generation};
 use crate::generic::{defaults, object_meta, required};
-use crate::kind::{Deletion, Kind};
+use crate::kind::Kind;
 
 impl Kind {
     /// Gives zero values the form that they have in upstream's Go types. In a custom resource, this applies
@@ -28,7 +28,11 @@ impl Kind {
 
     /// Normalizes an object and applies the defaults of the strategy and the schema. Idempotent.
     pub fn apply_defaults(&self, object: &mut Value) {
-        self.normalize(object);
+        match self.go_type {
+            // Field ownership distinguishes an empty list from a nil one, although storage does not.
+            Some(go_type) => go_type.normalize_decoded(object),
+            None => self.normalize(object),
+        }
         defaults::apply(self.strategy.as_ref(), self.schema(), object);
     }
 
@@ -39,6 +43,7 @@ impl Kind {
         if self.generation {
             object::set_generation(object, 1);
         }
+        self.drop_disabled_fields(object, None);
         let Some(fields) = object.as_object_mut() else { return };
         if self.has_status() && !self.strategy.allows_status_on_create() {
             // Upstream serializes an empty status struct for built-in kinds, and no status for custom
@@ -58,6 +63,7 @@ impl Kind {
         if self.has_status() {
             restore_field(new, old, "status");
         }
+        self.drop_disabled_fields(new, Some(old));
         self.strategy.prepare_for_update(new, old);
         if self.definition.is_some() {
             // Unlike in built-in kinds, an empty value differs from an absent one.
@@ -78,6 +84,7 @@ impl Kind {
     pub fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         restore_all_except(new, old, &["status", "metadata"]);
         restore_generation(new, old);
+        self.drop_disabled_fields(new, Some(old));
         self.strategy.prepare_for_status_update(new, old);
     }
 
@@ -85,7 +92,10 @@ impl Kind {
     pub fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
         match subresource {
             "status" => self.prepare_for_status_update(new, old),
-            _ => self.strategy.prepare_for_subresource_update(subresource, new, old),
+            _ => {
+                self.drop_disabled_fields(new, Some(old));
+                self.strategy.prepare_for_subresource_update(subresource, new, old);
+            }
         }
     }
 
@@ -97,7 +107,7 @@ impl Kind {
             object_meta::validate_create(
                 self.name_rule,
                 self.namespaced(),
-                is_extension(self),
+                allows_plain_finalizers(self),
                 &root.get("metadata"),
                 &mut errors,
             );
@@ -159,6 +169,25 @@ impl Kind {
         self.strategy.warnings(new, old)
     }
 
+    /// Returns the `Warning` headers for an update of the status subresource.
+    pub fn status_warnings(&self, new: &Value) -> Vec<String> {
+        self.strategy.status_warnings(new)
+    }
+
+    /// Returns the fields that writes through `subresource` cannot set, and therefore must not gain ownership of.
+    pub fn reset_fields(&self, subresource: &str) -> &'static [&'static str] {
+        match subresource {
+            "" if self.strategy.owns_spec() => &["spec", "status"],
+            "" if self.has_status() => &["status"],
+            "status" => &["spec"],
+            _ => &[],
+        }
+    }
+
+    fn drop_disabled_fields(&self, new: &mut Value, old: Option<&Value>) {
+        self.disabled_fields.iter().for_each(|field| field.drop_from(new, old));
+    }
+
     /// Returns the `Warning` header for every create, update and patch, if the kind is not enforced.
     pub fn not_enforced_warning(&self) -> Option<String> {
         let consequence = self.not_enforced?;
@@ -186,13 +215,17 @@ impl Kind {
     }
 }
 
-/// Returns whether upstream serves the kind from `apiextensions-apiserver`.
-fn is_extension(kind: &Kind) -> bool {
-    kind.definition.is_some() || kind.deletion == Deletion::FinalizeInstances
+fn allows_plain_finalizers(kind: &Kind) -> bool {
+    kind.definition.is_some() || kind.plain_finalizers
 }
 
 fn validate_metadata_update(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>) -> FieldErrors {
     let mut errors = FieldErrors::new();
-    object_meta::validate_update(&new.get("metadata"), &old.get("metadata"), is_extension(kind), &mut errors);
+    object_meta::validate_update(
+        &new.get("metadata"),
+        &old.get("metadata"),
+        allows_plain_finalizers(kind),
+        &mut errors,
+    );
     errors
 }

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::core::address::{
-    changed_load_balancer_ingress, load_balancer_addresses, validate_load_balancer_ingress,
+    changed_load_balancer_ingress, load_balancer_addresses, load_balancer_warnings,
+    validate_load_balancer_ingress,
 };
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, text};
@@ -44,8 +45,13 @@ impl Strategy for IngressStrategy {
         }
     }
 
+    fn status_warnings(&self, new: &Value) -> Vec<String> {
+        load_balancer_warnings(new)
+    }
+
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        if old.is_some() || text(new, &["metadata", "annotations", CLASS_ANNOTATION]).is_empty() {
+        let is_annotated = !new["metadata"]["annotations"][CLASS_ANNOTATION].is_null();
+        if old.is_some() || !is_annotated || !new["spec"]["ingressClassName"].is_null() {
             return Vec::new();
         }
         let annotation = quote(CLASS_ANNOTATION);

@@ -9,7 +9,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::address::{strings_of, validate_cidr};
+use crate::core::address::{non_canonical_warning, strings_of, validate_cidr};
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_absent, set_if_zero};
 use crate::strategy::Strategy;
@@ -52,6 +52,17 @@ impl Strategy for NetworkPolicyStrategy {
             return;
         }
         types.items().iter().for_each(|item| item.given_one_of(errors, &["Ingress", "Egress"]));
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let spec = FieldRef::root(new).get("spec");
+        let peers = [("ingress", "from"), ("egress", "to")].into_iter().flat_map(|(rules, peers)| {
+            spec.get(rules).items().into_iter().flat_map(move |rule| rule.get(peers).items())
+        });
+        let cidrs = peers.flat_map(|peer| {
+            [peer.get2("ipBlock", "cidr")].into_iter().chain(peer.get2("ipBlock", "except").items())
+        });
+        cidrs.filter_map(|cidr| non_canonical_warning(&cidr)).collect()
     }
 
     fn columns(&self) -> Vec<Column> {

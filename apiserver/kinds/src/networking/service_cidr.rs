@@ -31,6 +31,12 @@ impl Strategy for ServiceCIDRStrategy {
         }
         let parsed: Vec<IpNet> =
             cidrs.items().iter().filter_map(|cidr| validate_cidr(cidr, None, errors)).collect();
+        for cidr in cidrs.items() {
+            if let Some(net) = cidr.text().parse::<IpNet>().ok().filter(|net| net.to_string() != cidr.text())
+            {
+                cidr.invalid(errors, &format!("must be in canonical form (\"{net}\")"));
+            }
+        }
         if let [first, second] = parsed[..]
             && first.addr().is_ipv4() == second.addr().is_ipv4()
         {

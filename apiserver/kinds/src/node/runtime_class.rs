@@ -1,11 +1,14 @@
 //! RuntimeClass: validation and printer columns. The upstream counterpart is
 //! `pkg/registry/node/runtimeclass`.
 
+use std::collections::BTreeSet;
+
 use apimachinery::{FieldErrors, Path, names};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::node_labels::deprecation_notice;
 use crate::core::pod::scheduling::validate_tolerations;
 use crate::core::resource_list::{validate_container_resource_name, validate_requirements};
 use crate::field_ref::FieldRef;
@@ -13,7 +16,7 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<RuntimeClass>(|kind| {
-    kind.create_on_update(true).unconditional_update(false).strategy(RuntimeClassStrategy)
+    kind.create_on_update(true).unconditional_update(false).plain_finalizers().strategy(RuntimeClassStrategy)
 });
 
 struct RuntimeClassStrategy;
@@ -28,7 +31,21 @@ impl Strategy for RuntimeClassStrategy {
             errors,
         );
         object.get2("scheduling", "nodeSelector").labels(errors);
-        validate_tolerations(&object.get2("scheduling", "tolerations"), errors);
+        let (tolerations, mut seen) = (object.get2("scheduling", "tolerations"), BTreeSet::new());
+        validate_tolerations(&tolerations, errors);
+        for toleration in tolerations.items() {
+            if !seen.insert(["key", "operator", "value", "effect"].map(|name| toleration.get(name).text())) {
+                toleration.duplicate(errors);
+            }
+        }
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let labels = FieldRef::root(new).get2("scheduling", "nodeSelector").entries();
+        labels
+            .iter()
+            .filter_map(|(key, _)| Some(format!("scheduling.nodeSelector: {}", deprecation_notice(key)?)))
+            .collect()
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {

@@ -17,6 +17,7 @@ pub(super) const KIND: BuiltinKind = BuiltinKind::new::<PodDisruptionBudget>(|ki
     kind.generation(true)
         .name_rule(NameRule::PathSegment)
         .unconditional_update(false)
+        .plain_finalizers()
         .strategy(PodDisruptionBudgetStrategy)
 });
 

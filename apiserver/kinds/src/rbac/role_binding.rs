@@ -2,7 +2,7 @@
 //!
 //! The upstream counterparts are `pkg/registry/rbac/rolebinding` and `pkg/registry/rbac/clusterrolebinding`.
 
-use apimachinery::{FieldError, FieldErrors, names};
+use apimachinery::{FieldErrors, names};
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use serde_json::{Value, json};
 
@@ -44,9 +44,9 @@ impl Strategy for RoleBindingStrategy {
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let role = object.get("roleRef");
-        validate_supported(&role.get("apiGroup"), &[GROUP], errors);
+        role.get("apiGroup").supported(errors, &[GROUP]);
         let kinds: &[&str] = if self.namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
-        validate_supported(&role.get("kind"), kinds, errors);
+        role.get("kind").supported(errors, kinds);
         role.get("name").require_name(errors, names::path_segment_name);
         for subject in object.get("subjects").items() {
             let name = subject.get("name");
@@ -55,14 +55,14 @@ impl Strategy for RoleBindingStrategy {
                 "ServiceAccount" => {
                     name.check_name(errors, names::dns1123_subdomain);
                     if !subject.get("apiGroup").is_zero() {
-                        validate_supported(&subject.get("apiGroup"), &[""], errors);
+                        subject.get("apiGroup").supported(errors, &[""]);
                     }
                     if !self.namespaced && subject.get("namespace").is_zero() {
                         subject.get("namespace").required(errors, "");
                     }
                 }
-                "User" | "Group" => validate_supported(&subject.get("apiGroup"), &[GROUP], errors),
-                _ => validate_supported(&subject.get("kind"), &["ServiceAccount", "User", "Group"], errors),
+                "User" | "Group" => subject.get("apiGroup").supported(errors, &[GROUP]),
+                _ => subject.get("kind").supported(errors, &["ServiceAccount", "User", "Group"]),
             }
         }
     }
@@ -106,12 +106,5 @@ impl Strategy for RoleBindingStrategy {
             json!(subjects("Group")),
             json!(subjects("ServiceAccount")),
         ]
-    }
-}
-
-/// Requires one of the `allowed` values. Unlike `FieldRef::one_of`, also checks an empty value.
-fn validate_supported(field: &FieldRef<'_>, allowed: &[&str], errors: &mut FieldErrors) {
-    if !allowed.contains(&field.text()) {
-        errors.push(FieldError::not_supported(&field.path, field.text(), allowed));
     }
 }

@@ -6,7 +6,9 @@ use k8s_openapi::api::resource::v1::DeviceClass;
 use serde_json::Value;
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::resource_list::is_extended;
 use crate::field_ref::FieldRef;
+use crate::resource::devices::{ITEMS_MAX, bounded, validate_configuration, validate_selectors};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
@@ -20,7 +22,15 @@ struct DeviceClassStrategy;
 
 impl Strategy for DeviceClassStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        validate_device_selectors(&object.get2("spec", "selectors"), errors);
+        let spec = object.get("spec");
+        validate_selectors(&spec.get("selectors"), errors);
+        for configuration in bounded(&spec.get("config"), ITEMS_MAX, errors) {
+            validate_configuration(&configuration, errors);
+        }
+        let name = spec.get("extendedResourceName");
+        if !name.is_absent() && !is_extended(name.text()) {
+            name.invalid(errors, "must be a valid extended resource name");
+        }
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -29,16 +39,5 @@ impl Strategy for DeviceClassStrategy {
 
     fn cells(&self, row: &Row<'_>) -> Vec<Value> {
         vec![row.name(), row.age()]
-    }
-}
-
-/// Requires a CEL expression in every device selector.
-pub(crate) fn validate_device_selectors(selectors: &FieldRef<'_>, errors: &mut FieldErrors) {
-    for selector in selectors.items() {
-        if selector.get("cel").is_absent() {
-            selector.get("cel").required(errors, "");
-        } else {
-            selector.get2("cel", "expression").require(errors);
-        }
     }
 }

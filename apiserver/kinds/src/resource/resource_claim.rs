@@ -11,9 +11,16 @@ use serde_json::{Value, json};
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, field, set_if_zero};
-use crate::resource::device_class::validate_device_selectors;
+use crate::resource::devices::{
+    ITEMS_MAX, TAINT_EFFECTS, attribute_name, bounded, unique, validate_configuration, validate_pool_name,
+    validate_selectors,
+};
+use crate::storage::names::validate_driver_name;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
+
+const ALTERNATIVES_MAX: usize = 8;
+const CONSUMERS_MAX: usize = 256;
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceClaim>(|kind| {
     kind.not_enforced("dynamic resource allocation is not implemented").strategy(ResourceClaimStrategy)
@@ -26,8 +33,35 @@ impl Strategy for ResourceClaimStrategy {
         set_device_request_defaults(type_name, fields);
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        validate_device_claim(&object.get2("spec", "devices"), errors);
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        // The spec is immutable.
+        if old.is_none() {
+            validate_device_claim(&object.get2("spec", "devices"), errors);
+        }
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        let (consumers, allocation) = (new.get2("status", "reservedFor"), new.get2("status", "allocation"));
+        for consumer in unique(&consumers, CONSUMERS_MAX, "uid", errors) {
+            for name in ["resource", "name", "uid"] {
+                consumer.get(name).require(errors);
+            }
+        }
+        if allocation.is_absent() {
+            if !consumers.is_empty() {
+                consumers.forbidden(errors, "may not be specified when `allocated` is not set");
+            }
+        } else if !old.get2("status", "allocation").is_absent() {
+            allocation.require_unchanged(&old.get2("status", "allocation"), errors);
+        } else {
+            let requests = request_names(&new.get2("spec", "devices"));
+            for result in bounded(&allocation.get2("devices", "results"), ITEMS_MAX, errors) {
+                validate_request_reference(&result.get("request"), &requests, errors);
+                validate_driver_name(&result.get("driver"), errors);
+                validate_pool_name(&result.get("pool"), errors);
+                result.get("device").valid_name(errors, names::dns1123_label);
+            }
+        }
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -63,13 +97,32 @@ pub(crate) fn set_device_request_defaults(type_name: &str, fields: &mut Fields) 
 
 /// Validates `devices` in the spec of a claim.
 pub(crate) fn validate_device_claim(devices: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let mut seen = BTreeSet::new();
-    for request in devices.get("requests").items() {
-        let name = request.get("name");
-        name.require_name(errors, names::dns1123_label);
-        if !name.is_zero() && !seen.insert(name.text()) {
-            errors.push(FieldError::duplicate(&request.path, name.text()));
+    let requests = request_names(devices);
+    let validate_references = |owner: &FieldRef<'_>, errors: &mut FieldErrors| {
+        for reference in bounded(&owner.get("requests"), ITEMS_MAX, errors) {
+            validate_request_reference(&reference, &requests, errors);
         }
+    };
+    for constraint in bounded(&devices.get("constraints"), ITEMS_MAX, errors) {
+        validate_references(&constraint, errors);
+        match ["matchAttribute", "distinctAttribute"]
+            .into_iter()
+            .map(|name| constraint.get(name))
+            .find(|name| !name.is_absent())
+        {
+            Some(name) if name.text().contains('/') => name.valid_name(errors, attribute_name),
+            Some(name) => name
+                .invalid(errors, "a fully qualified name must be a domain and a name separated by a slash"),
+            None => constraint
+                .required(errors, r#"exactly one of "matchAttribute" or "distinctAttribute" is required"#),
+        }
+    }
+    for configuration in bounded(&devices.get("config"), ITEMS_MAX, errors) {
+        validate_references(&configuration, errors);
+        validate_configuration(&configuration, errors);
+    }
+    for request in unique(&devices.get("requests"), ITEMS_MAX, "name", errors) {
+        request.get("name").valid_name(errors, names::dns1123_label);
         let (exactly, first) = (request.get("exactly"), request.get("firstAvailable"));
         match (exactly.is_absent(), first.len()) {
             (true, 0) => {
@@ -83,8 +136,8 @@ pub(crate) fn validate_device_claim(devices: &FieldRef<'_>, errors: &mut FieldEr
             }
             (false, 0) => validate_device_request(&exactly, errors),
             (true, _) => {
-                for part in first.items() {
-                    part.get("name").require_name(errors, names::dns1123_label);
+                for part in unique(&first, ALTERNATIVES_MAX, "name", errors) {
+                    part.get("name").valid_name(errors, names::dns1123_label);
                     validate_device_request(&part, errors);
                 }
             }
@@ -92,9 +145,45 @@ pub(crate) fn validate_device_claim(devices: &FieldRef<'_>, errors: &mut FieldEr
     }
 }
 
+/// Returns the names by which the requests of a claim and their alternatives are referred to.
+fn request_names(devices: &FieldRef<'_>) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for request in devices.get("requests").items().iter().take(ITEMS_MAX) {
+        let (name, alternatives) = (request.get("name").text(), request.get("firstAvailable").items());
+        all.extend(
+            alternatives
+                .iter()
+                .take(ALTERNATIVES_MAX)
+                .map(|part| format!("{name}/{}", part.get("name").text())),
+        );
+        all.insert(name.to_owned());
+    }
+    all
+}
+
+fn validate_request_reference(
+    reference: &FieldRef<'_>,
+    requests: &BTreeSet<String>,
+    errors: &mut FieldErrors,
+) {
+    if !requests.contains(reference.text()) {
+        reference.invalid(errors, "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'");
+    }
+}
+
 fn validate_device_request(request: &FieldRef<'_>, errors: &mut FieldErrors) {
     request.get("deviceClassName").require_name(errors, names::dns1123_subdomain);
-    validate_device_selectors(&request.get("selectors"), errors);
+    validate_selectors(&request.get("selectors"), errors);
+    for toleration in request.get("tolerations").items() {
+        let (operator, value) = (toleration.get("operator"), toleration.get("value"));
+        toleration.get("key").check_name(errors, names::qualified_name);
+        operator.one_of(errors, &["Equal", "Exists"]);
+        if operator.text() == "Exists" && !value.is_zero() {
+            value.invalid(errors, "must be empty for operator `Exists`");
+        }
+        value.check_name(errors, names::label_value);
+        toleration.get("effect").one_of(errors, TAINT_EFFECTS);
+    }
     request.get("allocationMode").one_of(errors, &["All", "ExactCount"]);
     let count = request.get("count");
     let requested = count.int().unwrap_or(0);

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
+use crate::generic::object_meta::validate_template_metadata;
 use crate::json::Fields;
 use crate::resource::resource_claim::{set_device_request_defaults, validate_device_claim};
 use crate::strategy::Strategy;
@@ -25,8 +26,13 @@ impl Strategy for ResourceClaimTemplateStrategy {
         set_device_request_defaults(type_name, fields);
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        // The spec is immutable.
+        if old.is_some() {
+            return;
+        }
         let spec = object.get("spec");
+        validate_template_metadata(&spec.get("metadata"), errors);
         validate_device_claim(&spec.get2("spec", "devices"), errors);
     }
 

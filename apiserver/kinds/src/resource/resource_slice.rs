@@ -1,17 +1,25 @@
 //! ResourceSlice: validation and printer columns. The upstream counterpart is
 //! `pkg/registry/resource/resourceslice`.
 
-use std::collections::BTreeSet;
-
 use apimachinery::{FieldError, FieldErrors, names};
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::scheduling::validate_node_selector;
 use crate::field_ref::FieldRef;
+use crate::resource::devices::{
+    ITEMS_MAX, TAINT_EFFECTS, attribute_name, bounded, unique, validate_pool_name,
+};
 use crate::selectable_field::SelectableField;
+use crate::storage::names::validate_driver_name;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
+
+const DEVICES_MAX: usize = 128;
+const TAINTS_MAX: usize = 16;
+const ATTRIBUTE_BYTES_MAX: usize = 64;
+const NODE_SELECTIONS: [&str; 3] = ["nodeName", "nodeSelector", "allNodes"];
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceSlice>(|kind| {
     kind.not_enforced("dynamic resource allocation is not implemented")
@@ -25,8 +33,11 @@ struct ResourceSliceStrategy;
 impl Strategy for ResourceSliceStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
-        spec.get("driver").require_name(errors, |name| names::dns1123_subdomain(&name.to_lowercase()));
-        spec.get2("pool", "name").require(errors);
+        validate_driver_name(&spec.get("driver"), errors);
+        validate_pool_name(&spec.get2("pool", "name"), errors);
+        if spec.get2("pool", "generation").int().is_some_and(i64::is_negative) {
+            spec.get2("pool", "generation").invalid(errors, "must be greater than or equal to zero");
+        }
         let count = spec.get2("pool", "resourceSliceCount");
         if count.int().unwrap_or(0) <= 0 {
             errors.push(FieldError::invalid(
@@ -35,21 +46,26 @@ impl Strategy for ResourceSliceStrategy {
                 "must be greater than zero",
             ));
         }
-        let node_selections = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
-        let given = node_selections.iter().filter(|name| !spec.get(name).is_zero()).count();
-        let detail =
-            "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-        match given {
-            0 => spec.required(errors, detail),
-            1 => {}
-            _ => spec.invalid(errors, &format!("{detail}, but multiple fields are set")),
+        validate_node_selection(&spec, &[&NODE_SELECTIONS[..], &["perDeviceNodeSelection"]].concat(), errors);
+        let terms = spec.get2("nodeSelector", "nodeSelectorTerms");
+        if !spec.get("nodeSelector").is_absent() && terms.len() != 1 {
+            terms.invalid(errors, "must have exactly one node selector term");
         }
-        let mut seen = BTreeSet::new();
-        for device in spec.get("devices").items() {
-            let name = device.get("name");
-            name.require_name(errors, names::dns1123_label);
-            if !name.is_zero() && !seen.insert(name.text()) {
-                errors.push(FieldError::duplicate(&device.path, name.text()));
+        if !spec.get("sharedCounters").is_absent() && !spec.get("devices").is_absent() {
+            errors.push(FieldError::invalid(
+                &spec.path,
+                "",
+                "only one of `sharedCounters` or `devices` is allowed",
+            ));
+        }
+        for device in unique(&spec.get("devices"), DEVICES_MAX, "name", errors) {
+            validate_device(&device, errors);
+            if spec.get("perDeviceNodeSelection").is_true() {
+                validate_node_selection(&device, &NODE_SELECTIONS, errors);
+            } else if NODE_SELECTIONS.iter().any(|name| !device.get(name).is_absent()) {
+                let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is \
+                              set to true in the ResourceSlice spec";
+                errors.push(FieldError::invalid(&device.path, Value::Null, detail));
             }
         }
     }
@@ -79,5 +95,58 @@ impl Strategy for ResourceSliceStrategy {
             json!(row.text(&["spec", "pool", "name"])),
             row.age(),
         ]
+    }
+}
+
+/// Requires exactly one of the `fields` by which a slice or a device selects its nodes.
+fn validate_node_selection(owner: &FieldRef<'_>, fields: &[&str], errors: &mut FieldErrors) {
+    let mut given = 0;
+    for field in fields.iter().map(|name| owner.get(name)) {
+        match field.value {
+            Value::Null => continue,
+            Value::Bool(false) => field.invalid(errors, "must be either unset or set to true"),
+            Value::String(name) if name.is_empty() => {
+                field.invalid(errors, "must be either unset or set to a non-empty string")
+            }
+            Value::String(_) => field.check_name(errors, names::dns1123_subdomain),
+            Value::Object(_) => validate_node_selector(&field, errors),
+            _ => {}
+        }
+        given += usize::from(!field.is_zero());
+    }
+    let detail = format!("exactly one of `{}` is required", fields.join("`, `"));
+    match given {
+        0 => owner.required(errors, &detail),
+        1 => {}
+        _ => owner.invalid(errors, &format!("{detail}, but multiple fields are set")),
+    }
+}
+
+fn validate_device(device: &FieldRef<'_>, errors: &mut FieldErrors) {
+    device.get("name").valid_name(errors, names::dns1123_label);
+    let (attributes, capacity) = (device.get("attributes").entries(), device.get("capacity").entries());
+    let count = attributes.len() + capacity.len();
+    if count > ITEMS_MAX {
+        errors.push(FieldError::invalid(
+            &device.path,
+            count,
+            format!("the total number of attributes and capacities must not exceed {ITEMS_MAX}"),
+        ));
+    }
+    for (name, entry) in attributes.iter().chain(&capacity) {
+        errors.push_invalid(&entry.path, name, attribute_name(name));
+    }
+    for (_, attribute) in &attributes {
+        if attribute.len() != 1 {
+            attribute.invalid(errors, "exactly one value must be specified");
+        }
+        for name in ["string", "version"] {
+            attribute.get(name).at_most_bytes(errors, ATTRIBUTE_BYTES_MAX);
+        }
+    }
+    for taint in bounded(&device.get("taints"), TAINTS_MAX, errors) {
+        taint.get("key").valid_name(errors, names::qualified_name);
+        taint.get("value").check_name(errors, names::label_value);
+        taint.get("effect").require_one_of(errors, TAINT_EFFECTS);
     }
 }

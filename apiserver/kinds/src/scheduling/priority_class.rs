@@ -25,7 +25,11 @@ impl Strategy for PriorityClassStrategy {
         set_if_absent(fields, "preemptionPolicy", "PreemptLowerPriority");
     }
 
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+        // Everything that is checked here is immutable.
+        if old.is_some() {
+            return;
+        }
         let (name, value) = (object.get2("metadata", "name"), object.get("value"));
         if name.text().starts_with("system-") {
             let known = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];

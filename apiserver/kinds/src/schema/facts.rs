@@ -16,6 +16,8 @@ pub(crate) struct FieldFacts {
     pub(crate) list_keys: Vec<&'static str>,
     pub(crate) list_atomic: bool,
     pub(crate) map_atomic: bool,
+
+    pub(crate) map_granular: bool,
     pub(crate) merge: Option<&'static str>,
     pub(crate) retain_keys: bool,
     pub(crate) default: Option<Value>,
@@ -54,6 +56,7 @@ impl FieldFacts {
                 Some(("list", keys)) => {
                     facts.list_keys = keys.trim_start_matches("map:").split(',').collect();
                 }
+                Some(("map", "granular")) => facts.map_granular = true,
                 Some(("map", kind)) => facts.map_atomic = kind == "atomic",
                 Some(("merge", key)) => facts.merge = Some(key),
                 Some(("default", json)) => facts.default = serde_json::from_str(json).ok(),

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::builtin_kind::BuiltinKind;
 use crate::core::pod::volume::validate_token_expiration;
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, set_if_absent, set_if_zero};
+use crate::json::{Fields, ensure_object, set_if_absent, set_if_zero};
 use crate::strategy::Strategy;
 use crate::table::format::join_strings;
 use crate::table::{Column, Row, format};
@@ -18,6 +18,7 @@ use crate::table::{Column, Row, format};
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSIDriver>(|kind| {
     kind.not_enforced("only attachRequired has an effect, and CSI volumes are not mounted")
         .generation(true)
+        .disabled_fields("spec", &["preventPodSchedulingIfMissing"])
         .unconditional_update(false)
         .strategy(CSIDriverStrategy)
 });
@@ -37,8 +38,30 @@ impl Strategy for CSIDriverStrategy {
         }
     }
 
+    fn prepare_for_create(&self, fields: &mut Fields) {
+        // Upstream counts only the updates of a CSIDriver.
+        ensure_object(fields, &["metadata"]).map(|metadata| metadata.remove("generation"));
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        let (spec, requests) = (&new["spec"], &new["spec"]["tokenRequests"]);
+        let is_new = !requests.is_null() && old.is_none_or(|old| old["spec"]["tokenRequests"] != *requests);
+        let warning = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set to true to \
+                       prevent possible logging of tokens in volume attributes";
+        Vec::from_iter((is_new && spec["serviceAccountTokenInSecrets"].is_null()).then(|| warning.to_owned()))
+    }
+
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
+        let (period, in_secrets) =
+            (spec.get("nodeAllocatableUpdatePeriodSeconds"), spec.get("serviceAccountTokenInSecrets"));
+        if period.int().is_some_and(|seconds| seconds < 10) {
+            period.invalid(errors, "must be greater than or equal to 10 seconds");
+        }
+        if !in_secrets.is_absent() && spec.get("tokenRequests").is_empty() {
+            in_secrets
+                .invalid(errors, "serviceAccountTokenInSecrets is set but no tokenRequests are specified");
+        }
         let mut audiences = BTreeSet::new();
         for request in spec.get("tokenRequests").items() {
             if !audiences.insert(request.get("audience").text()) {

@@ -2,14 +2,14 @@
 //!
 //! The upstream counterpart is `pkg/registry/storage/csistoragecapacity`.
 
-use apimachinery::FieldErrors;
+use apimachinery::{FieldErrors, names};
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
-use resources::Quantity;
+
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::node_labels::{deprecation_notice, expression_warnings};
 use crate::field_ref::FieldRef;
-use crate::storage::names::validate_subdomain;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
@@ -23,12 +23,17 @@ struct CSIStorageCapacityStrategy;
 
 impl Strategy for CSIStorageCapacityStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        validate_subdomain(&object.get("storageClassName"), errors);
+        object.get("storageClassName").valid_name(errors, names::dns1123_subdomain);
         object.get("nodeTopology").selector(errors);
-        let capacity = object.get("capacity");
-        if Quantity::from_value(capacity.value).is_some_and(|amount| amount.is_negative()) {
-            capacity.invalid(errors, "must be greater than or equal to 0");
-        }
+        object.get("capacity").non_negative(errors);
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let topology = FieldRef::root(new).get("nodeTopology");
+        let labels = topology.get("matchLabels").entries().into_iter().filter_map(|(key, _)| {
+            Some(format!("nodeTopology.matchLabels.{key}: {}", deprecation_notice(key)?))
+        });
+        expression_warnings(&topology).into_iter().chain(labels).collect()
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {

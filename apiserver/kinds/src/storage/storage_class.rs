@@ -9,9 +9,10 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::node_labels::deprecation_notice;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, set_if_absent, text};
-use crate::storage::names::validate_provisioner;
+use crate::storage::names::{validate_parameters, validate_provisioner};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
@@ -28,6 +29,7 @@ impl Strategy for StorageClassStrategy {
 
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         validate_provisioner(&object.get("provisioner"), errors);
+        validate_parameters(&object.get("parameters"), errors);
         object.get("reclaimPolicy").one_of(errors, &["Delete", "Retain"]);
         object.get("volumeBindingMode").given_one_of(errors, &["Immediate", "WaitForFirstConsumer"]);
         validate_topologies(&object.get("allowedTopologies"), errors);
@@ -37,6 +39,15 @@ impl Strategy for StorageClassStrategy {
         for name in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
             new.get(name).require_unchanged(&old.get(name), errors);
         }
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let terms = FieldRef::root(new).get("allowedTopologies").items();
+        let keys = terms
+            .iter()
+            .flat_map(|term| term.get("matchLabelExpressions").items())
+            .map(|item| item.get("key"));
+        keys.filter_map(|key| Some(format!("{}: {}", key.path, deprecation_notice(key.text())?))).collect()
     }
 
     fn columns(&self) -> Vec<Column> {

@@ -2,15 +2,15 @@
 //!
 //! The upstream counterpart is `pkg/registry/storage/volumeattachment`.
 
-use apimachinery::FieldErrors;
+use apimachinery::{FieldErrors, names};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::persistent_volume::set_volume_spec_defaults;
+use crate::core::persistent_volume::{set_volume_spec_defaults, validate_inline_volume_spec};
 use crate::field_ref::FieldRef;
 use crate::json::Fields;
-use crate::storage::names::{validate_driver_name, validate_subdomain};
+use crate::storage::names::{validate_driver_name, validate_map_size};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
@@ -28,7 +28,7 @@ impl Strategy for VolumeAttachmentStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
         validate_driver_name(&spec.get("attacher"), errors);
-        validate_subdomain(&spec.get("nodeName"), errors);
+        spec.get("nodeName").valid_name(errors, names::dns1123_subdomain);
         let source = spec.get("source");
         let (inline, volume) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
         let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
@@ -38,7 +38,17 @@ impl Strategy for VolumeAttachmentStrategy {
             (true, false) if volume.is_zero() => {
                 volume.required(errors, "must specify non empty persistentVolumeName");
             }
-            _ => {}
+            (true, false) => {}
+            (false, true) => validate_inline_volume_spec(&inline, errors),
+        }
+        volume.check_given_name(errors, names::dns1123_subdomain);
+    }
+
+    fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        validate_map_size(&new.get2("status", "attachmentMetadata"), errors);
+        for error in ["attachError", "detachError"].map(|name| new.get2("status", name)) {
+            error.get("message").at_most_bytes(errors, 1024);
+            error.get("errorCode").in_range(errors, 0, i32::MAX.into());
         }
     }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::builtin_kind::BuiltinKind;
 use crate::field_ref::FieldRef;
 use crate::json::semantic_eq;
-use crate::storage::names::validate_provisioner;
+use crate::storage::names::{validate_parameters, validate_provisioner};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
@@ -23,6 +23,7 @@ impl Strategy for VolumeAttributesClassStrategy {
     fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         validate_provisioner(&object.get("driverName"), errors);
         let parameters = object.get("parameters");
+        validate_parameters(&parameters, errors);
         if parameters.is_empty() {
             parameters.required(errors, "must contain at least one key/value pair");
         }

@@ -45,7 +45,8 @@ pub(super) fn bump_generation(object: &mut Value) {
     }
 }
 
-fn mark_as_deleting(object: &mut Value, now: Timestamp) {
+/// Marks an object as deleted now, without a grace period.
+pub(crate) fn mark_as_deleting(object: &mut Value, now: Timestamp) {
     let marked = object::deletion_timestamp(object).and_then(time::parse_time);
     if marked.is_none() {
         bump_generation(object);

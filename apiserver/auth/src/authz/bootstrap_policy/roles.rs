@@ -10,7 +10,10 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
     ),
     (
         "system:monitoring",
-        &["get | /healthz,/healthz/*,/livez,/livez/*,/metrics,/metrics/slis,/readyz,/readyz/*"],
+        &[
+            "get | /flagz,/healthz,/healthz/*,/livez,/livez/*,/metrics,/metrics/slis,/readyz,/readyz/*,/statusz",
+            "get | core | nodes/metrics",
+        ],
     ),
     (
         "system:basic-user",
@@ -45,7 +48,8 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
              networkpolicies,replicasets,replicasets/scale,replicationcontrollers/scale",
             "W | policy | poddisruptionbudgets",
             "W | networking.k8s.io | ingresses,networkpolicies",
-            "W | coordination.k8s.io | leases",
+            "RW | coordination.k8s.io | leases",
+            "W | events.k8s.io | events",
             "W | resource.k8s.io | resourceclaims,resourceclaimtemplates",
         ],
     ),
@@ -68,7 +72,7 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
              replicationcontrollers/scale",
             "R | policy | poddisruptionbudgets,poddisruptionbudgets/status",
             "R | networking.k8s.io | ingresses,ingresses/status,networkpolicies",
-            "R | coordination.k8s.io | leases",
+            "R | events.k8s.io | events",
             "R | resource.k8s.io | resourceclaims,resourceclaims/status,resourceclaimtemplates",
             // Upstream's metrics-server installs this rule as a separate aggregated role.
             "R | metrics.k8s.io | nodes,pods",
@@ -155,7 +159,12 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "get,list,patch,update,watch | core | persistentvolumeclaims",
         ],
     ),
-    ("system:service-account-issuer-discovery", &["get | /.well-known/openid-configuration,/openid/v1/jwks"]),
+    (
+        "system:service-account-issuer-discovery",
+        &[
+            "get | /.well-known/openid-configuration,/.well-known/openid-configuration/,/openid/v1/jwks,/openid/v1/jwks/",
+        ],
+    ),
     (
         "system:node-proxier",
         &[
@@ -171,7 +180,9 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
         &[
             EVENTS,
             "create | coordination.k8s.io | leases",
-            "get,update | coordination.k8s.io | leases | kube-scheduler",
+            "get,list,update,watch | coordination.k8s.io | leases | kube-scheduler",
+            "RW | coordination.k8s.io | leasecandidates",
+            "update | core | pods/finalizers",
             "R | core | nodes",
             "delete,get,list,watch | core | pods",
             "create | core | bindings,pods/binding",
@@ -189,8 +200,9 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "R | storage.k8s.io | csistoragecapacities",
             "R | storage.k8s.io | volumeattachments",
             "R | resource.k8s.io | deviceclasses,resourceslices",
-            "get,list,patch,update,watch | resource.k8s.io | resourceclaims",
-            "patch,update | resource.k8s.io | resourceclaims/status",
+            "create,delete,get,list,patch,update,watch | resource.k8s.io | resourceclaims",
+            "patch,update | resource.k8s.io | resourceclaims/binding",
+            "get,list,patch,update,watch | resource.k8s.io | resourceclaims/status",
         ],
     ),
     // All controllers write as one user, to which the fence applies. The first rule is no broader than the
@@ -306,6 +318,8 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
     ("xebec:cloud-controller", "xebec:cloud-controller", &["user:system:cloud-controller-manager"]),
 ];
 
+const LEADER_ELECTION: &str = "create,get,list,update,watch | coordination.k8s.io | leasecandidates,leases";
+
 pub(super) const NAMESPACED_ROLES: &[(&str, Role)] = &[
     (
         "kube-system",
@@ -317,20 +331,8 @@ pub(super) const NAMESPACED_ROLES: &[(&str, Role)] = &[
     ("kube-system", ("system:controller:bootstrap-signer", &["R | core | secrets"])),
     ("kube-system", ("system:controller:cloud-provider", &["create,get,list,watch | core | configmaps"])),
     ("kube-system", ("system:controller:token-cleaner", &["delete,get,list,watch | core | secrets", EVENTS])),
-    (
-        "kube-system",
-        (
-            "system::leader-locking-kube-controller-manager",
-            &["watch | core | configmaps", "get,update | core | configmaps | kube-controller-manager"],
-        ),
-    ),
-    (
-        "kube-system",
-        (
-            "system::leader-locking-kube-scheduler",
-            &["watch | core | configmaps", "get,update | core | configmaps | kube-scheduler"],
-        ),
-    ),
+    ("kube-system", ("system::leader-locking-kube-controller-manager", &[LEADER_ELECTION])),
+    ("kube-system", ("system::leader-locking-kube-scheduler", &[LEADER_ELECTION])),
     (
         "kube-public",
         (
@@ -354,7 +356,11 @@ pub(super) const ROLE_BINDINGS: &[(&str, Binding)] = &[
         (
             "system::leader-locking-kube-controller-manager",
             "system::leader-locking-kube-controller-manager",
-            &["user:system:kube-controller-manager", "account:kube-system/kube-controller-manager"],
+            &[
+                "user:system:kube-controller-manager",
+                "account:kube-system/kube-controller-manager",
+                "account:kube-system/leader-election-controller",
+            ],
         ),
     ),
     (

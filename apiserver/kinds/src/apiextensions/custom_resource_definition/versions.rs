@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use apimachinery::{FieldError, FieldErrors, names};
+use apimachinery::{FieldError, FieldErrors, Path, names};
 
 use super::schema;
 use crate::custom_resource::json_path::JsonPath;
@@ -23,20 +23,42 @@ pub(super) fn validate(versions: &FieldRef<'_>, errors: &mut FieldErrors) {
     if items.iter().filter(|version| version.get("storage").is_true()).count() != 1 {
         versions.invalid(errors, "must have exactly one version marked as storage version");
     }
+    if let Some(first) = items.first() {
+        first.get("name").with_path(Path::new("spec.version")).check_name(errors, names::dns1035_label);
+    }
+    for schema in distinct(&items, "schema", "validation") {
+        if !schema.get("openAPIV3Schema").is_absent() {
+            schema::validate(&schema.get("openAPIV3Schema"), errors);
+        }
+    }
+    for subresources in distinct(&items, "subresources", "subresources") {
+        validate_scale(&subresources.get("scale"), errors);
+    }
+    for column in distinct(&items, "additionalPrinterColumns", "additionalPrinterColumns")
+        .iter()
+        .flat_map(FieldRef::items)
+    {
+        validate_column(&column, errors);
+    }
     for version in items {
-        version.get("name").require_name(errors, names::dns1035_label);
+        version.get("name").valid_name(errors, names::dns1035_label);
         validate_deprecation_warning(&version, errors);
         let schema = version.get2("schema", "openAPIV3Schema");
         if schema.is_absent() {
             schema.required(errors, "");
-        } else {
-            schema::validate(&schema, errors);
-        }
-        validate_scale(&version.get2("subresources", "scale"), errors);
-        for column in version.get("additionalPrinterColumns").items() {
-            validate_column(&column, errors);
         }
         validate_selectable_fields(&version.get("selectableFields"), Structural(schema.value), errors);
+    }
+}
+
+/// Returns a field of every version. If all versions agree, upstream validates the field once, as `spec.<shared>`.
+fn distinct<'a>(versions: &[FieldRef<'a>], field: &str, shared: &str) -> Vec<FieldRef<'a>> {
+    let all: Vec<FieldRef<'a>> = versions.iter().map(|version| version.get(field)).collect();
+    match all.split_first() {
+        Some((first, others)) if others.iter().all(|other| other.value == first.value) => {
+            vec![first.with_path(Path::new("spec").child(shared))]
+        }
+        _ => all,
     }
 }
 
@@ -75,6 +97,7 @@ fn validate_scale(scale: &FieldRef<'_>, errors: &mut FieldErrors) {
 fn validate_column(column: &FieldRef<'_>, errors: &mut FieldErrors) {
     column.get("name").require(errors);
     let (column_type, format, path) = (column.get("type"), column.get("format"), column.get("jsonPath"));
+    let path = path.with_path(column.path.child("JSONPath"));
     let types = format!("must be one of {}", COLUMN_TYPES.join(","));
     if column_type.is_zero() {
         column_type.required(errors, &types);

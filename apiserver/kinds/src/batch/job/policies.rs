@@ -109,8 +109,11 @@ pub(crate) fn validate_success_policy(spec: &FieldRef<'_>, errors: &mut FieldErr
             if indexes.len() > INDEXES_BYTES_MAX {
                 errors.push(FieldError::too_long(&indexes.path, INDEXES_BYTES_MAX));
             }
-            match count_indexes(indexes.text(), completions) {
-                Ok(total) => index_count = Some(total),
+            index_count = Some(0);
+            match parse_indexes(indexes.text(), completions) {
+                Ok(intervals) => {
+                    index_count = Some(intervals.iter().map(|(first, last)| last - first + 1).sum())
+                }
                 Err(reason) => indexes.invalid(errors, &format!("error parsing succeededIndexes: {reason}")),
             }
         }
@@ -127,8 +130,8 @@ pub(crate) fn validate_success_policy(spec: &FieldRef<'_>, errors: &mut FieldErr
     }
 }
 
-/// Counts the indexes in a list such as `1,3-5`. They must be increasing and less than `completions`.
-fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
+/// Parses a list such as `1,3-5` into intervals. Indexes must be increasing and less than `completions`.
+pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
     let number = |text: &str| -> Result<i64, String> {
         let index =
             text.parse().map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
@@ -137,7 +140,7 @@ fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let out_of_order =
         |last: i64, next: i64| format!("non-increasing order, previous: {last}, current: {next}");
     let mut last = None;
-    let mut total = 0;
+    let mut intervals = Vec::new();
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let (first, end) = match part.split('-').collect::<Vec<_>>()[..] {
             [one] => (number(one)?, None),
@@ -156,10 +159,10 @@ fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
             return Err(out_of_order(last, first));
         }
         let end = end.unwrap_or(first);
-        total += end - first + 1;
+        intervals.push((first, end));
         last = Some(end);
     }
-    Ok(total)
+    Ok(intervals)
 }
 
 /// Validates `podReplacementPolicy`. A pod failure policy requires `Failed`, because it evaluates only failed

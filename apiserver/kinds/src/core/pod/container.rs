@@ -38,6 +38,14 @@ pub(crate) struct PodScope<'a> {
     pub(crate) has_host_users: bool,
 }
 
+/// Returns the init, regular and ephemeral containers of a pod spec.
+pub(crate) fn all_containers<'a>(spec: &FieldRef<'a>) -> Vec<FieldRef<'a>> {
+    ["initContainers", "containers", "ephemeralContainers"]
+        .into_iter()
+        .flat_map(|list| spec.get(list).items())
+        .collect()
+}
+
 /// Validates one container.
 pub(crate) fn validate_container(
     item: &FieldRef<'_>,
@@ -66,6 +74,14 @@ pub(crate) fn validate_container(
             }
         }
         ContainerType::Init => {
+            for policy in item.get("resizePolicy").items().iter().map(|policy| policy.get("restartPolicy")) {
+                if policy.text() == "RestartContainer" {
+                    policy.invalid(
+                        errors,
+                        "must not be set to 'RestartContainer' for non-sidecar initContainers",
+                    );
+                }
+            }
             for name in HOOKS_AND_PROBES {
                 if !item.get(name).is_absent() {
                     let detail = "may not be set for init containers without restartPolicy=Always";
@@ -282,12 +298,13 @@ fn validate_restart_rules(item: &FieldRef<'_>, errors: &mut FieldErrors) {
     policy.given_one_of(errors, &["Always", "Never", "OnFailure"]);
     rules.at_most(errors, RESTART_RULES_MAX);
     for rule in rules.items() {
-        rule.get("action").given_one_of(errors, &["Restart", "RestartAllContainers"]);
+        rule.get("action").supported(errors, &["Restart", "RestartAllContainers"]);
         let codes = rule.get("exitCodes");
         if codes.is_absent() {
             codes.required(errors, "must be specified");
+            continue;
         }
-        codes.get("operator").given_one_of(errors, &["In", "NotIn"]);
+        codes.get("operator").supported(errors, &["In", "NotIn"]);
         codes.get("values").at_most(errors, EXIT_CODES_MAX);
     }
 }

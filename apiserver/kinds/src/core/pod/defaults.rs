@@ -19,6 +19,10 @@ pub(crate) fn set_pod_defaults(fields: &mut Fields) {
             }
         }
     }
+    default_pod_level_huge_pages(spec);
+    if spec.get("terminationGracePeriodSeconds").and_then(Value::as_i64).is_some_and(i64::is_negative) {
+        spec.insert("terminationGracePeriodSeconds".into(), json!(1));
+    }
     // With pod-level limits, pod-level requests default to the aggregate container requests, or else to the
     // limit.
     if spec.get("resources").and_then(|resources| resources.get("limits")).is_some_and(|all| !is_zero(all)) {
@@ -45,6 +49,32 @@ pub(crate) fn set_pod_defaults(fields: &mut Fields) {
                     }
                 }
             }
+        }
+    }
+}
+
+/// The fields of a pod spec whose feature gates are off by default.
+pub(crate) const DISABLED_POD_FIELDS: &[&str] = &[
+    "containers.lifecycle?.stopSignal",
+    "initContainers.lifecycle?.stopSignal",
+    "ephemeralContainers.lifecycle?.stopSignal",
+    "volumes.projected.sources.clusterTrustBundle",
+    "volumes.projected.sources.podCertificate",
+    "schedulingGroup",
+];
+
+/// Defaults the pod-level limits of huge pages to the total of the containers.
+fn default_pod_level_huge_pages(spec: &mut Fields) {
+    let Some(requests) = spec.get("resources").filter(|all| !is_zero(all)).map(|all| all["requests"].clone())
+    else {
+        return;
+    };
+    let totals = containers_total(&JsonPodSpec(&Value::Object(spec.clone())), Section::Limits);
+    for (name, amount) in
+        totals.iter().filter(|(name, _)| name.starts_with("hugepages-") && requests[name.as_str()].is_null())
+    {
+        if let Some(limits) = ensure_object(spec, &["resources", "limits"]) {
+            set_if_absent(limits, name, amount.to_string());
         }
     }
 }

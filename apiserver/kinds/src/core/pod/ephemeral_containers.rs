@@ -3,7 +3,7 @@
 use apimachinery::{FieldError, FieldErrors, Path};
 use serde_json::Value;
 
-use crate::core::pod::update::is_mirror_pod;
+use crate::core::pod::annotations::is_mirror_pod;
 use crate::core::pod::validation::validate_pod;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_all_except;

@@ -5,7 +5,7 @@ use resources::QosClass;
 use resources::json::JsonPodSpec;
 use serde_json::Value;
 
-use crate::core::pod::update::is_mirror_pod;
+use crate::core::pod::annotations::is_mirror_pod;
 use crate::core::pod::validation::validate_pod;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_all_except;
@@ -42,7 +42,7 @@ pub(crate) fn prepare_resize(new: &mut Value, old: &Value) {
     }
 }
 
-/// Allows only the CPU and memory of regular and sidecar containers to change, within the Pod's QoS class.
+/// Allows only the CPU and memory of containers to change, within the Pod's QoS class.
 pub(crate) fn validate_resize(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let is_windows = old.get("spec").get2("os", "name").text() == "windows";
     let unsupported = [(is_mirror_pod(old), "static"), (is_windows, "windows")];
@@ -81,25 +81,41 @@ pub(crate) fn validate_resize(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
         for (index, (item, previous)) in
             after.get(list).items().iter().zip(before.get(list).items()).enumerate()
         {
-            let sidecar = previous.get("restartPolicy").text() == "Always";
-            let detail = match (list, sidecar) {
-                ("containers", _) => ONLY_CPU_AND_MEMORY,
-                (_, true) => "only cpu and memory resources for sidecar containers are mutable",
-                // A regular init container exits before the other containers start.
-                (_, false) => "resources for non-sidecar init containers are immutable",
-            };
+            validate_resources_not_removed(
+                &item.get("resources"),
+                &previous.get("resources"),
+                "resource",
+                errors,
+            );
             let masked = &mut masked[list][index];
-            if list == "containers" || sidecar {
-                validate_resources_not_removed(
-                    &item.get("resources"),
-                    &previous.get("resources"),
-                    "resource",
-                    errors,
-                );
-                mask_cpu_and_memory(masked, previous.value);
+            mask_cpu_and_memory(masked, previous.value);
+            // Upstream treats the resize policy like the resources that may not change.
+            let is_mutable = semantic_eq(masked, previous.value);
+            if list == "containers" {
+                if !is_mutable {
+                    after.forbidden(errors, ONLY_CPU_AND_MEMORY);
+                }
+                continue;
             }
-            if !semantic_eq(masked, previous.value) {
-                after.forbidden(errors, detail);
+            if !is_mutable {
+                item.forbidden(
+                    errors,
+                    "only cpu and memory resources for init or sidecar containers are mutable",
+                );
+            }
+            let needs_restart = item
+                .get("resizePolicy")
+                .items()
+                .iter()
+                .any(|policy| policy.get("restartPolicy").text() == "RestartContainer");
+            if needs_restart
+                && item.get("restartPolicy").text() != "Always"
+                && !semantic_eq(item.value, previous.value)
+            {
+                item.forbidden(
+                    errors,
+                    "non-sidecar init containers with a resize policy of RestartContainer cannot be resized",
+                );
             }
         }
     }

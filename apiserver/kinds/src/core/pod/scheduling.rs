@@ -136,15 +136,18 @@ fn validate_label_keys(term: &FieldRef<'_>, errors: &mut FieldErrors) {
         }
     }
     // The requirement that a key is merged into may be the selector's only use of it.
-    let mut uses: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut used: BTreeSet<&str> =
+        selector.get("matchLabels").entries().into_iter().map(|(key, _)| key).collect();
     let expressions = selector.get("matchExpressions").items();
-    let keys = expressions.iter().map(|expression| expression.get("key").text());
-    for key in keys.chain(selector.get("matchLabels").entries().into_iter().map(|(key, _)| key)) {
-        *uses.entry(key).or_default() += 1;
-    }
+    let reused: BTreeSet<&str> = expressions
+        .iter()
+        .map(|expression| expression.get("key").text())
+        .filter(|key| !used.insert(key))
+        .collect();
+    let last: BTreeMap<&str, usize> = matching.items().iter().map(FieldRef::text).zip(0..).collect();
     let differing: BTreeSet<&str> = differing.items().iter().map(FieldRef::text).collect();
     for (index, key) in matching.items().iter().enumerate() {
-        if uses.get(key.text()) > Some(&1) {
+        if reused.contains(key.text()) && last.get(key.text()) == Some(&index) {
             key.with_path(term.path.index(index))
                 .invalid(errors, "exists in both matchLabelKeys and labelSelector");
         }

@@ -166,7 +166,7 @@ fn validate_sysctls(spec: &FieldRef<'_>, sysctls: &FieldRef<'_>, errors: &mut Fi
             ("hostIPC", &["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."][..]),
         ] {
             if spec.get(field).is_true() && under(roots) {
-                name.invalid(errors, &format!("may not be set with '{field}' set to true"));
+                name.invalid(errors, &format!("may not be specified when '{field}' is true"));
             }
         }
     }

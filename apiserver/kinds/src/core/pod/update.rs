@@ -1,13 +1,11 @@
-//! Validation of Pod updates and status updates.
-//!
-//! The upstream counterparts are `ValidatePodUpdate` and `ValidatePodStatusUpdate` in
-//! `pkg/apis/core/validation`.
+//! Validation of Pod updates. The upstream counterpart is `ValidatePodUpdate` in `pkg/apis/core/validation`.
 
 use std::collections::HashSet;
 
-use apimachinery::{FieldError, FieldErrors, names};
+use apimachinery::FieldErrors;
 use serde_json::Value;
 
+use crate::core::pod::annotations::validate_annotations_update;
 use crate::core::pod::scheduling::{REQUIRED, validate_tolerations};
 use crate::field_ref::FieldRef;
 use crate::json::{list, semantic_eq};
@@ -17,12 +15,9 @@ const UPDATABLE_FIELDS: &str = "`spec.containers[*].image`,`spec.initContainers[
     (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it \
     to be set to 1 if it was previously negative)";
 
-/// The annotation that marks the mirror pod of a static pod.
-const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
-
 /// Rejects changes to immutable fields of a Pod.
 pub(crate) fn validate_pod_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
-    validate_mirror_annotation_update(new, old, errors);
+    validate_annotations_update(new, old, errors);
     let (after, before) = (new.get("spec"), old.get("spec"));
     for list in ["containers", "initContainers"] {
         let (after, before) = (after.get(list), before.get(list));
@@ -82,15 +77,6 @@ fn validate_gated_node_selection(after: &FieldRef<'_>, before: &FieldRef<'_>, er
         if !extends("matchExpressions") || !extends("matchFields") || (old.is_empty() && !term.is_empty()) {
             term.invalid(errors, "only additions are allowed (no mutations or deletions)");
         }
-    }
-}
-
-/// Requires valid addresses, at most one of each IP family.
-fn validate_dual_stack(ips: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let parsed = ips.items().into_iter().filter_map(|item| item.get("ip").with_path(item.path).ip(errors));
-    let families: HashSet<bool> = parsed.map(|ip| ip.is_ipv4()).collect();
-    if ips.len() > 1 && families.len() != ips.len() {
-        ips.invalid(errors, "may specify no more than one IP for each IP family");
     }
 }
 
@@ -168,64 +154,4 @@ fn changed_fields(after: &Value, before: &Value) -> Vec<String> {
         .filter(|name| !semantic_eq(&of(after, name), &of(before, name)))
         .map(|name| format!("spec.{name}"))
         .collect()
-}
-
-/// Validates a status update.
-pub(crate) fn validate_pod_status_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
-    validate_mirror_annotation_update(new, old, errors);
-    let (status, before) = (new.get("status"), old.get("status"));
-    let nominated = status.get("nominatedNodeName");
-    if new.get2("spec", "nodeName").is_zero() {
-        nominated.check_name(errors, names::dns1123_subdomain);
-    }
-    let conditions = status.get("conditions").items();
-    for generation in conditions.iter().chain([&status]).map(|owner| owner.get("observedGeneration")) {
-        if generation.int().is_some_and(|generation| generation < 0) {
-            generation.invalid(errors, "must be a non-negative integer");
-        }
-    }
-    for condition in &conditions {
-        let path = condition.path.child("Type");
-        condition.get("type").with_path(path).check_given_name(errors, names::qualified_name);
-    }
-    if !before.get("qosClass").is_absent() {
-        status.get("qosClass").require_unchanged(&before.get("qosClass"), errors);
-    }
-    for name in
-        ["podIPs", "hostIPs"].into_iter().filter(|name| status.get(name).value != before.get(name).value)
-    {
-        validate_dual_stack(&status.get(name), errors);
-    }
-    if let Some(first) = status.get("hostIPs").items().first()
-        && first.get("ip").text() != status.get("hostIP").text()
-    {
-        first.get("ip").invalid(errors, "must be equal to `hostIP`");
-    }
-    if new.get2("spec", "restartPolicy").text() == "Always" {
-        let (after, before) = (new.get2("status", "phase"), old.get2("status", "phase"));
-        let is_terminal = |phase: &str| matches!(phase, "Succeeded" | "Failed");
-        if is_terminal(before.text()) && !is_terminal(after.text()) {
-            errors.push(FieldError::forbidden(
-                &after.path,
-                format!("may not be transitioned from {} to {}", before.text(), after.text()),
-            ));
-        }
-    }
-}
-
-/// Rejects changes to the mirror pod annotation, because the kubelet neither runs nor evicts mirror pods.
-fn validate_mirror_annotation_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let (after, before) = (new.get2("metadata", "annotations"), old.get2("metadata", "annotations"));
-    if after.get(MIRROR_ANNOTATION).value != before.get(MIRROR_ANNOTATION).value {
-        let change = if is_mirror_pod(old) { "remove or update" } else { "add" };
-        errors.push(FieldError::forbidden(
-            &after.path.key(MIRROR_ANNOTATION),
-            format!("may not {change} mirror pod annotation"),
-        ));
-    }
-}
-
-/// Returns whether the Pod mirrors a static pod.
-pub(crate) fn is_mirror_pod(pod: &FieldRef<'_>) -> bool {
-    !pod.get2("metadata", "annotations").get(MIRROR_ANNOTATION).is_absent()
 }

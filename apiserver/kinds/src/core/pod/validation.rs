@@ -7,10 +7,12 @@ use apimachinery::{FieldError, FieldErrors, names};
 use resources::json::JsonPodSpec;
 use resources::pod::containers_total;
 use resources::{Quantity, Section};
+use serde_json::Value;
 
+use crate::core::pod::annotations::{is_mirror_pod, validate_pod_annotations, validate_profiles_match};
 use crate::core::pod::container::{
-    ContainerType, PodScope, validate_container, validate_resize_policy, validate_unique_host_ports,
-    validate_unique_name,
+    ContainerType, PodScope, all_containers, validate_container, validate_resize_policy,
+    validate_unique_host_ports, validate_unique_name,
 };
 use crate::core::pod::probe::validate_sleep_actions;
 use crate::core::pod::scheduling::{
@@ -19,7 +21,8 @@ use crate::core::pod::scheduling::{
 use crate::core::pod::security_context::{
     validate_os, validate_pod_security_context, validate_user_namespace,
 };
-use crate::core::pod::volume::{declared_volumes, validate_volumes};
+use crate::core::pod::volume::{declared_volumes, validate_pod_volumes, validate_volumes};
+use crate::core::pod::windows::validate_windows_options;
 use crate::core::resource_list::{
     validate_amount, validate_container_resource_name, validate_pod_resource_name, validate_requirements,
 };
@@ -27,15 +30,23 @@ use crate::field_ref::FieldRef;
 use crate::generic::object_meta;
 use crate::json::{list, text};
 
-const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const HOSTNAME_BYTES_MAX: usize = 64;
 
 /// Validates the spec of a Pod.
 pub(crate) fn validate_pod(object: &FieldRef<'_>, is_create: bool, errors: &mut FieldErrors) {
     let pod_spec = object.get("spec");
     validate_pod_spec(&pod_spec, true, errors);
+    validate_pod_volumes(object, errors);
+    if is_mirror_pod(object) && !pod_spec.get("resourceClaims").is_empty() {
+        errors.push(FieldError::forbidden(
+            &apimachinery::Path::root(),
+            "static pods do not support resource claims",
+        ));
+    }
     if is_create {
-        validate_deletion_cost(&object.get2("metadata", "annotations"), errors);
+        let annotations = object.get2("metadata", "annotations");
+        validate_pod_annotations(&annotations, &Value::Null, &pod_spec, errors);
+        validate_profiles_match(annotations.value, &pod_spec, errors);
         let ephemeral = pod_spec.get("ephemeralContainers");
         if !ephemeral.is_empty() {
             ephemeral.forbidden(errors, "cannot be set on create");
@@ -53,7 +64,8 @@ pub(crate) fn validate_pod_template(template: &FieldRef<'_>, errors: &mut FieldE
     let of_metadata = |name: &str| template.get2("metadata", name).with_path(template.path.child(name));
     of_metadata("labels").labels(errors);
     object_meta::validate_annotations(&of_metadata("annotations"), errors);
-    validate_deletion_cost(&of_metadata("annotations"), errors);
+    validate_pod_annotations(&of_metadata("annotations"), &Value::Null, &template.get("spec"), errors);
+    validate_profiles_match(of_metadata("annotations").value, &template.get("spec"), errors);
     validate_pod_spec(&template.get("spec"), false, errors);
     let ephemeral = template.get2("spec", "ephemeralContainers");
     if !ephemeral.is_empty() {
@@ -105,11 +117,13 @@ fn validate_pod_spec(spec: &FieldRef<'_>, is_pod: bool, errors: &mut FieldErrors
         let name = gate.get("conditionType");
         errors.push_invalid(&name.path, name.text(), names::qualified_name(name.text()));
     }
-    spec.get("preemptionPolicy").one_of(errors, &["PreemptLowerPriority", "Never"]);
+    if !spec.get("preemptionPolicy").is_absent() {
+        spec.get("preemptionPolicy").require_one_of(errors, &["PreemptLowerPriority", "Never"]);
+    }
     validate_topology_spread_constraints(&spec.get("topologySpreadConstraints"), errors);
     validate_affinity(&spec.get("affinity"), errors);
-    let containers =
-        ["initContainers", "containers", "ephemeralContainers"].map(|list| spec.get(list).items()).concat();
+    let containers = all_containers(spec);
+    validate_windows_options(spec, &containers, errors);
     if !scope.has_host_users {
         validate_user_namespace(spec, &containers, errors);
     }
@@ -195,15 +209,6 @@ fn validate_resource_claims<'a>(claims: &FieldRef<'a>, errors: &mut FieldErrors)
     seen
 }
 
-/// Requires the pod deletion cost to be a 32-bit integer without a plus sign or leading zeros.
-fn validate_deletion_cost(annotations: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let cost = annotations.get(DELETION_COST).with_path(annotations.path.key(DELETION_COST));
-    let is_padded = cost.text() != "0" && cost.text().starts_with(['+', '0']);
-    if !cost.is_absent() && (is_padded || cost.text().parse::<i32>().is_err()) {
-        cost.invalid(errors, "must be a 32bit integer");
-    }
-}
-
 fn validate_containers(spec: &FieldRef<'_>, scope: &PodScope<'_>, errors: &mut FieldErrors) {
     let regular = spec.get("containers");
     if regular.is_empty() {
@@ -249,18 +254,26 @@ fn validate_pod_level_resources(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if pod_level.is_absent() {
         return;
     }
-    let totals = containers_total(&JsonPodSpec(spec.value), Section::Requests);
+    if spec.get2("os", "name").text() == "windows" {
+        return pod_level.forbidden(errors, "may not be set for a windows pod");
+    }
     validate_requirements(&pod_level, validate_pod_resource_name, errors);
     if !pod_level.get("claims").is_empty() {
         pod_level.get("claims").forbidden(errors, "claims may not be set for Resources at pod-level");
     }
-    for (name, request) in pod_level.get("requests").entries() {
-        if let (Some(pod_request), Some(needed)) =
-            (Quantity::from_value(request.value), totals.get(name).copied())
-            && needed > pod_request
-        {
-            let detail = format!("must be greater than or equal to aggregate container requests of {needed}");
-            request.invalid(errors, &detail);
+    for (section, field) in [(Section::Requests, "requests"), (Section::Limits, "limits")] {
+        let totals = containers_total(&JsonPodSpec(spec.value), section);
+        for (name, amount) in pod_level.get(field).entries() {
+            // Limits may be overcommitted, except those of huge pages.
+            if (field == "requests" || name.starts_with("hugepages-"))
+                && let (Some(available), Some(needed)) = (amount.quantity(), totals.get(name).copied())
+                && needed > available
+            {
+                amount.invalid(
+                    errors,
+                    &format!("must be greater than or equal to aggregate container {field} of {needed}"),
+                );
+            }
         }
     }
     for (index, item) in spec.get("containers").items().iter().enumerate() {

@@ -2,8 +2,10 @@
 //! `pkg/apis/core/validation`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use apimachinery::{FieldError, FieldErrors, names};
+use regex::Regex;
 use resources::Quantity;
 
 use crate::core::persistent_volume_claim::validate_claim_spec;
@@ -14,7 +16,7 @@ use crate::core::pod::local_path::{
     validate_descending_path, validate_no_backsteps, validate_projected_path,
 };
 use crate::field_ref::FieldRef;
-use crate::generic::object_meta::validate_annotations;
+use crate::generic::object_meta::validate_template_metadata;
 use crate::storage::names::validate_driver_name;
 
 /// The volumes of a pod by name, each with the field that holds its source, such as `emptyDir`.
@@ -120,7 +122,8 @@ pub(crate) fn validate_volume_source(kind: &str, source: &FieldRef<'_>, errors: 
         "downwardAPI" => validate_downward_api(source, errors),
         "projected" => validate_projected(source, errors),
         "ephemeral" if !source.get("volumeClaimTemplate").is_absent() => {
-            validate_claim_template(&source.get("volumeClaimTemplate"), errors);
+            validate_template_metadata(&source.get2("volumeClaimTemplate", "metadata"), errors);
+            validate_claim_spec(&source.get2("volumeClaimTemplate", "spec"), errors);
         }
         "emptyDir" => {
             let limit = source.get("sizeLimit");
@@ -137,24 +140,111 @@ pub(crate) fn validate_volume_source(kind: &str, source: &FieldRef<'_>, errors: 
         "gitRepo" => {
             validate_descending_path(source.get("directory").text(), &source.path.child("directory"), errors);
         }
-        "flocker" if source.is_empty() => {
-            source.required(errors, "one of datasetName and datasetUUID is required")
+        "flocker" => validate_flocker(source, errors),
+        "azureDisk" => validate_azure_disk(source, errors),
+        "glusterfs" => source.get("endpointsNamespace").check_given_name(errors, names::dns1123_label),
+        "azureFile" if source.get("secretNamespace").value == "" => {
+            source.get("secretNamespace").required(errors, "")
+        }
+        "quobyte" => {
+            let registry = source.get("registry");
+            if !registry.is_zero() && !registry.text().split(',').all(|address| address.contains(':')) {
+                registry.invalid(errors, "must be a host:port pair or multiple pairs separated by commas");
+            }
+        }
+        "flexVolume" => {
+            for (key, option) in source.get("options").entries() {
+                let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
+                if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
+                    errors.push(FieldError::invalid(
+                        &option.path,
+                        key,
+                        "kubernetes.io and k8s.io namespaces are reserved",
+                    ));
+                }
+            }
+        }
+        "storageos" => {
+            source.get("volumeName").check_name(errors, names::dns1123_label);
+            source.get("volumeNamespace").check_name(errors, names::dns1123_label);
         }
         _ => {}
+    }
+    if matches!(kind, "cinder" | "storageos") && !source.get("secretRef").is_absent() {
+        source.get2("secretRef", "name").require(errors);
     }
     validate_file_mode(&source.get("defaultMode"), errors);
 }
 
-fn validate_claim_template(template: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let metadata = template.get("metadata");
-    for (name, _) in metadata.entries() {
-        match name {
-            "labels" => metadata.get(name).labels(errors),
-            "annotations" => validate_annotations(&metadata.get(name), errors),
-            _ => metadata.get(name).forbidden(errors, "cannot be set"),
+/// Validates the volumes of a Pod against its name and service account, which a template may leave open.
+pub(crate) fn validate_pod_volumes(pod: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (pod_name, volumes) = (pod.get2("metadata", "name").text(), pod.get2("spec", "volumes").items());
+    let pod_name = &pod_name[..pod_name.floor_char_boundary(names::DNS_SUBDOMAIN_MAX + 1)];
+    let mut created = BTreeSet::new();
+    for name in
+        volumes.iter().filter(|volume| !volume.get("ephemeral").is_absent()).map(|volume| volume.get("name"))
+    {
+        let claim = format!("{pod_name}-{}", name.text());
+        for reason in
+            names::dns1123_subdomain(&claim).iter().filter(|_| !pod_name.is_empty() && !name.is_zero())
+        {
+            name.invalid(errors, &format!("PVC name {claim:?}: {reason}"));
+        }
+        created.insert(claim);
+    }
+    for volume in &volumes {
+        let claim = volume.get2("persistentVolumeClaim", "claimName");
+        if created.contains(claim.text()) {
+            claim.invalid(errors, "must not reference a PVC that gets created for an ephemeral volume");
+        }
+        if pod.get2("spec", "serviceAccountName").is_zero() {
+            let sources = volume.get2("projected", "sources").items();
+            for token in sources
+                .iter()
+                .map(|source| source.get("serviceAccountToken"))
+                .filter(|token| !token.is_absent())
+            {
+                token.forbidden(errors, "must not be specified when serviceAccountName is not set");
+            }
         }
     }
-    validate_claim_spec(&template.get("spec"), errors);
+}
+
+fn validate_azure_disk(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    source.get("cachingMode").given_one_of(errors, &["None", "ReadOnly", "ReadWrite"]);
+    source.get("kind").given_one_of(errors, &["Dedicated", "Managed", "Shared"]);
+    let (prefix, form) = match source.get("kind").text() {
+        "Managed" => (
+            "/subscriptions/",
+            "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}",
+        ),
+        _ => ("https://", "https://{account-name}.blob.windows.net/{container-name}/{disk-name}.vhd"),
+    };
+    if !source.get("diskURI").text().starts_with(prefix) {
+        source.get("diskURI").supported(errors, &[form]);
+    }
+}
+
+fn validate_flocker(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let name = source.get("datasetName");
+    match (name.is_zero(), source.get("datasetUUID").is_zero()) {
+        (true, true) => source.required(errors, "one of datasetName and datasetUUID is required"),
+        (false, false) => {
+            source.invalid(errors, "datasetName and datasetUUID can not be specified simultaneously")
+        }
+        _ => {}
+    }
+    if name.text().contains('/') {
+        name.invalid(errors, "must not contain '/'");
+    }
+}
+
+/// Returns whether an iSCSI name has the form that its prefix announces.
+fn is_iscsi_name(name: &str) -> bool {
+    static FORMS: LazyLock<Regex> = LazyLock::new(|| {
+        Regex::new(r"iqn\.[0-9]{4}-[0-9]{2}\.[-.[:alnum:]]+:[^,;*&$|[:space:]]+$|^eui.[[:alnum:]]{16}$|^naa.[[:alnum:]]{32}$").expect("invariant: a valid pattern")
+    });
+    FORMS.is_match(name)
 }
 
 fn validate_iscsi(source: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -162,6 +252,8 @@ fn validate_iscsi(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in [source.get("iqn"), initiator].iter().filter(|name| !name.is_zero()) {
         if !["iqn", "eui", "naa"].iter().any(|format| name.text().starts_with(format)) {
             name.invalid(errors, "must be valid format starting with iqn, eui, or naa");
+        } else if !is_iscsi_name(name.text()) {
+            name.invalid(errors, "must be valid format");
         }
     }
     source.get("lun").in_range(errors, 0, 255);

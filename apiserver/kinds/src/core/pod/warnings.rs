@@ -7,25 +7,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::status::quote;
 use apimachinery::{Path, names};
-use resources::Quantity;
+
 use serde_json::Value;
 
+use crate::core::address::non_canonical_warning;
+use crate::core::node_labels::{deprecation_notice, expression_warnings, label_key_warning};
+use crate::core::pod::annotations::annotation_warnings;
 use crate::core::pod::scheduling::{PREFERRED, REQUIRED};
+use crate::core::pod::volume_warnings::volume_warnings;
+use crate::core::resource_list::fractional_bytes_warning;
+use crate::field_ref::FieldRef;
 use crate::json::{at, entries, int, list, text};
 
-/// Deprecated node labels, each with the release that deprecated it and its replacement.
-const DEPRECATED_NODE_LABELS: [(&str, &str, &str); 5] = [
-    ("beta.kubernetes.io/arch", "v1.14", "kubernetes.io/arch"),
-    ("beta.kubernetes.io/os", "v1.14", "kubernetes.io/os"),
-    ("beta.kubernetes.io/instance-type", "v1.17", "node.kubernetes.io/instance-type"),
-    ("failure-domain.beta.kubernetes.io/region", "v1.17", "topology.kubernetes.io/region"),
-    ("failure-domain.beta.kubernetes.io/zone", "v1.17", "topology.kubernetes.io/zone"),
-];
+/// The number of earlier ports with the same number that a port is compared with.
+const COMPARED_PORTS_MAX: usize = 4;
 
 /// Returns the warnings for a new Pod.
 pub(crate) fn pod_warnings(pod: &Value) -> Vec<String> {
     let mut warnings = Vec::from_iter(name_warning(pod, "the Pod's hostname"));
-    check_pod_spec(at(pod, &["spec"]), &Path::new("spec"), &mut warnings);
+    check_pod(&FieldRef::root(pod), &mut warnings);
     warnings
 }
 
@@ -35,8 +35,10 @@ pub(crate) fn pod_warnings(pod: &Value) -> Vec<String> {
 pub(crate) fn template_warnings(template: &[&str], new: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = Vec::new();
     if old.is_none_or(|old| template.first().is_some_and(|field| new.get(field) != old.get(field))) {
-        let path = Path::new(&template.join(".")).child("spec");
-        check_pod_spec(at(at(new, template), &["spec"]), &path, &mut warnings);
+        check_pod(
+            &FieldRef { value: at(new, template), path: Path::new(&template.join(".")) },
+            &mut warnings,
+        );
     }
     warnings
 }
@@ -59,6 +61,31 @@ fn name_warning(object: &Value, usage: &str) -> Option<String> {
     })
 }
 
+/// Checks a Pod or a pod template.
+fn check_pod(owner: &FieldRef<'_>, warnings: &mut Vec<String>) {
+    let spec = owner.get("spec");
+    check_pod_spec(spec.value, &spec.path, warnings);
+    warnings.extend(annotation_warnings(owner));
+    warnings.extend(spec.get("volumes").items().iter().flat_map(volume_warnings));
+    for name in
+        spec.get("imagePullSecrets").items().iter().map(|secret| secret.get("name")).filter(FieldRef::is_zero)
+    {
+        warnings.push(format!("{}: invalid empty name \"\"", name.path));
+    }
+    check_fractional_bytes(&spec.get("overhead"), warnings);
+    let grace = spec.get("terminationGracePeriodSeconds");
+    if grace.int().is_some_and(i64::is_negative) {
+        warnings.push(format!(
+            "{}: must be >= 0; negative values are invalid and will be treated as 1",
+            grace.path
+        ));
+    }
+    warnings.extend(spec.get2("dnsConfig", "nameservers").items().iter().filter_map(non_canonical_warning));
+    warnings.extend(
+        spec.get("hostAliases").items().iter().filter_map(|alias| non_canonical_warning(&alias.get("ip"))),
+    );
+}
+
 fn check_pod_spec(spec: &Value, path: &Path, warnings: &mut Vec<String>) {
     for (label, _) in entries(spec, &["nodeSelector"]) {
         if let Some(advice) = deprecation_notice(label) {
@@ -69,7 +96,9 @@ fn check_pod_spec(spec: &Value, path: &Path, warnings: &mut Vec<String>) {
     let spread = "topologySpreadConstraints";
     for (i, constraint) in list(spec, &[spread]).iter().enumerate() {
         let path = path.child(spread).index(i);
-        check_node_label_key(constraint, "topologyKey", &path, warnings);
+        warnings.extend(label_key_warning(
+            &FieldRef { value: constraint, path: path.clone() }.get("topologyKey"),
+        ));
         check_label_selector(constraint, &path, warnings);
     }
     for (field, key) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
@@ -101,19 +130,6 @@ fn check_selinux(spec: &Value, path: &Path, warnings: &mut Vec<String>) {
     }
 }
 
-fn deprecation_notice(label: &str) -> Option<String> {
-    let (_, since, new) = DEPRECATED_NODE_LABELS.iter().find(|(old, ..)| *old == label)?;
-    Some(format!("deprecated since {since}; use {} instead", quote(new)))
-}
-
-/// Warns if `field` names a deprecated node label.
-fn check_node_label_key(value: &Value, field: &str, path: &Path, warnings: &mut Vec<String>) {
-    let label = text(value, &[field]);
-    if let Some(advice) = deprecation_notice(label) {
-        warnings.push(format!("{}: {label} is {advice}", path.child(field)));
-    }
-}
-
 /// Warns about a null selector, which matches nothing, whereas an empty one matches everything.
 fn check_label_selector(value: &Value, path: &Path, warnings: &mut Vec<String>) {
     if at(value, &["labelSelector"]).is_null() {
@@ -125,17 +141,17 @@ fn check_label_selector(value: &Value, path: &Path, warnings: &mut Vec<String>) 
 }
 
 fn check_affinity(affinity: &Value, path: &Path, warnings: &mut Vec<String>) {
-    let (nodes, nodes_path) = (at(affinity, &["nodeAffinity"]), path.child("nodeAffinity"));
-    let mut node_term = |term: &Value, path: &Path| {
-        for (i, expression) in list(term, &["matchExpressions"]).iter().enumerate() {
-            check_node_label_key(expression, "key", &path.child("matchExpressions").index(i), warnings);
+    let nodes = FieldRef { value: affinity, path: path.clone() }.get("nodeAffinity");
+    warnings.extend(nodes.get2(REQUIRED, "nodeSelectorTerms").items().iter().flat_map(expression_warnings));
+    for term in nodes.get(PREFERRED).items().iter().map(|item| item.get("preference")) {
+        warnings.extend(expression_warnings(&term));
+        // Unlike in a required term, a value that no label can have is allowed here.
+        for value in term.get("matchExpressions").items().iter().flat_map(|item| item.get("values").items()) {
+            let reasons = names::label_value(value.text());
+            warnings.extend(
+                reasons.iter().map(|reason| format!("{}: {} is invalid, {reason}", value.path, value.text())),
+            );
         }
-    };
-    for (i, term) in list(nodes, &[REQUIRED, "nodeSelectorTerms"]).iter().enumerate() {
-        node_term(term, &nodes_path.child(REQUIRED).child("nodeSelectorTerms").index(i));
-    }
-    for (i, term) in list(nodes, &[PREFERRED]).iter().enumerate() {
-        node_term(at(term, &["preference"]), &nodes_path.child(PREFERRED).index(i).child("preference"));
     }
     for field in ["podAffinity", "podAntiAffinity"] {
         let path = path.child(field);
@@ -150,28 +166,37 @@ fn check_affinity(affinity: &Value, path: &Path, warnings: &mut Vec<String>) {
 }
 
 fn check_containers(spec: &Value, path: &Path, warnings: &mut Vec<String>) {
-    // The first port with each number and each name; later ports are compared against it.
+    // The first few ports with each number and the first with each name; later ports are compared against them.
     let (mut numbers, mut names) = (BTreeMap::new(), BTreeMap::new());
     for field in ["initContainers", "containers", "ephemeralContainers"] {
         for (i, container) in list(spec, &[field]).iter().enumerate() {
             let path = path.child(field).index(i);
-            check_fractional_bytes(container, &path, warnings);
+            for part in ["limits", "requests"] {
+                check_fractional_bytes(
+                    &FieldRef { value: container, path: path.clone() }.get2("resources", part),
+                    warnings,
+                );
+            }
             check_duplicate_env(container, &path, warnings);
             for (i, port) in list(container, &["ports"]).iter().enumerate() {
                 let path = path.child("ports").index(i);
-                match numbers.entry((int(port, &["containerPort"]), text(port, &["protocol"]))) {
-                    Entry::Vacant(entry) => {
-                        entry.insert((port, path.clone()));
-                    }
-                    Entry::Occupied(entry) => {
-                        let (first, first_path) = entry.get();
-                        let conflict = port_conflict(port, first);
-                        warnings.extend(
-                            conflict.map(|conflict| {
-                                format!("{path}: {conflict} port definition with {first_path}")
-                            }),
-                        );
-                    }
+                let (ip, protocol) = (text(port, &["hostIP"]), text(port, &["protocol"]));
+                let number = int(port, &["containerPort"]).unwrap_or(0);
+                if !ip.is_empty() && int(port, &["hostPort"]).unwrap_or(0) == 0 {
+                    let name = text(port, &["name"]);
+                    warnings.push(format!("{path}: hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{number} \
+                     Protocol:{protocol} HostIP:{ip}}}"));
+                }
+                let earlier: &mut Vec<(&Value, Path)> = numbers.entry((number, protocol)).or_default();
+                for (other, other_path) in &*earlier {
+                    let conflict = port_conflict(port, other);
+                    warnings.extend(
+                        conflict
+                            .map(|conflict| format!("{path}: {conflict} port definition with {other_path}")),
+                    );
+                }
+                if earlier.len() < COMPARED_PORTS_MAX {
+                    earlier.push((port, path.clone()));
                 }
                 match names.entry(text(port, &["name"])) {
                     Entry::Occupied(entry) if !entry.key().is_empty() => warnings.push(format!(
@@ -204,20 +229,10 @@ fn port_conflict(port: &Value, first: &Value) -> Option<&'static str> {
     }
 }
 
-/// Warns about fractional byte counts, such as `100m` of memory where `100M` was intended.
-fn check_fractional_bytes(container: &Value, path: &Path, warnings: &mut Vec<String>) {
-    for part in ["limits", "requests"] {
-        for resource in ["memory", "ephemeral-storage"] {
-            let amount = Quantity::from_value(at(container, &["resources", part, resource]));
-            if let Some(amount) = amount.filter(|amount| !amount.is_integer()) {
-                warnings.push(format!(
-                    "{}: fractional byte value {} is invalid, must be an integer",
-                    path.child("resources").child(part).key(resource),
-                    quote(&amount.to_string())
-                ));
-            }
-        }
-    }
+fn check_fractional_bytes(amounts: &FieldRef<'_>, warnings: &mut Vec<String>) {
+    warnings.extend(
+        ["memory", "ephemeral-storage"].iter().filter_map(|name| fractional_bytes_warning(amounts, name)),
+    );
 }
 
 /// Warns about a redefined variable unless the new value extends the previous one.

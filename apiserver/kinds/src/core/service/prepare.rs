@@ -20,7 +20,8 @@ pub(crate) fn preserve_allocated_values(new: &mut Value, old: &Value) {
         for name in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
             // If the client changed `clusterIP`, do not restore the old `clusterIPs`.
             let other_address = name == "clusterIPs" && spec.get("clusterIP") != before("clusterIP").as_ref();
-            if spec.get(name).is_none_or(is_zero)
+            let is_omitted = spec.get(name).is_none_or(|value| name != "ipFamilyPolicy" && is_zero(value));
+            if is_omitted
                 && !other_address
                 && let Some(value) = before(name)
             {

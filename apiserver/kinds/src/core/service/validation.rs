@@ -54,6 +54,7 @@ pub(crate) fn validate_service(object: &FieldRef<'_>, old: Option<&FieldRef<'_>>
         }
     }
     let old_strings = strings_of(old);
+    validate_service_annotations(object, &old_strings, errors);
     for range in ranges.items() {
         // Surrounding whitespace is allowed.
         let value = json!(range.text().trim());
@@ -87,6 +88,29 @@ pub(crate) fn validate_service_update(new: &FieldRef<'_>, old: &FieldRef<'_>, er
         validate_cluster_ips_update(new, old, errors);
     }
     validate_load_balancer_update(new, old, errors);
+}
+
+/// Validates the annotations that predate `loadBalancerSourceRanges` and `trafficDistribution`.
+fn validate_service_annotations(service: &FieldRef<'_>, old: &BTreeSet<&str>, errors: &mut FieldErrors) {
+    const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+    let (annotations, spec) = (service.get2("metadata", "annotations"), service.get("spec"));
+    let annotation = |key: &str| annotations.get(key).with_path(annotations.path.key(key));
+    let (hints, mode) = (annotation(HINTS), annotation("service.kubernetes.io/topology-mode"));
+    if !hints.is_absent() && !mode.is_absent() && hints.value != mode.value {
+        mode.invalid(errors, &format!("must match annotations[{HINTS}] when both are specified"));
+    }
+    let ranges = annotation("service.beta.kubernetes.io/load-balancer-source-ranges");
+    if ranges.is_absent() || !spec.get("loadBalancerSourceRanges").is_empty() {
+        return;
+    }
+    if spec.get("type").text() != "LoadBalancer" {
+        ranges.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");
+    }
+    if !ranges.text().trim().is_empty() && !old.contains(ranges.text()) {
+        for range in ranges.text().split(',') {
+            validate_cidr(&FieldRef { value: &json!(range.trim()), path: ranges.path.clone() }, None, errors);
+        }
+    }
 }
 
 fn validate_cluster_ips_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -134,7 +158,7 @@ fn needs_health_check_node_port(service: &FieldRef<'_>) -> bool {
 
 fn validate_external_name(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-        if !spec.get(name).is_zero() {
+        if !spec.get(name).is_absent() {
             spec.get(name).forbidden(errors, "may not be set for ExternalName services");
         }
     }
