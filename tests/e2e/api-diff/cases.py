@@ -1,21 +1,27 @@
 """The requests: every sample in several encodings, then seeded mutations of the samples.
 
 A mutation removes or replaces a field, or adds a scalar field that upstream's OpenAPI schema declares. It is sent
-as a create, an update or a status update. All compared writes are dry runs, so cases are independent.
+as a create, an update or a status update. Compared writes are dry runs or are undone, so cases are independent.
 """
 import copy
 import dataclasses
 import functools
+import ipaddress
 import json
 import pathlib
 import typing
 
 import yaml
 
+import servers
+
 HERE = pathlib.Path(__file__).parent
 SAMPLES = [HERE / "../../../apiserver/kinds/tests/objects.yaml", HERE / "samples.yaml"]
 NAMESPACE = "kinds"
-DRY_RUN = "?dryRun=All&fieldManager=api-diff"
+# The reference has no quota controller, so a stored quota would make it reject the other samples.
+QUOTA_NAMESPACE = "quota"
+WRITE = "?fieldManager=api-diff"
+DRY_RUN = WRITE + "&dryRun=All"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
 REMOVED = "(removed)"
 # Storing these would change how later requests are served, or lets a controller delete them.
@@ -55,16 +61,17 @@ def request(*arguments):
 
 
 class Sample:
-    def __init__(self, body, reference):
+    def __init__(self, body, index, reference):
         self.status = body.pop("status", None)
-        for allocated in ("clusterIP", "clusterIPs"):  # The two servers may have different ranges.
+        for allocated in ("clusterIP", "clusterIPs"):  # The Service range depends on the directory.
             body.get("spec", {}).pop(allocated, None)
         self.body, self.kind = body, body["kind"]
-        self.name = body.setdefault("metadata", {}).setdefault("name", "example-" + body["apiVersion"][-2:])
+        self.name = body.setdefault("metadata", {}).setdefault("name", f"example-{index}")
         root = ("/apis/" if "/" in body["apiVersion"] else "/api/") + body["apiVersion"]
         resources = fetch(reference, root)["resources"]
         resource = next(found for found in resources if found["kind"] == self.kind and "/" not in found["name"])
-        self.collection = f"{root}{f'/namespaces/{NAMESPACE}' if resource['namespaced'] else ''}/{resource['name']}"
+        namespace = QUOTA_NAMESPACE if self.kind == "ResourceQuota" else NAMESPACE
+        self.collection = f"{root}{f'/namespaces/{namespace}' if resource['namespaced'] else ''}/{resource['name']}"
         self.path = f"{self.collection}/{self.name}"
         self.schemas = fetch(reference, "/openapi/v3" + root)["components"]["schemas"]
         self.schema = next(schema for name, schema in self.schemas.items() if name.endswith("." + self.kind))
@@ -114,9 +121,12 @@ def mutated(body, path, value):
 
 def generate(ours, reference, random, count):
     """Yields the cases. Each must be run before the next is requested, because this also stores objects."""
-    samples = [Sample(body, reference) for file in SAMPLES for body in yaml.safe_load(file.read_text())]
+    bodies = [body for file in SAMPLES for body in yaml.safe_load(file.read_text())]
+    samples = [Sample(body, index, reference) for index, body in enumerate(bodies)]
+    copy_storage_classes(ours, reference)
     for client in (ours, reference):
-        client.send("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
+        for namespace in (NAMESPACE, QUOTA_NAMESPACE):
+            client.send("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
         client.send("POST", f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts", {"metadata": {"name": "default"}})
 
     for sample in samples:
@@ -126,24 +136,57 @@ def generate(ours, reference, random, count):
             body = f"metadata: {{name: yaml}}\nspec: {{{field}: {scalar}}}".encode()
             path = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases{DRY_RUN}"
             yield Case(f"YAML {field}: {scalar}", request("POST", path, body, "application/yaml"))
-    for name, sample, body, _ in choose(random, count * 2 // 3, [(sample, sample.body) for sample in samples]):
-        yield Case(f"create {name}", request("POST", sample.collection + DRY_RUN, body), sample=sample)
+    for name, sample, body, step in choose(random, count * 2 // 3, [(sample, sample.body) for sample in samples]):
+        run = request("POST", sample.collection + (WRITE if sets_node_port(step) else DRY_RUN), body)
+        yield Case(f"create {name}", then_delete(run, sample) if sets_node_port(step) else run, sample=sample)
 
     stored = [sample for sample in samples if not any(part in sample.kind for part in CREATE_ONLY)]
-    # Quotas and limits come last, so that they do not affect the other samples.
-    for sample in sorted(stored, key=lambda sample: sample.kind in ("LimitRange", "ResourceQuota")):
+    # Limits come last, so that they do not affect the other samples.
+    for sample in sorted(stored, key=lambda sample: sample.kind == "LimitRange"):
+        sample.body["metadata"].pop("ownerReferences", None)  # The garbage collector would delete the object.
+        if sample.kind == "Job":  # The Job controller would set a start time, which cannot be changed.
+            sample.body["spec"]["managedBy"] = "example.com/api-diff"
         for client in (ours, reference):
             client.send("POST", sample.collection, sample.body)
     for name, sample, _, step in choose(random, count // 4, [(sample, sample.body) for sample in stored]):
-        yield Case(f"update {name}", json_patch(sample.path, step), client_written, sample)
+        run = json_patch(sample.path + (WRITE if sets_node_port(step) else DRY_RUN), step)
+        yield Case(f"update {name}", then_delete(run, sample) if sets_node_port(step) else run, client_written, sample)
+        if sets_node_port(step):
+            for client in (ours, reference):
+                client.send("POST", sample.collection, sample.body)
     statuses = [(sample, {"status": sample.status}) for sample in stored if sample.status]
+    for sample, _ in statuses:  # Both servers must start from the status that Xebec's controllers wrote.
+        step = {"op": "add", "path": "/status", "value": ours.send("GET", sample.path).body.get("status", {})}
+        json_patch(f"{sample.path}/status{WRITE}", step)(reference)
     for name, sample, body, _ in choose(random, count // 12, statuses):
         step = {"op": "add", "path": "/status", "value": body.get("status", {})}
-        yield Case(f"status {name}", json_patch(sample.path + "/status", step), lambda body: body["status"])
+        yield Case(f"status {name}", json_patch(f"{sample.path}/status{DRY_RUN}", step), lambda body: body["status"])
 
 
 def json_patch(path, step):
-    return request("PATCH", path + DRY_RUN, [step], "application/json-patch+json")
+    return request("PATCH", path, [step], "application/json-patch+json")
+
+
+def sets_node_port(step):
+    """Upstream checks the range of a node port only in a real write."""
+    return step["path"].endswith(("/nodePort", "/healthCheckNodePort"))
+
+
+def then_delete(run, sample):
+    def run_and_delete(client):
+        response = run(client)
+        client.send("DELETE", sample.path)
+        return response
+
+    return run_and_delete
+
+
+def copy_storage_classes(ours, reference):
+    """Gives the reference Xebec's default class, which admission writes into claims."""
+    path = "/apis/storage.k8s.io/v1/storageclasses"
+    for item in ours.send("GET", path).body["items"]:
+        metadata = {name: item["metadata"].get(name) for name in ("name", "annotations")}
+        reference.send("POST", path, {**item, "metadata": metadata})
 
 
 def encodings(sample, reference):
@@ -153,7 +196,11 @@ def encodings(sample, reference):
     yield Case(f"apply {name}", apply, sample=sample, is_baseline=True)
 
     def decoded_by_upstream(client):
-        encoded = client.send("POST", target, sample.body, accept=PROTOBUF)
+        body = sample.body
+        if sample.kind == "Service":  # Upstream's dry run allocates the network address, which it does not accept.
+            address = ipaddress.ip_network(servers.service_range(client))[77]
+            body = mutated(body, ("spec", "clusterIP"), str(address))
+        encoded = client.send("POST", target, body, accept=PROTOBUF)
         return reference.send("POST", target, encoded.body, PROTOBUF) if encoded.ok else encoded
 
     yield Case(f"protobuf response {name}", decoded_by_upstream, client_written, sample)

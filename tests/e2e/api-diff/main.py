@@ -33,7 +33,7 @@ def main():
 
     verdicts, known = collections.Counter(), collections.defaultdict(set)
     with (servers.xebec(args.xebec, directory) as ours,
-          servers.reference(args.upstream, directory) as reference,
+          servers.reference(args.upstream, directory, servers.service_range(ours)) as reference,
           open(directory / "differences.jsonl", "w") as report):
         for case in cases.generate(ours, reference, random.Random(args.seed), args.mutations):
             verdict, details = compare.judge(case.run(ours), case.run(reference), case.view, known[case.sample])

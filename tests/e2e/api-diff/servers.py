@@ -62,6 +62,10 @@ def xebec(binary, directory):
             subprocess.run(down, stdout=log, stderr=log, check=False)
 
 
+def service_range(client):
+    return client.send("GET", "/apis/networking.k8s.io/v1/servicecidrs/kubernetes").body["spec"]["cidrs"][0]
+
+
 def administrator(kubeconfig):
     cluster, user = kubeconfig["clusters"][0]["cluster"], kubeconfig["users"][0]["user"]
     tls = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
@@ -72,7 +76,7 @@ def administrator(kubeconfig):
 
 
 @contextlib.contextmanager
-def reference(programs, directory):
+def reference(programs, directory, service_range):
     """Runs kube-apiserver and its etcd on loopback, without controllers."""
     with contextlib.ExitStack() as stack:
         data = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
@@ -97,7 +101,7 @@ def reference(programs, directory):
             "etcd-servers": clients, "cert-dir": data, "bind-address": "127.0.0.1", "secure-port": port,
             "advertise-address": "127.0.0.1", "endpoint-reconciler-type": "none", "allow-privileged": "true",
             "token-auth-file": data / "tokens.csv", "authorization-mode": "Node,RBAC",
-            "service-cluster-ip-range": "10.96.0.0/16", "service-account-issuer": "https://kubernetes.default.svc",
+            "service-cluster-ip-range": service_range, "service-account-issuer": "https://kubernetes.default.svc",
             "service-account-key-file": key, "service-account-signing-key-file": key,
         })
         deadline = time.monotonic() + STARTUP_SECONDS
