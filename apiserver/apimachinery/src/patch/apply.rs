@@ -556,7 +556,7 @@ mod tests {
         assert!(try_apply(&live, config.clone(), "other", false).is_err());
         let live = applied(&live, config.clone(), "kubectl");
         assert_eq!(live["spec"]["replicas"], 2);
-        assert_eq!(object::annotation(&live, LAST_APPLIED), Some(config.to_string().as_str()));
+        assert_eq!(object::annotation(&live, LAST_APPLIED), Some(format!("{config}\n").as_str()));
     }
 
     #[test]

@@ -304,8 +304,8 @@ mod tests {
         check_rejected(json!({}), json!({"op": "add"}), "cannot unmarshal");
         check_rejected(
             json!({}),
-            json!([{"op": "replace", "path": "/a", "value": 1}]),
-            "missing path: \"/a\"",
+            json!([{"op": "replace", "path": "/a/b", "value": 1}]),
+            "missing path: \"/a/b\"",
         );
         check_rejected(json!({}), json!([{"op": "remove", "path": "/a"}]), "missing path");
         check_rejected(json!({}), json!([{"op": "add", "path": "/a/b", "value": 1}]), "missing path");

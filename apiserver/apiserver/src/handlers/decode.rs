@@ -101,7 +101,10 @@ fn set_type(value: &mut Value, expected: &GroupVersionKind) -> Result<(), ApiErr
     }
     let api_version = expected.group_version().to_string();
     let (found_version, found_kind) = (object::api_version(value), object::kind(value));
-    if !found_version.is_empty() && found_version != api_version {
+    // Older clients send the beta Eviction, which has the same fields.
+    let is_beta_eviction =
+        expected.kind == "Eviction" && expected.group == "policy" && found_version == "policy/v1beta1";
+    if !found_version.is_empty() && found_version != api_version && !is_beta_eviction {
         return Err(ApiError::bad_request(format!(
             "the API version in the data ({found_version}) does not match the expected API version ({api_version})"
         )));

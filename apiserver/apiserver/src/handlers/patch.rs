@@ -146,6 +146,10 @@ impl Patch {
     /// Applies the patch to `current` and validates the result.
     fn change(&self, resource: &ResourceRequest<'_>, current: &Value) -> Result<Value, ApiError> {
         let mut new = self.patched(resource, current)?;
+        // As upstream, a strategic merge patch may name any type, which is ignored.
+        if let (Patch::Strategic(_), Some(fields)) = (self, new.as_object_mut()) {
+            fields.extend(["apiVersion", "kind"].map(|name| (name.to_owned(), current[name].clone())));
+        }
         if object::api_version(&new) != object::api_version(current)
             || object::kind(&new) != object::kind(current)
         {

@@ -58,6 +58,13 @@ async fn is_terminating(api: &Api, pod: &str) -> bool {
 }
 
 #[tokio::test]
+async fn a_beta_eviction_is_accepted() {
+    let api = with_pods(1).await;
+    let eviction = json!({"apiVersion": "policy/v1beta1", "kind": "Eviction", "metadata": {"name": "p0"}});
+    api.post(&format!("{PODS}/p0/eviction"), &eviction).await.expect(201);
+}
+
+#[tokio::test]
 async fn budget_is_charged_once_per_evicted_pod() {
     let api = with_pods(3).await;
     with_budget(&api, "b", json!({"minAvailable": 1}), allowing(1)).await;

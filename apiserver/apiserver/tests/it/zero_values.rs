@@ -91,3 +91,23 @@ async fn apply_on_scale_shares_ownership_with_the_object() {
     let scaler = managers.iter().find(|entry| entry["subresource"] == "scale").expect("the applier");
     assert_eq!(scaler["fieldsV1"], json!({"f:spec": {"f:replicas": {}}}));
 }
+
+#[tokio::test]
+async fn an_apply_may_drop_all_labels() {
+    let api = Api::start().await;
+    let path = format!("{DEPLOYMENTS}/d?fieldManager=one");
+    let mut labeled = deployment();
+    labeled["metadata"]["labels"] = json!({"a": "b"});
+    api.patch(&path, APPLY, &labeled).await.expect(201);
+    let applied = api.patch(&path, APPLY, &deployment()).await.expect(200);
+    assert_eq!(applied["metadata"].get("labels"), None);
+}
+
+#[tokio::test]
+async fn a_json_patch_may_replace_an_omitted_zero_value() {
+    let api = Api::start().await;
+    api.post(DEPLOYMENTS, &deployment()).await.expect(201);
+    let patch = json!([{"op": "replace", "path": "/spec/paused", "value": true}]);
+    let patched = api.patch(&format!("{DEPLOYMENTS}/d"), "application/json-patch+json", &patch).await;
+    assert_eq!(patched.expect(200)["spec"]["paused"], true);
+}

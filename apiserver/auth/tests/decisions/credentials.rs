@@ -129,7 +129,7 @@ fn impersonation_needs_the_permission_for_each_part() {
          cluster scope"
     );
     assert_eq!(wanted(&[("Accept", "x")]), Ok(None));
-    assert_eq!(wanted(&[("Impersonate-Group", "ops")]).map_err(|e| e.code), Err(500));
+    assert_eq!(wanted(&[("Impersonate-Group", "ops")]).map_err(|e| e.code), Err(400));
     let account = wanted(&[("Impersonate-User", "system:serviceaccount:dev:bot")]).expect("headers");
     let user = account.expect("an impersonation").resolve(&admin, authorize).expect("allowed");
     assert_eq!(user.groups, ["system:serviceaccounts", "system:serviceaccounts:dev", "system:authenticated"]);

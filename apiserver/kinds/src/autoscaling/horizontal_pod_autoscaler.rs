@@ -79,6 +79,12 @@ impl Strategy for AutoscalerStrategy {
         }
     }
 
+    fn validate_status_update(&self, new: &FieldRef<'_>, _: &FieldRef<'_>, errors: &mut FieldErrors) {
+        for counter in ["currentReplicas", "desiredReplicas"] {
+            new.get2("status", counter).non_negative(errors);
+        }
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![
             Column::name(),

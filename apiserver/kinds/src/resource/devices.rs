@@ -67,6 +67,8 @@ pub(super) fn validate_configuration(configuration: &FieldRef<'_>, errors: &mut 
     validate_driver_name(&opaque.get("driver"), errors);
     if parameters.is_absent() {
         parameters.required(errors, "");
+    } else if !parameters.value.is_object() {
+        errors.push(FieldError::invalid(&parameters.path, "<value omitted>", "must be a valid JSON object"));
     } else if parameters.value.to_string().len() > PARAMETERS_BYTES_MAX {
         errors.push(FieldError::too_long(&parameters.path, PARAMETERS_BYTES_MAX));
     }

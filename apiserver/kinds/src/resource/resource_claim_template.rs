@@ -27,8 +27,8 @@ impl Strategy for ResourceClaimTemplateStrategy {
     }
 
     fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        // The spec is immutable.
-        if old.is_some() {
+        // The spec is immutable, so a stored one could not be corrected.
+        if old.is_some_and(|old| old.get("spec").value == object.get("spec").value) {
             return;
         }
         let spec = object.get("spec");

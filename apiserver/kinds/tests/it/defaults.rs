@@ -28,8 +28,9 @@ fn empty_optional_fields_are_dropped() {
     for field in ["nodeSelector", "tolerations"] {
         assert_eq!(pod["spec"].get(field), None, "{field}");
     }
-    assert_eq!(pod["spec"].get("containers"), Some(&json!(null)));
     assert_eq!(pod["spec"]["volumes"][0]["emptyDir"], json!({}));
+    kind("", "v1", "Pod").normalize(&mut pod);
+    assert_eq!(pod["spec"].get("containers"), Some(&json!(null)));
 }
 
 #[test]

@@ -99,3 +99,14 @@ fn changing_type_from_load_balancer_keeps_conditions() {
     service.prepare_for_update(&mut new, &old);
     assert_eq!(new["status"], json!({"loadBalancer": {}, "conditions": conditions}));
 }
+
+#[test]
+fn a_disabled_field_is_dropped_unless_it_is_already_stored() {
+    let kind = kind("coordination.k8s.io", "v1", "Lease");
+    let lease = json!({"metadata": {"name": "a"}, "spec": {"strategy": "OldestEmulationVersion"}});
+    let (mut created, mut updated) = (lease.clone(), lease.clone());
+    kind.prepare_for_create(&mut created);
+    assert_eq!(created["spec"].get("strategy"), None);
+    kind.prepare_for_update(&mut updated, &lease);
+    assert_eq!(updated["spec"], lease["spec"]);
+}

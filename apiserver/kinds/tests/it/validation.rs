@@ -2,6 +2,7 @@
 
 mod jobs;
 mod pods;
+mod statuses;
 mod storage;
 
 use kinds::Kind;

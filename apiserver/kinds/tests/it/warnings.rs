@@ -128,3 +128,13 @@ fn selinux_labels_are_reported_as_not_enforced() {
     let warning = "spec.securityContext.seLinuxOptions: stored but not enforced by this cluster";
     check_pod("securityContext", json!({"seLinuxOptions": {"level": "s0:c1"}}), &[warning]);
 }
+
+#[test]
+fn overlapping_paths_in_a_volume_produce_a_warning() {
+    let items = json!([{"key": "a", "path": "x"}, {"key": "b", "path": "x"}]);
+    check_pod(
+        "volumes",
+        json!([{"name": "v", "configMap": {"name": "c", "items": items}}]),
+        &[r#"volume "v" (ConfigMap "c"): overlapping paths: "x" with "x""#],
+    );
+}

@@ -148,7 +148,10 @@ impl Checker<'_> {
                 field.required(self.errors, "must not be empty for specified object fields")
             }
             ("object", _) => {}
-            (_, Level::Root) => field.invalid(self.errors, "must be object at the root"),
+            (_, Level::Root) => {
+                field.invalid(self.errors, "must be object at the root");
+                field.one_of(self.errors, &TYPES);
+            }
             _ => field.one_of(self.errors, &TYPES),
         }
         for keyword in ["x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource"] {

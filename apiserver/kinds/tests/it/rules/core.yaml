@@ -133,6 +133,9 @@
       spec.capacity: Required value
       spec.capacity: Unsupported value: null: supported values: "storage"
       spec: Required value: must specify a volume type
+  - with: {spec: {hostPath: null, csi: {driver: a.io, volumeHandle: h, nodePublishSecretRef: {name: s}}}}
+    errors: |
+      spec.csi.nodePublishSecretRef.namespace: Required value
   updates:
   - with: {spec: {hostPath: {path: /other}, volumeMode: Block}}
     errors: |
@@ -224,6 +227,26 @@
       spec.dnsConfig.nameservers[0]: Invalid value: "here": must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)
       spec.resources.containers[0][cpu].limits: Invalid value: "3": must be less than or equal to pod limits of 2
       spec.resources.requests[cpu]: Invalid value: "1": must be greater than or equal to aggregate container requests of 2
+  - with: {metadata: {annotations: {controller.kubernetes.io/pod-deletion-cost: "+1"}}}
+    errors: |
+      metadata.annotations[controller.kubernetes.io/pod-deletion-cost]: Invalid value: "+1": must be a 32bit integer
+  - with: {metadata: {annotations: {container.apparmor.security.beta.kubernetes.io/other: runtime/default}}}
+    errors: |
+      metadata.annotations[container.apparmor.security.beta.kubernetes.io/other]: Invalid value: "other":...
+  - with: {metadata: {finalizers: [plain]}}
+    errors: |
+      metadata.finalizers[0]: Invalid value: "plain": name is neither a standard finalizer name nor is it fully...
+  - with: {spec: {os: {name: windows}, hostPID: true, securityContext: {runAsUser: 1}}}
+    errors: |
+      spec.hostPID: Forbidden: cannot be set for a windows pod
+      spec.securityContext.runAsUser: Forbidden: cannot be set for a windows pod
+  - with: {spec: {securityContext: {windowsOptions: {hostProcess: true}}}}
+    errors: |
+      spec.hostNetwork: Invalid value: false: hostNetwork must be true if pod contains any hostProcess containers
+  - with: {spec: {volumes: [{name: v, iscsi: {targetPortal: a, iqn: b, lun: 256}}]}}
+    errors: |
+      spec.volumes[0].iscsi.iqn: Invalid value: "b": must be valid format starting with iqn, eui, or naa
+      spec.volumes[0].iscsi.lun: Invalid value: 256: must be between 0 and 255, inclusive
   updates:
   - given: {spec: {schedulingGates: [{name: g}], nodeSelector: {a: b}}}
     with: {spec: {nodeSelector: {a: c}}}
@@ -310,6 +333,9 @@
     errors: |
       spec.scopeSelector.matchExpressions.operator: Invalid value: "In": must be 'Exists' when scope is any of...
       spec.scopeSelector.matchExpressions.values: Required value: must be at least one value when `operator` is 'In' or 'NotIn' for scope selector
+  - with: {spec: {scopes: [BestEffort, NotBestEffort], hard: {count/secrets: null, limits.cpu: null}}}
+    errors: |
+      spec.scopes: Invalid value: ["BestEffort","NotBestEffort"]: conflicting scopes
   updates:
   - given: {spec: {scopes: [Terminating]}}
     with: {spec: {scopes: [NotTerminating]}}
@@ -353,6 +379,9 @@
   - with: {spec: {clusterIPs: [10.96.0.5, 10.96.0.7]}}
     errors: |
       spec.clusterIPs: Invalid value: ["10.96.0.5","10.96.0.7"]: may specify no more than one IP for each IP family
+  - with: {spec: {trafficDistribution: Far}}
+    errors: |
+      spec.trafficDistribution: Unsupported value: "Far": supported values: "PreferClose", "PreferSameZone",...
   updates:
   - with: {spec: {clusterIP: 10.96.0.6}}
     errors: |

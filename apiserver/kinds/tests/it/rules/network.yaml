@@ -105,6 +105,9 @@
       endpoints[0].addresses[0]: Invalid value: "127.0.0.1": may not be in the loopback range (127.0.0.0/8, ::1/128)
       endpoints[1].addresses: Invalid value: "fd00::1": must be an IPv4 address
       endpoints[2].addresses: Required value: must contain at least 1 address
+  - with: {endpoints: [{addresses: [10.0.0.1], hints: {forNodes: [{name: a}, {name: a}]}}]}
+    errors: |
+      endpoints[0].hints.forNodes[1].name: Duplicate value: "a"
   updates:
   - with: {addressType: IPv6, endpoints: [{addresses: ["fd00::1"]}]}
     errors: |

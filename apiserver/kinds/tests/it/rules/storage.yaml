@@ -17,6 +17,9 @@
     errors: |
       spec.fsGroupPolicy: Unsupported value: "Never": supported values: "File", "None", "ReadWriteOnceWithFSType"
       spec.volumeLifecycleModes: Unsupported value: "Sometimes": supported values: "Persistent", "Ephemeral"
+  - with: {spec: {nodeAllocatableUpdatePeriodSeconds: 1}}
+    errors: |
+      spec.nodeAllocatableUpdatePeriodSeconds: Invalid value: 1: must be greater than or equal to 10 seconds
   updates:
   - with: {spec: {attachRequired: true, volumeLifecycleModes: [Persistent]}}
     errors: |
@@ -48,6 +51,9 @@
       storageClassName: Invalid value: "": a lowercase RFC 1123 subdomain must consist of...
       capacity: Invalid value: "-1Gi": must be greater than or equal to 0
       nodeTopology.matchExpressions[0].values: Required value: must be specified when `operator` is 'In' or 'NotIn'
+  - with: {capacity: "-1"}
+    errors: |
+      capacity: Invalid value: "-1": must be greater than or equal to 0
   updates:
   - with: {storageClassName: silver, nodeTopology: {matchLabels: {zone: a}}}
     errors: |
@@ -102,6 +108,9 @@
   - with: {spec: {selectors: [{}]}}
     errors: |
       spec.selectors[0].cel: Required value
+  - with: {spec: {extendedResourceName: plain}}
+    errors: |
+      spec.extendedResourceName: Invalid value: "plain": must be a valid extended resource name
   updates: []
 - kind: resource.k8s.io/v1 ResourceClaim
   state: stored but has no effect
@@ -152,6 +161,9 @@
       spec: Required value: exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required
       spec.pool.resourceSliceCount: Invalid value: 0: must be greater than zero
       spec.devices[1]: Duplicate value: "a"
+  - with: {spec: {devices: [{name: d, taints: [{key: a}]}]}}
+    errors: |
+      spec.devices[0].taints[0].effect: Required value
   updates:
   - with: {spec: {driver: other.example.com, nodeName: other, pool: {name: other}}}
     errors: |

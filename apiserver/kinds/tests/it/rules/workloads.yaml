@@ -17,6 +17,7 @@
   defaults:
   - given: {spec: {}}
     becomes:
+      metadata: {annotations: {deprecated.daemonset.template.generation: "1"}}
       spec:
         revisionHistoryLimit: 10
         template: &template
@@ -112,7 +113,7 @@
       spec.scaleTargetRef.kind: Required value
   - with: {spec: {metrics: [{type: Resource, pods: {metric: {name: m}, target: {type: Value, value: "1"}}}]}}
     errors: |
-      spec.metrics[0].pods: Forbidden: must populate the given metric source only
+      spec.metrics[0].pods.target.averageValue: Required value: must specify a positive target averageValue
       spec.metrics[0].resource: Required value: must populate information for the given metric source
   - with:
       spec:
@@ -138,7 +139,7 @@
 - kind: autoscaling/v1 HorizontalPodAutoscaler
   defaults:
   - given: {spec: {}}
-    becomes: {spec: {minReplicas: 1}}
+    becomes: {spec: {minReplicas: 1, targetCPUUtilizationPercentage: 80}}
   invalid:
   - with: {spec: {maxReplicas: 1}}
     errors: |
@@ -186,6 +187,10 @@
     errors: |
       spec.parallelism: Invalid value: -1: must be greater than or equal to 0
       spec.template.spec.restartPolicy: Required value: valid values: "OnFailure", "Never"
+  - with: {spec: {selector: {matchLabels: {a: b}}}}
+    errors: |
+      spec.selector: Invalid value...
+      spec.template.metadata.labels: Invalid value...
   updates:
   - with: {spec: {completions: 4, template: {spec: {restartPolicy: OnFailure}}}}
     errors: |
@@ -228,6 +233,9 @@
       overhead.limits[disk]: Invalid value: "disk": must be a standard resource type or fully qualified
       overhead.limits[disk]: Invalid value: "disk": must be a standard resource for containers
       scheduling.tolerations[0].operator: Invalid value: "Equal": operator must be Exists when `key` is empty...
+  - with: {scheduling: {tolerations: [{key: a, operator: Exists}, {key: a, operator: Exists}]}}
+    errors: |
+      scheduling.tolerations[1]: Duplicate value...
   updates:
   - with: {handler: runsc}
     errors: |

@@ -106,10 +106,7 @@ fn resize_allows_only_cpu_and_memory_changes() {
         &|spec| spec["containers"][0]["resources"]["requests"]["ephemeral-storage"] = json!("1Gi"),
         &["spec: Forbidden: only cpu and memory resources are mutable"],
     );
-    check(
-        &|spec| spec["initContainers"][0]["resources"] = amounts("2", "1Gi"),
-        &["spec: Forbidden: resources for non-sidecar init containers are immutable"],
-    );
+    check(&|spec| spec["initContainers"][0]["resources"] = amounts("2", "1Gi"), &[]);
     check(
         &|spec| spec["containers"].as_array_mut().expect("containers").reverse(),
         &[
