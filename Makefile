@@ -22,7 +22,7 @@ BENCHMARK_FLAGS ?=
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build lint check test acceptance conformance fuzz api-diff bench-etcd bench-upstream registry audit
+.PHONY: up down build package lint check test acceptance conformance fuzz api-diff bench-etcd bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -36,6 +36,11 @@ down:
 build:
 	@.ci/packages run
 	cargo build --release --locked -p xebec
+
+# Builds a Debian package and a tarball in target/package/.
+package: build
+	@.ci/packages package
+	cli/xebec/packaging/build $(XEBEC) $(CARGO_TARGET_DIR)/package
 
 lint:
 	@.ci/packages build

@@ -30,7 +30,8 @@ pub struct BridgeNetwork {
 /// Returns the conflist for `network`.
 ///
 /// Masquerading and host ports are left to the proxy, because their CNI plugins write iptables rules. Hairpin
-/// mode lets a pod reach itself through its own Service.
+/// mode lets a pod reach itself through its own Service. `forceAddress` replaces the bridge's address when the
+/// node has been assigned another pod CIDR.
 pub fn conflist(network: &BridgeNetwork) -> Value {
     json!({
         "cniVersion": "0.4.0",
@@ -40,6 +41,7 @@ pub fn conflist(network: &BridgeNetwork) -> Value {
                 "type": "bridge",
                 "bridge": network.bridge,
                 "isGateway": true,
+                "forceAddress": true,
                 "ipMasq": false,
                 "hairpinMode": true,
                 "mtu": network.mtu,

@@ -14,6 +14,7 @@
 //! # Non-goals
 //! Packet filtering and NAT (see the `proxy` crate), invoking CNI plugins (containerd does that), and IPv6.
 
+pub mod arp;
 pub mod cni;
 pub mod links;
 pub mod namespace;

@@ -7,14 +7,14 @@ use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
 use nix::errno::Errno;
-use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::address::{AddressAttribute, CacheInfo};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
 use rtnetlink::{
-    Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
-    new_connection,
+    AddressMessageBuilder, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan,
+    RouteMessageBuilder, new_connection,
 };
 use tokio::task::JoinHandle;
 
@@ -227,6 +227,30 @@ impl Links {
         match request.execute().await {
             Err(error) if errno(&error) != Some(Errno::EEXIST) => {
                 Err(kernel(&format!("add address {subnet} to {name}"), &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds `address/32` to a link, or renews it. The kernel removes it `seconds` after the last renewal.
+    pub async fn lease_address(&self, name: &str, address: Ipv4Addr, seconds: u32) -> Result<(), LinkError> {
+        let index = self.index(name).await?;
+        let mut request = self.handle.address().add(index, IpAddr::V4(address), 32).replace();
+        let mut lifetime = CacheInfo::default();
+        (lifetime.ifa_preferred, lifetime.ifa_valid) = (seconds, seconds);
+        let attributes = &mut request.message_mut().attributes;
+        attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+        attributes.push(AddressAttribute::CacheInfo(lifetime));
+        request.execute().await.map_err(|error| kernel(&format!("add address {address} to {name}"), &error))
+    }
+
+    /// Removes an address that [`Links::lease_address`] added. Succeeds if it has expired.
+    pub async fn release_address(&self, name: &str, address: Ipv4Addr) -> Result<(), LinkError> {
+        let index = self.index(name).await?;
+        let message = AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(address, 32).build();
+        match self.handle.address().del(message).execute().await {
+            Err(error) if errno(&error) != Some(Errno::EADDRNOTAVAIL) => {
+                Err(kernel(&format!("remove address {address} from {name}"), &error))
             }
             _ => Ok(()),
         }

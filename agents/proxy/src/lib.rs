@@ -22,6 +22,7 @@ pub mod masquerade;
 mod netlink;
 pub mod nft;
 pub mod plan;
+pub mod redirect;
 pub mod ruleset;
 mod service_rules;
 mod sync;

@@ -8,7 +8,7 @@ mod default_storage_class;
 mod default_toleration_seconds;
 mod limit_ranger;
 mod namespace_lifecycle;
-mod node_restriction;
+pub(crate) mod node_restriction;
 mod persistent_volume_claim_resize;
 pub(crate) mod pod_security;
 mod pod_topology_labels;

@@ -16,9 +16,11 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use parking_lot::RwLock;
 use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::ResolvesServerCert;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -58,7 +60,7 @@ pub struct TlsConfig {
 
 /// The handshake configuration, and the verifier that decides afterwards whether a client is trusted.
 pub(crate) struct Tls {
-    config: Arc<ServerConfig>,
+    config: RwLock<Arc<ServerConfig>>,
     clients: Option<Arc<ClientVerifier>>,
 }
 
@@ -77,7 +79,7 @@ impl TlsConfig {
         };
         let mut config = builder.with_single_cert(self.certificates, self.key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Tls { config: Arc::new(config), clients })
+        Ok(Tls { config: RwLock::new(Arc::new(config)), clients })
     }
 }
 
@@ -98,6 +100,11 @@ async fn idle_timeout(got_request: &CancellationToken, timeout: Duration) {
 impl Acceptor {
     pub(crate) fn new(chain: Arc<FilterChain>, tls: Tls) -> Arc<Acceptor> {
         Arc::new(Acceptor { chain, tls, connections: Connections::new(getrlimit(Resource::Nofile).current) })
+    }
+
+    /// Selects the serving certificate of new connections with `resolver`.
+    pub(crate) fn set_certificate_resolver(&self, resolver: Arc<dyn ResolvesServerCert>) {
+        Arc::make_mut(&mut self.tls.config.write()).cert_resolver = resolver;
     }
 
     /// Spawns the accept loop, which runs until the server stops. Accept errors, such as file descriptor
@@ -151,7 +158,7 @@ impl Acceptor {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
         let stream = CountedStream::new(stream, Arc::clone(&slot));
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.config));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.config.read()));
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {

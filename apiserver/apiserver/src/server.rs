@@ -103,6 +103,7 @@ pub enum StartError {
 /// A running API server. Dropping it does not stop it: call [`ApiServer::shutdown`].
 pub struct ApiServer {
     chain: Arc<FilterChain>,
+    acceptor: Arc<Acceptor>,
     addresses: Vec<SocketAddr>,
     drain: Duration,
 }
@@ -213,7 +214,17 @@ impl ApiServer {
         for listener in listeners {
             acceptor.spawn_listener(listener);
         }
-        Ok(ApiServer { chain, addresses, drain: config.drain })
+        Ok(ApiServer { chain, acceptor, addresses, drain: config.drain })
+    }
+
+    /// Also serves on `listener`, for a socket that needs options of its own.
+    pub fn listen(&self, listener: TcpListener) {
+        self.acceptor.spawn_listener(listener);
+    }
+
+    /// Replaces the configured serving certificate with one that `resolver` selects for each connection.
+    pub fn set_certificate_resolver(&self, resolver: Arc<dyn rustls::server::ResolvesServerCert>) {
+        self.acceptor.set_certificate_resolver(resolver);
     }
 
     /// Returns the bound addresses.

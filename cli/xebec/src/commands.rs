@@ -1,6 +1,7 @@
 //! The command line: one module per subcommand, named after it, with its flags and its output.
 
 mod bench;
+mod certs;
 mod check;
 mod controllers;
 mod diff;
@@ -41,7 +42,7 @@ pub(crate) enum Command {
     Up(up::Up),
     Down(down::Down),
     Status(status::Status),
-    Master(master::MasterArgs),
+    Master(Box<master::MasterArgs>),
     #[command(hide = true)]
     Controllers(controllers::Controllers),
     #[command(subcommand)]
@@ -49,6 +50,8 @@ pub(crate) enum Command {
     Worker(Box<worker::WorkerArgs>),
     #[command(subcommand)]
     Token(token::TokenCommand),
+    #[command(subcommand)]
+    Certs(certs::CertsCommand),
     Store(Box<store::StoreCommandArgs>),
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -77,6 +80,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Member(command) => member::run(&command)?,
         Command::Worker(worker) => worker::run(&worker)?,
         Command::Token(command) => token::run(&command)?,
+        Command::Certs(command) => return certs::run(&command),
         Command::Snapshot(command) => snapshot::run(&command)?,
         Command::Store(entry) => store::run(&entry)?,
         Command::Recover(recover) => recover::run(&recover)?,

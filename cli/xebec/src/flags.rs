@@ -4,6 +4,7 @@ pub(crate) mod duration;
 pub(crate) mod identity;
 pub(crate) mod kubeconfig;
 pub(crate) mod networking;
+pub(crate) mod node;
 pub(crate) mod node_monitor;
 pub(crate) mod object;
 pub(crate) mod point_in_time;

@@ -3,6 +3,7 @@
 //! # Layout
 //! - [`commands`]: flags and output, one module per subcommand. [`flags`] and [`output`] hold what several
 //!   commands share.
+//! - [`settings`]: flags from the environment and the configuration file.
 //! - [`bootstrap`]: cluster configuration on disk, and how masters and workers join, rejoin or are restored.
 //! - [`networking`]: the ports, CIDRs and DNS domain of a cluster.
 //! - [`pki`]: CAs, certificates, kubeconfigs and join tokens.
@@ -28,13 +29,15 @@ mod networking;
 mod output;
 mod pki;
 mod process;
+mod settings;
 mod supervisor;
+mod systemd;
 mod worker;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches};
 use tracing_subscriber::EnvFilter;
 
 use crate::commands::{Cli, Command};
@@ -46,7 +49,10 @@ use crate::process::raise_open_file_limit;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = match settings::parse(Cli::command()) {
+        Ok(matches) => Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
+        Err(error) => return fail(&error),
+    };
     raise_open_file_limit();
     let default_filter = match cli.command {
         // Simulated faults make the replicas log errors even when the run passes.
@@ -63,12 +69,11 @@ fn main() -> ExitCode {
         // Drop log lines that cannot be written (full disk). Reporting the failure on stderr would panic.
         .log_internal_errors(false)
         .init();
-    match commands::run(cli.command) {
-        Ok(code) => code,
-        Err(error) => {
-            // `{:#}` prints the whole chain of causes on one line.
-            let _ = writeln!(std::io::stderr(), "xebec: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    commands::run(cli.command).unwrap_or_else(|error| fail(&error))
+}
+
+fn fail(error: &anyhow::Error) -> ExitCode {
+    // `{:#}` prints the whole chain of causes on one line.
+    let _ = writeln!(std::io::stderr(), "xebec: {error:#}");
+    ExitCode::FAILURE
 }

@@ -1,8 +1,8 @@
 //! A cluster's ports, CIDRs and DNS domain.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use network::Subnet;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,24 @@ pub(crate) const API_PORT: u16 = 6443;
 pub(crate) const PEER_PORT: u16 = 2380;
 /// The prefix length of each node's pod CIDR.
 pub(crate) const NODE_CIDR_PREFIX: u8 = 24;
+
+/// Parses an IPv4 address or resolves a DNS name to one.
+pub(crate) fn resolve(host: &str) -> Result<Ipv4Addr> {
+    if let Ok(address) = host.parse() {
+        return Ok(address);
+    }
+    // The resolver would read a mistyped address such as 10.0.1 as 10.0.0.1.
+    ensure!(
+        host.contains(|c: char| c.is_ascii_alphabetic()),
+        "{host:?} is not an IPv4 address or a DNS name"
+    );
+    let found = (host, 0).to_socket_addrs().with_context(|| format!("failed to resolve {host:?}"))?;
+    let found = found.filter_map(|address| match address.ip() {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    });
+    found.min_by_key(Ipv4Addr::is_loopback).with_context(|| format!("{host} has no IPv4 address"))
+}
 
 /// A cluster's Service CIDR, pod CIDR and DNS domain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_cas;
 pub(crate) mod csr_signer;
+pub(crate) mod dynamic_certificate;
 pub(crate) mod encryption_keys;
 pub(crate) mod front_proxy;
 pub(crate) mod join_token;

@@ -28,6 +28,11 @@ pub(crate) fn raise_open_file_limit() {
     }
 }
 
+/// Returns the hostname in lower case, which is the default name of a master or a node.
+pub(crate) fn hostname() -> anyhow::Result<String> {
+    Ok(crate::files::read_to_string("/proc/sys/kernel/hostname".as_ref())?.trim().to_lowercase())
+}
+
 /// Returns a path to the running executable that works even if the file was deleted or replaced.
 pub(crate) fn current_executable() -> PathBuf {
     let file = std::env::current_exe().ok().filter(|file| file.exists());

@@ -124,9 +124,10 @@ impl Cluster {
         self.kubectl_version("1.36")
     }
 
-    /// Returns kubectl `1.36` or `1.32` with the admin kubeconfig.
+    /// Returns kubectl `1.36` or `1.32` with the admin kubeconfig. It connects to the first master rather than
+    /// the virtual IP, so that a scenario decides which master serves its requests.
     pub fn kubectl_version(&self, version: &str) -> Result<Kubectl> {
-        Kubectl::new(version, &self.dir.join("admin.kubeconfig"))
+        Ok(Kubectl::new(version, &self.dir.join("admin.kubeconfig"))?.at("master-1"))
     }
 
     /// Returns the output of `xebec status -o json`, after checking that the exit code matches its verdict.

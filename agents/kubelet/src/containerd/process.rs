@@ -127,6 +127,7 @@ impl Process {
             .arg("--config")
             .arg(&self.config_path)
             .env("PATH", path)
+            .env_remove("NOTIFY_SOCKET") // Only the worker reports to systemd.
             .stdin(Stdio::null())
             .stdout(log)
             .stderr(errors)

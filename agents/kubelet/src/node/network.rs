@@ -14,10 +14,13 @@ use tokio::sync::Notify;
 
 use crate::config::PodNetwork;
 use crate::context::NodeContext;
+use crate::cri::CriError;
 
 /// Interval at which routes are reconciled even if no Node has changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
+/// The CNI network name, which also names the directory of its IP allocations.
+const NETWORK_NAME: &str = "xebec";
 
 /// Reconciles the pod network. Returns immediately if the network is managed externally.
 pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
@@ -35,13 +38,13 @@ pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
         if let Some(pod_cidr) = pod_cidr {
             if configured != Some(pod_cidr) {
                 let network = BridgeNetwork {
-                    name: "xebec".to_owned(),
+                    name: NETWORK_NAME.to_owned(),
                     bridge: bridge.clone(),
                     pod_cidr,
                     data_dir: node.config.cni_data_dir(),
                     mtu,
                 };
-                match configure(&node, &network) {
+                match configure(&node, &network).await {
                     Ok(()) => configured = Some(pod_cidr),
                     Err(error) => {
                         tracing::warn!(error, "failed to configure pod network");
@@ -61,12 +64,29 @@ pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
     }
 }
 
-fn configure(node: &NodeContext, network: &BridgeNetwork) -> Result<(), String> {
+async fn configure(node: &NodeContext, network: &BridgeNetwork) -> Result<(), String> {
     sysctl::set(None, "net.ipv4.ip_forward", "1").map_err(|error| format!("{error}"))?;
     let dir = node.config.cni_conf_dir();
     let changed = cni::write(&dir, network).map_err(|error| format!("{}: {error}", dir.display()))?;
     if changed {
         tracing::info!(pod_cidr = %network.pod_cidr, "configured pod network");
+    }
+    stop_sandboxes_outside(node, network.pod_cidr).await.map_err(|error| error.to_string())
+}
+
+/// Stops the sandboxes whose address is from an earlier pod CIDR of this node, which may now belong to another
+/// one. Their pod workers then re-create them.
+async fn stop_sandboxes_outside(node: &NodeContext, pod_cidr: Subnet) -> Result<(), CriError> {
+    // A third-party CNI configuration may take precedence, and it has its own address ranges.
+    let allocations = node.config.cni_data_dir().join(NETWORK_NAME);
+    for sandbox in node.cri.sandboxes(&[]).await? {
+        let status = node.cri.sandbox_status(&sandbox.id).await?.status;
+        let ip = status.and_then(|status| status.network?.ip.parse::<Ipv4Addr>().ok());
+        let is_stale = |ip: &Ipv4Addr| !pod_cidr.contains(*ip) && allocations.join(ip.to_string()).exists();
+        if let Some(ip) = ip.filter(is_stale) {
+            tracing::warn!(sandbox = sandbox.id, %ip, %pod_cidr, "pod CIDR changed; re-creating pod sandbox");
+            node.cri.stop_sandbox(&sandbox.id).await?;
+        }
     }
     Ok(())
 }

@@ -123,7 +123,16 @@ async fn register(
         Err(kube::Error::Api(response)) if response.code == 409 => {
             let meta = &object.metadata;
             let own: Value = json!({"metadata": {"labels": meta.labels, "annotations": meta.annotations}});
-            api.patch(&node.config.node_name, &PatchParams::default(), &Patch::Merge(&own)).await
+            let found =
+                api.patch(&node.config.node_name, &PatchParams::default(), &Patch::Merge(&own)).await?;
+            let taints = found.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+            for taint in node.config.node_taints.iter().filter(|taint| !taints.contains(taint)) {
+                tracing::warn!(
+                    key = taint.key,
+                    "taint not applied because the Node is already registered; use `kubectl taint`"
+                );
+            }
+            Ok(found)
         }
         created => created,
     }

@@ -360,11 +360,13 @@ fn forbidden_labels(new: &Value, old: &Value) -> String {
     let (new, old) = (labels(new), labels(old));
     let changed: BTreeSet<&String> =
         new.keys().chain(old.keys()).filter(|key| new.get(*key) != old.get(*key)).collect();
-    let forbidden: Vec<&str> = changed.into_iter().map(String::as_str).filter(|key| !may_set(key)).collect();
+    let forbidden: Vec<&str> =
+        changed.into_iter().map(String::as_str).filter(|key| !node_may_set_label(key)).collect();
     forbidden.join(", ")
 }
 
-fn may_set(key: &str) -> bool {
+/// Returns whether a kubelet may set the label `key` on its own Node.
+pub fn node_may_set_label(key: &str) -> bool {
     let Some((prefix, _)) = key.split_once('/') else { return true };
     let under = |domain: &str| prefix == domain || prefix.ends_with(&format!(".{domain}"));
     if under("node-restriction.kubernetes.io") {

@@ -147,6 +147,18 @@ impl Cluster {
         Ipv4Addr::new(10, 89, self.number, 254)
     }
 
+    /// Returns the address that follows the holder of the leader lease. It requires root. Drills address each
+    /// isolated master directly.
+    pub(crate) fn virtual_ip(&self) -> Option<Ipv4Addr> {
+        let is_shared = self.masters.iter().all(|master| master.netns.is_none());
+        (self.bridged && is_shared).then(|| Ipv4Addr::new(10, 89, self.number, 100))
+    }
+
+    /// Returns the nftables table that redirects the virtual IP.
+    pub(crate) fn virtual_ip_table(&self) -> String {
+        format!("{}-vip", self.bridge())
+    }
+
     /// Adds or removes workers at the end of the list.
     pub(crate) fn set_workers(&mut self, count: u8) -> Result<()> {
         if count > 0 && !self.bridged {

@@ -4,15 +4,21 @@ use anyhow::Result;
 use store::MemberId;
 use time::OffsetDateTime;
 
+use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
-use crate::bootstrap::master_config::MasterConfig;
+use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
 use crate::files;
 use crate::pki::cluster_cas::{ClusterCas, MasterNames};
 use crate::pki::join_token;
 
-/// Returns the name and API server URL of each master.
+/// Returns the name and URL of each context of the admin kubeconfig, starting with the default.
 pub(crate) fn urls(cluster: &Cluster) -> Vec<(String, String)> {
-    cluster.masters.iter().map(|master| (master.name.clone(), master.url())).collect()
+    let masters = cluster.masters.iter().map(|master| (master.name.clone(), master.url()));
+    endpoint(cluster).context().into_iter().chain(masters).collect()
+}
+
+fn endpoint(cluster: &Cluster) -> Endpoint {
+    Endpoint { vip: cluster.virtual_ip(), ..Endpoint::default() }
 }
 
 /// Writes the certificates, the admin kubeconfig, the join token and each master's configuration.
@@ -25,6 +31,7 @@ pub(crate) fn prepare(cluster_dir: &ClusterDir, cluster: &Cluster, now: OffsetDa
             member: MemberId(master.id),
             name: &master.name,
             addresses: master.api_addresses().iter().map(std::net::SocketAddr::ip).collect(),
+            tls_sans: endpoint(cluster).names(),
             peer_address: master.peer_ip().into(),
         };
         cas.issue_master_certificates(&dir, &names, &cluster.networking, now)?;
@@ -45,5 +52,9 @@ fn master_config(cluster_dir: &ClusterDir, cluster: &Cluster, master: &Master) -
         dir: cluster_dir.master(&master.name),
         pki: cluster_dir.pki(),
         networking: cluster.networking.clone(),
+        tls_sans: endpoint(cluster).names(),
+        virtual_ip: cluster
+            .virtual_ip()
+            .map(|address| VirtualIp::Redirected { address, table: cluster.virtual_ip_table() }),
     }
 }

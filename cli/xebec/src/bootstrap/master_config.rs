@@ -1,7 +1,7 @@
 //! The resolved configuration of one master. `xebec up` writes it to `config.json`; a standalone master
 //! computes it at startup.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -29,6 +29,22 @@ pub(crate) struct MasterConfig {
     /// The cluster's CIDRs and DNS domain.
     #[serde(rename = "ranges")]
     pub(crate) networking: Networking,
+    /// Further DNS names and IP addresses in the serving certificate. No node may have one of these names.
+    #[serde(default)]
+    pub(crate) tls_sans: Vec<String>,
+    #[serde(default)]
+    pub(crate) virtual_ip: Option<VirtualIp>,
+}
+
+/// An address at which clients reach the holder of the leader lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum VirtualIp {
+    /// The holder adds the address to its link.
+    OnLink(Ipv4Addr),
+    /// The masters share a network namespace, so the holder redirects the address to its own in this nftables
+    /// table.
+    Redirected { address: Ipv4Addr, table: String },
 }
 
 /// Returns the error context for a listener that failed to start.
@@ -49,6 +65,13 @@ impl MasterConfig {
     pub(crate) fn peer_address(&self) -> Result<SocketAddr> {
         let address = &self.member.peer_address;
         address.parse().with_context(|| format!("invalid peer address {address:?}: expected HOST:PORT"))
+    }
+
+    /// Returns the address at which clients and nodes reach this master.
+    pub(crate) fn advertised_ip(&self) -> Result<Ipv4Addr> {
+        let url = &self.member.client_url;
+        let ip = url.parse::<http::Uri>().ok().and_then(|url| url.host()?.parse().ok());
+        ip.with_context(|| format!("invalid client URL {url:?}: expected https://ADDRESS:PORT"))
     }
 
     /// Returns a builder for this master's store member, with its data in `data_dir`.

@@ -1,5 +1,5 @@
-//! Multi-host setup: the first master generates the shared configuration and the operator copies it to the
-//! other hosts. The upstream counterparts are `kubeadm init` and `kubeadm join --control-plane`.
+//! Multi-host setup: the first master generates the shared configuration, and the others receive it when they
+//! join with a token or from the operator. The upstream counterparts are `kubeadm init` and `kubeadm join --control-plane`.
 //!
 //! Under `--dir`, `cluster/` holds the files that are identical on all masters: the list of masters, the
 //! CIDRs, the CAs and the ServiceAccount signing key. `master/` holds this master's certificates and data.
@@ -19,10 +19,13 @@ use serde::{Deserialize, Serialize};
 use store::{ANONYMOUS, Member, MemberId, MemberKind, StoreHandle};
 use time::OffsetDateTime;
 
-use crate::bootstrap::master_config::MasterConfig;
+use crate::bootstrap::endpoint::Endpoint;
+use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
 use crate::files;
-use crate::networking::{API_PORT, Networking, PEER_PORT};
-use crate::pki::cluster_cas::{ADMIN_RENEWAL_INTERVAL, ClusterCas, MasterNames, renew_admin};
+use crate::networking::{API_PORT, Networking, PEER_PORT, resolve};
+use crate::pki::cluster_cas::{
+    ADMIN_RENEWAL_INTERVAL, ClusterCas, MasterNames, renew_admin, write_admin_kubeconfig,
+};
 
 /// The interval at which the saved list of masters is compared with the Raft membership.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,8 +51,8 @@ pub(crate) struct NewCluster {
 /// A `NAME=ADDRESS` entry of `--masters`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NamedAddress {
-    name: String,
-    address: Ipv4Addr,
+    pub(crate) name: String,
+    pub(crate) address: Ipv4Addr,
 }
 
 impl FromStr for NamedAddress {
@@ -61,7 +64,7 @@ impl FromStr for NamedAddress {
         if !invalid.is_empty() {
             return Err(format!("invalid name {name:?}: {}", invalid.join(", ")));
         }
-        let address = address.parse().map_err(|_| format!("{address:?} is not an IPv4 address"))?;
+        let address = resolve(address).map_err(|error| format!("{error:#}"))?;
         Ok(NamedAddress { name: name.to_owned(), address })
     }
 }
@@ -78,7 +81,7 @@ pub(crate) struct SharedConfig {
     #[serde(rename = "present", default, skip_serializing_if = "BTreeMap::is_empty")]
     current: BTreeMap<String, Ipv4Addr>,
     #[serde(flatten)]
-    networking: Networking,
+    pub(crate) networking: Networking,
 }
 
 impl SharedConfig {
@@ -104,18 +107,29 @@ impl SharedConfig {
         files::read_json(&config_file(shared))
     }
 
-    fn current(&self) -> &BTreeMap<String, Ipv4Addr> {
+    /// Writes `cluster.json` to the shared directory. Its presence implies that the other files exist.
+    pub(crate) fn write(&self, shared: &Path) -> Result<()> {
+        files::write_json(&config_file(shared), self)
+    }
+
+    /// Replaces the list of current masters with the Raft membership.
+    pub(crate) fn with_members(self, members: &[(Member, MemberKind)]) -> SharedConfig {
+        SharedConfig { current: addresses(members.iter().map(|(member, _)| member)), ..self }
+    }
+
+    /// Returns the addresses of the current masters by name.
+    pub(crate) fn current(&self) -> &BTreeMap<String, Ipv4Addr> {
         if self.current.is_empty() { &self.masters } else { &self.current }
     }
 
     /// Adds a joining master to the current masters.
-    fn add(&mut self, name: &str, address: Ipv4Addr) -> Result<()> {
+    pub(crate) fn add(&mut self, name: &str, address: Ipv4Addr) -> Result<()> {
         let mut masters = self.current().clone();
         let previous = masters.insert(name.to_owned(), address).filter(|previous| *previous != address);
         if let Some(previous) = previous {
             bail!(
                 "master {name} already exists at {previous}; choose another --name, or remove it with `xebec member \
-                 remove {name}` and copy the cluster directory again"
+                 remove {name}` and join again"
             );
         }
         let conflict = masters.iter().find(|(other, at)| **at == address && *other != name);
@@ -123,6 +137,26 @@ impl SharedConfig {
             bail!("--address {address} is already used by {other}");
         }
         self.current = masters;
+        Ok(())
+    }
+
+    /// Changes the address of the local master `name`. One that has no data has not joined, so only its own copy
+    /// of the list has the old address.
+    pub(crate) fn relocate(&mut self, name: &str, address: Ipv4Addr, has_data: bool) -> Result<()> {
+        self.current = self.current().clone();
+        let Some(previous) = self.current.remove(name) else { return self.add(name, address) };
+        if !self.current.is_empty() {
+            ensure!(
+                !has_data,
+                "the other masters know {name} at {previous}, so it cannot move to {address}; run `xebec member \
+                 remove {name}` on another master, delete `cluster` and `master` in --dir, and join with a new token"
+            );
+            return self.add(name, address);
+        }
+        if let Some(initial) = self.masters.get_mut(name).filter(|initial| **initial == previous) {
+            *initial = address;
+        }
+        self.current.insert(name.to_owned(), address);
         Ok(())
     }
 
@@ -162,7 +196,7 @@ impl SharedConfig {
         let address = *self.current().get(name).or(self.masters.get(name)).with_context(|| {
             format!("{name} is not a master of this cluster (masters: {}); pass --address to add it", known())
         })?;
-        let members = self.members();
+        let (members, endpoint) = (self.members(), Endpoint::read(&shared_dir(dir))?);
         let me = members.iter().find(|member| member.name == name && member.client_url == url(address));
         Ok(MasterConfig {
             cluster_id: self.id.clone(),
@@ -174,7 +208,17 @@ impl SharedConfig {
             dir: master_dir(dir),
             pki: shared_dir(dir),
             networking: self.networking.clone(),
+            tls_sans: endpoint.names(),
+            virtual_ip: endpoint.vip.map(VirtualIp::OnLink),
         })
+    }
+
+    /// Returns the name and URL of each context of the admin kubeconfig in `dir`. The default comes first: the
+    /// cluster's shared address, or else the local master, which does not depend on any one other host.
+    pub(crate) fn contexts(&self, dir: &Path) -> Result<Vec<(String, String)>> {
+        let (mut masters, local) = (self.urls(), owner(dir));
+        masters.sort_by_key(|(name, _)| Some(name) != local.as_ref());
+        Ok(Endpoint::read(&shared_dir(dir))?.context().into_iter().chain(masters).collect())
     }
 }
 
@@ -191,16 +235,16 @@ pub(crate) fn addresses<'a>(members: impl IntoIterator<Item = &'a Member>) -> BT
 /// list with their copy, and this master needs it to rejoin after losing its data. Does nothing under `xebec
 /// up`.
 pub(crate) async fn sync_master_list(shared: PathBuf, store: StoreHandle) {
-    if !config_file(&shared).exists() {
-        return;
-    }
+    let Some(dir) = shared.parent().filter(|_| config_file(&shared).exists()) else { return };
     let mut failing = false;
     loop {
         let saved = SharedConfig::read(&shared).and_then(|shared_config| {
             let status = store.status();
             match changed(&shared_config, status.id, &status.members) {
                 Some(current) => {
-                    files::write_json(&config_file(&shared), &SharedConfig { current, ..shared_config })
+                    let updated = SharedConfig { current, ..shared_config };
+                    write_admin_kubeconfig(&shared, &admin_kubeconfig(dir), &updated.contexts(dir)?)?;
+                    updated.write(&shared)
                 }
                 None => Ok(()),
             }
@@ -222,7 +266,12 @@ pub(crate) async fn renew_admin_periodically(shared: PathBuf) {
     let Some(dir) = shared.parent().filter(|_| config_file(&shared).exists()) else { return };
     loop {
         let renewed = SharedConfig::read(&shared).and_then(|shared_config| {
-            renew_admin(&shared, &admin_kubeconfig(dir), &shared_config.urls(), OffsetDateTime::now_utc())
+            renew_admin(
+                &shared,
+                &admin_kubeconfig(dir),
+                &shared_config.contexts(dir)?,
+                OffsetDateTime::now_utc(),
+            )
         });
         if let Err(error) = renewed {
             tracing::warn!(error = format!("{error:#}"), "failed to renew admin certificate; will retry");
@@ -248,8 +297,7 @@ fn changed(
 pub(crate) fn masters_of(dir: &Path, name: &str) -> Result<(BTreeMap<String, Ipv4Addr>, Member)> {
     let shared_config = SharedConfig::read(&shared_dir(dir))?;
     let masters = shared_config.current().clone();
-    let owner = master_dir(dir).join("name");
-    let name = if owner.exists() { files::read_to_string(&owner)? } else { name.to_owned() };
+    let name = owner(dir).unwrap_or_else(|| name.to_owned());
     let address = *masters.get(&name).with_context(|| {
         let known: Vec<&str> = masters.keys().map(String::as_str).collect();
         format!("{name} is not a master of this cluster; set --name to one of {}", known.join(", "))
@@ -271,7 +319,7 @@ fn url(address: Ipv4Addr) -> String {
 }
 
 /// Returns the directory of this master's certificates and data.
-fn master_dir(dir: &Path) -> PathBuf {
+pub(crate) fn master_dir(dir: &Path) -> PathBuf {
     dir.join("master")
 }
 
@@ -292,7 +340,17 @@ pub(crate) fn shared_dir(dir: &Path) -> PathBuf {
     dir.join("cluster")
 }
 
-fn admin_kubeconfig(dir: &Path) -> PathBuf {
+/// Returns whether `dir` has the shared configuration of a cluster.
+pub(crate) fn has_cluster(dir: &Path) -> bool {
+    config_file(&shared_dir(dir)).exists()
+}
+
+/// Returns the name of the master that has run in `dir`.
+pub(crate) fn owner(dir: &Path) -> Option<String> {
+    files::read_to_string(&master_dir(dir).join("name")).ok()
+}
+
+pub(crate) fn admin_kubeconfig(dir: &Path) -> PathBuf {
     dir.join("admin.kubeconfig")
 }
 
@@ -310,7 +368,8 @@ fn check_owner(dir: &Path, name: &str) -> Result<()> {
     let owner = files::read_to_string(&path)?;
     ensure!(
         owner == name,
-        "{} belongs to {owner}; remove it so that {name} can create its own",
+        "{} belongs to {owner}, and a master cannot be renamed; omit --name, or run `xebec member remove {owner}`, \
+         delete that directory and start {name} with --address",
         dir.display()
     );
     Ok(())
@@ -326,9 +385,9 @@ pub(crate) fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(Ma
     let mut messages = Vec::new();
     let shared_config = match (path.exists(), &options.new_cluster) {
         (false, None) => bail!(
-            "{} is missing; copy {} from the first master, or create a cluster with --new-cluster --masters \
-             NAME=ADDRESS,…",
-            path.display(),
+            "{} has no cluster; create one with --new-cluster, or join one with --server and --token (a master \
+             listed in --masters needs a copy of {} from the first one)",
+            dir.display(),
             shared.display()
         ),
         (false, Some(new)) => {
@@ -382,11 +441,12 @@ pub(crate) fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(Ma
     check_owner(&config.dir, name)?;
     let cas = ClusterCas::load_or_create(&shared, now)?;
     let kubeconfig = admin_kubeconfig(&dir);
-    cas.issue_admin_credentials(&shared, &kubeconfig, &shared_config.urls(), now)?;
+    cas.issue_admin_credentials(&shared, &kubeconfig, &shared_config.contexts(&dir)?, now)?;
     let names = MasterNames {
         member: config.member.id,
         name,
         addresses: config.api_addresses.iter().map(SocketAddr::ip).collect(),
+        tls_sans: config.tls_sans.clone(),
         peer_address: config.peer_address()?.ip(),
     };
     cas.issue_master_certificates(&config.dir, &names, &config.networking, now)?;
@@ -450,6 +510,24 @@ mod tests {
             ["a=10.0.0.1", "b=10.0.0.1"].iter().map(|text| text.parse().expect("NAME=ADDRESS")).collect();
         let networking = Networking::for_tests();
         assert!(SharedConfig::new("id".to_owned(), &twice, &networking).is_err());
+    }
+
+    #[test]
+    fn only_a_sole_master_or_one_that_never_joined_can_move() -> Result<()> {
+        let address = |last| Ipv4Addr::new(10, 0, 0, last);
+        let first = [NamedAddress { name: "a".to_owned(), address: address(1) }];
+        let mut shared_config = SharedConfig::new("id".to_owned(), &first, &Networking::for_tests())?;
+        shared_config.relocate("a", address(2), true)?;
+        let moved = shared_config.config("a", Path::new("/x"))?;
+        assert_eq!((moved.member.id, moved.member.peer_address.as_str()), (MemberId(1), "10.0.0.2:2380"));
+        assert_eq!(moved.members.len(), 1);
+
+        shared_config.add("b", address(33))?;
+        shared_config.relocate("b", address(3), false)?;
+        assert_eq!(shared_config.peer_addresses(), ["10.0.0.2:2380", "10.0.0.3:2380"]);
+        let error = shared_config.relocate("b", address(4), true).expect_err("b has joined");
+        assert!(error.to_string().contains("xebec member remove b"), "{error}");
+        Ok(())
     }
 
     #[test]

@@ -10,22 +10,20 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, bail, ensure};
 use auth::JoinToken;
-use bytes::Bytes;
 use client::tls::{ClientTls, Trust};
 use client::transport::{get, request_once};
-use http::{Request, StatusCode, Uri};
+use http::Uri;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use time::OffsetDateTime;
 
+use crate::bootstrap::join_client::JoinClient;
 use crate::files;
 use crate::pki::node_cert_rotation::NodeCertificates;
 use crate::pki::x509::{self, CertKeyPair, Subject};
 
-/// The URL path of the join endpoint.
-pub(crate) const JOIN_PATH: &str = "/xebec/v1/join";
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -63,40 +61,12 @@ pub(crate) async fn join(
     let subject = Subject { common_name: node_name.to_owned(), ..Subject::default() };
     let (key, certificate_request) = x509::certificate_request(&subject)?;
     let request = JoinRequest { node_name: node_name.to_owned(), certificate_request };
-    let body = Bytes::from(serde_json::to_vec(&request)?);
-    let tls = ClientTls { trust: Trust::PinnedCa(token.ca_sha256), identity: None };
-    let mut last_error = anyhow!("no server specified; use --server https://MASTER:6443");
-    for server in servers {
-        let uri = format!("{}{JOIN_PATH}", server.to_string().trim_end_matches('/'));
-        let request = Request::post(uri).header("content-type", "application/json").body(body.clone())?;
-        let bearer = token.token.to_string();
-        let pending = request_once(&tls, Some(&bearer), request, RESPONSE_BYTES_MAX);
-        match tokio::time::timeout(REQUEST_TIMEOUT, pending).await {
-            Ok(Ok((StatusCode::OK | StatusCode::CREATED, response))) => {
-                let response: JoinResponse = serde_json::from_slice(&response)
-                    .with_context(|| format!("invalid join response from {server}"))?;
-                let pair = CertKeyPair { cert: response.certificate.clone(), key };
-                return Ok((response, pair));
-            }
-            // The other masters would reject the token too.
-            Ok(Ok((status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), response))) => {
-                bail!(
-                    "{server} rejected the join token ({status}): {}. For an `xebec up` cluster, the token is in \
-                     the file join-token in the cluster directory",
-                    error_message(&response)
-                );
-            }
-            Ok(Ok((StatusCode::CONFLICT, response))) => {
-                bail!("{server} rejected the node name: {}", error_message(&response));
-            }
-            Ok(Ok((status, response))) => {
-                last_error = anyhow!("{server} returned {status}: {}", error_message(&response))
-            }
-            Ok(Err(error)) => last_error = anyhow!("{server}: {error}"),
-            Err(_) => last_error = anyhow!("{server} did not respond within {} s", REQUEST_TIMEOUT.as_secs()),
-        }
-    }
-    Err(last_error.context("failed to join the cluster"))
+    let advice = "create one with `xebec token create`; for an `xebec up` cluster, the token is in the file \
+                  join-token in the cluster directory";
+    let client = JoinClient { servers, ca_sha256: token.ca_sha256, bearer: token.token.to_string(), advice };
+    let response: JoinResponse = client.post(&request).await?;
+    let pair = CertKeyPair { cert: response.certificate.clone(), key };
+    Ok((response, pair))
 }
 
 /// Fails if another live host is using the node name, since both would run that node's pods. Masters of
@@ -139,12 +109,6 @@ pub(crate) fn is_ready(node: &Value) -> bool {
     conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"))
 }
 
-/// Extracts the message from a `Status` body, or returns the whole body.
-fn error_message(response: &[u8]) -> String {
-    let status: serde_json::Value = serde_json::from_slice(response).unwrap_or_default();
-    status["message"].as_str().map_or_else(|| String::from_utf8_lossy(response).into_owned(), str::to_owned)
-}
-
 /// Returns the join response and node certificates saved by an earlier run, or joins the cluster if they are
 /// missing or expired.
 pub(crate) async fn load_or_join(
@@ -157,15 +121,40 @@ pub(crate) async fn load_or_join(
     if let Ok((response, certificates)) = load_saved(dir)
         && certificates.are_valid(OffsetDateTime::now_utc())
     {
+        ensure_same_name(dir, name)?;
         return Ok((response, certificates));
     }
     let joined = join(servers, &token()?, name).await?;
     // Check before saving anything, because the next start would skip this check.
     ensure_name_available(servers, &joined, name, ip).await?;
     let (response, pair) = joined;
-    let certificates = NodeCertificates::joined(dir, &pair)?;
-    files::write_json(&dir.join("cluster.json"), &response)?;
+    let certificates = save(dir, &response, &pair)?;
     Ok((response, certificates))
+}
+
+/// Saves the result of a join in a worker's directory.
+pub(crate) fn save(dir: &Path, response: &JoinResponse, pair: &CertKeyPair) -> Result<NodeCertificates> {
+    let certificates = NodeCertificates::joined(dir, pair)?;
+    files::write_json(&dir.join("cluster.json"), response)?;
+    Ok(certificates)
+}
+
+/// Returns the name under which the worker in `dir` has joined.
+pub(crate) fn saved_name(dir: &Path) -> Option<String> {
+    let subject = x509::subject(&NodeCertificates::read(dir).ok()?.client).ok()?;
+    subject.common_name.strip_prefix(auth::NODE_USER_PREFIX).map(str::to_owned)
+}
+
+/// Fails if the worker in `dir` has joined under another name.
+pub(crate) fn ensure_same_name(dir: &Path, name: &str) -> Result<()> {
+    let saved = saved_name(dir).unwrap_or_else(|| name.to_owned());
+    ensure!(
+        saved == name,
+        "{0} belongs to node {saved}, which cannot be renamed to {name}; run `xebec worker --teardown --dir {0}`, \
+         delete that directory and the Node, and join again",
+        dir.display()
+    );
+    Ok(())
 }
 
 /// Reads the join response and node certificates saved by an earlier run.

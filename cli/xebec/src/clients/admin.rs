@@ -99,7 +99,7 @@ impl Admin {
     }
 
     /// Tries each master in order and returns the first response.
-    async fn request_any(
+    pub(crate) async fn request_any(
         &self,
         method: Method,
         path: &str,

@@ -2,7 +2,9 @@
 //!
 //! To add a flag, add a field to [`MasterArgs`] and pass it to its component in [`serve`].
 
-use std::net::Ipv4Addr;
+mod standalone;
+
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,17 +13,15 @@ use apiserver::AuditPolicy;
 use clap::Args;
 use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
-use store::Exit;
-use time::OffsetDateTime;
+use store::{Exit, Store};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::context::TokioContext;
 
+use self::standalone::StandaloneArgs;
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
-use crate::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions};
 use crate::bootstrap::wiped_master_rejoin;
 use crate::flags::identity::IdentityArgs;
-use crate::flags::networking::NetworkingArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
 use crate::flags::timeouts::TimeoutArgs;
 use crate::master::agents::{self, Agents};
@@ -29,18 +29,25 @@ use crate::master::api_server::start_api_server;
 use crate::master::api_watchdog::ApiWatchdog;
 use crate::master::audit_log::{AuditLog, Limits};
 use crate::master::etcd_api;
+use crate::master::loopback::Loopback;
+use crate::master::node::ColocatedNode;
 use crate::master::readiness;
 use crate::master::runtimes::{Runtimes, tune_process};
 use crate::master::secrets_encryption::SecretsEncryption;
-use crate::{files, process};
+use crate::master::virtual_ip::VirtualIpHolder;
+use crate::pki::dynamic_certificate::ServingCertificates;
+use crate::{files, process, systemd};
 
-/// Run a master, either standalone or from a configuration written by `xebec up`.
+/// Run a master: create a cluster, join one, or start again on existing data.
+///
+/// Every flag can also be set as XEBEC_FLAG_NAME in the environment or as `flag-name: value` in
+/// /etc/xebec/config.yaml.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MasterArgs {
     #[command(flatten)]
     standalone: StandaloneArgs,
     /// Configuration file written by `xebec up` (masters/NAME/config.json in the cluster directory).
-    #[arg(long, conflicts_with_all = ["name", "address", "new_cluster", "masters", "dir", "service_cidr", "pod_cidr", "cluster_domain"])]
+    #[arg(long, conflicts_with_all = standalone::FLAGS)]
     config: Option<PathBuf>,
     /// Network namespace to run in.
     #[arg(long)]
@@ -49,6 +56,10 @@ pub(crate) struct MasterArgs {
     /// This grants full read and write access and bypasses API server authorization.
     #[arg(long)]
     etcd: bool,
+    /// Certificate and key from another CA, served to clients that request one of its names. Can be repeated.
+    /// Renewed files are picked up without a restart.
+    #[arg(long, value_name = "CERT,KEY")]
+    tls_sni_cert_key: Vec<String>,
     /// Memory in MiB above which the process of the scheduler and the controllers is restarted [default: a
     /// quarter of the host's memory, at least 512].
     #[arg(long, value_name = "MIB", env = "XEBEC_CONTROLLER_MEMORY_LIMIT", value_parser = clap::value_parser!(u64).range(1..))]
@@ -61,44 +72,6 @@ pub(crate) struct MasterArgs {
     nodes: NodeMonitorArgs,
     #[command(flatten)]
     timeouts: TimeoutArgs,
-}
-
-/// Flags for a standalone master, which is one that `xebec up` does not manage.
-#[derive(Args, Clone, Debug)]
-struct StandaloneArgs {
-    /// Name of this master: one of those in --masters, or a new name together with --address.
-    #[arg(long)]
-    name: Option<String>,
-    /// IPv4 address of this master, when adding it to an existing cluster.
-    #[arg(long, conflicts_with = "new_cluster")]
-    address: Option<Ipv4Addr>,
-    /// Create a new cluster from --masters and generate its shared configuration. Use on the first master
-    /// only.
-    #[arg(long, requires = "masters")]
-    new_cluster: bool,
-    /// Initial masters of a new cluster, as NAME=ADDRESS,NAME=ADDRESS. The other masters read this list from
-    /// the copied directory.
-    #[arg(long, value_delimiter = ',', requires = "new_cluster")]
-    masters: Vec<NamedAddress>,
-    /// Directory for the master's configuration and data.
-    #[arg(long, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
-    #[command(flatten)]
-    networking: NetworkingArgs,
-}
-
-impl StandaloneArgs {
-    fn options(&self) -> Result<SetupOptions> {
-        let name = self.name.clone().context("--name or --config is required")?;
-        let new_cluster = match self.new_cluster {
-            true => Some(NewCluster {
-                masters: self.masters.clone(),
-                networking: self.networking.for_cluster(0)?,
-            }),
-            false => None,
-        };
-        Ok(SetupOptions { name, dir: self.dir.clone(), address: self.address, new_cluster })
-    }
 }
 
 /// Audit log flags, named as in kube-apiserver.
@@ -140,26 +113,45 @@ impl AuditLogArgs {
 
 /// Runs `xebec master`.
 pub(crate) fn run(args: &MasterArgs) -> Result<()> {
-    let config = match &args.config {
-        Some(path) => files::read_json(path)?,
-        None => {
-            let (config, messages) =
-                multi_host::prepare(&args.standalone.options()?, OffsetDateTime::now_utc())?;
-            messages.iter().for_each(|line| tracing::info!("{line}"));
-            config
-        }
-    };
     if let Some(name) = &args.netns {
         // Enter the namespace before the runtime starts, so that all threads inherit it.
         Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
     }
+    let (config, is_first_start) = match &args.config {
+        Some(path) => (files::read_json(path)?, false),
+        None => args.standalone.prepare()?,
+    };
     tune_process();
     let runtimes = Runtimes::start()?;
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    runtime.block_on(serve(&config, args, &runtimes))
+    runtime.block_on(serve(&config, args, &runtimes, is_first_start))
 }
 
-async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) -> Result<()> {
+/// Waits until this master is a voter of a cluster with a quorum, and then reports to systemd and the operator.
+async fn finish_startup(
+    config: &MasterConfig,
+    args: &MasterArgs,
+    store: &Store,
+    is_first_start: bool,
+) -> Infallible {
+    if store.ready().await.is_ok() {
+        systemd::notify_ready();
+        if let Err(error) = args.standalone.print_next_steps(config, store, is_first_start).await {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to create a join token; use `xebec token create`"
+            );
+        }
+    }
+    std::future::pending().await
+}
+
+async fn serve(
+    config: &MasterConfig,
+    args: &MasterArgs,
+    runtimes: &Runtimes,
+    is_first_start: bool,
+) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let audit = args.audit.open()?;
@@ -174,6 +166,9 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
     let server =
         start_api_server(config, &store, encryption.clone(), audit.as_ref().map(AuditLog::sink), &identity)
             .await?;
+    server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
+    let virtual_ip = VirtualIpHolder::start(config, &server, store.handle())?;
+    let mut node = args.standalone.node(config, &store.handle())?;
     let etcd = match args.etcd {
         true => Some(etcd_api::start(config, &store).await.with_context(|| listen_error_context(config))?),
         false => None,
@@ -197,8 +192,13 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         never = agents.supervise() => match never {},
         never = encryption.maintain() => match never {},
         never = identity.reload() => match never {},
+        never = finish_startup(config, args, &store, is_first_start) => match never {},
+        never = ColocatedNode::maintain(node.as_mut(), Loopback::new(&server)) => match never {},
         never = readiness::announce(store.handle(), &config.member) => match never {},
     };
+    if let Some(node) = node {
+        node.stop().await;
+    }
     watchdog.stop().await;
     agents.stop().await;
     if let Some(etcd) = etcd {
@@ -209,6 +209,7 @@ async fn serve(config: &MasterConfig, args: &MasterArgs, runtimes: &Runtimes) ->
         audit.stop().await;
     }
     store.shutdown().await;
+    virtual_ip.stop().await;
     match exit {
         None => Ok(()),
         Some(Exit::RestartRequested) => Err(process::reexec()),

@@ -26,8 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// List and remove standalone masters.
 ///
-/// To add a master, copy the `cluster` directory of an existing master to the new host and run `xebec master
-/// --name NAME --address ADDRESS` there.
+/// To add a master, run the command that `xebec token create --master --print-join-command` prints on its host.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum MemberCommand {
     List(List),

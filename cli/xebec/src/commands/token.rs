@@ -3,19 +3,51 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use auth::JoinToken;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
+use http::{Method, StatusCode};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::clients::admin::Masters;
+use crate::bootstrap::master_join::{MASTER_TOKENS_PATH, TokenInfo, TokenRequest};
+use crate::clients::admin::{Admin, Masters};
 use crate::files;
+use crate::master::master_tokens;
+use crate::output::table;
 use crate::pki::join_token::generate;
 use crate::process::current_thread_runtime;
 
-/// Manage the tokens that workers use to join.
+const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
+const WORKER_TTL: SignedDuration = SignedDuration::from_hours(24);
+
+/// Manage the tokens with which workers and masters join.
 #[derive(Subcommand, Debug)]
 pub(crate) enum TokenCommand {
     Create(Create),
+    List(List),
+    Delete(Delete),
+}
+
+/// List the join tokens, without their secrets.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  xebec token list")]
+pub(crate) struct List {
+    /// Directory of a master or of an `xebec up` cluster.
+    #[arg(long, default_value = "/var/lib/xebec")]
+    dir: PathBuf,
+}
+
+/// Delete a join token. Hosts that have joined with it are not affected.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  xebec token delete abcdef")]
+pub(crate) struct Delete {
+    /// The token or its ID.
+    token: String,
+    /// Directory of a master or of an `xebec up` cluster.
+    #[arg(long, default_value = "/var/lib/xebec")]
+    dir: PathBuf,
 }
 
 /// Create a join token and print it.
@@ -24,10 +56,14 @@ pub(crate) struct Create {
     /// Directory of a master or of an `xebec up` cluster.
     #[arg(long, default_value = "/var/lib/xebec")]
     dir: PathBuf,
-    /// Token lifetime (e.g. 2h or 30m); 0 means that it never expires.
-    #[arg(long, default_value = "24h", value_parser = ttl)]
-    ttl: SignedDuration,
-    /// Print the full `xebec worker` command instead of only the token.
+    /// Create a token for one master instead of any number of workers. It hands out the cluster's keys.
+    #[arg(long)]
+    master: bool,
+    /// Token lifetime (e.g. 2h or 30m); 0 means that a worker token never expires [default: 24h, or 1h with
+    /// --master].
+    #[arg(long, value_parser = ttl)]
+    ttl: Option<SignedDuration>,
+    /// Print the full `xebec worker` or `xebec master` command instead of only the token.
     #[arg(long)]
     print_join_command: bool,
 }
@@ -39,25 +75,91 @@ fn ttl(text: &str) -> Result<SignedDuration> {
 
 /// Runs `xebec token`.
 pub(crate) fn run(command: &TokenCommand) -> Result<()> {
-    let TokenCommand::Create(create) = command;
-    let runtime = current_thread_runtime()?;
-    let masters = Masters::load(&create.dir)?;
+    let output = current_thread_runtime()?.block_on(async {
+        match command {
+            TokenCommand::Create(options) => create(options).await,
+            TokenCommand::List(options) => list(&Masters::load(&options.dir)?.admin()?).await,
+            TokenCommand::Delete(options) => {
+                delete(&Masters::load(&options.dir)?.admin()?, &options.token).await
+            }
+        }
+    })?;
+    Ok(writeln!(std::io::stdout(), "{output}")?)
+}
+
+async fn create(options: &Create) -> Result<String> {
+    let masters = Masters::load(&options.dir)?;
     let token = generate(&files::read_to_string(&masters.pki.join("ca.crt"))?)?;
-    let expiration = match create.ttl {
-        SignedDuration::ZERO => None,
-        ttl if ttl.is_negative() => bail!("--ttl {ttl} must not be negative"),
-        ttl => Some(Timestamp::now().checked_add(ttl).context("--ttl is too long")?),
-    };
     let admin = masters.admin()?;
-    runtime.block_on(admin.store_join_token(&token, expiration)).context("failed to store the token")?;
-    let line = if create.print_join_command {
-        let urls: Vec<&str> = masters.urls.iter().map(|(_, url)| url.as_str()).collect();
-        format!("xebec worker --server {} --token {token}", urls.join(","))
+    if options.master {
+        let ttl_seconds = options.ttl.unwrap_or(master_tokens::DEFAULT_TTL).as_secs();
+        let request =
+            TokenRequest::Create { token: token.parse::<JoinToken>()?.token.to_string(), ttl_seconds };
+        call(&admin, &request).await?.context("this master's release has no master tokens; upgrade it")?;
     } else {
-        token
+        let expiration = match options.ttl.unwrap_or(WORKER_TTL) {
+            SignedDuration::ZERO => None,
+            ttl if ttl.is_negative() => bail!("--ttl {ttl} must not be negative"),
+            ttl => Some(Timestamp::now().checked_add(ttl).context("--ttl is too long")?),
+        };
+        admin.store_join_token(&token, expiration).await.context("failed to store the token")?;
+    }
+    if !options.print_join_command {
+        return Ok(token);
+    }
+    let urls: Vec<&str> = masters.urls.iter().map(|(_, url)| url.as_str()).collect();
+    let role = if options.master { "master" } else { "worker" };
+    Ok(format!("xebec {role} --server {} --token {token}", urls.join(",")))
+}
+
+/// Sends a request for master tokens and returns those that existed before it, or `None` from an earlier release.
+async fn call(admin: &Admin, request: &TokenRequest) -> Result<Option<Vec<TokenInfo>>> {
+    let request = serde_json::to_value(request)?;
+    let (status, response) = admin.request_any(Method::POST, MASTER_TOKENS_PATH, Some(&request)).await?;
+    if status == StatusCode::NOT_FOUND {
+        return Ok(None);
+    }
+    ensure!(status.is_success(), "{}", response["message"].as_str().unwrap_or(status.as_str()));
+    Ok(Some(serde_json::from_value(response)?))
+}
+
+async fn list(admin: &Admin) -> Result<String> {
+    let now = Timestamp::now();
+    let row = |id: String, role: &str, expiration: Option<Timestamp>, used_by: Option<String>| {
+        let state = if expiration.is_some_and(|at| at <= now) { "expired" } else { "valid" };
+        let state = used_by.map_or_else(|| state.to_owned(), |master| format!("used by {master}"));
+        [id, role.to_owned(), expiration.map_or_else(|| "never".to_owned(), |at| format!("{at:.0}")), state]
     };
-    writeln!(std::io::stdout(), "{line}")?;
-    Ok(())
+    let mut rows = vec![["ID", "JOINS", "EXPIRES", "STATE"].map(str::to_owned)];
+    for token in call(admin, &TokenRequest::List).await?.unwrap_or_default() {
+        rows.push(row(token.id, "master", Some(token.expiration), token.used_by));
+    }
+    let path = format!("{SECRETS_PATH}?fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken");
+    let (status, secrets) = admin.request_any(Method::GET, &path, None).await?;
+    ensure!(status.is_success(), "failed to list the tokens: {}", secrets["message"]);
+    for secret in secrets["items"].as_array().into_iter().flatten() {
+        let field = |key: &str| String::from_utf8(STANDARD.decode(secret["data"][key].as_str()?).ok()?).ok();
+        let expiration = field("expiration").and_then(|at| at.parse().ok());
+        rows.push(row(field("token-id").unwrap_or_default(), "workers", expiration, None));
+    }
+    Ok(table::lines(&rows).join("\n"))
+}
+
+async fn delete(admin: &Admin, token: &str) -> Result<String> {
+    let id = match token.parse::<JoinToken>() {
+        Ok(token) => token.token.id,
+        Err(_) => token.split('.').next().unwrap_or_default().to_owned(),
+    };
+    let not_found = || format!("token {id:?} not found; run `xebec token list` for the IDs");
+    ensure!(id.bytes().all(|byte| byte.is_ascii_alphanumeric()), not_found());
+    let masters = call(admin, &TokenRequest::Delete { id: id.clone() }).await?.unwrap_or_default();
+    if masters.iter().all(|token| token.id != id) {
+        let path = format!("{SECRETS_PATH}/bootstrap-token-{id}");
+        let (status, response) = admin.request_any(Method::DELETE, &path, None).await?;
+        ensure!(status != StatusCode::NOT_FOUND, not_found());
+        ensure!(status.is_success(), "failed to delete the token: {}", response["message"]);
+    }
+    Ok(format!("token {id} deleted"))
 }
 
 #[cfg(test)]
@@ -74,7 +176,8 @@ mod tests {
 
     #[test]
     fn only_a_zero_ttl_may_omit_the_unit() {
-        let ttl = |text| TestCli::try_parse_from(["create", "--ttl", text]).ok().map(|line| line.create.ttl);
+        let ttl =
+            |text| TestCli::try_parse_from(["create", "--ttl", text]).ok().and_then(|line| line.create.ttl);
         assert_eq!(ttl("0"), Some(SignedDuration::ZERO));
         assert_eq!(ttl("90m"), Some(SignedDuration::from_secs(90 * 60)));
         assert_eq!(ttl("90"), None);

@@ -190,7 +190,7 @@ fn master_process(up: &Up, cluster_dir: &ClusterDir, master: &Master) -> Process
     Process {
         name: master.name.clone(),
         args,
-        log: cluster_dir.logs().join(format!("{}.log", master.name)),
+        log: Some(cluster_dir.logs().join(format!("{}.log", master.name))),
         pid_file: dir.join("pid"),
         grace: MASTER_GRACE,
     }

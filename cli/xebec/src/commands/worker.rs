@@ -23,12 +23,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::bootstrap::worker_join::{JoinResponse, load_or_join, load_saved, run_dir};
-use crate::files;
+use crate::bootstrap::join_client::check_servers;
+use crate::bootstrap::worker_join::{JoinResponse, load_or_join, load_saved, run_dir, saved_name};
 use crate::flags::duration::duration;
+use crate::flags::node::NodeArgs;
 use crate::pki::node_cert_rotation::{CertificateRotator, Purpose};
 use crate::worker::master_discovery::{discover_masters, servers};
 use crate::worker::node_ip::detect_node_ip;
+use crate::{files, process, systemd};
 
 /// The time to wait for a master at startup before running static pods without one.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -40,7 +42,7 @@ const DNS_LISTEN: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 /// Run a worker: the kubelet and Service proxy of one node (requires root).
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WorkerArgs {
-    /// Comma-separated URLs of the masters.
+    /// Comma-separated URLs of the masters, such as https://10.0.0.1:6443.
     #[arg(long, value_delimiter = ',', required_unless_present = "teardown")]
     server: Vec<Uri>,
     /// Join token. Only needed for the first start; the node certificate is saved.
@@ -103,6 +105,11 @@ pub(crate) struct WorkerArgs {
     /// Minimum age of an unused image before it is garbage collected.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration)]
     minimum_image_ttl_duration: Duration,
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Whether a master runs this worker as its child process.
+    #[arg(long, hide = true)]
+    colocated: bool,
     /// Stop and remove this worker's containers and network configuration, then exit.
     #[arg(long)]
     teardown: bool,
@@ -132,6 +139,9 @@ pub(crate) fn run(args: &WorkerArgs) -> Result<()> {
         Uid::effective().is_root(),
         "a worker requires root to run containers and configure networking; run with sudo"
     );
+    if args.colocated {
+        crate::master::node::detach_from_master()?;
+    }
     // With a restrictive inherited umask, non-root containers could not read files that this process and
     // containerd create for them, such as /etc/hosts and ConfigMap volumes.
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
@@ -149,6 +159,9 @@ pub(crate) fn run(args: &WorkerArgs) -> Result<()> {
 
 async fn serve(args: &WorkerArgs) -> Result<()> {
     let name = node_name(args)?;
+    if saved_name(&args.dir).is_none() {
+        check_servers(&args.server)?;
+    }
     let ip = args.node_ip.map_or_else(|| detect_node_ip(&args.server), Ok)?;
     let (response, certificates) =
         load_or_join(&args.dir, &args.server, || args.join_token(), &name, ip).await?;
@@ -194,6 +207,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         serving.send_replace(pem.to_owned());
         Ok(())
     });
+    systemd::notify_ready();
     // If any component exits, the whole worker exits: a restart is better than a partly working node.
     let first = tokio::select! {
         _ = terminate.recv() => None,
@@ -227,11 +241,7 @@ async fn tear_down(args: &WorkerArgs) -> Result<()> {
 }
 
 fn node_name(args: &WorkerArgs) -> Result<String> {
-    if let Some(name) = &args.name {
-        return Ok(name.clone());
-    }
-    let host = files::read_to_string(Path::new("/proc/sys/kernel/hostname"))?;
-    Ok(host.trim().to_lowercase())
+    args.name.clone().or_else(|| saved_name(&args.dir)).map_or_else(process::hostname, Ok)
 }
 
 fn kubelet_config(
@@ -257,6 +267,7 @@ fn kubelet_config(
     config.cluster_domain.clone_from(&response.cluster_domain);
     config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
     config.pod_logs_dir = logs;
+    (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());
     config.static_pods_dir.clone_from(&args.static_pods);
     if let Some(thresholds) = &args.eviction_hard {
         config.eviction_hard.clone_from(thresholds);

@@ -64,6 +64,17 @@ impl NetworkingArgs {
         Ok(networking)
     }
 
+    /// Fails if a flag contradicts the settings of an existing cluster.
+    pub(crate) fn ensure_matches(&self, networking: &Networking) -> Result<()> {
+        let Networking { service_cidr, pod_cidr, cluster_domain } = networking;
+        ensure!(
+            self.matches(networking),
+            "the cluster was created with --service-cidr {service_cidr} --pod-cidr {pod_cidr} --cluster-domain \
+             {cluster_domain}, which cannot be changed; omit these flags or create a new cluster"
+        );
+        Ok(())
+    }
+
     /// Returns true if every flag that was set matches `networking`.
     pub(crate) fn matches(&self, networking: &Networking) -> bool {
         let same = |flag: &Option<String>, actual: &String| flag.as_ref().is_none_or(|flag| flag == actual);

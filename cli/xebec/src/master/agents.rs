@@ -25,7 +25,8 @@ use tokio::task::JoinSet;
 use crate::bootstrap::multi_host;
 use crate::files;
 use crate::master::join_endpoint::master_names;
-use crate::master::readiness;
+use crate::master::loopback::Loopback;
+use crate::master::{events, readiness};
 use crate::networking::API_PORT;
 use gateway::Gateway;
 pub(crate) use protocol::Settings;
@@ -72,7 +73,8 @@ impl Agents {
         tasks.spawn(kubernetes_service::probe_masters(masters, is_ready, found));
 
         let view = watch::Sender::new(View::default());
-        tasks.spawn(update_view(store.clone(), lease, live, view.clone()));
+        tasks.spawn(events::record(Loopback::new(server), store.clone(), live.clone()));
+        tasks.spawn(update_view(store.clone(), config.tls_sans.clone(), lease, live, view.clone()));
         let (gateway, runtime) = (Gateway::new(server, view.subscribe()), Handle::current());
         let supervisor =
             Supervisor { settings, store, gateway, runtime, view, strikes: Strikes::default(), child: None };
@@ -127,6 +129,7 @@ async fn follow_lease(
 /// Keeps `view` up to date and logs changes of the leader lease. Returns when a source is closed.
 async fn update_view(
     store: StoreHandle,
+    tls_sans: Vec<String>,
     mut lease: watch::Receiver<Option<HeldLease>>,
     mut ready: watch::Receiver<BTreeSet<Ipv4Addr>>,
     view: watch::Sender<View>,
@@ -140,7 +143,8 @@ async fn update_view(
             (Some(term), None) => tracing::info!(term, "leader lease lost"),
             _ => {}
         }
-        let (ready_masters, master_names) = (ready.borrow_and_update().clone(), master_names(&store));
+        let (ready_masters, master_names) =
+            (ready.borrow_and_update().clone(), master_names(&store, &tls_sans));
         view.send_modify(|view| {
             view.lease = held.map(|held| (held.term, held.since_resource_version));
             (view.ready_masters, view.master_names) = (ready_masters, master_names);

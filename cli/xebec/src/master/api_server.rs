@@ -12,15 +12,18 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use store::Store;
 
+use crate::bootstrap::join_client::JOIN_PATH;
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
-use crate::bootstrap::worker_join::JOIN_PATH;
+use crate::bootstrap::master_join::MASTER_TOKENS_PATH;
 use crate::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
 use crate::files;
 use crate::flags::identity::Identity;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
+use crate::master::master_tokens::MasterTokens;
 use crate::master::secrets_encryption::SecretsEncryption;
 use crate::master::snapshot_endpoint::{SNAPSHOT_PATH, SnapshotHandler};
+use crate::pki::dynamic_certificate::DynamicCertificate;
 use crate::pki::{front_proxy, x509};
 
 /// The time that in-flight requests are given to finish after SIGTERM.
@@ -38,35 +41,42 @@ pub(crate) async fn start_api_server(
     let api_ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
     let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
-    let kubelet_client =
-        x509::read_pair(&config.dir.join("kubelet-client.crt"), &config.dir.join("kubelet-client.key"))?;
+    let kubelet_client = DynamicCertificate::load(
+        &config.dir.join("kubelet-client.crt"),
+        &config.dir.join("kubelet-client.key"),
+    )?;
     let audiences = vec![auth::ISSUER.to_owned()];
     let services: Subnet = config.networking.service_cidr.parse()?;
+    let master_tokens = Arc::new(MasterTokens::new(config, store.client()));
+    let join = Arc::new(JoinHandler::new(config, store.handle(), master_tokens.clone())?);
+    let mut token_authenticators = identity.token_authenticators.clone();
+    token_authenticators.insert(0, master_tokens.clone());
     let started = ApiServer::start(ApiServerConfig {
         listeners: config.api_addresses.clone(),
         tls: TlsConfig {
             certificates: certificates(&serving.cert)?,
             key: PrivateKeyDer::from_pem_slice(serving.key.as_bytes())
                 .context("apiserver.key is not a PEM private key")?,
-            client_authorities: certificates(&ca)?,
+            client_authorities: x509::issuing_cas(certificates(&ca)?),
         },
         store: encryption.store(),
         kinds: kinds::SharedCatalog::default(),
         environment: Arc::new(SystemEnvironment),
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
-        token_authenticators: identity.token_authenticators.clone(),
+        token_authenticators,
         authorizer_chain: identity.authorizer_chain.clone(),
         admission: admission::Admission::new().with_pod_security(identity.pod_security.clone()),
         service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
         extensions: vec![
             Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
-            Extension { path: JOIN_PATH, handler: Arc::new(JoinHandler::new(config, store.handle())?) },
+            Extension { path: JOIN_PATH, handler: join },
+            Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },
             Extension {
                 path: SNAPSHOT_PATH,
                 handler: Arc::new(SnapshotHandler(Box::new(store.snapshot_trigger()))),
             },
         ],
-        nodes: Some(Arc::new(KubeletDialer::new(&kubelet_client, &ca)?)),
+        nodes: Some(Arc::new(KubeletDialer::new(kubelet_client, &ca)?)),
         front_proxy: Some(front_proxy::issue(&api_ca, time::OffsetDateTime::now_utc())?),
         audit,
         drain: DRAIN,

@@ -1,6 +1,7 @@
-//! The master's side of a worker join: signs the node certificate. See [`crate::bootstrap::worker_join`] for
-//! the protocol.
+//! The join endpoint: signs the certificate of a worker, or sends the cluster's keys to a master. See
+//! [`crate::bootstrap::worker_join`] and [`crate::bootstrap::master_join`] for the protocols.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -12,8 +13,9 @@ use registry::{DNS_ADDRESS_NUMBER, keys, store_errors};
 use store::{Consistency, KeyRange, Range, StoreHandle};
 
 use crate::bootstrap::master_config::MasterConfig;
+use crate::bootstrap::master_join::{MasterJoin, MasterJoinRequest, MasterJoinResponse};
 use crate::bootstrap::worker_join::{JoinRequest, JoinResponse};
-use crate::networking::Networking;
+use crate::master::master_tokens::MasterTokens;
 use crate::pki::x509::{self, CertificateAuthority, Subject};
 
 /// The time to wait for a quorum. It is shorter than the worker's timeout, so that the worker sees the reason.
@@ -23,17 +25,23 @@ const READ_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) struct JoinHandler {
     ca: CertificateAuthority,
     store: StoreHandle,
-    networking: Networking,
+    config: MasterConfig,
+    master_tokens: Arc<MasterTokens>,
 }
 
 impl JoinHandler {
     /// Creates a handler that signs with the cluster CA and reads the list of masters from the store.
-    pub(crate) fn new(config: &MasterConfig, store: StoreHandle) -> Result<JoinHandler> {
+    pub(crate) fn new(
+        config: &MasterConfig,
+        store: StoreHandle,
+        master_tokens: Arc<MasterTokens>,
+    ) -> Result<JoinHandler> {
         let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
         Ok(JoinHandler {
             ca: CertificateAuthority::from_pair(&ca)?,
             store,
-            networking: config.networking.clone(),
+            config: config.clone(),
+            master_tokens,
         })
     }
 
@@ -42,7 +50,7 @@ impl JoinHandler {
         let request: JoinRequest = serde_json::from_slice(body).map_err(|error| bad(error.to_string()))?;
         // This read comes first because it also brings the list of masters up to date.
         let exists = self.node_exists(&request.node_name).await?;
-        check_name(&request.node_name, &master_names(&self.store))
+        check_name(&request.node_name, &master_names(&self.store, &self.config.tls_sans))
             .map_err(|reason| bad(format!("nodeName {:?}: {reason}", request.node_name)))?;
         if exists {
             let name = &request.node_name;
@@ -52,31 +60,30 @@ impl JoinHandler {
             );
             return Err(ApiError::new(409, StatusReason::AlreadyExists, message));
         }
-        let subject = Subject {
-            common_name: format!("{}{}", auth::NODE_USER_PREFIX, request.node_name),
-            organization: Some(auth::NODES.to_owned()),
-            // Masters verify the node by name. No IP SAN is issued, because the address could belong to
-            // another host.
-            dns_names: vec![request.node_name.clone()],
-            ..Subject::default()
-        };
         let now = time::OffsetDateTime::now_utc();
         let certificate = self
             .ca
-            .sign_request(&request.certificate_request, &subject, now)
+            .sign_request(&request.certificate_request, &node_subject(&request.node_name), now)
             .map_err(|error| bad(format!("{error:#}")))?;
-        let cluster_dns = self.networking.service_address(DNS_ADDRESS_NUMBER);
-        let urls = self.store.status().members.into_iter().map(|(member, _)| member.client_url);
-        Ok(JoinResponse {
-            certificate,
-            ca: self.ca.cert.clone(),
-            // A master that is still joining has no client URL.
-            servers: urls.filter(|url| !url.is_empty()).collect(),
-            cluster_dns: cluster_dns.map_err(|error| ApiError::internal(format!("{error:#}")))?.into(),
-            cluster_domain: self.networking.cluster_domain.clone(),
-            service_cidr: self.networking.service_cidr.clone(),
-            pod_cidr: self.networking.pod_cidr.clone(),
-        })
+        node_response(&self.config, &self.store, &self.ca, certificate).map_err(internal)
+    }
+
+    /// Describes the cluster to a joining master, and includes the keys if the request uses up its token.
+    async fn master_response(&self, request: MasterJoinRequest) -> Result<MasterJoinResponse, ApiError> {
+        let has_node = self.node_exists(&request.name).await?;
+        let (shared, members) = (self.config.pki.clone(), self.store.status().members);
+        let describe = move || MasterJoinResponse::read(&shared, &members, has_node);
+        // Read first, so that a failure leaves the token unused.
+        let mut response =
+            tokio::task::spawn_blocking(describe).await.map_err(ApiError::internal)?.map_err(internal)?;
+        if request.dry_run {
+            self.master_tokens.verify(&request.credential).await?;
+            response.files.clear();
+        } else {
+            let id = self.master_tokens.claim(&request.credential, &request.name).await?;
+            tracing::info!(master = request.name, token = id, "sent the cluster's keys to a joining master");
+        }
+        Ok(response)
     }
 
     /// Returns whether the Node exists. The read is linearizable, so a master that is cut off signs nothing.
@@ -88,9 +95,44 @@ impl JoinHandler {
     }
 }
 
-/// Returns the names of the current masters and the hosts in their client URLs.
-pub(crate) fn master_names(store: &StoreHandle) -> Vec<String> {
-    let mut found = Vec::new();
+fn internal(error: anyhow::Error) -> ApiError {
+    ApiError::internal(format!("{error:#}"))
+}
+
+/// Returns the subject of a node's certificate.
+pub(crate) fn node_subject(name: &str) -> Subject {
+    Subject {
+        common_name: format!("{}{name}", auth::NODE_USER_PREFIX),
+        organization: Some(auth::NODES.to_owned()),
+        // Masters verify the node by name. No IP SAN is issued, because the address could belong to another host.
+        dns_names: vec![name.to_owned()],
+        ..Subject::default()
+    }
+}
+
+/// Adds the cluster's settings to a node's certificate.
+pub(crate) fn node_response(
+    config: &MasterConfig,
+    store: &StoreHandle,
+    ca: &CertificateAuthority,
+    certificate: String,
+) -> Result<JoinResponse> {
+    let urls = store.status().members.into_iter().map(|(member, _)| member.client_url);
+    Ok(JoinResponse {
+        certificate,
+        ca: ca.cert.clone(),
+        // A master that is still joining has no client URL.
+        servers: urls.filter(|url| !url.is_empty()).collect(),
+        cluster_dns: config.networking.service_address(DNS_ADDRESS_NUMBER)?.into(),
+        cluster_domain: config.networking.cluster_domain.clone(),
+        service_cidr: config.networking.service_cidr.clone(),
+        pod_cidr: config.networking.pod_cidr.clone(),
+    })
+}
+
+/// Returns `tls_sans`, the names of the current masters and the hosts in their client URLs.
+pub(crate) fn master_names(store: &StoreHandle, tls_sans: &[String]) -> Vec<String> {
+    let mut found = tls_sans.to_vec();
     for (member, _) in store.status().members {
         let url = member.client_url.parse::<http::Uri>().unwrap_or_default();
         found.extend(url.host().map(str::to_owned));
@@ -112,8 +154,11 @@ fn check_name(node_name: &str, masters: &[String]) -> Result<(), String> {
 #[async_trait]
 impl ExtensionHandler for JoinHandler {
     async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, ApiError> {
-        let response = self.response(body).await?;
-        serde_json::to_value(response).map_err(|error| ApiError::internal(error.to_string()))
+        let response = match serde_json::from_slice(body) {
+            Ok(MasterJoin { master }) => serde_json::to_value(self.master_response(master).await?),
+            Err(_) => serde_json::to_value(self.response(body).await?),
+        };
+        response.map_err(|error| ApiError::internal(error.to_string()))
     }
 }
 

@@ -8,12 +8,12 @@ use anyhow::{Context, Result};
 use apiserver::{NodeAddress, NodeDialer, NodeStream};
 use async_trait::async_trait;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::pki::x509::CertKeyPair;
+use crate::pki::dynamic_certificate::DynamicCertificate;
 
 /// A TLS dialer for kubelet connections (logs, exec and port-forward).
 pub(crate) struct KubeletDialer {
@@ -21,19 +21,17 @@ pub(crate) struct KubeletDialer {
 }
 
 impl KubeletDialer {
-    /// Creates a dialer from the master's kubelet client certificate and the cluster CA, both PEM-encoded.
-    pub(crate) fn new(pair: &CertKeyPair, ca: &str) -> Result<KubeletDialer> {
+    /// Creates a dialer from the master's kubelet client certificate and the PEM-encoded cluster CA.
+    pub(crate) fn new(certificate: Arc<DynamicCertificate>, ca: &str) -> Result<KubeletDialer> {
         let mut roots = RootCertStore::empty();
         for cert in CertificateDer::pem_slice_iter(ca.as_bytes()) {
             roots.add(cert.context("invalid PEM in the CA certificate")?)?;
         }
-        let chain = CertificateDer::pem_slice_iter(pair.cert.as_bytes()).collect::<Result<Vec<_>, _>>()?;
-        let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes())?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)?;
+            .with_client_cert_resolver(certificate);
         Ok(KubeletDialer { tls: TlsConnector::from(Arc::new(config)) })
     }
 }

@@ -43,6 +43,8 @@ pub(crate) struct MasterNames<'a> {
     pub(crate) name: &'a str,
     /// The API server's listen addresses.
     pub(crate) addresses: Vec<IpAddr>,
+    /// Further DNS names and IP addresses at which clients reach the API server.
+    pub(crate) tls_sans: Vec<String>,
     /// The address at which the other masters reach this one.
     pub(crate) peer_address: IpAddr,
 }
@@ -51,7 +53,11 @@ impl ClusterCas {
     /// Loads the CAs and the ServiceAccount signing key from `pki`, generating any that are missing.
     pub(crate) fn load_or_create(pki: &Path, now: OffsetDateTime) -> Result<ClusterCas> {
         // Only a new cluster gets a random key: the masters of an existing one would each generate their own.
-        if !pki.join("ca.key").exists() && !pki.join("ca.crt").exists() {
+        // An operator may provide the API CA of a new cluster, so the peer CA is what marks an existing one.
+        if !pki.join("peer-ca.key").exists()
+            && !pki.join("peer-ca.crt").exists()
+            && !encryption_keys::exist(pki)
+        {
             encryption_keys::add(pki, encryption_keys::generate())?;
         }
         let ca = CertificateAuthority::load_or_create(pki, "ca", "xebec-ca", now)?;
@@ -79,8 +85,7 @@ impl ClusterCas {
         // `root` keeps full access if etcd authentication is enabled later.
         let operator = Subject { common_name: "root".to_owned(), ..Subject::default() };
         x509::write_pair(pki, ETCD_CLIENT, &self.etcd_ca.issue(&operator, LEAF_LIFETIME, now)?)?;
-        let text = kubeconfig::render(&self.ca.cert, "kubernetes-admin", &admin, masters)?;
-        files::write_secret(kubeconfig, text.as_bytes())
+        write_admin_kubeconfig(pki, kubeconfig, masters)
     }
 
     /// Issues a master's certificates and writes them to `dir`.
@@ -113,6 +118,17 @@ impl ClusterCas {
         let peer = peer(master.member, master.peer_address);
         x509::write_pair(dir, "peer", &self.peer_ca.issue(&peer, CA_LIFETIME, now)?)
     }
+}
+
+/// Writes the admin kubeconfig with the existing admin certificate. `masters` holds (name, URL) pairs.
+pub(crate) fn write_admin_kubeconfig(
+    pki: &Path,
+    kubeconfig: &Path,
+    masters: &[(String, String)],
+) -> Result<()> {
+    let ca = files::read_to_string(&pki.join("ca.crt"))?;
+    let admin = x509::read_pair(&pki.join("admin.crt"), &pki.join("admin.key"))?;
+    files::write_secret(kubeconfig, kubeconfig::render(&ca, "kubernetes-admin", &admin, masters)?.as_bytes())
 }
 
 /// Reissues the admin certificate and kubeconfig when the certificate is close to expiry. Masters can run for
@@ -154,7 +170,7 @@ fn serving(master: &MasterNames<'_>, networking: &Networking) -> Result<Subject>
     let domain = &networking.cluster_domain;
     let mut addresses = master.addresses.clone();
     addresses.push(networking.service_address(1)?.into());
-    Ok(Subject {
+    let mut subject = Subject {
         common_name: "kube-apiserver".to_owned(),
         dns_names: vec![
             "kubernetes".to_owned(),
@@ -166,7 +182,14 @@ fn serving(master: &MasterNames<'_>, networking: &Networking) -> Result<Subject>
         ],
         addresses,
         ..Subject::default()
-    })
+    };
+    for name in &master.tls_sans {
+        match name.parse() {
+            Ok(address) => subject.addresses.push(address),
+            Err(_) => subject.dns_names.push(name.clone()),
+        }
+    }
+    Ok(subject)
 }
 
 #[cfg(test)]

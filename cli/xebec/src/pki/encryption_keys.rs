@@ -17,6 +17,11 @@ pub(crate) fn generate() -> RootKey {
     RootKey::new(rand::random())
 }
 
+/// Returns whether the key file exists.
+pub(crate) fn exist(pki: &Path) -> bool {
+    pki.join(FILE).exists()
+}
+
 /// Loads the root keys. A cluster that an earlier release created has no file. Its masters cannot agree on a
 /// random key, so the last key of every keyring is derived from the peer CA's key, which they all have.
 pub(crate) fn load(pki: &Path) -> Result<Keyring> {

@@ -17,6 +17,7 @@ use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use time::{Duration, OffsetDateTime};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
 use crate::files;
@@ -172,6 +173,44 @@ pub(crate) fn validity(pem: &str) -> Result<Range<i64>> {
     let (_, certificate) = X509Certificate::from_der(&der).context("failed to parse the certificate")?;
     let validity = certificate.validity();
     Ok(validity.not_before.timestamp()..validity.not_after.timestamp())
+}
+
+/// Returns the subject and subject alternative names of the first certificate in `pem`.
+pub(crate) fn subject(pem: &str) -> Result<Subject> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).context("invalid PEM certificate")?;
+    let (_, certificate) = X509Certificate::from_der(&der).context("failed to parse the certificate")?;
+    let name = certificate.subject();
+    let mut subject = Subject {
+        common_name: name.iter_common_name().find_map(|it| it.as_str().ok()).unwrap_or_default().to_owned(),
+        organization: name.iter_organization().find_map(|it| it.as_str().ok()).map(str::to_owned),
+        ..Subject::default()
+    };
+    for name in certificate.subject_alternative_name()?.iter().flat_map(|names| &names.value.general_names) {
+        match *name {
+            GeneralName::DNSName(name) => subject.dns_names.push(name.to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                subject.addresses.extend(v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)));
+            }
+            _ => {}
+        }
+    }
+    Ok(subject)
+}
+
+/// Returns the CAs of a bundle that did not issue another one in it. If the cluster CA is an intermediate, the
+/// bundle lists its root for the benefit of clients, but that root must not authenticate users.
+pub(crate) fn issuing_cas(bundle: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<'static>> {
+    let names = |der: &CertificateDer<'_>| {
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
+        Some((certificate.subject().as_raw().to_vec(), certificate.issuer().as_raw().to_vec()))
+    };
+    let intermediates = bundle.iter().filter_map(names).filter(|(subject, issuer)| subject != issuer);
+    let parents: Vec<Vec<u8>> = intermediates.map(|(_, issuer)| issuer).collect();
+    bundle
+        .into_iter()
+        .filter(|der| names(der).is_none_or(|(subject, _)| !parents.contains(&subject)))
+        .collect()
 }
 
 /// Loads the PEM-encoded ServiceAccount token signing key, generating it on first use.

@@ -29,8 +29,8 @@ pub(crate) struct Process {
     pub(crate) name: String,
     /// The arguments to pass to this binary.
     pub(crate) args: Vec<String>,
-    /// The file to which stdout and stderr are appended.
-    pub(crate) log: PathBuf,
+    /// The file to which stdout and stderr are appended, or `None` to inherit them.
+    pub(crate) log: Option<PathBuf>,
     /// The PID file, which exists while the process runs.
     pub(crate) pid_file: PathBuf,
     /// The grace period between SIGTERM and SIGKILL.
@@ -41,7 +41,7 @@ pub(crate) struct Process {
 #[derive(Clone, Debug)]
 pub(crate) enum ProcessEvent {
     /// The process exited and will be restarted after a delay.
-    Exited { name: String, status_text: String, restart_in: Duration, log: PathBuf },
+    Exited { name: String, status_text: String, restart_in: Duration, log: Option<PathBuf> },
     /// The process failed to start.
     StartFailed { name: String, error: String },
 }
@@ -114,16 +114,16 @@ async fn supervise(process: Process, stop: CancellationToken, events: mpsc::Send
 }
 
 fn spawn(process: &Process) -> Result<Child> {
-    let log = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(&process.log)
-        .with_context(|| format!("failed to open log file {}", process.log.display()))?;
-    let child = Command::new(current_executable())
+    let mut command = Command::new(current_executable());
+    if let Some(path) = &process.log {
+        let log = OpenOptions::new().create(true).append(true).open(path);
+        let log = log.with_context(|| format!("failed to open log file {}", path.display()))?;
+        command.stdout(log.try_clone()?).stderr(log);
+    }
+    let child = command
+        .env_remove(crate::systemd::NOTIFY_SOCKET)
         .args(&process.args)
         .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
         .process_group(0) // Keep Ctrl-C from reaching the child directly; the supervisor stops it.
         .spawn()?;
     if let Some(pid) = child.id() {

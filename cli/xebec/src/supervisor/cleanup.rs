@@ -13,7 +13,7 @@ use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
-use proxy::masquerade;
+use proxy::{masquerade, redirect};
 
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Worker};
 use crate::bootstrap::worker_join;
@@ -113,6 +113,9 @@ pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
     links.delete(&cluster.bridge()).await?;
     if !cluster.workers.is_empty() {
         masquerade::remove(&cluster.bridge())?;
+    }
+    if cluster.virtual_ip().is_some() {
+        redirect::remove(&cluster.virtual_ip_table())?;
     }
     let run = worker_join::run_dir(&cluster.id);
     match fs::remove_dir_all(&run) {

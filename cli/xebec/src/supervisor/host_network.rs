@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use network::{Links, Namespace, Subnet, sysctl};
-use proxy::masquerade;
+use proxy::{masquerade, redirect};
 
 use crate::bootstrap::local_cluster::{CLUSTERS_MAX, Cluster, ClusterDir, Worker};
 use crate::files;
@@ -44,6 +44,15 @@ pub(crate) async fn set_up(cluster: &Cluster) -> Result<()> {
     for address in on_host {
         links.add_address(&bridge, Subnet::new(address, BRIDGE_PREFIX)?).await?;
         gateway = gateway.or(Some(address));
+    }
+    if let (Some(vip), Some(first)) = (cluster.virtual_ip(), gateway) {
+        links.add_address(&bridge, Subnet::new(vip, BRIDGE_PREFIX)?).await?;
+        redirect::install(
+            &cluster.virtual_ip_table(),
+            Subnet::new(vip, 32)?,
+            SocketAddrV4::new(first, API_PORT),
+        )
+        .context("failed to set up the virtual IP")?;
     }
     links.up(&bridge).await?;
     for (number, worker) in cluster.workers.iter().enumerate() {

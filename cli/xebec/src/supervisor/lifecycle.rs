@@ -88,6 +88,7 @@ pub(crate) async fn run_cluster(
 async fn first_exit(events: &mut mpsc::Receiver<ProcessEvent>, progress: &Progress) -> anyhow::Error {
     match events.recv().await {
         Some(ProcessEvent::Exited { name, status_text, log, .. }) => {
+            let log = log.unwrap_or_default();
             let tail = log_tail(&log);
             anyhow::anyhow!(
                 "{name} exited with {status_text} during cluster startup; last lines of {}:\n{tail}",
@@ -151,7 +152,7 @@ fn worker_process(cluster_dir: &ClusterDir, cluster: &Cluster, worker: &Worker) 
     Process {
         name: worker.name.clone(),
         args: worker_command::process_args(cluster_dir, cluster, worker),
-        log: cluster_dir.logs().join(format!("{}.log", worker.name)),
+        log: Some(cluster_dir.logs().join(format!("{}.log", worker.name))),
         pid_file: dir.join("pid"),
         grace: WORKER_GRACE,
     }

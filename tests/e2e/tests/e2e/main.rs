@@ -8,6 +8,7 @@ mod bad_input;
 mod containers;
 mod controller_process;
 mod controllers;
+mod deployment;
 mod drills;
 mod ecosystem;
 mod etcdctl;
@@ -55,6 +56,7 @@ fn main() -> ExitCode {
     let mut scenarios = Vec::new();
     scenarios.extend(api::SCENARIOS.iter());
     scenarios.extend(multi_host::SCENARIOS.iter());
+    scenarios.extend(deployment::SCENARIOS.iter());
     scenarios.extend(etcdctl::SCENARIOS.iter());
     scenarios.extend(backups::SCENARIOS.iter());
     scenarios.extend(membership::SCENARIOS.iter());

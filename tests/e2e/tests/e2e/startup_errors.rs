@@ -164,7 +164,7 @@ fn peer_certificate_from_another_ca() -> Result<()> {
 /// A failure to write log output does not panic the master.
 fn log_output_on_full_disk() -> Result<()> {
     let dir = tempfile::Builder::new().prefix("xebec-full-log-").tempdir()?;
-    // The master logs the kubeconfig path before it fails to bind an address that this host does not have.
+    // The master logs that it runs the preflight checks, which reject an address that this host does not have.
     let ended = Command::new(binary()?)
         .args(["master", "--name", "a", "--new-cluster", "--masters", "a=192.0.2.1", "--dir"])
         .arg(dir.path())

@@ -17,7 +17,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::store::etcd_flags::{self, CompactionMode, IgnoredFlags, Url};
 use crate::flags::timeouts::TimeoutArgs;
-use crate::process;
+use crate::pki::dynamic_certificate::DynamicCertificate;
+use crate::{process, systemd};
 
 /// Flags of a store member. They are named after etcd's and read the same environment variables.
 #[derive(Args, Clone, Debug)]
@@ -241,8 +242,12 @@ impl StoreArgs {
         // As in etcd, setting a client CA implies --client-cert-auth.
         let verify_clients = self.client_cert_auth || self.trusted_ca_file.is_some();
         let ca = verify_clients.then(|| read_tls_file(self.trusted_ca_file.as_deref(), "--trusted-ca-file"));
-        etcd::server_tls(&certificate, &key, ca.transpose()?.as_deref())
-            .context("failed to load --cert-file, --key-file or --trusted-ca-file")
+        let config = etcd::server_tls(&certificate, &key, ca.transpose()?.as_deref())
+            .context("failed to load --cert-file, --key-file or --trusted-ca-file")?;
+        Ok(match (&self.cert_file, &self.key_file) {
+            (Some(certificate), Some(key)) => DynamicCertificate::load(certificate, key)?.serve_with(config),
+            _ => config,
+        })
     }
 }
 
@@ -280,7 +285,7 @@ async fn serve(args: &StoreArgs) -> Result<()> {
     let exit = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
-        exit = store.wait() => Some(exit),
+        exit = notify_and_wait(&store) => Some(exit),
     };
     server.shutdown().await;
     store.shutdown().await;
@@ -289,6 +294,14 @@ async fn serve(args: &StoreArgs) -> Result<()> {
         Some(Exit::RestartRequested) => Err(process::reexec()),
         Some(Exit::Failed(reason)) => bail!("the store of {} stopped: {reason}", args.name),
     }
+}
+
+/// Reports readiness to systemd once the cluster has a leader, as etcd does, and waits until the member exits.
+async fn notify_and_wait(store: &Store) -> Exit {
+    if store.ready().await.is_ok() {
+        systemd::notify_ready();
+    }
+    store.wait().await
 }
 
 /// Adds the operator's next step to a startup error.

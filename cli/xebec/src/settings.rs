@@ -1,0 +1,190 @@
+//! Flags from the environment and from the configuration file, as in k3s.
+//!
+//! A flag `--tls-san` of `xebec master`, `xebec worker` or `xebec store` can also be set as `XEBEC_TLS_SAN` or as
+//! `tls-san:` in the file. The command line takes precedence over the environment, and that over the file. The
+//! other commands use only `dir`.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use clap::{Arg, ArgMatches, Command};
+use serde_json::Value;
+
+use crate::bootstrap::local_cluster::{self, ClusterDir};
+
+const DEFAULT_FILE: &str = "/etc/xebec/config.yaml";
+const FILE_VARIABLE: &str = "XEBEC_CONFIG_FILE";
+/// The directory of a host's master, with that of its worker below it.
+const DEFAULT_DIR: &str = "/var/lib/xebec";
+const DEFAULT_WORKER_DIR: &str = "/var/lib/xebec/worker";
+const SERVERS: [&str; 3] = ["master", "worker", "store"];
+/// Flags that mark a child process of `xebec up`, which is independent of the host's settings.
+const LOCAL_CLUSTER_FLAGS: [&str; 2] = ["config", "cluster-id"];
+/// Flags that are not settings. `dir` becomes a default value instead, because it applies to every command.
+const EXCLUDED: [&str; 5] = ["config", "teardown", "help", "version", "dir"];
+
+type File = BTreeMap<String, Value>;
+
+/// Parses the command line, completed by the settings. Exits on a usage error.
+pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
+    let mut args: Vec<OsString> = std::env::args_os().collect();
+    let words: Vec<String> = args.iter().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let explicit = env(FILE_VARIABLE).map(PathBuf::from);
+    let path = explicit.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
+    let read = || read(path, explicit.is_some());
+    let file = match configurable(&command, &words) {
+        Some(server) => {
+            let invalid = || format!("invalid settings in {} or the environment", path.display());
+            let file = read().with_context(invalid)?;
+            check_keys(&command, &file).with_context(invalid)?;
+            args.extend(flags(server, &words, &file, env).with_context(invalid)?.into_iter().map(Into::into));
+            file
+        }
+        // The file may hold a token and be unreadable for this user.
+        None => read().unwrap_or_default(),
+    };
+    let from_env = env("XEBEC_DIR");
+    let host_dir = from_env.clone().or_else(|| file.get("dir")?.as_str().map(str::to_owned));
+    let local_dir = ClusterDir::new(Path::new(local_cluster::DEFAULT_DIR));
+    let local =
+        local_dir.is_ok_and(|dir| dir.cluster().exists()).then(|| local_cluster::DEFAULT_DIR.to_owned());
+    let installed = Path::new(DEFAULT_DIR).exists().then(|| DEFAULT_DIR.to_owned());
+    let existing = from_env.clone().or(local).or(host_dir.clone()).or(installed);
+    let command = command.mut_subcommands(|command| {
+        let dir = match command.get_name() {
+            "master" => host_dir.clone(),
+            "worker" => host_dir.as_ref().map(|dir| format!("{dir}/worker")),
+            "up" | "down" => from_env.clone(),
+            _ => existing.clone(),
+        };
+        match dir {
+            // clap requires default values that live as long as the process.
+            Some(dir) => with_default_dir(command, dir.leak()),
+            None => command,
+        }
+    });
+    Ok(command.get_matches_from(args))
+}
+
+/// Replaces the default of every `--dir` that names the directory of a cluster, a master or a worker.
+fn with_default_dir(command: Command, dir: &'static str) -> Command {
+    let defaults = [DEFAULT_DIR, DEFAULT_WORKER_DIR, local_cluster::DEFAULT_DIR];
+    let command = command.mut_args(|arg| {
+        let is_known =
+            arg.get_default_values().iter().any(|value| defaults.iter().any(|known| value == known));
+        if arg.get_long() == Some("dir") && is_known { arg.default_value(dir) } else { arg }
+    });
+    command.mut_subcommands(|command| with_default_dir(command, dir))
+}
+
+/// Returns the subcommand if `words` start a server to which the settings apply.
+fn configurable<'a>(command: &'a Command, words: &[String]) -> Option<&'a Command> {
+    let name = words.first().filter(|name| SERVERS.contains(&name.as_str()))?;
+    let has_subcommand = words.get(1).is_some_and(|word| !word.starts_with('-'));
+    let is_exempt = LOCAL_CLUSTER_FLAGS.iter().chain(&["help"]).any(|flag| has_flag(words, flag));
+    command.find_subcommand(name).filter(|_| !has_subcommand && !is_exempt)
+}
+
+fn has_flag(words: &[String], flag: &str) -> bool {
+    words.iter().filter_map(|word| word.strip_prefix("--")?.split('=').next()).any(|name| name == flag)
+}
+
+fn read(path: &Path, is_required: bool) -> Result<File> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound && !is_required => Ok(File::new()),
+        text => Ok(yaml_serde::from_str::<Option<File>>(&text?)?.unwrap_or_default()),
+    }
+}
+
+fn settings_of(server: &Command) -> impl Iterator<Item = (&Arg, &str)> {
+    let named = server.get_arguments().filter_map(|arg| Some((arg, arg.get_long()?)));
+    named.filter(|(arg, long)| !arg.is_hide_set() && !EXCLUDED.contains(long))
+}
+
+/// Rejects a key that is a flag of none of the servers.
+fn check_keys(command: &Command, file: &File) -> Result<()> {
+    let servers = SERVERS.iter().filter_map(|name| command.find_subcommand(name));
+    let known: Vec<&str> = servers.flat_map(settings_of).map(|(_, long)| long).chain(["dir"]).collect();
+    match file.keys().find(|key| !known.contains(&key.as_str())) {
+        Some(key) => {
+            bail!("unknown setting {key:?}; use the flag names of `xebec master --help`, without dashes")
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the flags that the settings add to the command line `words`.
+fn flags(
+    server: &Command,
+    words: &[String],
+    file: &File,
+    env: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<String>> {
+    let given: Vec<&Arg> = server
+        .get_arguments()
+        .filter(|arg| arg.get_long().is_some_and(|long| has_flag(words, long)))
+        .collect();
+    let mut flags = Vec::new();
+    for (arg, long) in settings_of(server) {
+        let has_own_variable = arg.get_env().and_then(|name| env(name.to_str()?)).is_some();
+        if given.contains(&arg) || has_own_variable {
+            continue;
+        }
+        let from_env = env(&format!("XEBEC_{}", long.to_uppercase().replace('-', "_"))).map(Value::String);
+        let values = match from_env.or_else(|| file.get(long).cloned()) {
+            Some(Value::Array(values)) => values,
+            value => value.into_iter().collect(),
+        };
+        for value in values {
+            let text = match value {
+                Value::String(text) => text,
+                Value::Bool(_) | Value::Number(_) => value.to_string(),
+                _ => bail!("{long} must be a string, a number, true or false, or a list of those"),
+            };
+            match text.as_str() {
+                _ if arg.get_action().takes_values() => flags.push(format!("--{long}={text}")),
+                "true" | "1" => flags.push(format!("--{long}")),
+                "false" | "0" => {}
+                _ => bail!("{long} must be true or false"),
+            }
+        }
+    }
+    Ok(flags)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::commands::Cli;
+
+    #[test]
+    fn command_line_overrides_environment_which_overrides_file() -> Result<()> {
+        let command = Cli::command();
+        let text = "name: file\naddress: 10.0.0.1\nvip: 10.0.0.9\ntls-san: [a, b]\nnew-cluster: true\netcd: false\n\
+                    static-pods: /pods\n";
+        let file: File = yaml_serde::from_str(text)?;
+        check_keys(&command, &file)?;
+        let words = ["master", "--name=flag"].map(str::to_owned);
+        let env = |name: &str| ["XEBEC_NAME", "XEBEC_ADDRESS"].contains(&name).then(|| "10.0.0.2".to_owned());
+        let mut added = flags(configurable(&command, &words).context("a server")?, &words, &file, env)?;
+        added.sort();
+        assert_eq!(
+            added,
+            ["--address=10.0.0.2", "--new-cluster", "--tls-san=a", "--tls-san=b", "--vip=10.0.0.9"]
+        );
+
+        let error = check_keys(&command, &yaml_serde::from_str("tls-sans: a")?).expect_err("misspelled");
+        assert!(error.to_string().contains("tls-sans"), "{error}");
+        for words in [&["status"][..], &["store", "get", "key"], &["master", "--config", "config.json"]] {
+            let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
+            assert!(configurable(&command, &words).is_none(), "{words:?}");
+        }
+        Ok(())
+    }
+}
