@@ -1,8 +1,11 @@
 //! Additional non-resource endpoints supplied by the program that embeds the API server.
 
+use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
 
 /// An additional non-resource endpoint. Requests pass through the filter chain and are authorized by path.
 pub struct Extension {
@@ -17,4 +20,10 @@ pub struct Extension {
 pub trait ExtensionHandler: Send + Sync + 'static {
     /// Returns the JSON response for a request body. Must not block.
     async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, apimachinery::ApiError>;
+
+    /// Returns the response to a request that accepts only `application/octet-stream`. The request timeout does not
+    /// apply to the stream, so the handler must bound what a slow client can hold.
+    async fn download(&self) -> Result<BoxStream<'static, io::Result<Bytes>>, apimachinery::ApiError> {
+        Err(apimachinery::ApiError::bad_request("this endpoint serves only application/json"))
+    }
 }

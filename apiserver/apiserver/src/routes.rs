@@ -97,6 +97,13 @@ pub(crate) fn router(
 }
 
 async fn extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap, body: Body) -> Response<Body> {
+    const BINARY: &str = "application/octet-stream";
+    if headers.get(ACCEPT).is_some_and(|accepted| accepted == BINARY) {
+        return match handler.download().await {
+            Ok(chunks) => response::bytes(StatusCode::OK, BINARY, "").map(|_| Body::from_stream(chunks)),
+            Err(error) => response::error(&error, Format::JSON),
+        };
+    }
     let reply = match read_body(body).await {
         Ok(body) => handler.handle(&body).await,
         Err(error) => Err(error),

@@ -61,7 +61,21 @@ pub struct Keyring {
 impl Keyring {
     /// Checks that `kv` is plaintext or that it decrypts.
     pub fn verify(&self, kv: &KeyValue) -> Result<(), EncryptionError> {
-        if is_encrypted(kv) { envelope::open(&self.roots, &kv.key, &kv.value).map(drop) } else { Ok(()) }
+        self.decrypt(kv).map(drop)
+    }
+
+    /// Returns the plaintext value of `kv`.
+    pub fn decrypt(&self, kv: &KeyValue) -> Result<Bytes, EncryptionError> {
+        match is_encrypted(kv) {
+            true => envelope::open(&self.roots, &kv.key, &kv.value).map(Bytes::from),
+            false => Ok(kv.value.clone()),
+        }
+    }
+
+    /// Returns the value of `kv` as a store without a policy holds it.
+    pub fn encrypt_initial(&self, kv: &KeyValue) -> Result<Bytes, EncryptionError> {
+        let Some(root) = self.initial.filter(|_| is_covered(&kv.key)) else { return Ok(kv.value.clone()) };
+        envelope::seal(&self.roots, DataKeyId { root, generation: 1 }, &kv.key, &kv.value).map(Bytes::from)
     }
 }
 

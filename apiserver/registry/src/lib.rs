@@ -36,6 +36,7 @@ mod history;
 mod hooks;
 pub mod keys;
 mod list;
+pub mod migration;
 pub mod options;
 pub mod registry;
 mod resources;

@@ -7,8 +7,10 @@ mod controllers;
 mod diff;
 mod down;
 mod drill;
+mod export;
 mod get;
 mod history;
+mod import;
 mod master;
 mod member;
 mod recover;
@@ -55,6 +57,8 @@ pub(crate) enum Command {
     Store(Box<store::StoreCommandArgs>),
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    Import(Box<import::Import>),
+    Export(Box<export::Export>),
     SecretsEncrypt(secrets_encrypt::SecretsEncrypt),
     Get(get::Get),
     History(history::History),
@@ -82,6 +86,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Token(command) => token::run(&command)?,
         Command::Certs(command) => return certs::run(&command),
         Command::Snapshot(command) => snapshot::run(&command)?,
+        Command::Import(command) => current_thread_runtime()?.block_on(import::run(&command))?,
+        Command::Export(command) => current_thread_runtime()?.block_on(export::run(&command))?,
         Command::Store(entry) => store::run(&entry)?,
         Command::Recover(recover) => recover::run(&recover)?,
         Command::Bench(command) => return bench::run(&command),

@@ -1,5 +1,6 @@
 //! Flag groups and value parsers that several subcommands share.
 
+pub(crate) mod backup;
 pub(crate) mod duration;
 pub(crate) mod identity;
 pub(crate) mod kubeconfig;

@@ -5,6 +5,7 @@
 //!   commands share.
 //! - [`settings`]: flags from the environment and the configuration file.
 //! - [`bootstrap`]: cluster configuration on disk, and how masters and workers join, rejoin or are restored.
+//! - [`backup`]: the keys in a backup, and where backups are kept.
 //! - [`networking`]: the ports, CIDRs and DNS domain of a cluster.
 //! - [`pki`]: CAs, certificates, kubeconfigs and join tokens.
 //! - [`master`]: the components of a master process.
@@ -19,6 +20,7 @@
 //! - The store is used only through the `store` crate.
 //! - This crate contains no store, API server or agent logic.
 
+mod backup;
 mod bootstrap;
 mod clients;
 mod commands;

@@ -18,7 +18,7 @@ use crate::bootstrap::local_cluster::{self, ClusterDir};
 const DEFAULT_FILE: &str = "/etc/xebec/config.yaml";
 const FILE_VARIABLE: &str = "XEBEC_CONFIG_FILE";
 /// The directory of a host's master, with that of its worker below it.
-const DEFAULT_DIR: &str = "/var/lib/xebec";
+pub(crate) const DEFAULT_DIR: &str = "/var/lib/xebec";
 const DEFAULT_WORKER_DIR: &str = "/var/lib/xebec/worker";
 const SERVERS: [&str; 3] = ["master", "worker", "store"];
 /// Flags that mark a child process of `xebec up`, which is independent of the host's settings.
@@ -68,6 +68,16 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
         }
     });
     Ok(command.get_matches_from(args))
+}
+
+/// Returns the directory for a command whose `--dir` has no default value, by the same precedence.
+pub(crate) fn default_dir() -> PathBuf {
+    let env = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let local = PathBuf::from(local_cluster::DEFAULT_DIR);
+    let has_local = ClusterDir::new(&local).is_ok_and(|dir| dir.cluster().exists());
+    let file = read(&env(FILE_VARIABLE).unwrap_or_else(|| DEFAULT_FILE.into()), false).unwrap_or_default();
+    let configured = file.get("dir").and_then(Value::as_str).unwrap_or(DEFAULT_DIR);
+    env("XEBEC_DIR").or(has_local.then_some(local)).unwrap_or_else(|| configured.into())
 }
 
 /// Replaces the default of every `--dir` that names the directory of a cluster, a master or a worker.

@@ -26,10 +26,13 @@
 //! ```
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use store_api::{LogIndex, Member, MemberId, ReadError, Revision, TimeError, WrittenAt};
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use store_api::{KeyValue, LogIndex, Member, MemberId, ReadError, Revision, TimeError, WrittenAt};
 pub use store_backup::BackupError;
 pub use store_backup::content::REVISION_BUMP;
 use store_backup::{Content, etcd};
@@ -41,6 +44,11 @@ use crate::bootstrap::cluster::format_cluster_id;
 use crate::bootstrap::identity::{Identity, random_id};
 use crate::error::Error;
 use crate::replica;
+
+/// Distinguishes an attachment from the Raft metadata that a member's own snapshots carry in the same place.
+const ATTACHMENT_PREFIX: &[u8] = b"xebec:attachment:";
+/// The approximate size of the pieces of a streamed backup.
+const FRAME_BYTES: usize = 64 << 10;
 
 /// The file format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +74,28 @@ pub(crate) async fn encode(view: &View, format: Format) -> Result<Vec<u8>, Backu
             etcd::export(view, &mut out).await?;
             Ok(out.into_inner())
         }
+    }
+}
+
+fn frames(view: &View, attachment: &[u8]) -> BoxStream<'static, io::Result<Bytes>> {
+    let writer = view.snapshot([ATTACHMENT_PREFIX, attachment].concat().into(), FRAME_BYTES);
+    let frames = stream::try_unfold(writer, |mut writer| async move {
+        tokio::task::yield_now().await;
+        Ok(writer.next().await.map_err(io::Error::other)?.map(|frame| (frame, writer)))
+    });
+    frames.boxed()
+}
+
+/// Takes backups of a running member. It keeps the data directory locked, like a [`Client`](crate::Client).
+#[derive(Clone)]
+pub struct BackupSource(pub(crate) Arc<dyn raft::Backups>);
+
+impl BackupSource {
+    /// Returns the revision that this member has applied, and a [`Format::Native`] backup of it that is encoded as
+    /// it is read. The backup carries `attachment`, which [`State::parse_with_attachment`] returns.
+    pub fn stream(&self, attachment: &[u8]) -> (Revision, BoxStream<'static, io::Result<Bytes>>) {
+        let (view, _pin) = self.0.view();
+        (view.revision(), frames(&view, attachment))
     }
 }
 
@@ -98,9 +128,20 @@ impl State {
 
     /// Loads a backup in the [`Format::Native`] format.
     pub fn parse(bytes: &[u8]) -> Result<State, BackupError> {
+        Ok(State::parse_with_attachment(bytes)?.0)
+    }
+
+    /// Like [`State::parse`], but also returns the backup's attachment, which is empty if it has none.
+    pub fn parse_with_attachment(bytes: &[u8]) -> Result<(State, Vec<u8>), BackupError> {
         let mut reader = SnapshotReader::new();
         reader.push(bytes)?;
-        Ok(State(reader.finish()?.0))
+        let (state, extra) = reader.finish()?;
+        Ok((State(state), extra.strip_prefix(ATTACHMENT_PREFIX).unwrap_or_default().to_vec()))
+    }
+
+    /// Encodes the state as a [`Format::Native`] backup that carries `attachment`. A restore ignores it.
+    pub async fn encode_with_attachment(&self, attachment: &[u8]) -> Result<Vec<u8>, BackupError> {
+        Ok(frames(&self.0.view(), attachment).map_ok(Vec::from).try_concat().await?)
     }
 
     /// Returns the latest revision.
@@ -165,8 +206,19 @@ impl Backup {
     }
 
     /// Returns the live keys and their values, in key order.
-    pub fn key_values(&self) -> &[store_api::KeyValue] {
+    pub fn key_values(&self) -> &[KeyValue] {
         &self.0.kvs
+    }
+
+    /// Removes the keys for which `keep` returns false.
+    pub fn retain(&mut self, keep: impl FnMut(&KeyValue) -> bool) {
+        self.0.kvs.retain(keep);
+    }
+
+    /// Returns a backup of the same revision and leases with other keys, and without settings such as users.
+    pub fn with_key_values(self, mut kvs: Vec<KeyValue>) -> Backup {
+        kvs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        Backup(Content { kvs, settings: Vec::new(), ..self.0 })
     }
 
     /// Returns the number of keys.
@@ -199,6 +251,11 @@ impl RestoredState {
     /// Returns the revision at which the new cluster starts.
     pub fn revision(&self) -> Revision {
         self.0.revision()
+    }
+
+    /// Encodes the state as a backup file.
+    pub async fn encode(&self, format: Format) -> Result<Vec<u8>, BackupError> {
+        encode(&self.0.view(), format).await
     }
 
     /// Writes the state to an empty data directory as a new cluster with `member` as its only voter, like etcd's

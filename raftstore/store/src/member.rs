@@ -11,7 +11,7 @@ use store_raft::transport::grpc::PeerListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::backup::{self, BackupError, Format};
+use crate::backup::{self, BackupError, BackupSource, Format};
 use crate::bootstrap::identity::{Identity, StartPlan};
 use crate::bootstrap::publish;
 use crate::client::Client;
@@ -104,6 +104,11 @@ impl Store {
         // The pin keeps old revisions readable until the backup is complete.
         let (view, _pin) = self.replica.backups().view();
         backup::encode(&view, format).await
+    }
+
+    /// Returns a handle that streams backups of this member, and can be moved to other tasks.
+    pub fn backup_source(&self) -> BackupSource {
+        BackupSource(self.replica.backups())
     }
 
     /// Returns a function that asks this member to write a Raft snapshot within a few seconds, and returns the

@@ -51,9 +51,14 @@ impl Drop for Etcd {
 impl Etcd {
     /// Starts etcd on a new or restored data directory and waits until it reports healthy to `user`.
     pub fn start(data: &Path, user: &str) -> Result<Etcd> {
+        Etcd::start_program(&program("etcd")?, data, user)
+    }
+
+    /// Like [`Etcd::start`], with another release of etcd.
+    pub fn start_program(program: &Path, data: &Path, user: &str) -> Result<Etcd> {
         let (client, peer) = (free_url("http")?, free_url("http")?);
         let log = File::create(data.with_extension("log"))?;
-        let mut command = Command::new(program("etcd")?);
+        let mut command = Command::new(program);
         command
             .arg("--data-dir")
             .arg(data)
@@ -64,6 +69,11 @@ impl Etcd {
         let etcd = Etcd { child: child.context("failed to start etcd")?, client, user: user.to_owned() };
         eventually("etcd is healthy", READY, || etcd.ctl(&["endpoint", "health"]).map(drop))?;
         Ok(etcd)
+    }
+
+    /// Returns the client URL.
+    pub fn endpoint(&self) -> &str {
+        &self.client
     }
 
     /// Runs etcdctl against this member and returns its standard output.

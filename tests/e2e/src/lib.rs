@@ -8,6 +8,7 @@
 //! # Non-goals
 //! There are no mocks, and the product has no test-only switches.
 
+pub mod api;
 pub mod binary;
 pub mod cluster;
 pub mod disk_image;
@@ -17,10 +18,13 @@ pub mod host_state;
 pub mod kubectl;
 pub mod latency;
 pub mod leaks;
+pub mod masters;
 pub mod registry;
+pub mod s3;
 pub mod scenario;
 pub mod store;
 pub mod store_load;
+pub mod upstream;
 pub mod watcher;
 
 pub use binary::Output;

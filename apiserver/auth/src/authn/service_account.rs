@@ -192,7 +192,7 @@ impl TokenSigner {
 
 /// A verifier of service account tokens.
 pub struct TokenVerifier {
-    keys: Vec<(Option<String>, Algorithm, DecodingKey)>,
+    keys: Vec<(Algorithm, DecodingKey)>,
     issuer: String,
     audiences: Vec<String>,
 }
@@ -209,7 +209,7 @@ impl TokenVerifier {
                     jsonwebtoken::AlgorithmFamily::Rsa => Algorithm::RS256,
                     _ => Algorithm::ES256,
                 };
-                Ok((jwk.common.key_id.clone(), algorithm, key))
+                Ok((algorithm, key))
             })
             .collect::<Result<_, KeyError>>()?;
         Ok(Self { keys, issuer: issuer.to_owned(), audiences })
@@ -286,9 +286,8 @@ impl TokenVerifier {
     }
 
     fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
-        let header = jsonwebtoken::decode_header(token).map_err(|_| TokenError::Invalid)?;
-        let named = |kid: &Option<String>| header.kid.is_none() || kid.is_none() || *kid == header.kid;
-        for (_, algorithm, key) in self.keys.iter().filter(|(kid, _, _)| named(kid)) {
+        // The key ID is ignored, because the tokens of an imported cluster name the same key by another one.
+        for (algorithm, key) in &self.keys {
             // The caller checks the audience, and the validity period against the time that it was given.
             let mut validation = Validation::new(*algorithm);
             validation.required_spec_claims.clear();

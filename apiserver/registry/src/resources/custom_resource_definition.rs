@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use apimachinery::status::quote;
 use apimachinery::{ApiError, object, time};
+use bytes::Bytes;
 use kinds::Kind;
 use kinds::custom_resource::{condition_status, definitions_resource, set_condition};
 use serde_json::{Value, json};
@@ -58,6 +59,11 @@ impl StorageHook for NameAllocator {
         }
         Ok(side)
     }
+}
+
+/// Returns the name claims of an existing CRD.
+pub(super) fn claims(crd: &Value) -> Vec<(String, Bytes)> {
+    accepted_keys(crd).into_iter().map(|key| (key, object::name(crd).to_owned().into())).collect()
 }
 
 fn unchanged(key: &str, revision: Revision) -> Compare {

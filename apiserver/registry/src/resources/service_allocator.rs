@@ -10,11 +10,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupResource, Path, object, time};
-
+use bytes::Bytes;
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use store_api::{KeyRange, Op, Revision};
 
+use crate::environment::Environment;
 use crate::hooks::{HookContext, SideOps, StorageHook};
 use crate::{codec, keys};
 
@@ -94,7 +95,7 @@ impl StorageHook for ServiceAllocator {
                 side.put_if(key.clone(), Revision(0), owner.into());
             }
             for address in wanted.addresses.difference(&held.addresses) {
-                let value = codec::encode(&ip_address(context, *address, new));
+                let value = codec::encode(&ip_address(context.environment, *address, new));
                 side.put_if(ip_address_key(&address.to_string()), Revision(0), value);
             }
         }
@@ -107,12 +108,22 @@ impl StorageHook for ServiceAllocator {
     }
 }
 
+/// Returns the allocation keys and IPAddress objects of an existing Service.
+pub(super) fn claims(service: &Value, environment: &dyn Environment) -> Vec<(String, Bytes)> {
+    let held = Allocations::of(service);
+    let owner = Bytes::from(format!("{}/{}", object::namespace(service), object::name(service)));
+    let objects = held.addresses.iter().map(|address| {
+        (ip_address_key(&address.to_string()), codec::encode(&ip_address(environment, *address, service)))
+    });
+    held.keys().into_iter().map(|key| (key, owner.clone())).chain(objects).collect()
+}
+
 /// Returns the IPAddress object that records `service` as the owner of `address`.
-fn ip_address(context: &HookContext<'_>, address: Ipv4Addr, service: &Value) -> Value {
+fn ip_address(environment: &dyn Environment, address: Ipv4Addr, service: &Value) -> Value {
     json!({
         "metadata": {
-            "name": address, "uid": context.environment.new_uid(),
-            "creationTimestamp": time::format_time(context.environment.now().as_second()),
+            "name": address, "uid": environment.new_uid(),
+            "creationTimestamp": time::format_time(environment.now().as_second()),
             "labels": {
                 "ipaddress.kubernetes.io/ip-family": "IPv4",
                 "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use store::{ANONYMOUS, Member, MemberId, MemberKind, StoreHandle};
 use time::OffsetDateTime;
 
+use crate::backup::recovery_key;
 use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
 use crate::files;
@@ -450,6 +451,9 @@ pub(crate) fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(Ma
         peer_address: config.peer_address()?.ip(),
     };
     cas.issue_master_certificates(&config.dir, &names, &config.networking, now)?;
+    if !path.exists() {
+        recovery_key::create(&shared)?;
+    }
     // Written last, so that its presence implies that the other files exist.
     files::write_json(&path, &shared_config)?;
     messages.push(format!("admin kubeconfig written to {}", kubeconfig.display()));

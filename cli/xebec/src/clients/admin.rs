@@ -18,7 +18,6 @@ use crate::bootstrap::local_cluster::{self, Cluster, ClusterDir, Master};
 use crate::bootstrap::multi_host::{self, SharedConfig};
 use crate::bootstrap::worker_join::is_ready;
 use crate::files;
-use crate::master::snapshot_endpoint::SNAPSHOT_PATH;
 use crate::pki::x509;
 
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
@@ -175,14 +174,10 @@ impl Admin {
         Ok(serde_json::from_slice(&body)?)
     }
 
-    /// Triggers a snapshot on `master` and returns the log index that the snapshot will cover.
-    pub(crate) async fn request_snapshot(&self, master: &Master) -> Result<u64> {
-        let mut request = get(&master.url().parse()?, SNAPSHOT_PATH)?;
-        *request.method_mut() = Method::POST;
-        let (status, body) = self.send(request).await?;
-        ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
-        let response: Value = serde_json::from_slice(&body)?;
-        response["covers"].as_u64().context("the snapshot response has no log index")
+    /// Returns the version of the master at `url`, such as `v1.36.0+xebec.0.1.0`.
+    pub(crate) async fn version(&self, url: &str) -> Result<Value> {
+        let (_, body) = self.send(get(&url.parse()?, "/version")?).await?;
+        Ok(serde_json::from_slice::<Value>(&body)?["gitVersion"].take())
     }
 
     /// Posts JSON to the master at `url` and returns the body of a successful response.

@@ -115,6 +115,13 @@ impl ApiClient {
         bail!(StatusError { code, reason, message })
     }
 
+    /// Sends a request to the server, whatever the host in its URI, and returns any response. There is no timeout.
+    pub(crate) async fn exchange(&self, mut request: http::Request<Bytes>) -> Result<(StatusCode, Bytes)> {
+        *request.uri_mut() = get(&self.server, request.uri().path())?.uri().clone();
+        let response = request_once(&self.tls, self.token.as_deref(), request, u32::MAX as usize).await;
+        response.map_err(|error| anyhow!("request to {} failed: {error}", self.server))
+    }
+
     /// Resolves a resource type from any form that kubectl accepts: `pods`, `pod`, `po`, `Pod`,
     /// `deployments.apps` or `deployments.v1.apps`.
     pub(crate) async fn resource(&self, kind: &str) -> Result<ApiResource> {

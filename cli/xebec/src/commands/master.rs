@@ -21,6 +21,7 @@ use tokio_util::context::TokioContext;
 use self::standalone::StandaloneArgs;
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
 use crate::bootstrap::wiped_master_rejoin;
+use crate::flags::backup::BackupArgs;
 use crate::flags::identity::IdentityArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
 use crate::flags::timeouts::TimeoutArgs;
@@ -28,6 +29,7 @@ use crate::master::agents::{self, Agents};
 use crate::master::api_server::start_api_server;
 use crate::master::api_watchdog::ApiWatchdog;
 use crate::master::audit_log::{AuditLog, Limits};
+use crate::master::backups::Backups;
 use crate::master::etcd_api;
 use crate::master::loopback::Loopback;
 use crate::master::node::ColocatedNode;
@@ -66,6 +68,8 @@ pub(crate) struct MasterArgs {
     controller_memory_limit: Option<u64>,
     #[command(flatten)]
     audit: AuditLogArgs,
+    #[command(flatten)]
+    backup: Box<BackupArgs>,
     #[command(flatten)]
     identity: Box<IdentityArgs>,
     #[command(flatten)]
@@ -163,9 +167,16 @@ async fn serve(
         _ = interrupt.recv() => return Ok(()),
     };
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
-    let server =
-        start_api_server(config, &store, encryption.clone(), audit.as_ref().map(AuditLog::sink), &identity)
-            .await?;
+    let backups = Backups::new(config, &args.backup, &store)?;
+    let server = start_api_server(
+        config,
+        &store,
+        encryption.clone(),
+        &backups,
+        audit.as_ref().map(AuditLog::sink),
+        &identity,
+    )
+    .await?;
     server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
     let virtual_ip = VirtualIpHolder::start(config, &server, store.handle())?;
     let mut node = args.standalone.node(config, &store.handle())?;
@@ -190,6 +201,7 @@ async fn serve(
         _ = interrupt.recv() => None,
         exit = store.wait() => Some(exit),
         never = agents.supervise() => match never {},
+        never = backups.run() => match never {},
         never = encryption.maintain() => match never {},
         never = identity.reload() => match never {},
         never = finish_startup(config, args, &store, is_first_start) => match never {},

@@ -1,7 +1,7 @@
 //! `xebec snapshot`: backup and restore. The etcd counterparts are `etcdctl snapshot` and `etcdutl snapshot`.
 
-mod backup_file;
 mod ls;
+mod new_recovery_key;
 mod restore;
 mod save;
 mod status;
@@ -10,6 +10,7 @@ use anyhow::Result;
 use clap::Subcommand;
 
 use self::ls::Ls;
+use self::new_recovery_key::NewRecoveryKey;
 use self::restore::Restore;
 use self::save::Save;
 use self::status::Status;
@@ -21,6 +22,7 @@ pub(crate) enum SnapshotCommand {
     Restore(Box<Restore>),
     Status(Status),
     Ls(Ls),
+    NewRecoveryKey(NewRecoveryKey),
 }
 
 /// Runs `xebec snapshot`.
@@ -30,8 +32,9 @@ pub(crate) fn run(command: &SnapshotCommand) -> Result<()> {
         match command {
             SnapshotCommand::Save(save) => save.run().await,
             SnapshotCommand::Restore(restore) => restore.run().await,
-            SnapshotCommand::Status(status) => status.run(),
-            SnapshotCommand::Ls(ls) => ls.run(),
+            SnapshotCommand::Status(status) => status.run().await,
+            SnapshotCommand::Ls(ls) => ls.run().await,
+            SnapshotCommand::NewRecoveryKey(command) => command.run().await,
         }
     })
 }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::bootstrap::local_cluster::{self, Cluster, ClusterDir};
 use crate::bootstrap::worker_join::is_ready;
 use crate::clients::admin::{Admin, Masters};
+use crate::clients::backups::BACKUP_STATUS_PATH;
 use crate::files;
 use crate::output::table;
 use crate::process::current_thread_runtime;
@@ -125,7 +126,10 @@ async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
         .map(|(_, lease)| lease)
         .filter(|lease| has_quorum && lease["self"] == true)
         .max_by_key(|lease| lease["term"].as_u64());
-    let summary = |node: &Value| json!({"name": node["metadata"]["name"], "ready": is_ready(node)});
+    let summary = |node: &Value| {
+        let version = &node["status"]["nodeInfo"]["kubeletVersion"];
+        json!({"name": node["metadata"]["name"], "ready": is_ready(node), "version": version})
+    };
     let nodes: Option<Vec<Value>> = nodes.get().map(|nodes| nodes.iter().map(summary).collect());
     Ok(json!({
         "cluster": masters.cluster,
@@ -161,7 +165,12 @@ async fn query_master(
     let query = async {
         // Readiness comes first because it waits for an election in progress.
         let failed_checks = admin.failed_checks(url).await?;
-        let (status, leader) = tokio::join!(admin.status(url), admin.leader(url));
+        let backups = admin.post(url, BACKUP_STATUS_PATH, Vec::new());
+        let (status, leader, version, backups) =
+            tokio::join!(admin.status(url), admin.leader(url), admin.version(url), backups);
+        member["version"] = version.unwrap_or_default();
+        // An earlier release does not serve this.
+        member["backups"] = serde_json::from_slice(&backups.unwrap_or_default()).unwrap_or_default();
         anyhow::Ok((failed_checks, status?, leader.ok()))
     };
     let mut lease = Value::Null;
@@ -196,7 +205,7 @@ fn render(report: &Value, wide: bool) -> String {
         other => other.to_string(),
     };
     let mut lines = vec![format!("cluster {}", text(&report["cluster"])), String::new()];
-    let mut head = vec!["MEMBER", "ADDRESS", "PID", "ROLE", "TERM", "REVISION", "LAG", "DISK"];
+    let mut head = vec!["MEMBER", "ADDRESS", "PID", "ROLE", "TERM", "REVISION", "LAG", "DISK", "VERSION"];
     if wide {
         head.extend([
             "KEYS",
@@ -216,7 +225,7 @@ fn render(report: &Value, wide: bool) -> String {
         let mut row: Vec<String> = ["name", "address", "pid", "role", "term", "revision", "lag"]
             .map(|field| text(&member[field]))
             .into();
-        row.push(mebibytes(&member["disk"]));
+        row.extend([mebibytes(&member["disk"]), text(&member["version"])]);
         if wide {
             row.extend([
                 text(&member["keys"]),
@@ -241,9 +250,13 @@ fn render(report: &Value, wide: bool) -> String {
     } else {
         format!("leader lease: {} in term {}", text(&lease["holder"]), text(&lease["term"]))
     });
+    let newest = report["members"].as_array().into_iter().flatten();
+    if let Some(backup) = newest.filter_map(|member| member["backups"]["newest"].as_str()).max() {
+        lines.push(format!("newest backup: {backup}"));
+    }
     for node in report["nodes"].as_array().into_iter().flatten() {
         let state = if node["ready"] == true { "Ready" } else { "NotReady" };
-        lines.push(format!("node {}: {state}", text(&node["name"])));
+        lines.push(format!("node {}: {state}, {}", text(&node["name"]), text(&node["version"])));
     }
     let mut members = report["members"].as_array().into_iter().flatten();
     if members.all(|member| member["role"] == "Unreachable") {
@@ -317,7 +330,7 @@ mod tests {
         let wide = render(&report, true);
         assert!(wide.contains("1.5 ms") && wide.contains("330 ms") && wide.contains("0.5 MiB"), "{wide}");
         let second = wide.lines().find(|line| line.starts_with("master-2")).unwrap_or_default();
-        assert_eq!(second.split_whitespace().filter(|cell| *cell == "-").count(), 16, "{wide}");
+        assert_eq!(second.split_whitespace().filter(|cell| *cell == "-").count(), 17, "{wide}");
         assert!(!narrow.contains("no master is reachable"), "{narrow}");
         let stopped = json!({"cluster": "c", "members": [{"name": "master-1", "role": "Unreachable"}]});
         assert!(render(&stopped, false).contains("no master is reachable"));

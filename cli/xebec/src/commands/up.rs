@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use nix::unistd::Uid;
 
+use crate::backup::recovery_key::{self, Recipient, RecoveryKey};
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
 use crate::files;
 use crate::flags::networking::NetworkingArgs;
@@ -51,6 +52,9 @@ pub(crate) struct Up {
     /// Run each master of a new cluster in its own network namespace, for drills.
     #[arg(long, hide = true)]
     isolate_masters: bool,
+    /// The public recovery key of a new cluster. --detach sets it, to keep the private key out of the log.
+    #[arg(long, hide = true)]
+    recovery_public_key: Option<Recipient>,
     /// The kubectl command to show in the next steps.
     #[arg(long, hide = true, default_value = "kubectl")]
     kubectl: PathBuf,
@@ -79,8 +83,10 @@ fn detach(up: &Up) -> Result<()> {
     let mut log_reader = File::open(&log_path)?;
     log_reader.seek(SeekFrom::End(0))?;
     let arguments = std::env::args_os().skip(1).filter(|argument| argument != "--detach");
+    let mut key = (!cluster_dir.cluster().exists()).then(RecoveryKey::generate);
     let mut child = std::process::Command::new(std::env::current_exe()?)
         .args(arguments)
+        .args(key.iter().map(|key| format!("--recovery-public-key={}", key.recipient())))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
@@ -92,6 +98,9 @@ fn detach(up: &Up) -> Result<()> {
         let mut text = String::new();
         log_reader.read_to_string(&mut text)?;
         out.write_all(text.as_bytes())?;
+        if let Some(key) = key.take_if(|_| cluster_dir.cluster().exists()) {
+            writeln!(out, "{}", key.announcement())?;
+        }
         out.flush()?;
         if let Some(status) = exited {
             bail!("the cluster failed to start ({status}); see {}", log_path.display());
@@ -136,6 +145,10 @@ fn load_or_create_cluster(up: &Up, cluster_dir: &ClusterDir, progress: &Progress
             .masters
             .iter()
             .try_for_each(|master| store::allow_bootstrap(&cluster_dir.master(&master.name)))?;
+        match up.recovery_public_key {
+            Some(recipient) => recipient.write_initial(&cluster_dir.pki())?,
+            None => recovery_key::create(&cluster_dir.pki())?,
+        }
         files::write_json(&cluster_dir.cluster(), &cluster)?;
         progress.report(format!("new cluster {} in {}", cluster.id, cluster_dir.path().display()));
         return Ok(cluster);

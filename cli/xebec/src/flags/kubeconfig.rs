@@ -25,6 +25,11 @@ pub(crate) struct KubeconfigArgs {
 }
 
 impl KubeconfigArgs {
+    /// Selects a kubeconfig as the flags of the same names would.
+    pub(crate) fn new(kubeconfig: Option<PathBuf>, context: Option<String>) -> KubeconfigArgs {
+        KubeconfigArgs { kubeconfig, context, dir: local_cluster::DEFAULT_DIR.into() }
+    }
+
     fn file(&self) -> Result<PathBuf> {
         if let Some(file) = &self.kubeconfig {
             return Ok(file.clone());

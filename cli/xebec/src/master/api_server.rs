@@ -18,11 +18,11 @@ use crate::bootstrap::master_join::MASTER_TOKENS_PATH;
 use crate::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
 use crate::files;
 use crate::flags::identity::Identity;
+use crate::master::backups::Backups;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
 use crate::master::master_tokens::MasterTokens;
 use crate::master::secrets_encryption::SecretsEncryption;
-use crate::master::snapshot_endpoint::{SNAPSHOT_PATH, SnapshotHandler};
 use crate::pki::dynamic_certificate::DynamicCertificate;
 use crate::pki::{front_proxy, x509};
 
@@ -34,6 +34,7 @@ pub(crate) async fn start_api_server(
     config: &MasterConfig,
     store: &Store,
     encryption: Arc<SecretsEncryption>,
+    backups: &Arc<Backups>,
     audit: Option<Arc<dyn AuditSink>>,
     identity: &Identity,
 ) -> Result<ApiServer> {
@@ -51,6 +52,7 @@ pub(crate) async fn start_api_server(
     let join = Arc::new(JoinHandler::new(config, store.handle(), master_tokens.clone())?);
     let mut token_authenticators = identity.token_authenticators.clone();
     token_authenticators.insert(0, master_tokens.clone());
+    let [snapshot, recovery_key, backup_status] = backups.extensions();
     let started = ApiServer::start(ApiServerConfig {
         listeners: config.api_addresses.clone(),
         tls: TlsConfig {
@@ -71,10 +73,9 @@ pub(crate) async fn start_api_server(
             Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
             Extension { path: JOIN_PATH, handler: join },
             Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },
-            Extension {
-                path: SNAPSHOT_PATH,
-                handler: Arc::new(SnapshotHandler(Box::new(store.snapshot_trigger()))),
-            },
+            snapshot,
+            recovery_key,
+            backup_status,
         ],
         nodes: Some(Arc::new(KubeletDialer::new(kubelet_client, &ca)?)),
         front_proxy: Some(front_proxy::issue(&api_ca, time::OffsetDateTime::now_utc())?),

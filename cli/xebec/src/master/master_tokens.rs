@@ -22,7 +22,7 @@ pub(crate) const DEFAULT_TTL: SignedDuration = SignedDuration::from_hours(1);
 const TTL_MAX: SignedDuration = SignedDuration::from_hours(24 * 7);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 const TOKENS_MAX: usize = 64;
-const PREFIX: &str = "/xebec/master-tokens/";
+pub(crate) const PREFIX: &str = "/xebec/master-tokens/";
 
 /// A master token as stored.
 #[derive(Serialize, Deserialize)]

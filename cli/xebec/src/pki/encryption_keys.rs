@@ -25,11 +25,18 @@ pub(crate) fn exist(pki: &Path) -> bool {
 /// Loads the root keys. A cluster that an earlier release created has no file. Its masters cannot agree on a
 /// random key, so the last key of every keyring is derived from the peer CA's key, which they all have.
 pub(crate) fn load(pki: &Path) -> Result<Keyring> {
-    let mut roots = read(pki)?;
-    let initial = roots.first().map(RootKey::id);
     let path = pki.join("peer-ca.key");
-    let peer_ca = PrivateKeyDer::from_pem_slice(files::read_to_string(&path)?.as_bytes())
-        .with_context(|| format!("{} is not a PEM private key", path.display()))?;
+    keyring(read(pki)?, &files::read_to_string(&path)?).with_context(|| path.display().to_string())
+}
+
+/// Like [`load`], for a PKI directory whose files `text` returns by name.
+pub(crate) fn load_from<'a>(text: impl Fn(&str) -> Option<&'a str>) -> Result<Keyring> {
+    keyring(parse(text(FILE).unwrap_or_default())?, text("peer-ca.key").context("peer-ca.key is missing")?)
+}
+
+fn keyring(mut roots: Vec<RootKey>, peer_ca_key: &str) -> Result<Keyring> {
+    let initial = roots.first().map(RootKey::id);
+    let peer_ca = PrivateKeyDer::from_pem_slice(peer_ca_key.as_bytes()).context("not a PEM private key")?;
     roots.push(RootKey::derived_from(peer_ca.secret_der()));
     Ok(Keyring { roots, initial })
 }
@@ -50,10 +57,13 @@ fn read(pki: &Path) -> Result<Vec<RootKey>> {
     if !path.try_exists().with_context(|| format!("failed to read {}", path.display()))? {
         return Ok(Vec::new());
     }
-    let text = files::read_to_string(&path)?;
+    parse(&files::read_to_string(&path)?).with_context(|| path.display().to_string())
+}
+
+fn parse(text: &str) -> Result<Vec<RootKey>> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).zip(1..);
     lines
         .filter(|(line, _)| !line.is_empty())
-        .map(|(line, number)| line.parse().with_context(|| format!("{}, line {number}", path.display())))
+        .map(|(line, number)| line.parse().with_context(|| format!("line {number}")))
         .collect()
 }

@@ -9,6 +9,7 @@ mod containers;
 mod controller_process;
 mod controllers;
 mod deployment;
+mod disaster;
 mod drills;
 mod ecosystem;
 mod etcdctl;
@@ -19,6 +20,7 @@ mod ha;
 mod history;
 mod kubelet;
 mod membership;
+mod migration;
 mod multi_host;
 mod power_loss;
 mod recover;
@@ -29,6 +31,7 @@ mod store_soak;
 mod stress;
 mod tenants;
 mod up_options;
+mod upgrade;
 mod workloads;
 
 use std::process::ExitCode;
@@ -59,6 +62,11 @@ fn main() -> ExitCode {
     scenarios.extend(deployment::SCENARIOS.iter());
     scenarios.extend(etcdctl::SCENARIOS.iter());
     scenarios.extend(backups::SCENARIOS.iter());
+    scenarios.extend(disaster::SCENARIOS.iter());
+    scenarios.extend(migration::SCENARIOS.iter());
+    if e2e::is_acceptance() {
+        scenarios.extend(migration::ACCEPTANCE_SCENARIOS.iter().chain(upgrade::ACCEPTANCE_SCENARIOS));
+    }
     scenarios.extend(membership::SCENARIOS.iter());
     scenarios.extend(history::SCENARIOS.iter());
     scenarios.extend(secrets_encryption::SCENARIOS.iter());

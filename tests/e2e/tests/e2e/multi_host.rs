@@ -146,8 +146,9 @@ fn three_masters_and_a_worker() -> Result<()> {
         Ok(())
     })?;
     let (of_one, file) = (text(place("master-1")), text(place("backup")));
-    let rejected = xebec(&["snapshot", "save", "--dir", &of_one, &file])?.rejected()?;
-    ensure!(rejected.contains("--endpoints") && rejected.contains("--data-dir"), "{rejected}");
+    xebec(&["snapshot", "save", "--dir", &of_one, &file])?.ok()?;
+    let saved = xebec(&["snapshot", "status", &file])?.ok()?;
+    ensure!(saved.contains("encrypted to recovery key"), "{saved}");
 
     // A restarted worker reuses its credentials and accepts new flags, here for a plain-HTTP registry.
     drop(running);

@@ -1,27 +1,29 @@
 //! `xebec snapshot ls`: lists the backups in a directory.
 
 use std::io::{self, Write};
-use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
 
-use crate::commands::snapshot::backup_file::{BackupFile, backups_in};
+use crate::backup::backup_file::BackupFile;
+use crate::backup::location::Location;
+use crate::settings::default_dir;
 
 /// List the backups in a directory.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Ls {
-    /// Directory that contains the backups.
-    dir: PathBuf,
+    /// Directory or s3://BUCKET/PREFIX [default: the scheduled backups on this host].
+    #[arg(value_name = "DIR")]
+    backups: Option<Location>,
 }
 
 impl Ls {
-    pub(super) fn run(&self) -> Result<()> {
+    pub(super) async fn run(&self) -> Result<()> {
         let mut out = io::stdout();
-        for path in backups_in(&self.dir)? {
-            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            match BackupFile::read(&path, false) {
-                Ok(BackupFile { bytes, content }) => writeln!(
+        let dir = self.backups.clone().unwrap_or_else(|| Location::Local(default_dir().join("backups")));
+        for name in dir.list().await? {
+            match BackupFile::read(&dir.join(&name), false).await {
+                Ok(BackupFile { bytes, content, .. }) => writeln!(
                     out,
                     "{name}  revision {}  {} keys  {} bytes",
                     content.revision(),

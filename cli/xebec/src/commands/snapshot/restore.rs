@@ -1,41 +1,54 @@
 //! `xebec snapshot restore`: creates a new cluster from a backup.
 
-use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use apimachinery::GroupResource;
 use clap::Args;
+use registry::keys;
+use registry::migration::Layout;
 use store::Revision;
 use store::backup::{self, Backup, REVISION_BUMP, State};
+use time::OffsetDateTime;
 
+use crate::backup::backup_file::BackupFile;
+use crate::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
+use crate::backup::location::Location;
+use crate::backup::restore::{NewClusterDir, install};
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
-use crate::bootstrap::multi_host;
-use crate::bootstrap::restore::{restore_local_cluster, restore_standalone_master};
-use crate::commands::snapshot::backup_file::BackupFile;
+use crate::bootstrap::local_provisioning;
 use crate::commands::store::serve::StoreArgs;
+use crate::files;
+use crate::flags::backup::RecoveryKeyArgs;
 use crate::flags::point_in_time::{self, PointInTime};
+use crate::master::master_tokens;
 use crate::pki::encryption_keys;
+use crate::settings::default_dir;
 
 /// Create a new cluster from a backup.
 ///
-/// With --dir, restores all masters of a stopped `xebec up` cluster, or one standalone master that the others then
-/// rejoin. Without --dir, restores the data directory of one `xebec store` member; repeat it for each member.
+/// A backup of a cluster goes to --dir: to all masters of a stopped `xebec up` cluster, or to one standalone master
+/// that the others then join. An empty directory needs the recovery key. A backup of `xebec store` or etcd goes to
+/// the --data-dir of one member; repeat it for each member.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Restore {
-    /// Backup file, in xebec or etcd format.
-    file: PathBuf,
-    /// Directory of a stopped cluster or standalone master. Its existing data is renamed, not deleted.
+    /// Backup file or s3://BUCKET/KEY, in xebec or etcd format. A directory stands for its newest scheduled backup.
+    file: Location,
+    /// Directory of a stopped cluster or standalone master. Its existing data is renamed, not deleted [default:
+    /// .xebec if it has a cluster, otherwise /var/lib/xebec].
     #[arg(long, conflicts_with = "data_dir")]
     dir: Option<PathBuf>,
+    #[command(flatten)]
+    key: RecoveryKeyArgs,
     /// Restore the state at a revision, an RFC 3339 timestamp, or a duration ago. Requires a backup in xebec
     /// format, which contains all history since the last compaction.
     #[arg(long, value_parser = point_in_time::parse_flag, value_name = "REVISION|TIME|AGO")]
     at: Option<PointInTime>,
-    /// Amount to add to the revision. It must exceed the number of writes since the backup and, without --dir,
-    /// the bump of any earlier restore.
-    #[arg(long, default_value_t = REVISION_BUMP)]
-    bump_revision: u64,
+    /// Amount to add to the revision. It must exceed the number of writes since the backup and the bump of any
+    /// earlier restore [default: 1000000000 for a store; a cluster's revision becomes the time in microseconds].
+    #[arg(long)]
+    bump_revision: Option<u64>,
     /// Accept a file with no integrity hash, such as a copy of etcd's `db` file.
     #[arg(long)]
     skip_hash_check: bool,
@@ -43,83 +56,125 @@ pub(crate) struct Restore {
     member: StoreArgs,
 }
 
-/// Returns the highest revision in the data directories of the masters in `dir`.
-async fn newest_revision_in(dir: &Path) -> Result<Revision> {
-    let cluster_dir = ClusterDir::new(dir)?;
-    let masters = Cluster::read(&cluster_dir).map(|cluster| cluster.masters).unwrap_or_default();
-    let data_dirs = masters.iter().map(|master| cluster_dir.master(&master.name).join("data"));
-    let mut newest = Revision(0);
-    for data_dir in data_dirs.chain([multi_host::data_dir(cluster_dir.path())]) {
-        // Skip unreadable directories: they may be the reason for the restore.
-        newest = State::from_data_dir(&data_dir).await.map_or(newest, |state| state.revision().max(newest));
-    }
-    Ok(newest)
-}
-
-/// Fails unless the masters in `dir` can decrypt the Secrets in `backup`.
-fn check_keys(backup: &Backup, dir: &Path) -> Result<()> {
-    let cluster_dir = ClusterDir::new(dir)?;
-    let pki = if cluster_dir.cluster().exists() { cluster_dir.pki() } else { multi_host::shared_dir(dir) };
-    // A directory that belongs to no cluster is rejected later, with better advice.
-    if !pki.exists() {
-        return Ok(());
-    }
-    let keyring = encryption_keys::load(&pki)?;
-    let verified = backup.key_values().iter().try_for_each(|kv| keyring.verify(kv));
-    verified
-        .with_context(|| format!("nothing was restored: the keys in {} do not fit the backup", pki.display()))
-}
-
 /// Reads a backup as of an earlier point in time, and returns the revision that it corresponds to.
-async fn read_at(file: &Path, at: PointInTime) -> Result<(Revision, Backup)> {
-    let bytes = fs::read(file).with_context(|| format!("failed to read {}", file.display()))?;
+async fn read_at(file: &Location, bytes: &[u8], at: PointInTime) -> Result<(Revision, Backup)> {
     ensure!(
-        backup::Format::detect(&bytes) == backup::Format::Native,
-        "{} is in etcd format; --at requires a backup in xebec format",
-        file.display()
+        backup::Format::detect(bytes) == backup::Format::Native,
+        "{file} is in etcd format; --at requires a backup in xebec format"
     );
-    let state = State::parse(&bytes).with_context(|| file.display().to_string())?;
+    let state = State::parse(bytes)?;
     let revision = match at {
         PointInTime::Revision(revision) => Revision(revision),
         PointInTime::Time(time) => state.revision_at(time.into())?,
     };
     let backup = state.at_revision(revision).await;
-    Ok((
-        revision,
-        backup.with_context(|| format!("{} does not contain revision {revision}", file.display()))?,
-    ))
+    Ok((revision, backup.with_context(|| format!("{file} does not contain revision {revision}"))?))
+}
+
+/// Recreates the configuration of an `xebec up` cluster. Its workers lost their credentials with the directory, and
+/// can join again only once their Nodes are gone.
+fn provision_local_cluster(cluster_dir: &ClusterDir, backup: &mut Backup) -> Result<()> {
+    let cluster = Cluster::read(cluster_dir)?;
+    local_provisioning::prepare(cluster_dir, &cluster, OffsetDateTime::now_utc())?;
+    let nodes = GroupResource::new("", "nodes");
+    backup.retain(|kv| {
+        cluster.workers.iter().all(|worker| kv.key != keys::object_key(&nodes, "", &worker.name))
+    });
+    Ok(())
 }
 
 impl Restore {
     pub(super) async fn run(&self) -> Result<()> {
-        let (revision, mut backup) = match self.at {
-            Some(at) => read_at(&self.file, at).await?,
-            None => {
-                let backup = BackupFile::read(&self.file, !self.skip_hash_check)?.content;
-                (backup.revision(), backup)
+        let file = BackupFile::read_newest(&self.file, !self.skip_hash_check).await?;
+        let keys = self.key.load()?.map(|key| ClusterKeys::open(&file.sealed_keys, &key)).transpose()?;
+        let (layout, key_id) = (Layout::detect(file.content.key_values()), file.recovery_key());
+        let (revision, backup) = match self.at {
+            Some(at) => read_at(&self.file, &file.bytes, at).await?,
+            None => (file.content.revision(), file.content),
+        };
+        let (name, count) = (&self.file, backup.key_count());
+        let start = match (layout, &self.dir, &self.member.data_dir) {
+            (Some(Layout::Xebec), dir, None) => {
+                self.restore_cluster(backup, &dir.clone().unwrap_or_else(default_dir), keys, key_id).await?
+            }
+            (Some(Layout::Xebec), _, Some(_)) => {
+                bail!(
+                    "{name} is a backup of a cluster, and no master would use --data-dir; use --dir instead"
+                )
+            }
+            (Some(Layout::Upstream), _, None) => bail!(
+                "{name} was written by kube-apiserver; use `xebec import` to make it an Xebec cluster, or \
+                 --data-dir to restore it into `xebec store` for kube-apiserver"
+            ),
+            (None, Some(_), _) => {
+                bail!(
+                    "{name} contains no Kubernetes cluster; use --data-dir to restore it into `xebec store`"
+                )
+            }
+            _ => {
+                let state = backup.restore(self.bump_revision.unwrap_or(REVISION_BUMP))?;
+                self.member.restore(&state).await?;
+                state.revision()
             }
         };
-        if let Some(dir) = &self.dir {
-            check_keys(&backup, dir)?;
-            // The masters may already have been restored from this backup, which bumped their revision.
-            backup.advance_to(newest_revision_in(dir).await?);
-        }
-        let state = backup.restore(self.bump_revision)?;
-        let mut out = io::stdout();
-        match &self.dir {
-            Some(dir) if ClusterDir::new(dir)?.cluster().exists() => {
-                restore_local_cluster(&state, dir).await?
-            }
-            Some(dir) => {
-                writeln!(out, "{}", restore_standalone_master(&state, dir, &self.member.name).await?)?
-            }
-            None => self.member.restore(&state).await?,
-        }
         Ok(writeln!(
-            out,
-            "restored {} keys of revision {revision}; the cluster starts at revision {}",
-            backup.key_count(),
-            state.revision()
+            io::stdout(),
+            "restored {count} keys of revision {revision}; the cluster starts at revision {start}"
         )?)
+    }
+
+    async fn restore_cluster(
+        &self,
+        mut backup: Backup,
+        dir: &Path,
+        keys: Option<ClusterKeys>,
+        key_id: Option<String>,
+    ) -> Result<Revision> {
+        // A master token works once, and may have been used since the backup.
+        backup.retain(|kv| !kv.key.starts_with(master_tokens::PREFIX.as_bytes()));
+        let mut created = None;
+        if !is_cluster_dir(dir) {
+            let keys = keys.as_ref().with_context(|| match key_id {
+                Some(id) => format!(
+                    "{} has no cluster; pass recovery key {id} with --recovery-key-file, or choose another --dir",
+                    dir.display()
+                ),
+                None => format!(
+                    "{} is not a cluster or master directory, and the backup contains no keys; copy the cluster's \
+                     `cluster` directory there, or choose another --dir",
+                    dir.display()
+                ),
+            })?;
+            created = Some(NewClusterDir::claim(dir)?);
+            keys.write(dir)?;
+            let cluster_dir = ClusterDir::new(dir)?;
+            if cluster_dir.cluster().exists() {
+                provision_local_cluster(&cluster_dir, &mut backup)?;
+            }
+        }
+        let pki = pki_of(dir)?;
+        let mut keyring = encryption_keys::load(&pki)?;
+        let mut missing = Vec::new();
+        if let Some(keys) = keys {
+            ensure!(
+                keys.text("peer-ca.key") == Some(&files::read_to_string(&pki.join("peer-ca.key"))?),
+                "{} has other CAs than the backup; choose an empty --dir, or omit the recovery key to keep them",
+                dir.display()
+            );
+            missing = encryption_keys::load_from(|name| keys.text(name))?.roots;
+            missing.retain(|root| keyring.roots.iter().all(|known| known.id() != root.id()));
+            keyring.roots.extend(missing.clone());
+        }
+        backup.key_values().iter().try_for_each(|kv| keyring.verify(kv)).with_context(|| {
+            format!(
+                "nothing was restored: the keys in {} do not fit the backup; pass the recovery key",
+                pki.display()
+            )
+        })?;
+        missing.into_iter().try_for_each(|root| encryption_keys::add(&pki, root))?;
+        let name = Some(self.member.name.as_str()).filter(|name| *name != "default");
+        let start = install(backup, dir, name, self.bump_revision).await?;
+        created.into_iter().for_each(NewClusterDir::keep);
+        Ok(start)
     }
 }

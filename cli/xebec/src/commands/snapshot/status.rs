@@ -1,28 +1,28 @@
 //! `xebec snapshot status`: verifies and describes a backup.
 
 use std::io::{self, Write};
-use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
 use serde_json::json;
 use store::backup;
 
-use crate::commands::snapshot::backup_file::BackupFile;
+use crate::backup::backup_file::BackupFile;
+use crate::backup::location::Location;
 
 /// Verify a backup and show its revision, size and checksum.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Status {
-    /// Backup file.
-    file: PathBuf,
+    /// Backup file or s3://BUCKET/KEY.
+    file: Location,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
 impl Status {
-    pub(super) fn run(&self) -> Result<()> {
-        let file = BackupFile::read(&self.file, false)?;
+    pub(super) async fn run(&self) -> Result<()> {
+        let file = BackupFile::read(&self.file, false).await?;
         let format = match backup::Format::detect(&file.bytes) {
             backup::Format::Native => "xebec",
             backup::Format::Etcd => "etcd",
@@ -36,6 +36,7 @@ impl Status {
                 "leases": file.content.lease_count(),
                 "bytes": file.bytes.len(),
                 "sha256": file.sha256(),
+                "recoveryKey": file.recovery_key(),
             });
             return Ok(writeln!(out, "{status}")?);
         }
@@ -44,6 +45,9 @@ impl Status {
         writeln!(out, "keys      {}", file.content.key_count())?;
         writeln!(out, "leases    {}", file.content.lease_count())?;
         writeln!(out, "bytes     {}", file.bytes.len())?;
+        if let Some(id) = file.recovery_key() {
+            writeln!(out, "recovery  the cluster's keys, encrypted to recovery key {id}")?;
+        }
         Ok(writeln!(out, "sha256    {}", file.sha256())?)
     }
 }

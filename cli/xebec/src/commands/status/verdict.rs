@@ -45,8 +45,8 @@ pub(super) fn judge(report: &Value) -> (Verdict, Vec<String>) {
     (if reasons.is_empty() { Verdict::Healthy } else { Verdict::Degraded }, reasons)
 }
 
-/// Returns advice about election timeouts. It rests on measurements that a burst of load can distort, so it does
-/// not change the verdict.
+/// Returns advice about election timeouts, backups and versions. None of it affects whether the cluster serves, so
+/// it does not change the verdict.
 pub(super) fn warnings(report: &Value) -> Vec<String> {
     let members = report["members"].as_array().map(Vec::as_slice).unwrap_or_default();
     let millis = |member: &Value, field: &str| u32::try_from(member[field].as_u64()?).ok();
@@ -65,6 +65,26 @@ pub(super) fn warnings(report: &Value) -> Vec<String> {
     let running = members.iter().filter_map(|member| millis(member, "electionMilliseconds"));
     if let Some((min, max)) = running.clone().min().zip(running.max()).filter(|(min, max)| min != max) {
         warnings.push(format!("election timeouts range from {min} to {max} ms; use the same on all masters"));
+    }
+    warnings.extend(upgrade_and_backup_warnings(members));
+    warnings
+}
+
+fn upgrade_and_backup_warnings(members: &[Value]) -> Vec<String> {
+    let failed = members.iter().filter_map(|member| {
+        let error = member["backups"]["error"].as_str()?;
+        Some(format!("scheduled backups fail on {}: {error}", text(&member["name"])))
+    });
+    let mut warnings: Vec<String> = failed.collect();
+    let keys: Vec<&Value> =
+        members.iter().filter_map(|member| member["backups"].get("recoveryKey")).collect();
+    if !keys.is_empty() && keys.iter().all(|key| key.is_null()) {
+        warnings
+            .push("backups lack the cluster's keys; run `xebec snapshot new-recovery-key` once".to_owned());
+    }
+    let mut versions = members.iter().filter_map(|member| member["version"].as_str());
+    if versions.next().is_some_and(|first| versions.any(|other| other != first)) {
+        warnings.push("the masters run different versions; finish the upgrade or roll it back".to_owned());
     }
     warnings
 }
@@ -121,6 +141,16 @@ mod tests {
         let mut report = healthy;
         report["quorum"] = json!(false);
         assert_eq!(judge(&report).0, Verdict::NoQuorum);
+    }
+
+    #[test]
+    fn failing_backups_and_unfinished_upgrades_are_reported() {
+        let good = json!({"name": "a", "version": "1", "backups": {"recoveryKey": "k", "error": null}});
+        let warn = |members: &[&Value]| warnings(&json!({"members": members})).concat();
+        assert_eq!(warn(&[&good, &good, &json!({"role": "Unreachable"})]), "");
+        assert!(warn(&[&good, &json!({"version": "2"})]).contains("different versions"));
+        assert!(warn(&[&json!({"backups": {"recoveryKey": null}})]).contains("new-recovery-key"));
+        assert!(warn(&[&good, &json!({"name": "b", "backups": {"error": "full"}})]).contains("on b: full"));
     }
 
     #[test]

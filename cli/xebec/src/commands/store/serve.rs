@@ -28,7 +28,7 @@ pub(crate) struct StoreArgs {
     pub(crate) name: String,
     /// Data directory [default: NAME.xebec].
     #[arg(long, env = "ETCD_DATA_DIR")]
-    data_dir: Option<PathBuf>,
+    pub(crate) data_dir: Option<PathBuf>,
     /// URLs to listen on for client traffic.
     #[arg(
         long,

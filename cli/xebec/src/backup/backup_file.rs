@@ -1,0 +1,81 @@
+//! A verified backup in memory.
+
+use std::io::{self, Write};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use sha2::{Digest, Sha256};
+use store::backup::{Backup, Format, State};
+
+use crate::backup::location::Location;
+use crate::backup::recovery_key::Recipient;
+use crate::backup::series;
+
+/// The bytes of a backup and its verified contents.
+pub(crate) struct BackupFile {
+    pub(crate) bytes: Bytes,
+    pub(crate) content: Backup,
+    /// The cluster's keys, encrypted to the recovery key. Empty if the backup has none.
+    pub(crate) sealed_keys: Vec<u8>,
+}
+
+impl BackupFile {
+    /// Verifies a backup. Without `hash_required`, an etcd file may lack its integrity hash.
+    pub(crate) fn parse(bytes: Vec<u8>, hash_required: bool) -> Result<BackupFile> {
+        ensure!(
+            !bytes.starts_with(b"SQLite format 3\0"),
+            "this is a SQLite database, not an etcd snapshot; restart k3s with --cluster-init to move it to etcd, \
+             then run `k3s etcd-snapshot save`"
+        );
+        ensure!(!bytes.starts_with(b"PK\x03\x04"), "this is a ZIP archive; unzip it first");
+        ensure!(!bytes.starts_with(b"\x1f\x8b"), "this is a gzip file; decompress it first");
+        let (content, sealed_keys) = match Format::detect(&bytes) {
+            Format::Native => {
+                State::parse_with_attachment(&bytes).map(|(state, keys)| (state.latest(), keys))?
+            }
+            Format::Etcd if hash_required => (Backup::parse(&bytes)?, Vec::new()),
+            Format::Etcd => (Backup::parse_without_hash(&bytes)?, Vec::new()),
+        };
+        Ok(BackupFile { bytes: bytes.into(), content, sealed_keys })
+    }
+
+    /// Reads and verifies a backup.
+    pub(crate) async fn read(file: &Location, hash_required: bool) -> Result<BackupFile> {
+        BackupFile::parse(file.read().await?, hash_required).with_context(|| file.to_string())
+    }
+
+    /// Like [`BackupFile::read`], but if `location` is a directory, reads its newest scheduled backup.
+    pub(crate) async fn read_newest(location: &Location, hash_required: bool) -> Result<BackupFile> {
+        if !location.is_dir().await? {
+            return BackupFile::read(location, hash_required).await;
+        }
+        let newest = location.list().await?.into_iter().rfind(|name| series::parse_name(name).is_some());
+        let file = location
+            .join(&newest.with_context(|| format!("{location} has no scheduled backup; name a file"))?);
+        writeln!(io::stdout(), "using {file}")?;
+        BackupFile::read(&file, hash_required).await
+    }
+
+    /// Writes the backup and prints a summary.
+    pub(crate) async fn write(&self, file: &Location) -> Result<()> {
+        file.write(stream::iter([Ok(self.bytes.clone())]).boxed()).await?;
+        Ok(writeln!(
+            io::stdout(),
+            "{file}: revision {}, {} keys, {} bytes, sha256 {}",
+            self.content.revision(),
+            self.content.key_count(),
+            self.bytes.len(),
+            self.sha256()
+        )?)
+    }
+
+    /// Returns the ID of the recovery key that opens the backup's keys.
+    pub(crate) fn recovery_key(&self) -> Option<String> {
+        Recipient::of(&self.sealed_keys).map(|recipient| recipient.id())
+    }
+
+    pub(crate) fn sha256(&self) -> String {
+        hex::encode(Sha256::digest(&self.bytes))
+    }
+}

@@ -1,0 +1,66 @@
+//! `xebec export`: writes a cluster as an etcd snapshot for upstream's kube-apiserver.
+
+use std::io::{self, Write};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use registry::migration::{self, Layout};
+use store::KeyValue;
+use store::backup::{Format, REVISION_BUMP};
+
+use crate::backup::backup_file::BackupFile;
+use crate::backup::cluster_keys::{ClusterKeys, pki_of};
+use crate::backup::location::Location;
+use crate::backup::source::Source;
+use crate::flags::backup::RecoveryKeyArgs;
+use crate::output::migration_report;
+use crate::pki::encryption_keys;
+
+/// Write a cluster as an etcd snapshot that kube-apiserver serves. Secrets are decrypted.
+///
+/// The keys for Secrets come from --dir, or from the backup if a recovery key is given.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Example:\n  xebec export snapshot.db --dir /var/lib/xebec")]
+pub(crate) struct Export {
+    /// File to write, for `etcdutl snapshot restore`.
+    file: Location,
+    /// Export this backup instead of the cluster's current state.
+    #[arg(long, value_name = "BACKUP", conflicts_with_all = ["kubeconfig", "context"])]
+    from: Option<Location>,
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    key: RecoveryKeyArgs,
+}
+
+/// Runs `xebec export`.
+pub(crate) async fn run(export: &Export) -> Result<()> {
+    let key = export.key.load()?;
+    let file = match &export.from {
+        Some(backup) => BackupFile::read_newest(backup, true).await?,
+        None => export.source.take().await?,
+    };
+    let kvs = file.content.key_values();
+    ensure!(Layout::detect(kvs) == Some(Layout::Xebec), "this is not a backup of an Xebec cluster");
+    let keyring = match (key, export.source.dir()) {
+        (Some(key), _) => {
+            let keys = ClusterKeys::open(&file.sealed_keys, &key)?;
+            encryption_keys::load_from(|name| keys.text(name))?
+        }
+        (None, Some(dir)) => encryption_keys::load(&pki_of(&dir)?)?,
+        (None, None) => Default::default(),
+    };
+    let plain = kvs.iter().map(|kv| Ok(KeyValue { value: keyring.decrypt(kv)?, ..kv.clone() }));
+    let plain: Result<Vec<_>> = plain.collect();
+    let plain = plain
+        .context("nothing was exported: pass --recovery-key-file, or run this on a master with --dir")?;
+    let mut converted = migration::export(&plain);
+    let state = file.content.with_key_values(std::mem::take(&mut converted.kvs)).restore(REVISION_BUMP)?;
+    BackupFile::parse(state.encode(Format::Etcd).await?, true)?.write(&export.file).await?;
+    write!(io::stdout(), "{}", migration_report::render("exported", &converted))?;
+    Ok(writeln!(
+        io::stderr(),
+        "warning: the Secrets in {} are decrypted; protect the file, and delete it after the migration",
+        export.file
+    )?)
+}
