@@ -1,9 +1,16 @@
 //! The recorded history and its JSON format. Times are nanoseconds on one clock shared by all recorders.
+//!
+//! Unknown fields are errors: a misspelled field must not hide its contents from the checks.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::verdict::{Finding, Highlight};
+
 /// Everything recorded in one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct History {
     /// Completed and indeterminate operations, in any order.
     #[serde(default)]
@@ -29,10 +36,165 @@ pub struct History {
     /// The store revision after the run, once all members had converged; `None` if it was not queried.
     #[serde(default)]
     pub final_revision: Option<u64>,
+    /// Set if the store also holds keys that the history does not record: the revision at which the run began.
+    /// Revisions may then have no events, and "the whole keyspace" means the keys of the run.
+    #[serde(default)]
+    pub shared_since: Option<u64>,
+    /// The highest revision that a compaction was requested at. Events up to it may lack their previous value.
+    #[serde(default)]
+    pub compacted: Option<u64>,
+    /// Transactions on lists and registers, which must be strictly serializable.
+    #[serde(default)]
+    pub transactions: Vec<Transaction>,
+    /// Appends to and reads of sets, in which order does not matter.
+    #[serde(default)]
+    pub sets: Vec<Transaction>,
+    /// The observed lifetimes of store leases.
+    #[serde(default)]
+    pub store_leases: Vec<StoreLease>,
+    /// Changes to ReplicaSets and their pods, in resourceVersion order.
+    #[serde(default)]
+    pub pod_events: Vec<PodEvent>,
+    /// The members' names by ID.
+    #[serde(default)]
+    pub members: BTreeMap<u64, String>,
+    /// The member that each client sent its requests to.
+    #[serde(default)]
+    pub clients: BTreeMap<u64, u64>,
+    /// Intervals during which members reported being the Raft leader. Unlike lease claims, they may overlap.
+    #[serde(default)]
+    pub leaderships: Vec<LeaseClaim>,
+    /// The injected faults, including membership changes.
+    #[serde(default)]
+    pub faults: Vec<Fault>,
+    /// The narration of the run. It is shown in reports and not checked.
+    #[serde(default)]
+    pub notes: Vec<Note>,
+    /// Rules that the harness evaluated against the running system. They count toward the verdict.
+    #[serde(default)]
+    pub findings: Vec<Finding>,
+}
+
+/// An injected fault and what must hold during it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Fault {
+    /// The nemesis, such as `kill`.
+    pub nemesis: String,
+    /// What was done, and to which members.
+    pub description: String,
+    /// The time from which the fault was fully in effect.
+    pub from: u64,
+    /// The time at which healing began.
+    pub until: u64,
+    /// The time at which every member served again, or `None` if that was not observed.
+    pub recovered: Option<u64>,
+    /// The members that the fault was applied to.
+    pub members: Vec<u64>,
+    /// The members that could not reach a quorum, and so must not acknowledge anything.
+    pub minority: Vec<u64>,
+    /// Whether a quorum remained, which must acknowledge a write during the fault.
+    pub must_serve: bool,
+}
+
+/// One line of narration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Note {
+    /// The time.
+    pub at: u64,
+    /// The text.
+    pub text: String,
+    /// Whether the line starts a phase of the run.
+    pub is_phase: bool,
+}
+
+/// A transaction in Elle's model. Every value is written at most once per key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Transaction {
+    /// The client ID.
+    pub client: u64,
+    /// The invocation time.
+    pub called: u64,
+    /// The time of the response or the timeout.
+    pub returned: u64,
+    /// Whether it took effect.
+    pub status: Status,
+    /// Its steps, in order. The results of reads count only if it committed.
+    pub steps: Vec<Step>,
+}
+
+/// The outcome of a [`Transaction`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Status {
+    /// It took effect.
+    Committed,
+    /// It did not take effect.
+    Aborted,
+    /// It may have taken effect, or may still do so.
+    Indeterminate,
+}
+
+/// One step of a [`Transaction`], with its key first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Appends an element to a list or set.
+    Append(String, u64),
+    /// Reads a list or set.
+    ReadAll(String, Vec<u64>),
+    /// Overwrites a register.
+    Write(String, u64),
+    /// Reads a register.
+    Read(String, Option<u64>),
+}
+
+/// What a client observed of one store lease, through a key attached to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoreLease {
+    /// The client ID.
+    pub client: u64,
+    /// The granted TTL.
+    pub ttl: u64,
+    /// The invocation time of the last acknowledged grant or renewal.
+    pub renewed: u64,
+    /// The time at which the last renewal ended, whatever its outcome.
+    pub abandoned: u64,
+    /// The invocation time of the last linearizable read that found the key.
+    pub present: u64,
+    /// The completion time of the first linearizable read that did not, if any.
+    pub absent: Option<u64>,
+}
+
+/// A change to a ReplicaSet or one of its pods.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PodEvent {
+    /// The resourceVersion of the change.
+    pub revision: u64,
+    /// The ReplicaSet's name.
+    pub owner: String,
+    /// The change.
+    pub change: PodChange,
+}
+
+/// The change of a [`PodEvent`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PodChange {
+    /// The ReplicaSet wants this many replicas.
+    Scaled(u64),
+    /// The named pod was created.
+    Created(String),
+    /// The named pod is bound to the named node.
+    Bound(String, String),
+    /// The named pod is terminating or gone.
+    Deleted(String),
 }
 
 /// A request and its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Operation {
     /// The client ID.
     pub client: u64,
@@ -48,6 +210,7 @@ pub struct Operation {
 
 /// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Action {
     /// Applies all writes in one revision if all conditions hold, and nothing otherwise.
     Txn {
@@ -69,6 +232,7 @@ pub enum Action {
 
 /// A comparison of a key's mod revision. Revision 0 requires the key to be absent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Condition {
     /// The key.
     pub key: String,
@@ -80,6 +244,7 @@ pub struct Condition {
 
 /// A write of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Write {
     /// The key.
     pub key: String,
@@ -89,6 +254,7 @@ pub struct Write {
 
 /// The half-open key range `start..end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Span {
     /// The first key.
     pub start: String,
@@ -120,6 +286,7 @@ impl Span {
 
 /// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Outcome {
     /// A transaction response.
     Txn {
@@ -145,6 +312,7 @@ pub enum Outcome {
 
 /// A key-value pair with its MVCC metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Kv {
     /// The key.
     pub key: String,
@@ -160,6 +328,7 @@ pub struct Kv {
 
 /// Everything that one watch delivered. A resumed watch is recorded separately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct WatchLog {
     /// The client ID.
     pub client: u64,
@@ -178,6 +347,7 @@ pub struct WatchLog {
 
 /// A watch response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum WatchItem {
     /// All events of one revision.
     Events {
@@ -199,6 +369,7 @@ pub enum WatchItem {
 
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct WatchEvent {
     /// The key.
     pub key: String,
@@ -212,6 +383,7 @@ pub struct WatchEvent {
 
 /// A member's state at one applied index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReplicaSample {
     /// The member ID.
     pub member: u64,
@@ -225,6 +397,7 @@ pub struct ReplicaSample {
 
 /// An interval during which a member claimed to hold the leader lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LeaseClaim {
     /// The member ID.
     pub member: u64,
@@ -238,6 +411,7 @@ pub struct LeaseClaim {
 
 /// A member's response to a key history query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KeyHistoryLog {
     /// The key.
     pub key: String,
@@ -251,6 +425,7 @@ pub struct KeyHistoryLog {
 
 /// One change in a key's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KeyChange {
     /// The revision.
     pub revision: u64,
@@ -260,7 +435,95 @@ pub struct KeyChange {
     pub author: Option<u64>,
 }
 
+impl Transaction {
+    /// Describes the transaction for a counterexample.
+    pub(crate) fn highlight(&self) -> Highlight {
+        let step = |step: &Step| match step {
+            Step::Append(key, value) => format!("append {value} to {key}"),
+            Step::ReadAll(key, values) if values.len() > 12 => {
+                format!("read {key} = {} elements ending in {:?}", values.len(), &values[values.len() - 6..])
+            }
+            Step::ReadAll(key, values) => format!("read {key} = {values:?}"),
+            Step::Write(key, value) => format!("write {key} = {value}"),
+            Step::Read(key, Some(value)) => format!("read {key} = {value}"),
+            Step::Read(key, None) => format!("read {key} = nil"),
+        };
+        let steps: Vec<String> = self.steps.iter().map(step).collect();
+        Highlight {
+            actor: format!("client {}", self.client),
+            from: self.called,
+            until: (self.status != Status::Indeterminate).then_some(self.returned),
+            text: format!("{} -> {:?}", steps.join(", "), self.status),
+        }
+    }
+}
+
+impl Operation {
+    /// Describes the operation for a counterexample.
+    pub(crate) fn highlight(&self) -> Highlight {
+        let list = |items: Vec<String>| items.join(", ");
+        let action = match &self.action {
+            Action::Txn { conditions, writes } => {
+                let conditions =
+                    conditions.iter().map(|Condition { key, mod_revision, value }| match value {
+                        Some(value) => format!("if {key} = {value}"),
+                        None => format!("if {key} is at revision {mod_revision}"),
+                    });
+                let writes = writes.iter().map(|Write { key, value }| match value {
+                    Some(value) => format!("put {key} = {value}"),
+                    None => format!("delete {key}"),
+                });
+                list(conditions.chain(writes).collect())
+            }
+            Action::Read { span, at, linearizable } => format!(
+                "{}get {}{}",
+                if *linearizable { "" } else { "serializable " },
+                if span.is_key() {
+                    span.start.clone()
+                } else {
+                    format!("{}..{}", span.start, span.end.as_deref().unwrap_or(""))
+                },
+                at.map(|at| format!(" at revision {at}")).unwrap_or_default()
+            ),
+        };
+        let at =
+            |revision: u64| if revision == 0 { String::new() } else { format!(" (revision {revision})") };
+        let outcome = match &self.outcome {
+            Outcome::Txn { succeeded: true, revision, .. } => format!("ok{}", at(*revision)),
+            Outcome::Txn { revision, .. } => format!("compare failed{}", at(*revision)),
+            Outcome::Read { revision, kvs } => {
+                let kvs = kvs.iter().map(|kv| format!("{} = {}{}", kv.key, kv.value, at(kv.mod_revision)));
+                format!("{{{}}}{}", list(kvs.collect()), at(*revision))
+            }
+            Outcome::Refused => "rejected".to_owned(),
+            Outcome::Open => "indeterminate".to_owned(),
+        };
+        let text = format!("{action} -> {outcome}");
+        Highlight { actor: format!("client {}", self.client), from: self.called, until: self.returned, text }
+    }
+
+    /// Returns whether the response reports a completed read or transaction.
+    pub fn is_acknowledged(&self) -> bool {
+        matches!(self.outcome, Outcome::Txn { .. } | Outcome::Read { .. })
+    }
+
+    /// Returns whether the response reports a change to the store.
+    pub fn is_acknowledged_write(&self) -> bool {
+        matches!(self.outcome, Outcome::Txn { changed: true, .. })
+    }
+}
+
 impl History {
+    /// Returns every recorded operation once.
+    pub fn requests(&self) -> &[Operation] {
+        if self.by_value.len() >= self.operations.len() { &self.by_value } else { &self.operations }
+    }
+
+    /// Returns a member's name.
+    pub fn member_name(&self, member: u64) -> String {
+        self.members.get(&member).cloned().unwrap_or_else(|| format!("member {member}"))
+    }
+
     /// Parses a history from JSON.
     pub fn from_json(json: &[u8]) -> Result<History, serde_json::Error> {
         serde_json::from_slice(json)

@@ -44,7 +44,7 @@ pub fn check(history: &History, replay: &Replay) -> Verdict {
 /// Returns the expected versions as pairs of revision and deletion flag.
 fn expected(key_history: &KeyHistoryLog, replay: &Replay) -> Vec<(u64, bool)> {
     let mut versions = Vec::new();
-    for revision in 2..=key_history.revision.min(replay.last()) {
+    for revision in replay.revisions().take_while(|revision| *revision <= key_history.revision) {
         let write = replay.writes(revision).iter().find(|write| write.key == key_history.key);
         let Some(write) = write else { continue };
         if revision <= key_history.oldest {

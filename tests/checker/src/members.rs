@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::history::{LeaseClaim, ReplicaSample};
-use crate::verdict::Verdict;
+use crate::verdict::{Highlight, Verdict};
 
 /// Checks that members at the same applied index have the same revision and hash.
 pub fn check_replicas(samples: &[ReplicaSample]) -> Verdict {
@@ -24,23 +24,15 @@ pub fn check_replicas(samples: &[ReplicaSample]) -> Verdict {
 pub fn check_leases(claims: &[LeaseClaim]) -> Verdict {
     let mut sorted: Vec<&LeaseClaim> = claims.iter().collect();
     sorted.sort_by_key(|claim| (claim.from, claim.until, claim.member));
-    let mut holder_of_term: BTreeMap<u64, &LeaseClaim> = BTreeMap::new();
     // For each member, the claim with the latest end so far.
     let mut longest: BTreeMap<u64, &LeaseClaim> = BTreeMap::new();
     for claim in sorted {
-        let first = holder_of_term.entry(claim.term).or_insert(claim);
-        if first.member != claim.member {
-            return Verdict::violation(
-                format!("two members held the leader lease in term {}", claim.term),
-                format!("{first:?}\n{claim:?}"),
-            );
-        }
         if let Some(other) =
             longest.values().find(|other| other.member != claim.member && other.until >= claim.from)
         {
-            return Verdict::violation(
+            return Verdict::violation_by(
                 "two members held the leader lease at the same time",
-                format!("{other:?}\n{claim:?}"),
+                [highlight(other), highlight(claim)],
             );
         }
         let known = longest.entry(claim.member).or_insert(claim);
@@ -48,5 +40,28 @@ pub fn check_leases(claims: &[LeaseClaim]) -> Verdict {
             *known = claim;
         }
     }
+    check_terms(claims)
+}
+
+/// Checks that each term has at most one leader.
+pub fn check_terms(claims: &[LeaseClaim]) -> Verdict {
+    let mut leader_of_term: BTreeMap<u64, &LeaseClaim> = BTreeMap::new();
+    for claim in claims {
+        let first = leader_of_term.entry(claim.term).or_insert(claim);
+        if first.member != claim.member {
+            let what = format!("two members were the leader in term {}", claim.term);
+            return Verdict::violation_by(what, [highlight(first), highlight(claim)]);
+        }
+    }
     Verdict::Pass
+}
+
+fn highlight(claim: &LeaseClaim) -> Highlight {
+    let LeaseClaim { member, term, from, until } = *claim;
+    Highlight {
+        actor: format!("member {member}"),
+        from,
+        until: Some(until),
+        text: format!("leads in term {term}"),
+    }
 }

@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::history::{Action, Condition, Operation, Outcome, Write};
 use crate::replay::Replay;
 use crate::verdict::Verdict;
-use crate::wgl::{Call, Model, Search, search};
-use crate::witness::show;
+use crate::wgl::{Call, Model, judge};
 
 /// Checks the subhistory of each key with a budget of `steps_max` steps.
 ///
-/// Given a replay, indeterminate writes whose values never appear in it are discarded. Without one, each
-/// indeterminate write can double the search space.
+/// Given a replay, indeterminate writes whose values never appear in it are discarded, which
+/// shortens the search.
 pub fn check(operations: &[Operation], replay: Option<&Replay>, steps_max: u64) -> Verdict {
     let values: Option<BTreeSet<&str>> = replay.map(|replay| replay.values().collect());
     let took_effect = |operation: &Operation| match (&operation.action, &operation.outcome, &values) {
@@ -33,52 +32,60 @@ pub fn check(operations: &[Operation], replay: Option<&Replay>, steps_max: u64) 
 }
 
 /// The projection of an operation onto one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum RegisterOp {
-    /// A write or compare-and-set. `certain` is false if its outcome is indeterminate.
-    Write { expected: Option<Option<String>>, value: Option<String>, certain: bool },
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum RegisterOp {
+    /// A write or compare-and-set.
+    Write { expected: Option<Option<String>>, value: Option<String> },
+    /// Appends to the value. Only imported histories have it.
+    Append { suffix: String },
     /// A failed compare-and-set: the value differed from `expected`.
     Differs { expected: Option<String> },
     /// A read that returned `value`.
     Read { value: Option<String> },
 }
 
-struct Register;
+/// A register that starts with the given value.
+pub(crate) struct Register(pub(crate) Option<String>);
 
 impl Model for Register {
     type State = Option<String>;
     type Op = RegisterOp;
 
     fn initial(&self) -> Option<String> {
-        None
+        self.0.clone()
     }
 
     fn step(&self, state: &Option<String>, op: &RegisterOp) -> Option<Option<String>> {
         match op {
-            RegisterOp::Write { expected, value, certain } => {
-                if expected.as_ref().is_none_or(|expected| expected == state) {
-                    Some(value.clone())
-                } else {
-                    (!certain).then(|| state.clone())
-                }
+            RegisterOp::Write { expected, value } => {
+                expected.as_ref().is_none_or(|expected| expected == state).then(|| value.clone())
+            }
+            RegisterOp::Append { suffix } => {
+                Some(Some(format!("{}{suffix}", state.as_deref().unwrap_or(""))))
             }
             RegisterOp::Differs { expected } => (state != expected).then(|| state.clone()),
             RegisterOp::Read { value } => (state == value).then(|| state.clone()),
         }
+    }
+
+    fn is_read_only(&self, op: &RegisterOp) -> bool {
+        matches!(op, RegisterOp::Differs { .. } | RegisterOp::Read { .. })
     }
 }
 
 type Parts = Vec<(usize, Call<RegisterOp>)>;
 
 fn by_key(operations: &[&Operation]) -> BTreeMap<String, Parts> {
-    let keys: BTreeSet<&str> = operations
-        .iter()
-        .filter_map(|operation| match &operation.action {
-            Action::Txn { writes, .. } => Some(writes.iter().map(|write| write.key.as_str())),
-            Action::Read { .. } => None,
-        })
-        .flatten()
-        .collect();
+    // Keys that were only read count too: their values must not come from nowhere.
+    let mut keys: BTreeSet<&str> = BTreeSet::new();
+    for operation in operations {
+        if let Action::Txn { writes, .. } = &operation.action {
+            keys.extend(writes.iter().map(|write| write.key.as_str()));
+        }
+        if let Outcome::Read { kvs, .. } = &operation.outcome {
+            keys.extend(kvs.iter().map(|kv| kv.key.as_str()));
+        }
+    }
     let mut by_key: BTreeMap<String, Parts> = BTreeMap::new();
     for (index, operation) in operations.iter().enumerate() {
         let mut part = |key: &str, op: RegisterOp| {
@@ -118,7 +125,7 @@ fn txn(
         Outcome::Txn { succeeded: true, .. } | Outcome::Open => {
             let certain = *outcome != Outcome::Open;
             for Write { key, value } in writes {
-                part(key, RegisterOp::Write { expected: expected(key), value: value.clone(), certain });
+                part(key, RegisterOp::Write { expected: expected(key), value: value.clone() });
             }
             if certain {
                 for condition in conditions.iter().filter(|c| writes.iter().all(|write| write.key != c.key)) {
@@ -142,23 +149,26 @@ fn txn(
 
 fn check_key(key: &str, parts: &Parts, operations: &[&Operation], steps_max: u64) -> Verdict {
     let calls: Vec<Call<RegisterOp>> = parts.iter().map(|(_, call)| call.clone()).collect();
-    let shown = |call: usize| show(operations[parts[call].0]);
-    match search(&Register, &calls, steps_max) {
-        Search::Linearizable(_) => Verdict::Pass,
-        Search::OutOfSteps => {
-            Verdict::unknown(format!("the search for key {key} exceeded {steps_max} steps"))
-        }
-        Search::Impossible { longest, stuck } => {
-            let tail: Vec<String> = longest.iter().rev().take(6).rev().map(|call| shown(*call)).collect();
-            Verdict::violation(
-                format!("key {key} is not linearizable"),
-                format!(
-                    "linearized {} operations, ending with\n{}\nbut could not linearize:\n{}",
-                    longest.len(),
-                    tail.join("\n"),
-                    shown(stuck)
-                ),
-            )
+    judge(&Register(None), key, &calls, steps_max, |call| operations[parts[call].0].highlight())
+}
+
+/// Checks that all reads, linearizable or not, return only values that some client tried to write.
+pub fn check_origins(operations: &[Operation]) -> Verdict {
+    let mut written = BTreeSet::new();
+    for operation in operations {
+        if let (Action::Txn { writes, .. }, Outcome::Open | Outcome::Txn { succeeded: true, .. }) =
+            (&operation.action, &operation.outcome)
+        {
+            written.extend(writes.iter().map(|write| (&write.key, write.value.as_ref())));
         }
     }
+    for operation in operations {
+        if let Outcome::Read { kvs, .. } = &operation.outcome
+            && let Some(kv) = kvs.iter().find(|kv| !written.contains(&(&kv.key, Some(&kv.value))))
+        {
+            let what = format!("a read returned a value of key {} that no client wrote", kv.key);
+            return Verdict::violation_by(what, [operation.highlight()]);
+        }
+    }
+    Verdict::Pass
 }

@@ -1,14 +1,15 @@
 //! The ground truth of a run: the writes of each revision, reconstructed from watches on the whole keyspace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{History, Kv, Span, WatchItem, Write};
+use crate::history::{History, Kv, Operation, Outcome, Span, WatchItem, Write};
 use crate::verdict::Verdict;
 
-/// The writes of every revision from 2 onward, without gaps.
+/// The writes of every revision of the run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
     revisions: BTreeMap<u64, Vec<Write>>,
+    last: u64,
 }
 
 /// The keyspace at one revision.
@@ -19,9 +20,13 @@ impl Replay {
     /// revision.
     pub fn build(history: &History) -> Result<Replay, Verdict> {
         let mut revisions: BTreeMap<u64, Vec<Write>> = BTreeMap::new();
+        // The range of revisions that each watch has passed.
+        let mut covered: Vec<(u64, u64)> = Vec::new();
         for watch in history.watches.iter().filter(|watch| watch.span == Span::all()) {
+            let mut reached = 0;
             for item in &watch.items {
                 let WatchItem::Events { revision, events } = item else { continue };
+                reached = reached.max(*revision);
                 let writes: Vec<Write> = events
                     .iter()
                     .map(|event| Write {
@@ -42,26 +47,60 @@ impl Replay {
                     }
                 }
             }
+            covered.push((watch.start, reached));
         }
-        let last = revisions.keys().next_back().copied().unwrap_or(1);
-        if let Some(missing) = (2..=last).find(|revision| !revisions.contains_key(revision)) {
-            return Err(Verdict::unknown(format!("no full-keyspace watch delivered revision {missing}")));
+        let acknowledged = history.operations.iter().filter(|operation| operation.is_acknowledged_write());
+        let acknowledged: BTreeSet<u64> = acknowledged.filter_map(revision_of).collect();
+        let is_skipped = |revision: &&u64| {
+            !revisions.contains_key(revision)
+                && covered.iter().any(|(from, to)| (from..=to).contains(revision))
+        };
+        if let Some(skipped) = acknowledged.iter().find(is_skipped) {
+            let writes =
+                history.operations.iter().filter(|operation| revision_of(operation) == Some(*skipped));
+            return Err(Verdict::violation_by(
+                format!("every watch skipped revision {skipped}, which was acknowledged (reliable)"),
+                writes.filter(|operation| operation.is_acknowledged_write()).map(Operation::highlight),
+            ));
         }
-        match history.final_revision {
-            Some(end) if end > last => Err(Verdict::unknown(format!(
+        let first = history.shared_since.unwrap_or(1);
+        let last = revisions.keys().next_back().copied().unwrap_or(first);
+        if history.shared_since.is_none() {
+            // Every revision has events, so only their delivery covers it.
+            covered = revisions.keys().map(|revision| (*revision, *revision)).collect();
+        }
+        covered.sort_unstable();
+        let extend = |reached: u64, (from, to): &(u64, u64)| {
+            if from.saturating_sub(1) <= reached { reached.max(*to) } else { reached }
+        };
+        let reached = covered.iter().fold(first, extend);
+        if reached < last {
+            return Err(Verdict::unknown(format!(
+                "no full-keyspace watch delivered revision {}",
+                reached + 1
+            )));
+        }
+        let newest_response = history.operations.iter().filter_map(revision_of).max().unwrap_or(0);
+        match history.final_revision.unwrap_or(newest_response.max(last)) {
+            end if end > last => Err(Verdict::unknown(format!(
                 "the run ended at revision {end}, but full-keyspace watches reached only {last}"
             ))),
-            Some(end) if end < last => Err(Verdict::violation(
+            end if end < last => Err(Verdict::violation(
                 format!("a watch delivered revision {last}, but the store ended at revision {end}"),
-                format!("{:?}", revisions[&last]),
+                format!("{:?}", revisions.get(&last)),
             )),
-            _ => Ok(Replay { revisions }),
+            _ => Ok(Replay { revisions, last }),
         }
     }
 
     /// Returns the last revision.
     pub fn last(&self) -> u64 {
-        self.revisions.keys().next_back().copied().unwrap_or(1)
+        self.last
+    }
+
+    /// Iterates over the revisions that have writes.
+    pub fn revisions(&self) -> impl Iterator<Item = u64> {
+        self.revisions.keys().copied()
     }
 
     /// Iterates over every value written.
@@ -72,6 +111,14 @@ impl Replay {
     /// Returns the writes of a revision.
     pub fn writes(&self, revision: u64) -> &[Write] {
         self.revisions.get(&revision).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Returns the revision in an operation's response.
+pub(crate) fn revision_of(operation: &Operation) -> Option<u64> {
+    match operation.outcome {
+        Outcome::Txn { revision, .. } | Outcome::Read { revision, .. } => Some(revision),
+        Outcome::Refused | Outcome::Open => None,
     }
 }
 

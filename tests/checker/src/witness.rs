@@ -5,7 +5,7 @@
 //! write of revision 3, and so on. It is a linearization if every response matches the state at its position,
 //! and if no operation precedes one that completed before it was invoked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::history::{Action, Condition, History, Operation, Outcome, Write};
@@ -18,6 +18,26 @@ pub fn check(history: &History, replay: &Replay) -> Verdict {
         Ok(placed) => real_time(placed),
         Err(violation) => violation,
     }
+}
+
+/// Checks only that the returned revisions agree with real time, for histories without a replay.
+pub fn check_order(operations: &[Operation]) -> Verdict {
+    let placed = operations.iter().filter_map(|operation| {
+        Some(Placed {
+            operation,
+            revision: replay::revision_of(operation)?,
+            made: operation.is_acknowledged_write(),
+        })
+    });
+    let placed: Vec<Placed<'_>> = placed.filter(|p| p.revision > 0).collect();
+    let mut authors = BTreeMap::new();
+    for p in placed.iter().filter(|p| p.made) {
+        if let Some(other) = authors.insert(p.revision, p.operation) {
+            let what = format!("revision {} was acknowledged to more than one writer", p.revision);
+            return Verdict::violation_by(what, [other.highlight(), p.operation.highlight()]);
+        }
+    }
+    real_time(placed)
 }
 
 /// An operation and its position in the order.
@@ -40,18 +60,20 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
             (Outcome::Open | Outcome::Refused, _) => {}
         }
     }
-    if let Some((revision, operations)) = by_revision.range(replay.last() + 1..).next() {
-        return Err(Verdict::violation(
+    if let Some((revision, operations)) =
+        by_revision.range((Bound::Excluded(replay.last()), Bound::Unbounded)).next()
+    {
+        return Err(Verdict::violation_by(
             format!("a response has revision {revision}, but the store ended at revision {}", replay.last()),
-            show(operations[0]),
+            [operations[0].highlight()],
         ));
     }
     // Index indeterminate writes by one of their unique values. Pure deletes have none and are listed
     // separately.
-    let mut open_puts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut open_puts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     let mut open_deletes: Vec<usize> = Vec::new();
     for (index, (_, _, writes)) in open.iter().enumerate() {
-        match writes.iter().find_map(|write| write.value.as_deref()) {
+        match writes.iter().find_map(|write| Some((write.key.as_str(), write.value.as_deref()?))) {
             Some(value) => {
                 open_puts.insert(value, index);
             }
@@ -62,7 +84,8 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
     open_deletes.sort_by_key(|index| open[*index].0.called);
     let mut placed = Vec::new();
     let mut state = State::new();
-    for revision in 0..=replay.last() {
+    let revisions: BTreeSet<u64> = replay.revisions().chain(by_revision.keys().copied()).collect();
+    for revision in revisions {
         let mut authors: Vec<&Operation> = Vec::new();
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
         for operation in by_revision.remove(&revision).unwrap_or_default() {
@@ -90,7 +113,9 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
                     hold(&state, conditions) && effect(&state, writes) == made
                 };
                 // Remove the match, because one request creates at most one revision.
-                let by_value = made.iter().find_map(|write| open_puts.remove(write.value.as_deref()?));
+                let by_value = made
+                    .iter()
+                    .find_map(|write| open_puts.remove(&(write.key.as_str(), write.value.as_deref()?)));
                 let found = match by_value {
                     Some(index) => Some(index).filter(fits),
                     None => open_deletes.iter().position(fits).map(|at| open_deletes.remove(at)),
@@ -109,9 +134,9 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
                 }
             }
             if authors.len() > 1 {
-                return Err(Verdict::violation(
+                return Err(Verdict::violation_by(
                     format!("revision {revision} was acknowledged to more than one writer"),
-                    show_all(authors.iter().copied()),
+                    authors.iter().map(|operation| operation.highlight()),
                 ));
             }
         }
@@ -126,10 +151,9 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
                 _ => !hold(&state, conditions),
             };
             if !right {
-                return Err(Verdict::violation(
-                    format!("a transaction response contradicts the contents of revision {revision}"),
-                    format!("{}\nrevision {revision}: {made:?}\nbefore: {before:?}", show(operation)),
-                ));
+                let what = format!("a transaction response contradicts the contents of revision {revision}");
+                return Err(Verdict::violation_by(what, [operation.highlight()])
+                    .with_detail(&format!("revision {revision}: {made:?}\nbefore: {before:?}")));
             }
             placed.push(Placed { operation, revision, made: false });
         }
@@ -177,10 +201,9 @@ fn read(state: &State, operation: &Operation) -> Result<(), Verdict> {
         .map(|(_, kv)| kv)
         .collect();
     if kvs.iter().ne(present_keys.iter().copied()) {
-        return Err(Verdict::violation(
-            format!("a read does not match the state at revision {revision}"),
-            format!("{}\nexpected {present_keys:?}", show(operation)),
-        ));
+        let what = format!("a read does not match the state at revision {revision}");
+        return Err(Verdict::violation_by(what, [operation.highlight()])
+            .with_detail(&format!("expected {present_keys:?}")));
     }
     Ok(())
 }
@@ -212,25 +235,18 @@ fn real_time(mut placed: Vec<Placed<'_>>) -> Verdict {
         let Some((known, operation)) = newest else { continue };
         if p.revision < known || (p.made && p.revision == known) {
             let what = if p.made { "a write was ordered before" } else { "a response was older than" };
-            return Verdict::violation(
+            return Verdict::violation_by(
                 format!(
                     "{what} an operation that completed before it was invoked: revision {} after {known}",
                     p.revision
                 ),
-                format!("{}\n{}", show(operation), show(p.operation)),
+                [operation.highlight(), p.operation.highlight()],
             );
         }
     }
     Verdict::Pass
 }
 
-/// Formats an operation on one line, for counterexamples.
-pub(crate) fn show(operation: &Operation) -> String {
-    let Operation { client, called, returned, action, outcome } = operation;
-    let returned = returned.map_or("…".to_owned(), |at| at.to_string());
-    format!("client {client} [{called}, {returned}] {action:?} -> {outcome:?}")
-}
-
 fn show_all<'a>(operations: impl Iterator<Item = &'a Operation>) -> String {
-    operations.take(8).map(show).collect::<Vec<_>>().join("\n")
+    operations.take(8).map(|operation| operation.highlight().to_string()).collect::<Vec<_>>().join("\n")
 }

@@ -127,10 +127,9 @@ pub fn judge(watches: &[Vec<Change>], requests: &[Request], claims: Vec<LeaseCla
         // GET and conflict responses carry no store revision.
         by_value: requests.iter().map(|request| revisions.by_value(request)).collect(),
         watches: logs,
-        replicas: Vec::new(),
-        key_histories: Vec::new(),
         lease_claims: claims,
         final_revision: Some(revisions.last()),
+        ..History::default()
     };
     let verdict = checker::check(&history);
     (history, verdict)

@@ -131,7 +131,7 @@ fn run_replay(seed: u64, options: &SimOptions, out: &mut dyn Write) -> io::Resul
 }
 
 fn run_all(options: &SimOptions, out: &mut dyn Write) -> io::Result<Verdict> {
-    let mut verdict = Verdict::Pass;
+    let mut verdict = if options.seeds == 0 { Verdict::unknown("no seed was run") } else { Verdict::Pass };
     let seeds = options.first_seed..options.first_seed + options.seeds;
     run_seeds(seeds, options.jobs, &options.seed, |report| {
         writeln!(out, "{report}")?;
@@ -159,6 +159,7 @@ fn run_mutant(options: &SimOptions, out: &mut dyn Write) -> io::Result<Verdict> 
     })?;
     Ok(match caught {
         true => Verdict::Pass,
+        false if options.seeds == 0 => Verdict::unknown("no seed was run"),
         false => Verdict::violation("the mutant was not caught", format!("in {} seeds", options.seeds)),
     })
 }

@@ -1,12 +1,13 @@
-//! `xebec check`: runs the linearizability checker on a recorded history.
+//! `xebec check`: runs the consistency checker on a recorded history.
 
 use std::fs;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
-use checker::{History, Verdict};
+use anyhow::{Context, Result, anyhow};
+use checker::Verdict;
+use checker::import::{self, Imported};
 use clap::{Args, Subcommand};
 
 use crate::output::exit_code::exit_code;
@@ -17,27 +18,28 @@ pub(crate) enum CheckCommand {
     Lin(Lin),
 }
 
-/// Check that reads and writes are linearizable, watches are ordered and gap-free, and leader leases do not
-/// overlap.
+/// Check that reads and writes are linearizable, and every other rule that the history has evidence for.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Lin {
-    /// History file written by `xebec drill run --history FILE`.
+    /// History file: JSON written by `--history FILE`, Jepsen's history.edn, or a Jepsen log as in Porcupine's
+    /// test data.
     history: PathBuf,
 }
 
 /// Runs `xebec check`.
 pub(crate) fn run(command: &CheckCommand) -> ExitCode {
     let CheckCommand::Lin(lin) = command;
-    let result = check_file(&lin.history).and_then(|verdict| {
-        writeln!(std::io::stdout(), "verdict: {verdict}")?;
-        Ok(verdict)
-    });
-    exit_code(result)
+    exit_code(check(lin))
 }
 
-fn check_file(path: &Path) -> Result<Verdict> {
-    let text = fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
-    let history = History::from_json(&text)
-        .with_context(|| format!("{} is not a valid history file", path.display()))?;
-    Ok(checker::check(&history))
+fn check(lin: &Lin) -> Result<Verdict> {
+    let path = lin.history.display();
+    let text = fs::read_to_string(&lin.history).with_context(|| format!("failed to read {path}"))?;
+    let verdict =
+        match import::read(&text).map_err(|error| anyhow!("{path} is not a valid history file: {error}"))? {
+            Imported::Native(history) => checker::check(&history),
+            Imported::Checked(finding) => finding.verdict,
+        };
+    writeln!(std::io::stdout(), "verdict: {verdict}")?;
+    Ok(verdict)
 }

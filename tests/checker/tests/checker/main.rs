@@ -1,5 +1,9 @@
 //! Tests the checker on known valid and invalid histories.
 
 mod build;
+mod evidence;
+mod import;
 mod random;
 mod rules;
+mod search;
+mod transactions;

@@ -168,8 +168,19 @@ fn watch_guarantees_are_enforced() {
 #[test]
 fn incomplete_watch_coverage_is_unknown() {
     let mut history = sample(vec![], vec![]);
-    history.watches[0].items.remove(1);
+    let items = four_revisions();
+    history.watches = vec![
+        checker::WatchLog { complete: false, ..watch(Span::all(), 1, items[..1].to_vec()) },
+        watch(Span::all(), 4, items[2..].to_vec()),
+    ];
     assert!(matches!(checker::check(&history), Verdict::Unknown { .. }));
+}
+
+#[test]
+fn acknowledged_revision_that_every_watch_skips_is_caught() {
+    let mut history = sample(vec![], vec![]);
+    history.watches[0].items.remove(1);
+    check_violation(&history, "every watch skipped revision 3");
 }
 
 #[test]
