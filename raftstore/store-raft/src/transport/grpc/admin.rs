@@ -26,7 +26,7 @@ const CHANGE_RETRY: Duration = Duration::from_millis(200);
 /// If members authenticate with per-member certificates, `auth` must hold the certificate of [`ANONYMOUS`].
 /// The responding member is verified by host name, because its ID is not known either.
 pub async fn fetch_cluster_info(auth: PeerAuth, address: &str) -> Result<ClusterInfo, String> {
-    let connection = connect(auth, ANONYMOUS, address).await?;
+    let connection = connect(auth, None, ANONYMOUS, address).await?;
     let call = Call::new(ANONYMOUS, ANONYMOUS, PeerMethod::Introduce, Bytes::new());
     let reply = tokio::time::timeout(CLUSTER_INFO_TIMEOUT, connection.call(call)).await;
     let reply = reply.map_err(|_| format!("{address}: request timed out"))?;

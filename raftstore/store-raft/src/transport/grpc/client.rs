@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Formatter};
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +38,8 @@ pub(super) struct Inner {
     /// The cluster ID, or empty if unknown.
     pub(super) cluster: String,
     pub(super) auth: PeerAuth,
+    /// The address that this member first listened on.
+    pub(super) listen_ip: OnceLock<IpAddr>,
     connections: Mutex<BTreeMap<(MemberId, Lane), Slot>>,
     service: Mutex<Option<Arc<dyn PeerService>>>,
     /// The last logged error of each unreachable peer, to avoid logging it repeatedly.
@@ -80,6 +83,7 @@ impl TonicNet {
             me,
             cluster: cluster.into(),
             auth,
+            listen_ip: OnceLock::new(),
             connections: Mutex::default(),
             service: Mutex::default(),
             logged_errors: Mutex::default(),
@@ -102,9 +106,9 @@ impl TonicNet {
         {
             return (slot.number, slot.connecting.clone());
         }
-        let auth = self.inner.auth.clone();
+        let (auth, from) = (self.inner.auth.clone(), self.inner.listen_ip.get().copied());
         let (id, address) = (to.id, to.peer_address.clone());
-        let connecting = async move { connect(auth, id, &address).await.map(Arc::new) };
+        let connecting = async move { connect(auth, from, id, &address).await.map(Arc::new) };
         let connecting = connecting.boxed().shared();
         let slot = Slot { address: to.peer_address.clone(), number, connecting: connecting.clone() };
         connections.insert((to.id, lane), slot);
@@ -153,8 +157,14 @@ impl TonicNet {
 }
 
 /// Dials all of a peer's comma-separated addresses and returns the first connection established.
-pub(super) async fn connect(auth: PeerAuth, to: MemberId, addresses: &str) -> Result<Connection, String> {
-    let attempts = addresses.split(',').map(|address| Connection::open(auth.clone(), to, address).boxed());
+pub(super) async fn connect(
+    auth: PeerAuth,
+    from: Option<IpAddr>,
+    to: MemberId,
+    addresses: &str,
+) -> Result<Connection, String> {
+    let attempts =
+        addresses.split(',').map(|address| Connection::open(auth.clone(), from, to, address).boxed());
     let (connection, _) = select_ok(attempts).await?;
     Ok(connection)
 }

@@ -1,5 +1,6 @@
 //! A client-side HTTP/2 connection to a peer.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use http::{HeaderValue, Request, Uri, header};
 use store_api::MemberId;
 use store_env::PeerCallError;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::AbortHandle;
 use tokio_rustls::TlsConnector;
 use tonic::Status;
@@ -58,9 +59,14 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(auth: PeerAuth, to: MemberId, address: &str) -> Result<Connection, String> {
+    pub(crate) async fn open(
+        auth: PeerAuth,
+        from: Option<IpAddr>,
+        to: MemberId,
+        address: &str,
+    ) -> Result<Connection, String> {
         let timed_out = |limit: Duration| format!("{address}: connect timed out after {limit:?}");
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, dial(from, address))
             .await
             .map_err(|_| timed_out(CONNECT_TIMEOUT))?
             .map_err(|error| format!("{address}: {error}"))?;
@@ -142,6 +148,22 @@ impl Connection {
         let reply = reply.map_err(PeerCallError::Refused)?;
         self.timeouts.store(0, Ordering::Relaxed);
         reply.into_result()
+    }
+}
+
+/// Opens a TCP connection. Between loopback addresses, the kernel would send every member's traffic from
+/// 127.0.0.1; binding to `from` lets a firewall rule (`xebec drill cut`) tell the members apart.
+async fn dial(from: Option<IpAddr>, address: &str) -> std::io::Result<TcpStream> {
+    match (from, address.parse()) {
+        (Some(IpAddr::V4(from)), Ok(SocketAddr::V4(to)))
+            if from.is_loopback() && from != Ipv4Addr::LOCALHOST && to.ip().is_loopback() =>
+        {
+            let socket = TcpSocket::new_v4()?;
+            socket.set_reuseaddr(true)?;
+            socket.bind((from, 0).into())?;
+            socket.connect(to.into()).await
+        }
+        _ => TcpStream::connect(address).await,
     }
 }
 

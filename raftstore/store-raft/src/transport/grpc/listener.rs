@@ -57,6 +57,7 @@ pub struct ListenError {
 impl TonicNet {
     /// Starts the peer listener on `address`. Calls are rejected until a replica is serving them.
     pub async fn listen(&self, address: SocketAddr) -> Result<PeerListener, ListenError> {
+        self.inner.listen_ip.get_or_init(|| address.ip());
         PeerListener::bind(self.clone(), address).await
     }
 }
