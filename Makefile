@@ -14,6 +14,8 @@ FOCUS ?=
 TARGETS ?=
 FUZZ_SECONDS ?= 300
 RUNS ?= 5
+# `make nightly` starts no further part after this time.
+NIGHTLY_MINUTES ?= 360
 BENCH_DIR ?= $(CARGO_TARGET_DIR)/bench-etcd
 BENCH_FLAGS ?= --minutes 55
 BENCHMARK ?= api
@@ -22,7 +24,7 @@ BENCHMARK_FLAGS ?=
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build package lint check test acceptance conformance fuzz api-diff bench-etcd bench-upstream registry audit
+.PHONY: up down build package lint check test nightly acceptance conformance fuzz api-diff bench-etcd bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -61,6 +63,11 @@ test: lint
 acceptance: build
 	@.ci/packages test
 	XEBEC=$(XEBEC) tests/e2e/scripts/acceptance $(PARTS)
+
+# Every drill and Jepsen workload with the day's seeds. Resumable; the index is target/nightly/DATE/index.html.
+nightly: build
+	@.ci/packages test
+	tests/e2e/scripts/nightly $(XEBEC) $(CARGO_TARGET_DIR)/nightly $(NIGHTLY_MINUTES)
 
 # Upstream's conformance suite against the release build; reports go to target/conformance/. The images are local
 # stand-ins unless REAL_IMAGES=1.

@@ -11,6 +11,7 @@ mod export;
 mod get;
 mod history;
 mod import;
+mod jepsen;
 mod master;
 mod member;
 mod recover;
@@ -67,6 +68,7 @@ pub(crate) enum Command {
     Sim(sim::Sim),
     #[command(subcommand)]
     Drill(drill::DrillCommand),
+    Jepsen(Box<jepsen::Jepsen>),
     #[command(subcommand)]
     Check(check::CheckCommand),
     #[command(subcommand)]
@@ -98,7 +100,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::History(options) => current_thread_runtime()?.block_on(history::run(&options))?,
         Command::Diff(options) => return Ok(current_thread_runtime()?.block_on(diff::run(&options))),
         Command::Sim(options) => return Ok(sim::run(&options)),
-        Command::Drill(command) => return Ok(drill::run(&command)),
+        Command::Drill(command) => return drill::run(&command),
+        Command::Jepsen(options) => return Ok(jepsen::run(&options)),
         Command::Check(command) => return Ok(check::run(&command)),
     }
     Ok(ExitCode::SUCCESS)

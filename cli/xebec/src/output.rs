@@ -1,6 +1,7 @@
 //! Terminal output and exit codes that several subcommands share.
 
 pub(crate) mod exit_code;
+pub(crate) mod fault_report;
 pub(crate) mod format;
 pub(crate) mod history_table;
 pub(crate) mod migration_report;

@@ -19,6 +19,9 @@ const PROBE_WAIT: Duration = Duration::from_secs(1);
 /// The path of the ConfigMaps that drills use as keys.
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
+/// The label on every object that a drill creates.
+pub(crate) const LABEL: &str = "xebec.io/drill";
+
 /// A client for one master.
 pub struct Api {
     connection: Connection,
@@ -62,6 +65,20 @@ impl Api {
             Some((status, String::from_utf8_lossy(&body).into_owned()))
         };
         tokio::time::timeout(wait, response).await.ok()?
+    }
+
+    /// Passes each event of a watch to `each` until the stream ends or fails.
+    pub(crate) async fn stream(&self, path: &str, mut each: impl FnMut(Value)) -> Option<()> {
+        let request = Request::get(path).body(Body::empty()).ok()?;
+        let mut body = self.connection.client().send(request).await.ok()?.into_body();
+        let mut pending = Vec::new();
+        loop {
+            pending.extend_from_slice(&body.frame().await?.ok()?.into_data().ok()?);
+            while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
+                each(serde_json::from_slice(&pending[..end]).ok()?);
+                pending.drain(..=end);
+            }
+        }
     }
 
     /// Returns the object or list at `path`, which must exist.
@@ -112,7 +129,7 @@ pub fn config_map(name: &str, value: &str, resource_version: Option<u64>) -> Val
     let mut body = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"name": name},
+        "metadata": {"name": name, "labels": {LABEL: ""}},
         "data": {"value": value},
     });
     if let Some(resource_version) = resource_version {
@@ -128,7 +145,7 @@ pub async fn converged<A: AsRef<Api>>(apis: &[A], within: Duration) -> Option<Du
     let all = async {
         loop {
             let probes = apis.iter().enumerate().map(|(index, api)| async move {
-                let name = format!("probe-{index}");
+                let name = format!("xebec-probe-{index}");
                 if api.as_ref().serves(&name).await { api.as_ref().leader().await } else { None }
             });
             let leaders = join_all(probes).await;

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 /// The clock shared by all recorders. It is `CLOCK_MONOTONIC`, which matches the masters'
 /// `CLOCK_BOOTTIME` unless the host suspends.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock(Instant);
+pub(crate) struct Clock(Instant);
 
 impl Clock {
     /// Starts a clock at zero.
-    pub fn start() -> Clock {
+    pub(crate) fn start() -> Clock {
         Clock(Instant::now())
     }
 
     /// Returns the nanoseconds since the start.
-    pub fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         u64::try_from(self.0.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Two kinds of writes are checked. A simulated controller sends writes that are guaranteed to arrive after
 //! their term has ended, and these must be rejected ([`stale_writes`](crate::stale_writes)). The real
-//! controllers produce such writes only by chance, and an object does not record which master wrote it.
+//! controllers are made to send such writes too ([`stalled_controllers`](crate::stalled_controllers)), but an
+//! object does not record which master wrote it.
 //! However, once the cluster is idle, any change must come from the resumed master or from the new holder
 //! reacting to it. The number of changes must therefore not exceed the number of writes that the new holder
 //! counts.
@@ -16,27 +17,27 @@ use anyhow::{Context, Result, bail, ensure};
 use checker::Verdict;
 use client::{ClientTls, Leader};
 use http::Method;
-use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Api, CONFIG_MAPS, converged, holder};
-use crate::clock::p50_and_max;
+use crate::api::{Api, CONFIG_MAPS, holder};
 use crate::harness::Harness;
-use crate::leases::LeaseWatch;
-use crate::record;
+use crate::nemesis::{Active, Nemesis, Plan, Target};
+use crate::recorder::wait_until;
 use crate::stale_writes::{self, Delivery, FencedCounts, Names, RawConnection};
-use crate::traffic::{Traffic, resource_version};
+use crate::stalled_controllers::StalledControllers;
+use crate::traffic::resource_version;
 
 /// The name of the Deployment that is scaled.
 const NAME: &str = "fencing";
-const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+pub(crate) const REPLICA_SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
+pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
+pub(crate) const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 /// The resources that controllers write while a Deployment is scaled.
-const WRITTEN: [&str; 3] =
-    [DEPLOYMENTS, "/apis/apps/v1/namespaces/default/replicasets", "/api/v1/namespaces/default/pods"];
+const WRITTEN: [&str; 3] = [DEPLOYMENTS, REPLICA_SETS, PODS];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const HOLDER_WAIT: Duration = Duration::from_secs(30);
 /// The cluster counts as idle after this long without a change.
@@ -44,6 +45,7 @@ const QUIET: Duration = Duration::from_millis(1200);
 const QUIET_WAIT: Duration = Duration::from_secs(30);
 /// Time for a resumed holder to send its pending writes.
 const RESUME_SETTLE: Duration = Duration::from_secs(2);
+const FENCE_WAIT: Duration = Duration::from_secs(8);
 
 /// Maximum number of extra runs if some delivery path has not been fenced yet.
 const FURTHER_RUNS: u32 = 3;
@@ -53,35 +55,40 @@ const HOLDERS_MAX: u32 = 5;
 /// Totals across all runs.
 #[derive(Default)]
 struct Totals {
-    takeovers: Vec<Duration>,
     /// Fenced writes of the real controllers.
     by_controllers: u64,
     /// Fenced writes of the simulated controller.
     fenced: FencedCounts,
 }
 
-pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
-    let mut random = StdRng::seed_from_u64(harness.options.seed);
+pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
+    let mut random = StdRng::from_rng(&mut harness.random);
     let controller = harness.cluster.controller_tls()?;
-    create(&harness.apis[0], NAME).await?;
+    create(&harness.cluster.apis[0], NAME).await?;
     let mut totals = Totals::default();
     let mut verdict = Verdict::Pass;
     let runs = harness.options.runs;
     for run in 0..runs + FURTHER_RUNS {
         // On a stalling host, all stale writes of a run may time out.
-        if run >= runs && totals.fenced.judge().is_pass() {
+        if run >= runs && totals.fenced.judge().is_pass() && totals.by_controllers > 0 {
             break;
         }
-        let check_result = pause_and_resume(harness, run, &mut random, &controller, &mut totals).await?;
+        let check_result =
+            Box::pin(pause_and_resume(harness, run, &mut random, &controller, &mut totals)).await?;
         verdict = verdict.and(|| check_result);
         if !verdict.is_pass() {
             break;
         }
     }
-    let Totals { takeovers, by_controllers, fenced } = totals;
-    writeln!(harness.out, "lease takeover: {}", p50_and_max(&takeovers))?;
-    writeln!(harness.out, "fenced writes: {fenced}; {by_controllers} from the real controllers")?;
-    Ok(verdict.and(|| fenced.judge()))
+    let Totals { by_controllers, fenced } = totals;
+    harness.recorder.finding("stale writes are fenced", fenced.to_string(), verdict.and(|| fenced.judge()));
+    let verdict = if by_controllers > 0 {
+        Verdict::Pass
+    } else {
+        Verdict::unknown("no write of a real controller was fenced")
+    };
+    harness.recorder.finding("the real controllers are fenced", format!("{by_controllers} writes"), verdict);
+    Ok(())
 }
 
 /// The state of a run just before the holder is paused.
@@ -105,13 +112,13 @@ async fn prepare(
     names: &Names,
 ) -> Result<Prepared> {
     for _ in 0..HOLDERS_MAX {
-        let (paused, old) = holder(&harness.apis, HOLDER_WAIT, None).await?;
-        let others = harness.apis.iter().enumerate().filter(|(index, _)| *index != paused);
+        let (paused, old) = holder(&harness.cluster.apis, HOLDER_WAIT, None).await?;
+        let others = harness.cluster.apis.iter().enumerate().filter(|(index, _)| *index != paused);
         let others: Vec<Arc<Api>> = others.map(|(_, api)| api.clone()).collect();
         // Avoid the holder: requests queued there would scale the Deployment after it resumes.
         let scaling = Scaling::start(others.clone(), NAME, random.random());
         tokio::time::sleep(Duration::from_millis(random.random_range(800..1500))).await;
-        let url = &harness.cluster.masters[paused].url;
+        let url = &harness.cluster.local.url(paused)?;
         let in_flight = RawConnection::connect(url, controller).await?;
         let later = RawConnection::connect(url, controller).await?;
         if in_flight.create_sentinel(old.term, names).await? {
@@ -129,44 +136,51 @@ async fn pause_and_resume(
     controller: &ClientTls,
     totals: &mut Totals,
 ) -> Result<Verdict> {
-    let (prefix, names) = (format!("fencing-{run}-"), Names::of(run));
-    let since = record::now(&harness.apis[0]).await?;
-    let claims = LeaseWatch::start(&harness.apis, harness.clock);
-    let traffic = Traffic::start(&harness.apis, harness.clock, random.random(), &prefix);
+    harness.phase(format!("Round {}: pause the lease holder while its controllers write", run + 1)).await;
+    let names = Names::of(run);
     let prepared = prepare(harness, random, controller, &names).await?;
     let Prepared { paused, old, in_flight, later, others, scaling } = prepared;
     let sentinel_version = names.version(&others[0].get(CONFIG_MAPS).await?)?;
 
-    let before = Writes::of(&harness.apis[paused]).await?;
-    harness.cluster.pause(paused)?;
-    let at = harness.clock.now();
+    let before = Writes::of(&harness.cluster.apis[paused]).await?;
+    let stalled = StalledControllers::pause(harness.cluster.pid(paused)?).await?;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let plan = Plan::new(Nemesis::Pause, &harness.cluster.names(), paused, random);
+    let fault = Active::begin(harness.cluster, harness.recorder, plan, random).await?;
+    stalled.decide().await?;
     let waiting = in_flight.send_stale(Delivery::InFlight, old.term, &names);
     let takeover = async {
-        let (taken, new) = holder(&harness.apis, HOLDER_WAIT, Some(paused)).await?;
-        totals.takeovers.push(Duration::from_nanos(harness.clock.now() - at));
+        let (taken, new) = holder(&harness.cluster.apis, HOLDER_WAIT, Some(paused)).await?;
         ensure!(new.term > old.term, "the lease moved from term {} to term {}", old.term, new.term);
-        let line = RawConnection::connect(&harness.cluster.masters[taken].url, controller).await?;
+        let line = RawConnection::connect(&harness.cluster.local.url(taken)?, controller).await?;
         let to_new_holder = line.send_stale(Delivery::ToNewHolder, old.term, &names).await;
-        tokio::time::sleep(Duration::from_millis(random.random_range(300..800))).await;
+        fault.hold(Duration::from_millis(random.random_range(300..800)), random).await?;
         scaling.stop().await?;
 
         let quiet = quiet(&others[0]).await?;
-        let new_before = Writes::of(&harness.apis[taken]).await?;
-        harness.cluster.signal(paused, Signal::SIGCONT)?;
-        let to_resumed_holder = later.send_stale(Delivery::ToResumedHolder, old.term, &names).await;
+        let new_before = Writes::of(&harness.cluster.apis[taken]).await?;
+        stalled.deliver()?;
+        let await_fence = async {
+            let is_fenced = async || {
+                Writes::of(&harness.cluster.apis[paused]).await.is_ok_and(|now| now.fenced > before.fenced)
+            };
+            wait_until(FENCE_WAIT, is_fenced).await;
+            drop(stalled);
+        };
+        let resumed = later.send_stale(Delivery::ToResumedHolder, old.term, &names);
+        let (to_resumed_holder, healed, ()) =
+            tokio::join!(resumed, fault.heal(harness.options.converge), await_fence);
+        healed?;
         tokio::time::sleep(RESUME_SETTLE).await;
         let changed = difference(&quiet, &versions(&others[0]).await?);
-        let by_new = Writes::of(&harness.apis[taken]).await?.acknowledged;
+        let by_new = Writes::of(&harness.cluster.apis[taken]).await?.acknowledged;
         let by_new = by_new.saturating_sub(new_before.acknowledged);
         anyhow::Ok((taken, new, changed, by_new, [to_new_holder, to_resumed_holder].concat()))
     };
     let (mut stale, takeover) = tokio::join!(waiting, takeover);
     let (taken, new, changed, by_new, more) = takeover?;
     stale.extend(more);
-    let after = Writes::of(&harness.apis[paused]).await?;
-    let rejoined = converged(&harness.apis, harness.options.converge()).await;
-    let requests = traffic.stop().await?;
-    let claims = claims.stop().await?;
+    let after = Writes::of(&harness.cluster.apis[paused]).await?;
     let present = names.present(&others[0].get(CONFIG_MAPS).await?);
 
     let by_controllers = after.fenced.saturating_sub(before.fenced);
@@ -174,19 +188,17 @@ async fn pause_and_resume(
     let mut fenced = FencedCounts::default();
     fenced.count(&stale);
     totals.fenced.count(&stale);
-    let name = |index: usize| harness.cluster.masters[index].name.as_str();
-    writeln!(
-        harness.out,
-        "run {run}: {} paused in term {}, {} took over in term {}; {} stale writes, fenced: {fenced}; \
-         {by_controllers} controller writes fenced; {} objects changed ({by_new} writes by the new holder); {}",
+    let name = |index: usize| harness.recorder.name(index);
+    harness.recorder.note(format!(
+        "{} paused in term {}, {} took over in term {}; {} stale writes, fenced: {fenced}; \
+         {by_controllers} controller writes fenced; {} objects changed ({by_new} writes by the new holder)",
         name(paused),
         old.term,
         name(taken),
         new.term,
         stale.len(),
         changed.len(),
-        record::summary(&requests)
-    )?;
+    ));
     let verdict = stale_writes::judge(&stale, &names, &sentinel_version, &present);
     if !verdict.is_pass() {
         return Ok(verdict);
@@ -195,12 +207,7 @@ async fn pause_and_resume(
         let what = format!("a write from {} took effect after its term had ended", name(paused));
         return Ok(Verdict::violation(what, changed.join("\n")));
     }
-    if rejoined.is_none() {
-        let stale = format!("not converged {:?} after resuming", harness.options.converge());
-        return Ok(Verdict::violation(stale, name(paused)));
-    }
-    let watches = record::changes(&harness.apis, since, &prefix).await?;
-    harness.judge(&watches, &requests, claims)
+    Ok(Verdict::Pass)
 }
 
 /// Creates a Deployment whose pods are never scheduled.
@@ -300,18 +307,24 @@ fn difference(before: &Versions, after: &Versions) -> Vec<String> {
 
 /// A master's counts of scheduler and controller writes to the [`WRITTEN`] resources. The simulated
 /// controller writes only ConfigMaps and is therefore excluded.
-struct Writes {
+pub(crate) struct Writes {
     acknowledged: u64,
     fenced: u64,
+    /// Failed because the master had no quorum.
+    unavailable: u64,
 }
 
 impl Writes {
-    async fn of(api: &Api) -> Result<Writes> {
+    pub(crate) fn rejected(&self) -> u64 {
+        self.fenced + self.unavailable
+    }
+
+    pub(crate) async fn of(api: &Api) -> Result<Writes> {
         Ok(Writes::counted(&api.get_text("/metrics").await?))
     }
 
     fn counted(metrics: &str) -> Writes {
-        let mut writes = Writes { acknowledged: 0, fenced: 0 };
+        let mut writes = Writes { acknowledged: 0, fenced: 0, unavailable: 0 };
         let ours = ["system:kube-controller-manager", "system:kube-scheduler"];
         let reading = ["get", "list", "watch"].map(|verb| format!("verb=\"{verb}\""));
         let lines = metrics.lines().filter(|line| line.starts_with("xebec_user_requests_total{"));
@@ -324,6 +337,8 @@ impl Writes {
                 writes.acknowledged += count;
             } else if line.contains("code=\"412\"") {
                 writes.fenced += count;
+            } else if line.contains("code=\"5") {
+                writes.unavailable += count;
             }
         }
         writes

@@ -9,29 +9,29 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
-use crate::clock::Clock;
+use crate::recorder::Recorder;
 
 const PERIOD: Duration = Duration::from_millis(15);
 
 /// Polls the leader endpoint of every master.
-pub struct LeaseWatch {
+pub(crate) struct LeaseWatch {
     tasks: JoinSet<Vec<LeaseClaim>>,
     stop: CancellationToken,
 }
 
 impl LeaseWatch {
     /// Starts polling.
-    pub fn start(apis: &[Arc<Api>], clock: Clock) -> LeaseWatch {
+    pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>) -> LeaseWatch {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         for (member, api) in (1..).zip(apis) {
-            tasks.spawn(watch(api.clone(), member, clock, stop.clone()));
+            tasks.spawn(watch(api.clone(), member, recorder.clone(), stop.clone()));
         }
         LeaseWatch { tasks, stop }
     }
 
     /// Stops polling and returns all claims.
-    pub async fn stop(mut self) -> Result<Vec<LeaseClaim>> {
+    pub(crate) async fn stop(mut self) -> Result<Vec<LeaseClaim>> {
         self.stop.cancel();
         let mut claims = Vec::new();
         while let Some(more) = self.tasks.join_next().await {
@@ -41,18 +41,26 @@ impl LeaseWatch {
     }
 }
 
-async fn watch(api: Arc<Api>, member: u64, clock: Clock, stop: CancellationToken) -> Vec<LeaseClaim> {
+async fn watch(
+    api: Arc<Api>,
+    member: u64,
+    recorder: Arc<Recorder>,
+    stop: CancellationToken,
+) -> Vec<LeaseClaim> {
     let mut claims: Vec<LeaseClaim> = Vec::new();
     while stop.run_until_cancelled(tokio::time::sleep(PERIOD)).await.is_some() {
-        let sent_at = clock.now();
+        let sent_at = recorder.now();
         let leader = api.leader().await;
-        let received_at = clock.now();
+        let received_at = recorder.now();
         let Some(leader) = leader.filter(|leader| leader.is_self) else { continue };
         // The response was computed at some point between request and response. Record only the interval that
         // the claim covers in every case.
         let (from, until) = (received_at, sent_at + leader.expires_in_milliseconds * 1_000_000);
         if from > until {
             continue;
+        }
+        if claims.last().is_none_or(|last| last.term != leader.term) {
+            recorder.note(format!("{} holds the leader lease in term {}", leader.holder, leader.term));
         }
         match claims.last_mut() {
             Some(last) if last.term == leader.term && last.until >= from => {

@@ -1,27 +1,68 @@
 //! Drill selection and parameters.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
-/// The available drills.
+use crate::nemesis::Nemesis;
+
+/// The time after which the kernel heals a partition of the user's own cluster.
+pub const LIVE_CUT_MAX: Duration = Duration::from_secs(15);
+
+/// A drill. [`Drill::ALL`] describes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the table is the documentation")]
 pub enum Drill {
-    /// Kills the leader lease holder under write load.
-    Failover,
-    /// Applies symmetric and asymmetric network partitions.
     SplitBrain,
-    /// Pauses the holder until the lease has moved, then resumes it.
+    Failover,
     Fencing,
+    Partition,
+    OneWay,
+    Ring,
+    Clock,
+    Disk,
+    Member,
+    Restore,
+    RollingRestart,
+    Watch,
+    Conflict,
 }
 
 impl Drill {
+    /// Every drill, with its name and what it does.
+    pub const ALL: [(Drill, &str, &str); 13] = [
+        (Drill::SplitBrain, "split-brain", "cuts off the lease holder and a worker during a rollout"),
+        (Drill::Failover, "failover", "kills, stops or cuts off the lease holder (--by)"),
+        (Drill::Fencing, "fencing", "pauses the lease holder while its controllers write"),
+        (Drill::Partition, "partition", "applies and heals random partitions"),
+        (Drill::OneWay, "one-way", "drops traffic in one direction"),
+        (Drill::Ring, "ring", "leaves each master a different majority"),
+        (Drill::Clock, "clock", "steps a master's wall clock back and forth by minutes"),
+        (Drill::Disk, "disk", "slows down, fills, fails and corrupts a master's disk"),
+        (Drill::Member, "member", "wipes each master in turn, which rejoins as a new member"),
+        (Drill::Restore, "restore", "takes a backup under load and restores it"),
+        (Drill::RollingRestart, "rolling-restart", "restarts each master in turn"),
+        (Drill::Watch, "watch", "resumes 60 watches across kills and flapping links"),
+        (Drill::Conflict, "conflict", "races 64 writers for one resourceVersion at all masters"),
+    ];
+
     /// Returns the drill's name on the command line.
     pub fn name(self) -> &'static str {
-        match self {
-            Drill::Failover => "failover",
-            Drill::SplitBrain => "split-brain",
-            Drill::Fencing => "fencing",
-        }
+        Drill::ALL[self as usize].1
+    }
+
+    /// Returns the number of workers that the drill starts.
+    pub fn workers(self) -> usize {
+        if self == Drill::SplitBrain { 2 } else { 0 }
+    }
+}
+
+impl FromStr for Drill {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Drill, String> {
+        let found = Drill::ALL.iter().find(|entry| entry.1 == name).map(|entry| entry.0);
+        found.ok_or_else(|| format!("choose from {}", Drill::ALL.map(|entry| entry.1).join(", ")))
     }
 }
 
@@ -34,19 +75,18 @@ pub struct Options {
     pub drill: Drill,
     /// The seed for faults and traffic.
     pub seed: u64,
-    /// The number of times the holder is killed or paused.
+    /// The number of masters.
+    pub masters: u8,
+    /// How often the drill's faults are repeated.
     pub runs: u32,
-    /// The duration of the split-brain drill, in seconds.
-    pub seconds: u64,
-    /// Maximum time after a fault is healed for all masters to serve and agree on the holder, in seconds.
-    pub converge_seconds: u64,
-    /// The file for the last run's history. A failing history is always saved.
-    pub history: Option<PathBuf>,
-}
-
-impl Options {
-    /// Returns [`Options::converge_seconds`] as a duration.
-    pub(crate) fn converge(&self) -> Duration {
-        Duration::from_secs(self.converge_seconds)
-    }
+    /// The least time for which the faults are repeated.
+    pub duration: Duration,
+    /// How the failover drill removes the lease holder.
+    pub by: Vec<Nemesis>,
+    /// Maximum time after a partition or pause for all masters to serve and agree on the holder.
+    pub converge: Duration,
+    /// Whether to wait for Enter between phases.
+    pub step: bool,
+    /// The directory of the user's own cluster, to use in place of a temporary one.
+    pub live: Option<PathBuf>,
 }

@@ -5,7 +5,6 @@
 //! becomes a read at the last such change at or below its resourceVersion. Order and timing are preserved.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -16,22 +15,17 @@ use checker::{
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::api::{Api, CONFIG_MAPS};
+use crate::api::{Api, CONFIG_MAPS, LABEL};
 use crate::traffic::{Object, Op, Request, Response, object, resource_version};
 
-/// Watch timeouts for successive attempts. All events already exist, but a loaded host may be slow to deliver
-/// them.
-const WATCH_SECONDS: [u64; 3] = [1, 5, 30];
-/// Additional time allowed for a watch to close after its timeout.
-const WATCH_GRACE: Duration = Duration::from_secs(20);
 const MARK_WAIT: Duration = Duration::from_secs(30);
 
 /// A watch event for one of the drill's objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    key: String,
+    pub(crate) key: String,
     added: bool,
-    object: Object,
+    pub(crate) object: Object,
 }
 
 /// Returns the current resourceVersion.
@@ -39,23 +33,10 @@ pub async fn now(api: &Api) -> Result<u64> {
     resource_version(&api.get(CONFIG_MAPS).await?).context("the list has no resourceVersion")
 }
 
-/// Returns, for each master, the watch events since `since` for objects whose names start with `prefix`.
-pub async fn changes(apis: &[Arc<Api>], since: u64, prefix: &str) -> Result<Vec<Vec<Change>>> {
-    let until = mark(&apis[0]).await?;
-    let mut all = Vec::new();
-    for api in apis {
-        let mut changes = parse_watch(&watched(api, since, until).await?, prefix)?;
-        // Indeterminate writes may still commit after the marker; exclude them from every watch.
-        changes.retain(|change| change.object.resource_version <= until);
-        all.push(changes);
-    }
-    Ok(all)
-}
-
 /// Creates a marker object and returns its resourceVersion. A watch that delivers the marker must have
 /// delivered all earlier events.
-async fn mark(api: &Api) -> Result<u64> {
-    let body = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "mark-"}});
+pub(crate) async fn mark(api: &Api) -> Result<u64> {
+    let body = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "xebec-mark-", "labels": {LABEL: ""}}});
     let started = Instant::now();
     loop {
         let response = api.request(Method::POST, CONFIG_MAPS, Some(&body), MARK_WAIT).await;
@@ -69,28 +50,6 @@ async fn mark(api: &Api) -> Result<u64> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-}
-
-/// Returns the output of a watch that has delivered the marker, or that of the last attempt, in which the
-/// checker will find the gap.
-async fn watched(api: &Api, since: u64, until: u64) -> Result<String> {
-    let mut body = String::new();
-    for seconds in WATCH_SECONDS {
-        let path = format!("{CONFIG_MAPS}?watch=true&resourceVersion={since}&timeoutSeconds={seconds}");
-        let response =
-            api.request(Method::GET, &path, None, Duration::from_secs(seconds) + WATCH_GRACE).await;
-        let (status, text) = response.context("a watch did not close")?;
-        ensure!(status == 200, "a watch failed with status {status}: {text}");
-        body = text;
-        let mark = |line: &str| {
-            let event: Value = serde_json::from_str(line).unwrap_or_default();
-            resource_version(&event["object"]) == Some(until)
-        };
-        if body.lines().rev().any(mark) {
-            break;
-        }
-    }
-    Ok(body)
 }
 
 /// Parses watch output into the events for objects whose names start with `prefix`.
@@ -120,9 +79,16 @@ pub fn parse_watch(lines: &str, prefix: &str) -> Result<Vec<Change>> {
 
 /// Builds the history from watch events, requests and lease claims, and checks it.
 pub fn judge(watches: &[Vec<Change>], requests: &[Request], claims: Vec<LeaseClaim>) -> (History, Verdict) {
+    let history = history(watches, requests, claims);
+    let verdict = checker::check(&history);
+    (history, verdict)
+}
+
+/// Builds the history from watch events, requests and lease claims.
+pub(crate) fn history(watches: &[Vec<Change>], requests: &[Request], claims: Vec<LeaseClaim>) -> History {
     let revisions = Revisions::new(watches);
     let logs = watches.iter().enumerate().map(|(client, changes)| revisions.watch(client, changes)).collect();
-    let history = History {
+    History {
         operations: requests.iter().filter_map(|request| revisions.by_revision(request)).collect(),
         // GET and conflict responses carry no store revision.
         by_value: requests.iter().map(|request| revisions.by_value(request)).collect(),
@@ -130,9 +96,7 @@ pub fn judge(watches: &[Vec<Change>], requests: &[Request], claims: Vec<LeaseCla
         lease_claims: claims,
         final_revision: Some(revisions.last()),
         ..History::default()
-    };
-    let verdict = checker::check(&history);
-    (history, verdict)
+    }
 }
 
 /// Maps resourceVersions to consecutive revisions starting at 2; revision 1 is the empty store.

@@ -1,191 +1,250 @@
-//! The split-brain drill: applies and heals random network partitions between the masters.
+//! The split-brain drill: cuts off the lease holder together with one worker while a Deployment rolls out.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::Result;
-use checker::Verdict;
-use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use anyhow::{Context, Result, ensure};
+use checker::{PodChange, PodEvent, Verdict};
+use http::Method;
+use rand::Rng;
+use serde_json::{Value, json};
 
-use crate::api::{converged, holder};
-use crate::cluster::Link;
+use crate::api::{Api, holder};
+use crate::fencing::{DEPLOYMENTS, PODS, REPLICA_SETS, Writes};
 use crate::harness::Harness;
-use crate::leases::LeaseWatch;
+use crate::nemesis::{Active, Nemesis, Plan, Target, process, separate};
 use crate::record;
-use crate::traffic::{Request, Traffic};
+use crate::recorder::{Recorder, wait_until};
+use crate::stalled_controllers::StalledControllers;
+use crate::traffic::resource_version;
+use crate::watch::Watch;
 
-const MASTERS: usize = 3;
-const HOLDER_WAIT: Duration = Duration::from_secs(30);
+const NAME: &str = "web";
+const REPLICAS: u64 = 4;
+/// The sandbox image, which every worker has without a registry.
+const IMAGE: &str = "xebec.invalid/pause:1";
+/// Maximum wait for something that a healthy cluster does in a second or two.
+const WAIT: Duration = Duration::from_secs(120);
+/// Less than the time after which a master kills its paused controller process.
+const STALL_MAX: Duration = Duration::from_secs(12);
+/// Maximum number of extra rounds, for when the lease moved before the cut.
+const FURTHER_ROUNDS: u32 = 3;
 
-/// An interval during which a master was partitioned from the majority.
-struct Minority {
-    master: usize,
-    from: u64,
-    until: u64,
+pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
+    let Harness { cluster, recorder, options, .. } = *harness;
+    let api = &cluster.apis[0];
+    harness.phase(format!("Deploy {REPLICAS} pods on both workers while clients use every master")).await;
+    let since = record::now(api).await?;
+    let watches = [REPLICA_SETS, PODS].map(|path| Watch::start(api.clone(), path, since));
+    write(api, Method::POST, DEPLOYMENTS, &deployment()).await?;
+    await_rollout(api, recorder).await?;
+
+    let (end, mut rounds, mut rejected) = (tokio::time::Instant::now() + options.duration, 0, 0);
+    while rounds < options.runs
+        || tokio::time::Instant::now() < end
+        || (rejected == 0 && rounds < options.runs + FURTHER_ROUNDS)
+    {
+        rounds += 1;
+        let Some(writes) = split(harness, rounds).await? else { return Ok(()) };
+        rejected += writes;
+    }
+    let verdict = if rejected > 0 {
+        Verdict::Pass
+    } else {
+        Verdict::unknown("the old holder's controllers sent no write")
+    };
+    recorder.finding(
+        "the old holder's controllers cannot write",
+        format!("{rejected} writes rejected"),
+        verdict,
+    );
+
+    let mut events = Vec::new();
+    for (watch, path) in watches.into_iter().zip([REPLICA_SETS, PODS]) {
+        let list = api.get(path).await?;
+        let newest = list["items"].as_array().into_iter().flatten().filter_map(resource_version).max();
+        events.extend(
+            watch.finish(newest.context("the Deployment has no pods")?).await?.iter().flat_map(pod_events),
+        );
+    }
+    events.sort_by_key(|event| event.revision);
+    let created = events.iter().filter(|event| matches!(event.change, PodChange::Created(_))).count();
+    recorder.note(format!("{created} pods were created for {} revisions of {REPLICAS} replicas", rounds + 1));
+    recorder.history().pod_events = events;
+    Ok(())
 }
 
-/// The kinds of partition.
-#[derive(Clone, Copy, Debug)]
-enum Partition {
-    IsolateHolder,
-    IsolateFollower,
-    DeafHolder,
-    MuteHolder,
-    DeafFollower,
-    MuteFollower,
-    OneLink,
-    OneWay,
-    Everything,
-}
+/// Runs one partition. Returns the number of rejected controller writes, or `None` if the cluster did not recover.
+async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
+    let Harness { cluster, recorder, options, .. } = *harness;
+    let (apis, nodes) = (&cluster.apis, &cluster.local.nodes);
+    harness.phase("Start a rollout, and cut off the lease holder together with one worker").await;
+    let (old, lease) = holder(apis, WAIT, None).await?;
+    let side = harness.random.random_range(0..2);
+    let (cut_worker, other_worker) = (apis.len() + side, &nodes[apis.len() + 1 - side].name);
+    // With five masters, a follower joins the minority.
+    let victims: Vec<usize> = (0..apis.len() / 2).map(|offset| (old + offset) % apis.len()).collect();
+    let minority = [victims.as_slice(), &[cut_worker]].concat();
+    let listed: Vec<&str> = minority.iter().map(|node| nodes[*node].name.as_str()).collect();
+    let description = format!("cut off {}", listed.join(" and "));
+    let (old_name, majority) = (&nodes[old].name, &apis[(old + apis.len() - 1) % apis.len()]);
 
-const PARTITIONS: [Partition; 9] = [
-    Partition::IsolateHolder,
-    Partition::IsolateFollower,
-    Partition::DeafHolder,
-    Partition::MuteHolder,
-    Partition::DeafFollower,
-    Partition::MuteFollower,
-    Partition::OneLink,
-    Partition::OneWay,
-    Partition::Everything,
-];
+    let before = Writes::of(&apis[old]).await?;
+    let stalled = StalledControllers::pause(cluster.pid(old)?).await?;
+    let patch = json!({"spec": {"template": {"metadata": {"labels": {"round": round.to_string()}}}}});
+    write(&apis[old], Method::PATCH, &format!("{DEPLOYMENTS}/{NAME}"), &patch).await?;
+    recorder.note(format!(
+        "rollout started; {old_name} holds the lease in term {} and runs the controllers",
+        lease.term
+    ));
+    tokio::time::sleep(Duration::from_millis(harness.random.random_range(200..400))).await;
+    process::pause(cluster.pid(old)?).await?;
+    let plan =
+        Plan { nemesis: Nemesis::Majority, victims, links: separate(nodes.len(), &minority), description };
+    let fault = Active::begin(cluster, recorder, plan, &mut harness.random).await?;
+    stalled.decide().await?;
+    stalled.deliver()?;
 
-impl Partition {
-    fn links(self, holder: usize, random: &mut StdRng) -> Vec<Link> {
-        let follower = (holder + random.random_range(1..MASTERS)) % MASTERS;
-        let all = (0..MASTERS).flat_map(|from| (0..MASTERS).map(move |to| (from, to)));
-        let all = all.filter(|(from, to)| from != to);
-        match self {
-            Partition::IsolateHolder => all.filter(|(from, to)| *from == holder || *to == holder).collect(),
-            Partition::IsolateFollower => {
-                all.filter(|(from, to)| *from == follower || *to == follower).collect()
+    let from = fault.from;
+    let minority_rejects = async {
+        if wait_until(WAIT, async || recorder.progress(old).failed_write > from).await {
+            recorder.note(format!("{old_name} has no quorum and acknowledges no write"));
+        }
+    };
+    let majority_serves = async {
+        let has_served = |master: usize| recorder.progress(master).acknowledged_write > from;
+        if wait_until(WAIT, async || (0..apis.len()).any(has_served)).await {
+            recorder.note("the majority acknowledges writes");
+        }
+    };
+    let controllers_are_stopped = async {
+        let mut rejected = 0;
+        wait_until(STALL_MAX, async || {
+            rejected = Writes::of(&apis[old])
+                .await
+                .map_or(0, |now| now.rejected().saturating_sub(before.rejected()));
+            rejected > 0
+        })
+        .await;
+        drop(stalled);
+        if rejected > 0 {
+            recorder.note(format!(
+                "the controllers on {old_name} still act in term {}; writes rejected: {rejected}",
+                lease.term
+            ));
+        }
+        rejected
+    };
+    let worker_follows = async {
+        let path =
+            format!("{PODS}?labelSelector=round%3D{round}&fieldSelector=spec.nodeName%3D{other_worker}");
+        let mut started = None;
+        wait_until(WAIT, async || {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            let list = majority.get(&path).await.unwrap_or_default();
+            let running = list["items"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|pod| pod["status"]["phase"] == "Running");
+            started = running.and_then(|pod| pod["metadata"]["name"].as_str()).map(str::to_owned);
+            started.is_some()
+        })
+        .await;
+        let verdict = match &started {
+            Some(pod) => {
+                recorder.note(format!("{other_worker} follows the new holder and starts pod {pod}"));
+                Verdict::Pass
             }
-            Partition::DeafHolder => all.filter(|(_, to)| *to == holder).collect(),
-            Partition::MuteHolder => all.filter(|(from, _)| *from == holder).collect(),
-            Partition::DeafFollower => all.filter(|(_, to)| *to == follower).collect(),
-            Partition::MuteFollower => all.filter(|(from, _)| *from == follower).collect(),
-            Partition::OneLink => vec![(holder, follower), (follower, holder)],
-            Partition::OneWay => {
-                vec![if random.random_bool(0.5) { (holder, follower) } else { (follower, holder) }]
-            }
-            Partition::Everything => all.collect(),
-        }
-    }
-}
-
-/// Returns the masters that have no bidirectional link to any other. With three masters, these are in the
-/// minority.
-fn minorities(links: &[Link]) -> Vec<usize> {
-    let open = |a: usize, b: usize| !links.contains(&(a, b)) && !links.contains(&(b, a));
-    (0..MASTERS).filter(|&a| (0..MASTERS).all(|b| a == b || !open(a, b))).collect()
-}
-
-pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<Verdict> {
-    let (clock, seed) = (harness.clock, harness.options.seed);
-    let mut random = StdRng::seed_from_u64(seed);
-    let since = record::now(&harness.apis[0]).await?;
-    let claims = LeaseWatch::start(&harness.apis, clock);
-    let traffic = Traffic::start(&harness.apis, clock, seed, "split-");
-    let end = tokio::time::Instant::now() + Duration::from_secs(harness.options.seconds);
-    let mut minority: Vec<Minority> = Vec::new();
-    let mut verdict = Verdict::Pass;
-    while tokio::time::Instant::now() < end && verdict.is_pass() {
-        let (holder, _) = holder(&harness.apis, HOLDER_WAIT, None).await?;
-        let partition = PARTITIONS.choose(&mut random).copied().unwrap_or(Partition::IsolateHolder);
-        let links = partition.links(holder, &mut random);
-        let partition_duration = Duration::from_millis(random.random_range(1200..3000));
-        harness.cluster.partition(&links)?;
-        // The interval starts immediately. Reads need a quorum too, so a partitioned holder must not serve
-        // them even while its lease is still valid.
-        let from = clock.now();
-        tokio::time::sleep(partition_duration).await;
-        let until = clock.now();
-        harness.cluster.partition(&[])?;
-        minority.extend(minorities(&links).into_iter().map(|master| Minority { master, from, until }));
-        let name = &harness.cluster.masters[holder].name;
-        let healed = converged(&harness.apis, harness.options.converge()).await;
-        let text =
-            healed.map_or("not converged".to_owned(), |t| format!("converged in {} ms", t.as_millis()));
-        writeln!(
-            harness.out,
-            "{partition:?} for {} ms ({name} held the lease), healed: {text}",
-            partition_duration.as_millis()
-        )?;
-        if healed.is_none() {
-            let stale = format!("not converged {:?} after healing", harness.options.converge());
-            verdict = Verdict::violation(stale, format!("{partition:?}"));
-        }
-        tokio::time::sleep(Duration::from_millis(300)).await;
-    }
-    let requests = traffic.stop().await?;
-    let claims = claims.stop().await?;
-    writeln!(harness.out, "{}; {} claims of the leader lease", record::summary(&requests), claims.len())?;
-    if !verdict.is_pass() {
-        return Ok(verdict);
-    }
-    let watches = record::changes(&harness.apis, since, "split-").await?;
-    let check_result = harness.judge(&watches, &requests, claims)?;
-    Ok(check_minority_is_silent(&minority, &requests).and(|| check_result))
-}
-
-/// Checks that no master acknowledged a request made while it was in the minority.
-fn check_minority_is_silent(minority: &[Minority], requests: &[Request]) -> Verdict {
-    for Minority { master, from, until } in minority {
-        let inside = |request: &&Request| {
-            request.master == *master
-                && (*from..*until).contains(&request.called)
-                && request.returned <= *until
-                && request.is_acknowledged()
+            None => Verdict::violation(format!("{other_worker} started no new pod within {WAIT:?}"), ""),
         };
-        if let Some(request) = requests.iter().find(inside) {
-            return Verdict::violation(
-                format!("master-{} acknowledged a request while partitioned from the majority", master + 1),
-                format!("partitioned during [{from}, {until}]: {request:?}"),
-            );
-        }
+        recorder.finding("the rollout continues in the majority", started.unwrap_or_default(), verdict);
+    };
+    let (rejected, ..) =
+        tokio::join!(controllers_are_stopped, minority_rejects, majority_serves, worker_follows);
+    fault.hold(Duration::from_millis(500), &mut harness.random).await?;
+
+    harness.phase("Heal the partition").await;
+    if !fault.heal(options.converge).await? {
+        return Ok(None);
     }
-    Verdict::Pass
+    await_rollout(majority, recorder).await?;
+    Ok(Some(rejected))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::traffic::{Op, Response};
+/// Returns a Deployment that starts all new pods at once and spreads them, so that each worker gets some.
+fn deployment() -> Value {
+    let labels = json!({"app": NAME});
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": NAME},
+        "spec": {
+            "replicas": REPLICAS,
+            "strategy": {"rollingUpdate": {"maxSurge": REPLICAS, "maxUnavailable": 0}},
+            "selector": {"matchLabels": labels},
+            "template": {
+                "metadata": {"labels": labels},
+                "spec": {
+                    "terminationGracePeriodSeconds": 1,
+                    "containers": [{"name": "main", "image": IMAGE, "imagePullPolicy": "Never"}],
+                    "topologySpreadConstraints": [{
+                        "maxSkew": 1,
+                        "topologyKey": "kubernetes.io/hostname",
+                        "whenUnsatisfiable": "DoNotSchedule",
+                        "labelSelector": {"matchLabels": labels},
+                    }],
+                },
+            },
+        },
+    })
+}
 
-    fn check(partition: Partition, expected: &[usize]) {
-        // Master 0 holds the lease.
-        let links = partition.links(0, &mut StdRng::seed_from_u64(1));
-        assert_eq!(minorities(&links), expected, "{partition:?}: {links:?}");
-    }
+/// Sends an idempotent write until it succeeds.
+async fn write(api: &Api, method: Method, path: &str, body: &Value) -> Result<()> {
+    let mut last = None;
+    let is_done = wait_until(WAIT, async || {
+        last = api.request(method.clone(), path, Some(body), Duration::from_secs(5)).await;
+        matches!(last, Some((200 | 201 | 409, _)))
+    });
+    ensure!(is_done.await, "{method} {path} failed: {last:?}");
+    Ok(())
+}
 
-    #[test]
-    fn isolated_masters_are_the_minority() {
-        check(Partition::IsolateHolder, &[0]);
-        check(Partition::DeafHolder, &[0]);
-        check(Partition::MuteHolder, &[0]);
-        check(Partition::OneLink, &[]);
-        check(Partition::OneWay, &[]);
-        check(Partition::Everything, &[0, 1, 2]);
-    }
+async fn await_rollout(api: &Api, recorder: &Recorder) -> Result<()> {
+    let mut deployment = Value::Null;
+    let is_complete = wait_until(WAIT, async || {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        deployment = api.get(&format!("{DEPLOYMENTS}/{NAME}")).await.unwrap_or_default();
+        let status = &deployment["status"];
+        status["observedGeneration"] == deployment["metadata"]["generation"]
+            && ["replicas", "updatedReplicas", "availableReplicas"]
+                .iter()
+                .all(|field| status[field] == REPLICAS)
+    });
+    ensure!(is_complete.await, "the rollout did not complete within {WAIT:?}: {}", deployment["status"]);
+    let pods = api.get(PODS).await?;
+    let nodes =
+        pods["items"].as_array().into_iter().flatten().filter_map(|pod| pod["spec"]["nodeName"].as_str());
+    let nodes: Vec<&str> = nodes.collect::<BTreeSet<_>>().into_iter().collect();
+    recorder.note(format!("rollout complete: {REPLICAS} pods are available on {}", nodes.join(" and ")));
+    Ok(())
+}
 
-    #[test]
-    fn write_acknowledged_by_minority_is_caught() {
-        let minority = [Minority { master: 1, from: 100, until: 200 }];
-        let check = |master, (called, returned), response, passes| {
-            let op = Op::Get { key: "k".to_owned() };
-            let request = Request { client: 0, master, called, returned, op, response };
-            assert_eq!(
-                check_minority_is_silent(&minority, std::slice::from_ref(&request)).is_pass(),
-                passes,
-                "{request:?}"
-            );
-        };
-        check(1, (101, 150), Response::Object(None), false);
-        check(1, (101, 150), Response::Wrote(7), false);
-        check(1, (101, 150), Response::Rejected, true);
-        check(1, (101, 201), Response::Wrote(7), true);
-        check(1, (99, 150), Response::Wrote(7), true);
-        check(0, (101, 150), Response::Wrote(7), true);
+/// Converts a watch event for a ReplicaSet or a pod.
+fn pod_events(event: &Value) -> Vec<PodEvent> {
+    let (object, metadata) = (&event["object"], &event["object"]["metadata"]);
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let (name, revision) = (text(&metadata["name"]), resource_version(object).unwrap_or(0));
+    if let Some(replicas) = object["spec"]["replicas"].as_u64() {
+        return vec![PodEvent { revision, owner: name, change: PodChange::Scaled(replicas) }];
     }
+    let is_deleted = event["type"] == "DELETED" || !metadata["deletionTimestamp"].is_null();
+    let changes = [
+        (event["type"] == "ADDED").then(|| PodChange::Created(name.clone())),
+        object["spec"]["nodeName"].as_str().map(|node| PodChange::Bound(name.clone(), node.to_owned())),
+        is_deleted.then(|| PodChange::Deleted(name.clone())),
+    ];
+    let owner = text(&metadata["ownerReferences"][0]["name"]);
+    changes.into_iter().flatten().map(|change| PodEvent { revision, owner: owner.clone(), change }).collect()
 }

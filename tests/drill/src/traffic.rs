@@ -13,12 +13,14 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Api, CONFIG_MAPS, config_map};
-use crate::clock::Clock;
+use crate::recorder::Recorder;
 
 /// The client request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 const CLIENTS_PER_MASTER: u64 = 3;
 const KEYS: u32 = 5;
+/// The start of the names of all recorded objects.
+pub(crate) const PREFIX: &str = "xebec-drill-";
 
 /// A client operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,14 +106,14 @@ impl Request {
 }
 
 /// A handle to the running clients.
-pub struct Traffic {
+pub(crate) struct Traffic {
     tasks: JoinSet<Vec<Request>>,
     stop: CancellationToken,
 }
 
 impl Traffic {
-    /// Starts the clients. All object names start with `prefix`.
-    pub fn start(apis: &[Arc<Api>], clock: Clock, seed: u64, prefix: &str) -> Traffic {
+    /// Starts the clients.
+    pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>, seed: u64) -> Traffic {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         for (master, api) in apis.iter().enumerate() {
@@ -121,9 +123,8 @@ impl Traffic {
                     id,
                     master,
                     api: api.clone(),
-                    clock,
+                    recorder: recorder.clone(),
                     random: StdRng::seed_from_u64(seed.wrapping_mul(1_000).wrapping_add(id)),
-                    prefix: prefix.to_owned(),
                     known: BTreeMap::new(),
                     written: 0,
                 };
@@ -134,7 +135,7 @@ impl Traffic {
     }
 
     /// Stops the clients and returns their requests.
-    pub async fn stop(mut self) -> Result<Vec<Request>> {
+    pub(crate) async fn stop(mut self) -> Result<Vec<Request>> {
         self.stop.cancel();
         let mut requests = Vec::new();
         while let Some(more) = self.tasks.join_next().await {
@@ -148,9 +149,8 @@ struct Client {
     id: u64,
     master: usize,
     api: Arc<Api>,
-    clock: Clock,
+    recorder: Arc<Recorder>,
     random: StdRng,
-    prefix: String,
     /// The last observed version of each object.
     known: BTreeMap<String, Object>,
     written: u64,
@@ -165,16 +165,21 @@ impl Client {
                 return requests;
             }
             let op = self.choose();
-            let called = self.clock.now();
-            let response = self.execute(&op).await;
-            let returned = self.clock.now();
+            let called = self.recorder.now();
+            let response = execute(&self.api, &op, REQUEST_TIMEOUT).await;
+            let returned = self.recorder.now();
             self.learn(&op, &response);
-            requests.push(Request { client: self.id, master: self.master, called, returned, op, response });
+            let is_write = matches!(op, Op::Put { .. } | Op::Create { .. });
+            let request = Request { client: self.id, master: self.master, called, returned, op, response };
+            if request.response != Response::Conflict {
+                self.recorder.observe(self.master, called, is_write, request.is_acknowledged());
+            }
+            requests.push(request);
         }
     }
 
     fn choose(&mut self) -> Op {
-        let mut key = format!("{}k{}", self.prefix, self.random.random_range(0..KEYS));
+        let mut key = format!("{PREFIX}k{}", self.random.random_range(0..KEYS));
         self.written += 1;
         let value = format!("{}-{}", self.id, self.written);
         match self.random.random_range(0..100) {
@@ -182,8 +187,8 @@ impl Client {
             20..45 => Op::Get { key },
             45..50 => {
                 // Derive the name from the clock so that clients of all masters race to create it.
-                let second = self.clock.now() / 1_000_000_000;
-                key = format!("{}new{second}", self.prefix);
+                let second = self.recorder.now() / 1_000_000_000;
+                key = format!("{PREFIX}new{second}");
                 Op::Create { key, value }
             }
             50..60 => Op::Put { key, value, expected: None },
@@ -192,24 +197,6 @@ impl Client {
                 None => Op::Create { key, value },
             },
         }
-    }
-
-    async fn execute(&self, op: &Op) -> Response {
-        let (method, path, body) = match op {
-            Op::Put { key, value, expected } => {
-                let version = expected.as_ref().map(|object| object.resource_version);
-                (Method::PUT, format!("{CONFIG_MAPS}/{key}"), Some(config_map(key, value, version)))
-            }
-            Op::Create { key, value } => {
-                (Method::POST, CONFIG_MAPS.to_owned(), Some(config_map(key, value, None)))
-            }
-            Op::Get { key } => (Method::GET, format!("{CONFIG_MAPS}/{key}"), None),
-            Op::List => (Method::GET, CONFIG_MAPS.to_owned(), None),
-        };
-        let response = self.api.request(method, &path, body.as_ref(), REQUEST_TIMEOUT).await;
-        let Some((status, body)) = response else { return Response::Indeterminate };
-        let body: Value = serde_json::from_str(&body).unwrap_or_default();
-        classify(op, status, &body, &self.prefix).unwrap_or(Response::Indeterminate)
     }
 
     fn learn(&mut self, op: &Op, response: &Response) {
@@ -227,8 +214,27 @@ impl Client {
     }
 }
 
+/// Sends a request once.
+pub(crate) async fn execute(api: &Api, op: &Op, timeout: Duration) -> Response {
+    let (method, path, body) = match op {
+        Op::Put { key, value, expected } => {
+            let version = expected.as_ref().map(|object| object.resource_version);
+            (Method::PUT, format!("{CONFIG_MAPS}/{key}"), Some(config_map(key, value, version)))
+        }
+        Op::Create { key, value } => {
+            (Method::POST, CONFIG_MAPS.to_owned(), Some(config_map(key, value, None)))
+        }
+        Op::Get { key } => (Method::GET, format!("{CONFIG_MAPS}/{key}"), None),
+        Op::List => (Method::GET, CONFIG_MAPS.to_owned(), None),
+    };
+    let response = api.request(method, &path, body.as_ref(), timeout).await;
+    let Some((status, body)) = response else { return Response::Indeterminate };
+    let body: Value = serde_json::from_str(&body).unwrap_or_default();
+    classify(op, status, &body).unwrap_or(Response::Indeterminate)
+}
+
 /// Classifies a response, or returns `None` if it is indeterminate.
-fn classify(op: &Op, status: u16, body: &Value, prefix: &str) -> Option<Response> {
+fn classify(op: &Op, status: u16, body: &Value) -> Option<Response> {
     let write = matches!(op, Op::Put { .. } | Op::Create { .. });
     Some(match (op, status) {
         (_, 200 | 201) if write => Response::Wrote(resource_version(body)?),
@@ -240,7 +246,7 @@ fn classify(op: &Op, status: u16, body: &Value, prefix: &str) -> Option<Response
         (Op::List, 200) => {
             let items = body["items"].as_array()?.iter();
             let ours = items.filter_map(|item| Some((item["metadata"]["name"].as_str()?, item)));
-            let ours = ours.filter(|(name, _)| name.starts_with(prefix));
+            let ours = ours.filter(|(name, _)| name.starts_with(PREFIX));
             let objects = ours.map(|(name, item)| Some((name.to_owned(), object(item)?)));
             Response::Objects(resource_version(body)?, objects.collect::<Option<_>>()?)
         }

@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow};
-use checker::Verdict;
 use checker::import::{self, Imported};
+use checker::{History, Verdict};
 use clap::{Args, Subcommand};
+use drill::report::{Run, html};
 
 use crate::output::exit_code::exit_code;
 
@@ -24,6 +25,9 @@ pub(crate) struct Lin {
     /// History file: JSON written by `--history FILE`, Jepsen's history.edn, or a Jepsen log as in Porcupine's
     /// test data.
     history: PathBuf,
+    /// Write a self-contained HTML report to this file.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
 }
 
 /// Runs `xebec check`.
@@ -35,11 +39,18 @@ pub(crate) fn run(command: &CheckCommand) -> ExitCode {
 fn check(lin: &Lin) -> Result<Verdict> {
     let path = lin.history.display();
     let text = fs::read_to_string(&lin.history).with_context(|| format!("failed to read {path}"))?;
-    let verdict =
-        match import::read(&text).map_err(|error| anyhow!("{path} is not a valid history file: {error}"))? {
-            Imported::Native(history) => checker::check(&history),
-            Imported::Checked(finding) => finding.verdict,
-        };
-    writeln!(std::io::stdout(), "verdict: {verdict}")?;
+    let imported =
+        import::read(&text).map_err(|error| anyhow!("{path} is not a valid history file: {error}"))?;
+    let new_run = |history| Run::new("check", "file", 0, format!("xebec check lin {path}"), history);
+    let run = match imported {
+        Imported::Native(history) => new_run(*history),
+        Imported::Checked(finding) => Run { findings: vec![finding], ..new_run(History::default()) },
+    };
+    let verdict = run.verdict();
+    writeln!(std::io::stdout(), "verdict: {verdict}\n{}", run.lines().join("\n"))?;
+    if let Some(file) = &lin.html {
+        fs::write(file, html("History", &verdict, &[run]))
+            .with_context(|| format!("failed to write {}", file.display()))?;
+    }
     Ok(verdict)
 }

@@ -1,78 +1,206 @@
-//! `xebec drill run`: fault injection against real master processes.
+//! `xebec drill`: fault injection against real masters and workers.
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use ::drill::{Drill, Options, Verdict};
+use ::drill::local_cluster::LocalCluster;
+use ::drill::nemesis::{Nemesis, separate};
+use ::drill::{Drill, LIVE_CUT_MAX, Options, Printer, Verdict};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use nix::unistd::Uid;
 
-use crate::output::exit_code;
+use crate::bootstrap::local_cluster::DEFAULT_DIR;
+use crate::flags::duration::duration;
+use crate::output::fault_report::ReportArgs;
+use crate::output::{exit_code, table};
 
 /// Run fault-injection drills against real masters (requires root).
 ///
-/// Starts three masters in separate network namespaces, runs a client workload while injecting faults, and
-/// checks the recorded history. Exit code 0: pass, 1: violation, 3: unknown.
+/// A drill starts a cluster in network namespaces, runs a client workload while injecting faults, and checks the
+/// recorded history. Exit code 0: pass, 1: violation, 3: unknown.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum DrillCommand {
-    Run(Run),
+    /// List the drills.
+    List,
+    Run(Box<Run>),
+    Cut(Cut),
+    Heal(Heal),
 }
 
 /// Run one drill on a temporary cluster.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Run {
-    /// Drill to run.
-    name: Name,
-    /// Random seed for the faults and the workload.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Number of times to kill (failover) or pause (fencing) the leader.
-    #[arg(long, default_value_t = 1)]
+    /// Drill to run; see `xebec drill list`.
+    name: Drill,
+    /// Number of masters: 3 or 5.
+    #[arg(long, default_value_t = 3, conflicts_with = "live")]
+    masters: u8,
+    /// Number of times to repeat the drill's faults on the same cluster.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Duration of the split-brain drill in seconds.
-    #[arg(long, default_value_t = 20)]
-    seconds: u64,
-    /// Seconds after a fault ends within which all masters must serve and agree on the leader (split-brain,
-    /// fencing).
+    /// Keep repeating the faults for at least this many seconds (not for fencing, restore and conflict).
+    #[arg(long, default_value_t = 0)]
+    seconds: u32,
+    /// How the failover drill removes the lease holder [default: kill].
+    #[arg(long, value_delimiter = ',')]
+    by: Vec<By>,
+    /// Seconds after a partition or pause within which all masters must serve and agree on the leader.
     #[arg(long, default_value_t = 5)]
-    converge_seconds: u64,
-    /// Save the history of the last run to this file, for `xebec check lin`. The history of a failed run is
-    /// always saved to the system's temporary directory.
-    #[arg(long, value_name = "FILE")]
-    history: Option<PathBuf>,
+    converge_seconds: u32,
+    /// Wait for Enter before each phase.
+    #[arg(long)]
+    step: bool,
+    /// Use the running `xebec up` cluster in --dir. Only `failover --by cut` is allowed.
+    #[arg(long)]
+    live: bool,
+    /// Cluster directory, with --live [default: .xebec].
+    #[arg(long, requires = "live")]
+    dir: Option<PathBuf>,
+    /// Do not ask before a live drill.
+    #[arg(long, requires = "live")]
+    yes: bool,
+    /// The xebec binary to test [default: this one].
+    #[arg(long, value_name = "FILE", conflicts_with = "live")]
+    binary: Option<PathBuf>,
+    #[command(flatten)]
+    report: ReportArgs,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Name {
-    /// Kill the leader during a stream of writes.
-    Failover,
-    /// Repeatedly partition and heal the network between masters.
-    SplitBrain,
-    /// Pause the leader until another master takes the leader lease, then resume it.
-    Fencing,
+enum By {
+    /// SIGKILL.
+    Kill,
+    /// SIGSTOP.
+    #[value(alias = "pause")]
+    Stop,
+    /// A network partition.
+    #[value(alias = "isolate")]
+    Cut,
+}
+
+/// Partition nodes of an `xebec up` cluster from the others. Clients on this host still reach every master.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Cut {
+    /// Masters and workers to cut off together, such as master-1 worker-1. Replaces an earlier cut.
+    #[arg(required = true)]
+    nodes: Vec<String>,
+    /// Heal automatically after this time, such as 30s.
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+    limit: Option<Duration>,
+    /// Cluster directory.
+    #[arg(long, default_value = DEFAULT_DIR)]
+    dir: PathBuf,
+}
+
+/// Remove the partition made by `xebec drill cut`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Heal {
+    /// Cluster directory.
+    #[arg(long, default_value = DEFAULT_DIR)]
+    dir: PathBuf,
 }
 
 /// Runs `xebec drill`.
-pub(crate) fn run(command: &DrillCommand) -> ExitCode {
-    let DrillCommand::Run(run) = command;
-    exit_code::exit_code(drill(run))
+pub(crate) fn run(command: &DrillCommand) -> Result<ExitCode> {
+    let output = match command {
+        DrillCommand::Run(run) => return Ok(exit_code::exit_code(drill(run))),
+        DrillCommand::List => {
+            let drills = Drill::ALL.map(|(_, name, summary)| [name, summary]);
+            let rows: Vec<Vec<String>> = [["NAME", "WHAT IT DOES"]]
+                .iter()
+                .chain(&drills)
+                .map(|row| row.map(str::to_owned).to_vec())
+                .collect();
+            table::lines(&rows).join("\n")
+        }
+        DrillCommand::Cut(Cut { nodes, limit, dir }) => {
+            require_root()?;
+            let cluster = LocalCluster::open(dir)?;
+            let side: Vec<usize> = nodes.iter().map(|name| cluster.index(name)).collect::<Result<_>>()?;
+            let links = separate(cluster.nodes.len(), &side);
+            ensure!(!links.is_empty(), "name only the nodes of one side, not all nodes");
+            cluster.partition(&links, *limit)?;
+            format!(
+                "{} cut off; undo it with `xebec drill heal --dir {}`",
+                nodes.join(" and "),
+                dir.display()
+            )
+        }
+        DrillCommand::Heal(Heal { dir }) => {
+            require_root()?;
+            LocalCluster::open(dir)?.partition(&[], None)?;
+            "healed".to_owned()
+        }
+    };
+    writeln!(stdout(), "{output}")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn require_root() -> Result<()> {
+    ensure!(Uid::effective().is_root(), "drills require root to partition the network; run with sudo");
+    Ok(())
 }
 
 fn drill(run: &Run) -> Result<Verdict> {
-    ensure!(Uid::effective().is_root(), "drills require root to partition the network; run with sudo");
+    require_root()?;
+    ensure!([3, 5].contains(&run.masters), "--masters must be 3 or 5");
+    ensure!(run.by.is_empty() || run.name == Drill::Failover, "--by applies only to the failover drill");
+    let is_timed = !matches!(run.name, Drill::Fencing | Drill::Restore | Drill::Conflict);
+    ensure!(run.seconds == 0 || is_timed, "--seconds does not apply to this drill; use --runs or --seeds");
+    ensure!(run.runs == 1 || run.name != Drill::Restore, "--runs does not apply to this drill; use --seeds");
+    let default = [if run.live { By::Cut } else { By::Kill }];
+    let by = if run.by.is_empty() { &default } else { run.by.as_slice() }.iter().map(|by| match by {
+        By::Kill => Nemesis::Kill,
+        By::Stop => Nemesis::Pause,
+        By::Cut => Nemesis::Isolate,
+    });
     let options = Options {
-        binary: std::env::current_exe()?,
-        drill: match run.name {
-            Name::Failover => Drill::Failover,
-            Name::SplitBrain => Drill::SplitBrain,
-            Name::Fencing => Drill::Fencing,
-        },
-        seed: run.seed,
+        binary: run.binary.clone().map_or_else(std::env::current_exe, Ok)?,
+        drill: run.name,
+        seed: 0,
+        masters: run.masters,
         runs: run.runs,
-        seconds: run.seconds,
-        converge_seconds: run.converge_seconds,
-        history: run.history.clone(),
+        duration: Duration::from_secs(run.seconds.into()),
+        by: by.collect(),
+        converge: Duration::from_secs(run.converge_seconds.into()),
+        step: run.step,
+        live: run.live.then(|| run.dir.clone().unwrap_or(DEFAULT_DIR.into())),
     };
-    ::drill::run(&options, &mut std::io::stdout())
+    let print = run.report.printer();
+    confirm_live(&options, run.yes, &print)?;
+    let (mut runs, mut verdict) = (Vec::new(), Verdict::Pass);
+    for seed in run.report.seeds() {
+        let result = ::drill::run(&Options { seed, ..options.clone() }, &print)?;
+        run.report.report_run(&result)?;
+        verdict = verdict.and(|| result.verdict());
+        runs.push(result);
+    }
+    run.report.conclude(&format!("Drill: {}", run.name.name()), &runs, verdict)
+}
+
+/// Shows the plan of a live drill and asks for consent.
+fn confirm_live(options: &Options, has_consent: bool, print: &Printer) -> Result<()> {
+    let Some(dir) = &options.live else { return Ok(()) };
+    let is_safe = options.drill == Drill::Failover && options.by == [Nemesis::Isolate];
+    ensure!(is_safe, "only `xebec drill run failover --by cut` is safe on a live cluster");
+    print(&format!(
+        "Plan for the {} masters in {}:\n  \
+         1. Stop unless every master serves reads and writes.\n  \
+         2. Write ConfigMaps named xebec-* in the namespace default, and delete them at the end.\n  \
+         3. Cut off the lease holder for a few seconds. Writes pause until the lease has moved.\n  \
+         4. Heal. The kernel does so after {} s even if this command dies.",
+        LocalCluster::open(dir)?.masters,
+        dir.display(),
+        LIVE_CUT_MAX.as_secs()
+    ));
+    if !has_consent {
+        print("Continue? [y/N]");
+        let mut response = String::new();
+        std::io::stdin().read_line(&mut response)?;
+        ensure!(matches!(response.trim(), "y" | "Y" | "yes"), "canceled; nothing was changed");
+    }
+    Ok(())
 }

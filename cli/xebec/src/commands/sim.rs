@@ -1,9 +1,13 @@
 //! `xebec sim`: deterministic simulation testing of the store.
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Context, Result};
+use checker::Finding;
 use clap::Args;
+use drill::report::{Run, html};
 use sim::{Mutant, SeedOptions, SimOptions};
 
 use crate::output::exit_code;
@@ -34,10 +38,14 @@ pub(crate) struct Sim {
     /// (early-sync), or lose all data on power failure while the member keeps its ID (empty-disk).
     #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "early-sync")]
     mutant: Option<Mutant>,
+    /// Write a self-contained HTML report of the seed given by --replay to this file.
+    #[arg(long, value_name = "FILE", requires = "replay")]
+    html: Option<PathBuf>,
 }
 
 /// Runs `xebec sim`.
 pub(crate) fn run(options: &Sim) -> ExitCode {
+    let report = options.html.as_ref().zip(options.replay);
     let options = SimOptions {
         seeds: options.seeds,
         first_seed: options.first_seed,
@@ -49,5 +57,20 @@ pub(crate) fn run(options: &Sim) -> ExitCode {
             ..SeedOptions::default()
         },
     };
-    exit_code::exit_code(sim::run(&options, &mut std::io::stdout()).map_err(Into::into))
+    exit_code::exit_code(sim::run(&options, &mut std::io::stdout()).map_err(Into::into).and_then(|verdict| {
+        report.map_or(Ok(()), |(file, seed)| write_report(file, seed, &options.seed))?;
+        Ok(verdict)
+    }))
+}
+
+fn write_report(file: &Path, seed: u64, options: &SeedOptions) -> Result<()> {
+    let report = sim::run_seed(seed, options);
+    let mutant = options.mutant.map(|mutant| format!(" --mutant {mutant}")).unwrap_or_default();
+    let replay = format!("xebec sim --replay {seed} --seconds {}{mutant}", options.fault_duration.as_secs());
+    let mut run = Run::new("sim", "xebec", seed, replay, report.history);
+    if run.verdict() != report.verdict {
+        run.findings.push(Finding::new("the members keep running and converge", "", report.verdict.clone()));
+    }
+    std::fs::write(file, html("Simulation", &report.verdict, &[run]))
+        .with_context(|| format!("failed to write {}", file.display()))
 }

@@ -1,4 +1,4 @@
-//! The exit codes of `xebec check`, `xebec drill` and `xebec sim`.
+//! The exit codes of `xebec check`, `xebec drill`, `xebec jepsen` and `xebec sim`.
 
 use std::io::Write;
 use std::process::ExitCode;

@@ -101,6 +101,9 @@ pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
     for worker in &cluster.workers {
         tear_down(cluster_dir, &cluster, worker).await?;
     }
+    // This fails harmlessly without nft, in which case `xebec drill cut` cannot have added any rules.
+    let _ =
+        drill::local_cluster::LocalCluster::open(cluster_dir.path()).and_then(|cluster| cluster.heal_host());
     let links = Links::open(None)?;
     for (number, worker) in cluster.workers.iter().enumerate() {
         leave_bridge(&links, &cluster.netns(worker), &format!("x{}w{number}", cluster.number)).await?;

@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::split_brain", run: split_brain },
+    Scenario { name: "drills::partition", run: partition },
+    Scenario { name: "drills::jepsen", run: jepsen },
     Scenario { name: "drills::failover", run: failover },
     Scenario { name: "drills::fencing", run: || drill(&["fencing", "--seed", "2", "--runs", &runs(1, 20)]) },
 ];
@@ -20,11 +22,38 @@ fn runs(quick: usize, thorough: usize) -> String {
     rounds(quick, thorough).to_string()
 }
 
-/// Starts at seed 2, which isolates the lease holder twice and so covers more than seed 1 in a short run.
+/// Also checks that the report is written and needs no other file.
 fn split_brain() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("report.html").display().to_string();
+    drill(&["split-brain", "--seeds", &runs(1, 20), "--html", &file])?;
+    let page = fs::read_to_string(&file)?;
+    ensure!(page.contains("lease holder, term") && page.contains("no pod is created twice"), "{page}");
+    ensure!(!page.contains("src=") && !page.contains("<link"), "the report loads another file");
+    Ok(())
+}
+
+/// A transactional workload passes under faults, and the unfenced lock does not.
+fn jepsen() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("history.json").display().to_string();
+    let check = |workload: &str, nemesis: &str, code: i32, expected: &str| {
+        let time = format!("{}s", rounds(2, 30));
+        let args = ["jepsen", "--workload", workload, "--nemesis", nemesis, "--time", &time, "--history", &file];
+        let output = binary::xebec(&[&args[..], &["-o", "json"]].concat())?;
+        ensure!(output.code == code && output.out.contains(expected), "{output:?}");
+        serde_json::from_str::<Value>(&output.out)?;
+        ensure!(binary::xebec(&["check", "lin", &file])?.code == code, "the file has another verdict");
+        anyhow::Ok(())
+    };
+    check("append", "isolate", 0, "the minority acknowledges nothing")?;
+    check("lock", "none", 1, "of the set was lost")
+}
+
+fn partition() -> Result<()> {
     let seconds = runs(10, 20);
     for seed in 2..2 + rounds(1, 20) {
-        drill(&["split-brain", "--seed", &seed.to_string(), "--seconds", &seconds])?;
+        drill(&["partition", "--seed", &seed.to_string(), "--seconds", &seconds])?;
     }
     Ok(())
 }
@@ -66,7 +95,7 @@ fn drill(args: &[&str]) -> Result<()> {
     for line in output
         .out
         .lines()
-        .filter(|line| line.contains("p50") || line.starts_with("verdict") || line.starts_with("fenced"))
+        .filter(|line| line.contains("p50") || line.starts_with("verdict") || line.contains("are fenced"))
     {
         note(line.to_owned());
     }

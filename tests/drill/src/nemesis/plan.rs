@@ -1,0 +1,224 @@
+//! The kinds of fault, and the choice of their victims. This module only decides; [`super`] acts.
+
+use std::str::FromStr;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+
+/// A directed link between two nodes, as a pair of indexes.
+pub type Link = (usize, usize);
+
+/// A kind of fault. [`Nemesis::ALL`] describes each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the table is the documentation")]
+pub enum Nemesis {
+    Kill,
+    Pause,
+    Restart,
+    Isolate,
+    Partition,
+    Majority,
+    OneWay,
+    Ring,
+    Flapping,
+    Delay,
+    Clock,
+    Member,
+    Compact,
+    SlowDisk,
+    FullDisk,
+    DiskError,
+    Corrupt,
+}
+
+impl Nemesis {
+    /// Every nemesis, with its name and what it does.
+    pub const ALL: [(Nemesis, &str, &str); 17] = [
+        (Nemesis::Kill, "kill", "SIGKILL"),
+        (Nemesis::Pause, "pause", "SIGSTOP"),
+        (Nemesis::Restart, "restart", "SIGTERM and restart"),
+        (Nemesis::Isolate, "isolate", "cut off"),
+        (Nemesis::Partition, "partition", "partition"),
+        (Nemesis::Majority, "majority", "split off a minority"),
+        (Nemesis::OneWay, "one-way", "one-way partition"),
+        (Nemesis::Ring, "ring", "ring partition"),
+        (Nemesis::Flapping, "flapping", "flapping links"),
+        (Nemesis::Delay, "delay", "75 ms peer delay"),
+        (Nemesis::Clock, "clock", "strobe the wall clock"),
+        (Nemesis::Member, "member", "wipe and replace"),
+        (Nemesis::Compact, "compact", "compact every 200 ms"),
+        (Nemesis::SlowDisk, "slow-disk", "200 ms fsync"),
+        (Nemesis::FullDisk, "full-disk", "ENOSPC"),
+        (Nemesis::DiskError, "disk-error", "EIO"),
+        (Nemesis::Corrupt, "corrupt", "flip a WAL bit and kill"),
+    ];
+
+    fn entry(self) -> (Nemesis, &'static str, &'static str) {
+        Nemesis::ALL[self as usize]
+    }
+
+    /// Returns the name on the command line.
+    pub fn name(self) -> &'static str {
+        self.entry().1
+    }
+}
+
+impl FromStr for Nemesis {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Nemesis, String> {
+        let found = Nemesis::ALL.iter().find(|entry| entry.1 == name).map(|entry| entry.0);
+        found.ok_or_else(|| {
+            format!("unknown nemesis {name}; choose from {}", Nemesis::ALL.map(|entry| entry.1).join(", "))
+        })
+    }
+}
+
+/// The shapes of a partition.
+#[derive(Clone, Copy, Debug)]
+enum Shape {
+    Isolate(usize),
+    /// The member receives nothing.
+    Deaf(usize),
+    /// The member's messages are lost.
+    Mute(usize),
+    OneLink(usize, usize),
+    OneWay(usize, usize),
+    Everything,
+}
+
+impl Shape {
+    fn links(self, members: usize) -> Vec<Link> {
+        links_where(members, |from, to| match self {
+            Shape::Isolate(member) => from == member || to == member,
+            Shape::Deaf(member) => to == member,
+            Shape::Mute(member) => from == member,
+            Shape::OneLink(a, b) => (from, to) == (a, b) || (from, to) == (b, a),
+            Shape::OneWay(a, b) => (from, to) == (a, b),
+            Shape::Everything => true,
+        })
+    }
+
+    fn describe(self, name: impl Fn(usize) -> String) -> (Vec<usize>, String) {
+        match self {
+            Shape::Isolate(member) => (vec![member], format!("cut off {}", name(member))),
+            Shape::Deaf(member) => (vec![member], format!("drop all traffic to {}", name(member))),
+            Shape::Mute(member) => (vec![member], format!("drop all traffic from {}", name(member))),
+            Shape::OneLink(a, b) => (vec![a, b], format!("cut the link between {} and {}", name(a), name(b))),
+            Shape::OneWay(a, b) => (vec![a, b], format!("drop traffic from {} to {}", name(a), name(b))),
+            Shape::Everything => (Vec::new(), "cut every link".to_owned()),
+        }
+    }
+}
+
+fn links_where(nodes: usize, is_cut: impl Fn(usize, usize) -> bool) -> Vec<Link> {
+    let all = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
+    all.filter(|(from, to)| from != to && is_cut(*from, *to)).collect()
+}
+
+/// Returns the links that separate `side` from the other nodes.
+pub fn separate(nodes: usize, side: &[usize]) -> Vec<Link> {
+    links_where(nodes, |from, to| side.contains(&from) != side.contains(&to))
+}
+
+/// Returns `member` and the members that it can exchange messages with.
+fn neighbors(members: usize, links: &[Link], member: usize) -> impl Iterator<Item = usize> {
+    (0..members).filter(move |other| !links.contains(&(member, *other)) && !links.contains(&(*other, member)))
+}
+
+/// Returns the members that cannot reach a member that has a quorum.
+pub(crate) fn minorities(members: usize, links: &[Link]) -> Vec<usize> {
+    let has_quorum = |member: usize| neighbors(members, links, member).count() > members / 2;
+    (0..members).filter(|member| !neighbors(members, links, *member).any(has_quorum)).collect()
+}
+
+/// One fault to inject.
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    pub(crate) nemesis: Nemesis,
+    pub(crate) victims: Vec<usize>,
+    /// The links to block.
+    pub(crate) links: Vec<Link>,
+    pub(crate) description: String,
+}
+
+impl Plan {
+    /// Plans a fault that hits `victim`, or a group around it.
+    pub(crate) fn new(nemesis: Nemesis, names: &[String], victim: usize, random: &mut StdRng) -> Plan {
+        let (members, name) = (names.len(), |member: usize| names[member].clone());
+        // All members in a random order that starts with the victim.
+        let mut order: Vec<usize> = (0..members).map(|offset| (victim + offset) % members).collect();
+        order[1..].shuffle(random);
+        let other = order[1 % members];
+        let shapes = [
+            Shape::Deaf(victim),
+            Shape::Mute(victim),
+            Shape::OneWay(victim, other),
+            Shape::OneWay(other, victim),
+            Shape::Isolate(victim),
+            Shape::OneLink(victim, other),
+            Shape::Everything,
+        ];
+        let shaped = |shape: Shape| {
+            let (victims, description) = shape.describe(name);
+            let victims = if victims.is_empty() { order.clone() } else { victims };
+            Plan { nemesis, victims, links: shape.links(members), description }
+        };
+        let (victims, links) = match nemesis {
+            Nemesis::Isolate => return shaped(Shape::Isolate(victim)),
+            Nemesis::OneWay => return shaped(shapes[random.random_range(0..4)]),
+            Nemesis::Partition => return shaped(shapes[random.random_range(0..shapes.len())]),
+            // A ring of three is fully connected, so one link is cut, which leaves two overlapping majorities.
+            Nemesis::Ring if members <= 3 => return shaped(Shape::OneLink(victim, other)),
+            Nemesis::Ring => {
+                let position = |member| order.iter().position(|each| *each == member).unwrap_or(0);
+                let is_far = |a, b| ![1, members - 1].contains(&position(a).abs_diff(position(b)));
+                (order.clone(), links_where(members, is_far))
+            }
+            Nemesis::Majority => (order[..members / 2].to_vec(), separate(members, &order[..members / 2])),
+            Nemesis::Flapping => (vec![victim], Shape::Isolate(victim).links(members)),
+            Nemesis::Delay | Nemesis::Compact => ((0..members).collect(), Vec::new()),
+            _ => (vec![victim], Vec::new()),
+        };
+        let listed: Vec<String> = victims.iter().copied().map(name).collect();
+        Plan { nemesis, victims, links, description: format!("{}: {}", nemesis.entry().2, listed.join(", ")) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+
+    #[test]
+    fn isolated_masters_are_the_minority() {
+        let check = |shape: Shape, expected: &[usize]| {
+            assert_eq!(minorities(3, &shape.links(3)), expected, "{shape:?}")
+        };
+        check(Shape::Isolate(0), &[0]);
+        check(Shape::Deaf(0), &[0]);
+        check(Shape::Mute(0), &[0]);
+        check(Shape::OneLink(0, 1), &[]);
+        check(Shape::OneWay(0, 1), &[]);
+        check(Shape::Everything, &[0, 1, 2]);
+    }
+
+    #[test]
+    fn five_members_split_and_form_a_ring() {
+        let names = ["a", "b", "c", "d", "e"].map(str::to_owned);
+        let plan = |nemesis| Plan::new(nemesis, &names, 2, &mut StdRng::seed_from_u64(1));
+        let minority = minorities(5, &plan(Nemesis::Majority).links);
+        assert!(minority.len() == 2 && minority.contains(&2), "{minority:?}");
+        let ring = plan(Nemesis::Ring).links;
+        assert!((0..5).all(|member| neighbors(5, &ring, member).count() == 3), "{ring:?}");
+    }
+
+    #[test]
+    fn names_round_trip() {
+        for (nemesis, ..) in Nemesis::ALL {
+            assert_eq!(nemesis.name().parse(), Ok(nemesis));
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The restore drill: a backup taken under load holds one consistent state, and restoring it ends old watches.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use checker::Verdict;
+use http::Method;
+
+use crate::api::{Api, CONFIG_MAPS};
+use crate::harness::{Harness, Recording};
+use crate::record;
+use crate::recorder::wait_until;
+use crate::traffic::PREFIX;
+
+const WAIT: Duration = Duration::from_secs(30);
+
+pub(crate) async fn run(harness: &Harness<'_>, recording: Recording) -> Result<()> {
+    let Harness { cluster, recorder, .. } = *harness;
+    let temporary = cluster.temporary.as_ref().context("the restore drill needs a temporary cluster")?;
+    let file = temporary.parent.path().join("backup").display().to_string();
+    let write_more = async || {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let now = recorder.now();
+        wait_until(WAIT, async || recorder.progress(0).acknowledged_write > now).await
+    };
+    harness.phase("Take a backup under load").await;
+    write_more().await;
+    let before = record::now(&cluster.apis[0]).await?;
+    temporary.xebec(&["snapshot", "save", &file]).await?;
+    let after = record::now(&cluster.apis[0]).await?;
+    recorder.note(format!("backup taken between resourceVersions {before} and {after}"));
+    write_more().await;
+    let changes = harness.finish(recording, Vec::new()).await?;
+    let last = record::now(&cluster.apis[0]).await?;
+
+    harness.phase("Stop the cluster and restore the backup").await;
+    for args in [&["down"][..], &["snapshot", "restore", &file], &["up", "--detach"]] {
+        temporary.xebec(args).await?;
+    }
+    // The states that the cluster passed through while the backup was taken.
+    let (mut state, mut candidates) = (BTreeMap::new(), vec![BTreeMap::new()]);
+    for change in changes.iter().filter(|change| change.object.resource_version <= after) {
+        state.insert(change.key.as_str(), change.object.value.as_str());
+        if change.object.resource_version <= before {
+            candidates.clear();
+        }
+        candidates.push(state.clone());
+    }
+    let (mut consistent, mut expired) = (Verdict::Pass, Verdict::Pass);
+    for master in 0..cluster.apis.len() {
+        let api = Api::connect(&cluster.local.url(master)?, &cluster.local.tls()?).await?;
+        let list = api.get(CONFIG_MAPS).await?;
+        let items = list["items"].as_array().into_iter().flatten();
+        let items = items
+            .filter_map(|item| Some((item["metadata"]["name"].as_str()?, item["data"]["value"].as_str()?)));
+        let restored: BTreeMap<&str, &str> = items.filter(|(name, _)| name.starts_with(PREFIX)).collect();
+        if !candidates.contains(&restored) {
+            let what =
+                format!("{} restored a state that did not exist during the backup", recorder.name(master));
+            consistent = Verdict::violation(what, format!("{restored:?}"));
+        }
+        let path = format!("{CONFIG_MAPS}?watch=true&resourceVersion={last}&timeoutSeconds=5");
+        let (status, body) =
+            api.request(Method::GET, &path, None, WAIT).await.context("a watch did not close")?;
+        if status != 410 && !body.contains("\"code\":410") {
+            expired = Verdict::violation(
+                "a watch from before the restore was not told to relist",
+                format!("{status} {body}"),
+            );
+        }
+    }
+    let masters = format!("{} masters", cluster.apis.len());
+    recorder.finding("the restored state existed during the backup", masters.clone(), consistent);
+    recorder.finding("old watches get 410 Gone", masters, expired);
+    Ok(())
+}
