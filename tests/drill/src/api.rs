@@ -67,6 +67,18 @@ impl Api {
         tokio::time::timeout(wait, response).await.ok()?
     }
 
+    /// Repeats an idempotent write until it has taken effect. Like [`Api::get_text`], it is for set-up only.
+    pub(crate) async fn write(&self, method: Method, path: &str, body: &Value) -> Result<()> {
+        let started = std::time::Instant::now();
+        loop {
+            match self.request(method.clone(), path, Some(body), Duration::from_secs(5)).await {
+                Some((200 | 201 | 409, _)) => return Ok(()),
+                other if started.elapsed() > GET_WAIT => bail!("{method} {path} failed: {other:?}"),
+                _ => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    }
+
     /// Passes each event of a watch to `each` until the stream ends or fails.
     pub(crate) async fn stream(&self, path: &str, mut each: impl FnMut(Value)) -> Option<()> {
         let request = Request::get(path).body(Body::empty()).ok()?;

@@ -64,7 +64,7 @@ struct Totals {
 pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
     let mut random = StdRng::from_rng(&mut harness.random);
     let controller = harness.cluster.controller_tls()?;
-    create(&harness.cluster.apis[0], NAME).await?;
+    create(&harness.cluster.apis[0], DEPLOYMENTS, "Deployment", NAME).await?;
     let mut totals = Totals::default();
     let mut verdict = Verdict::Pass;
     let runs = harness.options.runs;
@@ -144,6 +144,8 @@ async fn pause_and_resume(
 
     let before = Writes::of(&harness.cluster.apis[paused]).await?;
     let stalled = StalledControllers::pause(harness.cluster.pid(paused)?).await?;
+    // Late updates fail with 409 before they reach the fence. Pods with generated names conflict with nothing.
+    create(&harness.cluster.apis[paused], REPLICA_SETS, "ReplicaSet", &format!("late-{run}")).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     let plan = Plan::new(Nemesis::Pause, &harness.cluster.names(), paused, random);
     let fault = Active::begin(harness.cluster, harness.recorder, plan, random).await?;
@@ -210,12 +212,12 @@ async fn pause_and_resume(
     Ok(Verdict::Pass)
 }
 
-/// Creates a Deployment whose pods are never scheduled.
-async fn create(api: &Api, name: &str) -> Result<()> {
+/// Creates a Deployment or ReplicaSet whose pods are never scheduled.
+async fn create(api: &Api, path: &str, kind: &str, name: &str) -> Result<()> {
     let labels = json!({"app": name});
     let body = json!({
         "apiVersion": "apps/v1",
-        "kind": "Deployment",
+        "kind": kind,
         "metadata": {"name": name},
         "spec": {
             "replicas": 2,
@@ -226,10 +228,7 @@ async fn create(api: &Api, name: &str) -> Result<()> {
             },
         },
     });
-    let response = api.request(Method::POST, DEPLOYMENTS, Some(&body), REQUEST_TIMEOUT).await;
-    let (status, text) = response.context("timed out creating the Deployment")?;
-    ensure!(status == 201, "failed to create the Deployment: {status} {text}");
-    Ok(())
+    api.write(Method::POST, path, &body).await
 }
 
 /// Continuously scales the Deployment to keep the controllers busy.

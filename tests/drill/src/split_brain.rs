@@ -36,7 +36,7 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
     harness.phase(format!("Deploy {REPLICAS} pods on both workers while clients use every master")).await;
     let since = record::now(api).await?;
     let watches = [REPLICA_SETS, PODS].map(|path| Watch::start(api.clone(), path, since));
-    write(api, Method::POST, DEPLOYMENTS, &deployment()).await?;
+    api.write(Method::POST, DEPLOYMENTS, &deployment()).await?;
     await_rollout(api, recorder).await?;
 
     let (end, mut rounds, mut rejected) = (tokio::time::Instant::now() + options.duration, 0, 0);
@@ -92,7 +92,7 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     let before = Writes::of(&apis[old]).await?;
     let stalled = StalledControllers::pause(cluster.pid(old)?).await?;
     let patch = json!({"spec": {"template": {"metadata": {"labels": {"round": round.to_string()}}}}});
-    write(&apis[old], Method::PATCH, &format!("{DEPLOYMENTS}/{NAME}"), &patch).await?;
+    apis[old].write(Method::PATCH, &format!("{DEPLOYMENTS}/{NAME}"), &patch).await?;
     recorder.note(format!(
         "rollout started; {old_name} holds the lease in term {} and runs the controllers",
         lease.term
@@ -198,17 +198,6 @@ fn deployment() -> Value {
             },
         },
     })
-}
-
-/// Sends an idempotent write until it succeeds.
-async fn write(api: &Api, method: Method, path: &str, body: &Value) -> Result<()> {
-    let mut last = None;
-    let is_done = wait_until(WAIT, async || {
-        last = api.request(method.clone(), path, Some(body), Duration::from_secs(5)).await;
-        matches!(last, Some((200 | 201 | 409, _)))
-    });
-    ensure!(is_done.await, "{method} {path} failed: {last:?}");
-    Ok(())
 }
 
 async fn await_rollout(api: &Api, recorder: &Recorder) -> Result<()> {

@@ -44,7 +44,8 @@ pub fn html(title: &str, verdict: &Verdict, runs: &[Run]) -> String {
 }
 
 fn section(run: &Run) -> String {
-    let labels = ["operations", "faults", "of the time writable", "longest write outage", "longest recovery"];
+    let labels =
+        ["operations", "faults injected", "of the time writable", "longest write outage", "longest recovery"];
     let figure = |(value, label)| format!("<div><b>{value}</b>{label}</div>");
     let figures: String = run.row().into_iter().skip(4).zip(labels).map(figure).collect();
     let mut out =

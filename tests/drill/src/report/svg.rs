@@ -85,7 +85,9 @@ pub(super) fn timeline(history: &History, highlights: &[Highlight]) -> String {
     let mut canvas = Canvas::new(from, until);
     let mut buckets: Vec<Vec<&Operation>> = vec![Vec::new(); BUCKETS];
     for request in requests {
-        buckets[((canvas.fraction(request.called) * BUCKETS as f64) as usize).min(BUCKETS - 1)].push(request);
+        // A request that is sent during a partition and acknowledged after healing belongs to the time after.
+        let at = request.returned.unwrap_or(request.called);
+        buckets[((canvas.fraction(at) * BUCKETS as f64) as usize).min(BUCKETS - 1)].push(request);
     }
     let pitch = (WIDTH - LEFT) / BUCKETS as f64;
     let column = |bucket: usize| (LEFT + bucket as f64 * pitch, pitch - 1.0);
