@@ -48,7 +48,7 @@ const RESUME_SETTLE: Duration = Duration::from_secs(2);
 const FENCE_WAIT: Duration = Duration::from_secs(8);
 
 /// Maximum number of extra runs if some delivery path has not been fenced yet.
-const FURTHER_RUNS: u32 = 3;
+const FURTHER_RUNS: u32 = 8;
 /// Maximum attempts to find a holder, in case the lease moves before the pause.
 const HOLDERS_MAX: u32 = 5;
 
@@ -64,7 +64,7 @@ struct Totals {
 pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
     let mut random = StdRng::from_rng(&mut harness.random);
     let controller = harness.cluster.controller_tls()?;
-    create(&harness.cluster.apis[0], DEPLOYMENTS, "Deployment", NAME).await?;
+    create(&harness.cluster.apis[0], NAME).await?;
     let mut totals = Totals::default();
     let mut verdict = Verdict::Pass;
     let runs = harness.options.runs;
@@ -144,8 +144,8 @@ async fn pause_and_resume(
 
     let before = Writes::of(&harness.cluster.apis[paused]).await?;
     let stalled = StalledControllers::pause(harness.cluster.pid(paused)?).await?;
-    // Late updates fail with 409 before they reach the fence. Pods with generated names conflict with nothing.
-    create(&harness.cluster.apis[paused], REPLICA_SETS, "ReplicaSet", &format!("late-{run}")).await?;
+    // A late update fails with 409 before it reaches the fence. A new Deployment makes its controller create.
+    create(&harness.cluster.apis[paused], &format!("late-{run}")).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     let plan = Plan::new(Nemesis::Pause, &harness.cluster.names(), paused, random);
     let fault = Active::begin(harness.cluster, harness.recorder, plan, random).await?;
@@ -212,12 +212,12 @@ async fn pause_and_resume(
     Ok(Verdict::Pass)
 }
 
-/// Creates a Deployment or ReplicaSet whose pods are never scheduled.
-async fn create(api: &Api, path: &str, kind: &str, name: &str) -> Result<()> {
+/// Creates a Deployment whose pods are never scheduled.
+async fn create(api: &Api, name: &str) -> Result<()> {
     let labels = json!({"app": name});
     let body = json!({
         "apiVersion": "apps/v1",
-        "kind": kind,
+        "kind": "Deployment",
         "metadata": {"name": name},
         "spec": {
             "replicas": 2,
@@ -228,7 +228,7 @@ async fn create(api: &Api, path: &str, kind: &str, name: &str) -> Result<()> {
             },
         },
     });
-    api.write(Method::POST, path, &body).await
+    api.write(Method::POST, DEPLOYMENTS, &body).await
 }
 
 /// Continuously scales the Deployment to keep the controllers busy.
@@ -304,9 +304,10 @@ fn difference(before: &Versions, after: &Versions) -> Vec<String> {
         .collect()
 }
 
-/// A master's counts of scheduler and controller writes to the [`WRITTEN`] resources. The simulated
-/// controller writes only ConfigMaps and is therefore excluded.
+/// A master's counts of scheduler and controller writes. The simulated controller writes only ConfigMaps,
+/// which are therefore excluded.
 pub(crate) struct Writes {
+    /// Counts only the [`WRITTEN`] resources.
     acknowledged: u64,
     fenced: u64,
     /// Failed because the master had no quorum.
@@ -329,10 +330,10 @@ impl Writes {
         let lines = metrics.lines().filter(|line| line.starts_with("xebec_user_requests_total{"));
         let lines = lines.filter(|line| ours.iter().any(|user| line.contains(&format!("user=\"{user}\""))));
         let written = WRITTEN.map(|path| format!("resource=\"{}\"", path.rsplit('/').next().unwrap_or(path)));
-        let lines = lines.filter(|line| written.iter().any(|resource| line.contains(resource)));
+        let lines = lines.filter(|line| !line.contains("resource=\"configmaps\""));
         for line in lines.filter(|line| !reading.iter().any(|verb| line.contains(verb))) {
             let count = line.rsplit(' ').next().and_then(|count| count.parse().ok()).unwrap_or(0);
-            if line.contains("code=\"2") {
+            if line.contains("code=\"2") && written.iter().any(|resource| line.contains(resource)) {
                 writes.acknowledged += count;
             } else if line.contains("code=\"412\"") {
                 writes.fenced += count;

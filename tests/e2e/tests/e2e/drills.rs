@@ -39,7 +39,8 @@ fn jepsen() -> Result<()> {
     let file = dir.path().join("history.json").display().to_string();
     let check = |workload: &str, nemesis: &str, code: i32, expected: &str| {
         let time = format!("{}s", rounds(2, 30));
-        let args = ["jepsen", "--workload", workload, "--nemesis", nemesis, "--time", &time, "--history", &file];
+        let args =
+            ["jepsen", "--workload", workload, "--nemesis", nemesis, "--time", &time, "--history", &file];
         let output = binary::xebec(&[&args[..], &["-o", "json"]].concat())?;
         ensure!(output.code == code && output.out.contains(expected), "{output:?}");
         serde_json::from_str::<Value>(&output.out)?;
