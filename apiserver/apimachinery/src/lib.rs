@@ -16,6 +16,7 @@ pub mod decode;
 pub mod field_error;
 pub mod gvk;
 pub mod int_or_string;
+pub mod json_path;
 pub mod names;
 pub mod object;
 pub mod patch;
@@ -25,6 +26,7 @@ pub mod selector;
 pub mod status;
 pub mod time;
 pub mod weight;
+pub mod yaml;
 
 pub use resources::quantity;
 

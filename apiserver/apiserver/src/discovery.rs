@@ -20,7 +20,7 @@ use crate::response;
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// Non-resource paths listed at `/`.
-const NON_RESOURCE_PATHS: [&str; 11] = [
+const NON_RESOURCE_PATHS: [&str; 12] = [
     "/.well-known/openid-configuration",
     "/healthz",
     "/livez",
@@ -30,6 +30,7 @@ const NON_RESOURCE_PATHS: [&str; 11] = [
     "/openid/v1/jwks",
     "/readyz",
     "/version",
+    "/xebec/v1/changes",
     "/xebec/v1/leader",
     "/xebec/v1/status",
 ];

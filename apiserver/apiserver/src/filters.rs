@@ -24,6 +24,7 @@ use tower::ServiceExt;
 use self::authentication::Peer;
 use crate::audit::AuditContext;
 use crate::backends::Backends;
+use crate::change_feed;
 use crate::custom_resources;
 use crate::extension::Extension;
 use crate::flow_control::{Account, tenant_of};
@@ -227,7 +228,11 @@ impl FilterChain {
         }
         let caught_up =
             custom_resources::catch_up(&self.server.custom_resources, &self.server.quorum, &mut call).await;
+        if call.info.path == change_feed::PATH {
+            return Box::pin(change_feed::serve(&self.server, &call)).await;
+        }
         if call.info.is_resource {
+            self.server.node_activity.record(&call.user);
             let handler = |request| self.backends.serve(&self.server, &call, request);
             return match cost::charged(&self.server, &call, request, handler).await {
                 // A client that took a stale 404 for the truth might delete the object's dependents.

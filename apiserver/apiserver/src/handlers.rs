@@ -6,7 +6,7 @@ pub(crate) mod create;
 pub(crate) mod decode;
 pub(crate) mod delete;
 pub(crate) mod get;
-mod history;
+pub(crate) mod history;
 pub(crate) mod patch;
 pub(crate) mod scale;
 pub(crate) mod scope;

@@ -8,4 +8,3 @@ pub(crate) mod info;
 pub(crate) mod methods;
 pub(crate) mod negotiate;
 pub(crate) mod query;
-mod yaml;

@@ -155,6 +155,7 @@ impl ApiServer {
             quorum: QuorumMonitor::default(),
             readiness: Readiness::new(config.store.clone()),
             nodes: config.nodes,
+            node_activity: crate::node_activity::NodeActivity::default(),
             audit: config.audit,
             tasks: tasks.clone(),
             encodings: Arc::default(),

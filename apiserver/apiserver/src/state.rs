@@ -19,6 +19,7 @@ use crate::health::Readiness;
 use crate::keyed_mutex::KeyedMutex;
 use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
+use crate::node_activity::NodeActivity;
 use crate::node_proxy::NodeDialer;
 use crate::quorum::QuorumMonitor;
 use crate::response::encoding_cache::EncodingCaches;
@@ -44,6 +45,7 @@ pub(crate) struct ServerState {
     pub(crate) quorum: QuorumMonitor,
     pub(crate) flow_control: FlowControl,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
+    pub(crate) node_activity: NodeActivity,
     pub(crate) audit: Option<Arc<dyn AuditSink>>,
     pub(crate) tasks: Tasks,
     /// Per-namespace locks that serialize quota charging.

@@ -7,7 +7,6 @@
 
 pub(crate) mod coercion;
 mod formats;
-pub(crate) mod json_path;
 mod merge_schema;
 pub(crate) mod pattern;
 pub(crate) mod rules;
@@ -18,11 +17,11 @@ use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
+use apimachinery::json_path::JsonPath;
 use apimachinery::schema::{DecodeIssue, Schema};
 use apimachinery::{FieldError, FieldErrors, GroupResource, GroupVersionKind, Path, object, time};
 use serde_json::{Value, json};
 
-use self::json_path::JsonPath;
 use self::pattern::Patterns;
 use self::rules::Rules;
 use self::structural::Structural;

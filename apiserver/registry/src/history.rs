@@ -52,9 +52,7 @@ impl Registry {
         self.barrier(ReadAt::Newest).await?;
         let revision = match as_of {
             AsOf::Revision(revision) => revision,
-            AsOf::Time(time) => {
-                self.store.revision_at(SystemTime::from(time)).await.map_err(|error| time_error(&error))?
-            }
+            AsOf::Time(time) => self.revision_at(time).await?,
         };
         let key = Bytes::from(key_of(kind, namespace_of(kind, namespace), name));
         let range = Range { revision: Some(revision), limit: 1, ..Range::now(KeyRange::key(key)) };
@@ -96,6 +94,35 @@ impl Registry {
         Ok(history)
     }
 
+    /// Returns the last revision written at or before `time`. Fails with 410 if the history begins later.
+    pub(crate) async fn revision_at(&self, time: Timestamp) -> Result<Revision, ApiError> {
+        let (oldest, error) = match self.store.revision_at(SystemTime::from(time)).await {
+            Ok(revision) if revision > Revision::EMPTY => return Ok(revision),
+            Ok(revision) => (revision, None),
+            Err(error @ TimeError::TooOld { oldest, .. }) => (oldest, Some(error)),
+            Err(error @ TimeError::Stopped(_)) => {
+                return Err(ApiError::service_unavailable(error.to_string()));
+            }
+        };
+        // This namespace is created with the cluster and cannot be deleted.
+        let system = self.read_local(&keys::namespace_key("kube-system"))?;
+        let system = system.and_then(|kv| StoredObject::from_kv(&kv).to_untyped_value().ok());
+        let created: Option<Timestamp> =
+            system.and_then(|system| system["metadata"]["creationTimestamp"].as_str()?.parse().ok());
+        let is_younger = oldest <= Revision::EMPTY || created.is_some_and(|created| time < created);
+        Err(ApiError::expired(match error.filter(|_| !is_younger) {
+            Some(compacted) => compacted.to_string(),
+            None => {
+                let created = created.map(|created| format!("it was created at {created}, and "));
+                format!(
+                    "the cluster is younger than the requested time {time:.0}: {}the oldest available revision is \
+                     {oldest}",
+                    created.unwrap_or_default()
+                )
+            }
+        }))
+    }
+
     /// Fails with 410 if `revision` predates the deletion of an earlier namespace named `namespace`. A list or
     /// watch from there would show that namespace's objects; the error makes the client list again.
     pub(crate) fn check_same_namespace(&self, namespace: &str, revision: Revision) -> Result<(), ApiError> {
@@ -113,7 +140,7 @@ impl Registry {
     /// Returns the revision that created the latest namespace named `namespace`, even if it has since been
     /// deleted, or 0 if the history has none. Call it after the read that it limits, so that a concurrent
     /// re-creation hides more and not less.
-    async fn namespace_created(&self, namespace: &str) -> Result<Revision, ApiError> {
+    pub(crate) async fn namespace_created(&self, namespace: &str) -> Result<Revision, ApiError> {
         let key = Bytes::from(keys::namespace_key(namespace));
         let Some(last) = self.key_history(&key, 1)?.versions.pop() else { return Ok(Revision(0)) };
         let revision = (last.kind == EventKind::Delete).then(|| Revision(last.revision.0.saturating_sub(1)));
@@ -125,14 +152,7 @@ impl Registry {
         }
     }
 
-    fn key_history(&self, key: &Bytes, limit: usize) -> Result<KeyHistory, ApiError> {
+    pub(crate) fn key_history(&self, key: &Bytes, limit: usize) -> Result<KeyHistory, ApiError> {
         self.store.key_history(key, limit).map_err(|error| store_errors::read_error(&error))
-    }
-}
-
-fn time_error(error: &TimeError) -> ApiError {
-    match error {
-        TimeError::TooOld { .. } => ApiError::expired(error.to_string()),
-        TimeError::Stopped(_) => ApiError::service_unavailable(error.to_string()),
     }
 }

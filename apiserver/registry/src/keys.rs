@@ -51,6 +51,12 @@ pub fn collection_range(resource: &GroupResource, namespace: &str) -> KeyRange {
     KeyRange::prefix(collection_prefix(resource, namespace))
 }
 
+/// Returns the resource that an object's key belongs to.
+pub(crate) fn resource_of(key: &[u8]) -> Option<GroupResource> {
+    let (group, rest) = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?.split_once('/')?;
+    Some(GroupResource::new(if group == CORE { "" } else { group }, rest.split_once('/')?.0))
+}
+
 /// Splits `key` into namespace and name, or returns `None` if it belongs to another resource. The namespace
 /// is empty for cluster-scoped resources.
 pub fn parse_object_key<'a>(resource: &GroupResource, key: &'a [u8]) -> Option<(&'a str, &'a str)> {

@@ -23,6 +23,7 @@
 
 pub mod admission;
 pub mod bootstrap;
+pub mod changes;
 pub mod codec;
 mod continue_token;
 mod convert;

@@ -12,7 +12,7 @@ use crate::response::encode::Encoder;
 use crate::response::{self, HandlerResult};
 
 /// The verb that grants access to earlier versions and to their authors.
-const VERB: &str = "history";
+pub(crate) const VERB: &str = "history";
 /// Default number of changes in a history response.
 const CHANGES_DEFAULT: u64 = 500;
 /// Maximum number of changes in a history response.
@@ -72,7 +72,8 @@ fn to_value(resource: &ResourceRequest<'_>, history: &KeyHistory) -> Value {
     })
 }
 
-fn change(version: &KeyVersion) -> Value {
+/// Describes the revision, time and author of a change.
+pub(crate) fn change(version: &KeyVersion) -> Value {
     let deleted = version.kind == EventKind::Delete;
     let mut change = Map::new();
     change.insert("revision".into(), version.revision.to_string().into());

@@ -9,7 +9,6 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde_json::Value;
 
 use crate::request::negotiate::{self, BodyEncoding, Encoding};
-use crate::request::yaml;
 
 /// Maximum size of a request body, the same as upstream's.
 pub(crate) const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
@@ -62,7 +61,7 @@ pub(crate) fn parse_value(body: &[u8], encoding: Encoding) -> Result<Value, ApiE
         Encoding::Json => decode::from_slice(body)
             .map(|(value, _)| value)
             .map_err(|error| ApiError::bad_request(format!("the request body is not valid JSON: {error}"))),
-        Encoding::Yaml => yaml::parse(body)
+        Encoding::Yaml => apimachinery::yaml::parse(body)
             .map_err(|error| ApiError::bad_request(format!("the request body is not valid YAML: {error}"))),
     }
 }

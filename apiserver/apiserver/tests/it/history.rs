@@ -173,6 +173,63 @@ async fn reads_do_not_reach_an_earlier_namespace_of_the_same_name() {
     api.get(&format!("{CONFIG_MAPS}?continue={token}")).await.expect(410);
     let mut watch = api.watch(&format!("{CONFIG_MAPS}?watch=true&resourceVersion={created}")).await;
     assert_eq!(watch.next().await.expect("an event")["object"]["code"], 410);
+    let feed = api.get("/xebec/v1/changes?namespace=one&since=1").await.expect(200);
+    assert_eq!(feed_lines(&feed), ["ADDED one/a admin"]);
     // Controllers that watch all namespaces must not miss events.
     api.get(&format!("/api/v1/configmaps?{exact}")).await.expect(200);
+}
+
+#[tokio::test]
+async fn a_time_before_the_cluster_existed_is_not_reported_as_compacted() {
+    let (api, _) = with_history().await;
+    let gone = api.get(&format!("{OBJECT}?asOf=2020-01-02T03:04:05Z")).await.expect(410);
+    let message = gone["message"].as_str().expect("a message");
+    assert!(message.contains("the cluster is younger") && !message.contains("compacted"), "{message}");
+}
+
+/// Summarizes the ConfigMap entries of a change feed.
+fn feed_lines(feed: &Value) -> Vec<String> {
+    let changes = feed["changes"].as_array().expect("changes").iter();
+    let line = |c: &Value| format!("{} {}/{} {}", c["type"], c["namespace"], c["name"], c["user"]);
+    changes.filter(|change| change["kind"] == "ConfigMap").map(|c| line(c).replace('"', "")).collect()
+}
+
+#[tokio::test]
+async fn change_feed_lists_authors_and_fields_and_survives_compaction() {
+    let (api, [created, changed]) = with_history().await;
+    let feed = api.get("/xebec/v1/changes?namespace=one&since=2020-01-02T03:04:05Z").await.expect(200);
+    assert_eq!(feed_lines(&feed), ["ADDED one/a admin", "MODIFIED one/a admin", "DELETED one/a admin"]);
+    assert!(feed["truncated"].as_str().is_some_and(|reason| reason.contains("younger")), "{feed}");
+    let feed = api.get(&format!("/xebec/v1/changes?namespace=one&since={created}")).await.expect(200);
+    // Values appear only for spec, status and metadata.
+    assert_eq!((&feed["changes"][0]["fields"], &feed["more"]), (&json!(["data.k"]), &json!(false)));
+
+    let compact = Command::Compact { revision: Revision(changed.parse().expect("a number")) };
+    let timeout = std::time::Duration::from_secs(5);
+    api.store.propose(compact, WriteContext::default(), timeout).await.expect("compacted");
+    let feed = api.get("/xebec/v1/changes?namespace=one&since=1").await.expect(200);
+    assert_eq!(feed_lines(&feed), ["DELETED one/a admin"]);
+    assert!(feed["truncated"].is_string() && feed["since"] == json!(changed), "{feed}");
+}
+
+#[tokio::test]
+async fn change_feed_shows_only_what_the_user_may_list_with_history() {
+    let (api, _) = with_history().await;
+    api.post("/api/v1/namespaces/default/configmaps", &json!({"metadata": {"name": "b"}})).await.expect(201);
+    for (role, expected) in [("edit", 0), ("admin", 3)] {
+        let binding = json!({
+            "metadata": {"name": role},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+            "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": role}],
+        });
+        let bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/one/rolebindings";
+        api.post(bindings, &binding).await.expect(201);
+        let user = api.user(role);
+        let listed = async || send_as(&user, Method::GET, CONFIG_MAPS, &[], "").await.code == 200;
+        eventually("the role to take effect", listed).await;
+        let feed = send_as(&user, Method::GET, "/xebec/v1/changes?since=1", &[], "").await.expect(200);
+        assert_eq!(feed_lines(&feed).len(), expected, "{role}: {feed}");
+        let mut changes = feed["changes"].as_array().expect("changes").iter();
+        assert!(changes.all(|change| change["namespace"] == "one"), "{role}: {feed}");
+    }
 }

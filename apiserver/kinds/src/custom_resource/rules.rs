@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use apimachinery::field_error::{FieldErrorKind, LazyPath};
+use apimachinery::json_path::JsonPath;
 use apimachinery::{FieldError, FieldErrors, Path};
 use cel::{Bindings, Budget, Decl, Env, EvalError, Program, Type};
 use serde_json::Value;
 
-use super::json_path::JsonPath;
 use super::structural::Structural;
 use super::validation::shown;
 use crate::field_ref::FieldRef;

@@ -233,6 +233,8 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "create,get,list,patch,update,watch | coordination.k8s.io | leases",
         ],
     ),
+    // The feed shows each user only the resources on which they have `list` and `history`.
+    ("xebec:change-feed", &["get | /xebec/v1/changes"]),
     // Reading history also requires `get`, so this role covers only objects that its subject can read.
     ("xebec:history-viewer", &["history | * | *"]),
     ("xebec:join", &["post | /xebec/v1/join"]),
@@ -307,6 +309,7 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
     ),
     // Xebec's own bindings: bootstrap tokens may join, all clients may query the leader, and a worker's
     // Service proxy uses the node's identity.
+    ("xebec:change-feed", "xebec:change-feed", &["group:system:authenticated"]),
     ("xebec:join", "xebec:join", &["group:system:bootstrappers"]),
     (
         "xebec:leader-viewer",

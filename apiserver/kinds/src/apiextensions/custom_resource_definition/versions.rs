@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use apimachinery::{FieldError, FieldErrors, Path, names};
+use apimachinery::json_path::JsonPath;
 
 use super::schema;
-use crate::custom_resource::json_path::JsonPath;
 use crate::custom_resource::structural::Structural;
 use crate::field_ref::FieldRef;
 

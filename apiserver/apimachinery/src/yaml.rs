@@ -1,4 +1,4 @@
-//! Conversion of a YAML request body to JSON in linear time and bounded memory. The upstream counterpart is
+//! Conversion of YAML to JSON in linear time and bounded memory. The upstream counterpart is
 //! `k8s.io/apimachinery/pkg/util/yaml`.
 //!
 //! It consumes the events of a streaming parser, so that each limit applies as soon as it is exceeded.
@@ -6,9 +6,10 @@
 
 use std::collections::HashMap;
 
-use apimachinery::{decode, weight};
 use granit_parser::{Event, Parser, ScalarStyle, Tag};
 use serde_json::{Map, Number, Value};
+
+use crate::{decode, weight};
 
 /// Maximum nesting depth, the same as that of a JSON body.
 const DEPTH_MAX: usize = 128;
@@ -17,7 +18,7 @@ const COPIED_WEIGHT: usize = 4 * 1024 * 1024;
 const COPIED_WEIGHT_PER_BYTE: usize = 16;
 
 /// Parses the first YAML document, as upstream does. The error says what is wrong and where.
-pub(super) fn parse(body: &[u8]) -> Result<Value, String> {
+pub fn parse(body: &[u8]) -> Result<Value, String> {
     // Most apply requests are JSON, which is faster to parse as such.
     if body.starts_with(b"{")
         && let Ok((value, _)) = decode::from_slice(body)
@@ -25,22 +26,32 @@ pub(super) fn parse(body: &[u8]) -> Result<Value, String> {
         return Ok(value);
     }
     let text = std::str::from_utf8(body).map_err(|error| error.to_string())?;
+    Ok(documents(text, 1)?.pop().unwrap_or_default())
+}
+
+/// Parses the first `limit` documents of a stream. An empty document is `null`.
+pub fn documents(text: &str, limit: usize) -> Result<Vec<Value>, String> {
+    let mut parsed = Vec::new();
     let mut document = Document {
         open: Vec::new(),
         anchors: HashMap::new(),
         root: None,
         weight_left: weight::MAX,
-        copies_left: COPIED_WEIGHT + COPIED_WEIGHT_PER_BYTE * body.len(),
+        copies_left: COPIED_WEIGHT + COPIED_WEIGHT_PER_BYTE * text.len(),
     };
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| error.to_string())?;
         if matches!(event, Event::DocumentEnd) {
-            break;
+            parsed.push(document.root.take().unwrap_or_default());
+            document.weight_left = weight::MAX;
+            if parsed.len() == limit {
+                break;
+            }
         }
         let (line, column) = (span.start.line(), span.start.col() + 1);
         document.take(event).map_err(|reason| format!("{reason} at line {line} column {column}"))?;
     }
-    Ok(document.root.unwrap_or_default())
+    Ok(parsed)
 }
 
 /// A document under construction.
@@ -155,6 +166,11 @@ fn depth(value: &Value) -> usize {
     }
 }
 
+/// Returns whether `text` is still a string when written without quotes.
+pub fn is_plain_string(text: &str) -> bool {
+    matches!(scalar(text, ScalarStyle::Plain, None), Ok(Value::String(_)))
+}
+
 /// Resolves a scalar by the rules of YAML 1.1, which upstream follows.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, &'static str> {
     let is_typed = match tag {
@@ -225,7 +241,7 @@ mod tests {
     #[test]
     fn documents_parse_as_with_yaml_serde() {
         let documents = [
-            include_str!("../../../kinds/tests/objects.yaml"),
+            include_str!("../../kinds/tests/objects.yaml"),
             "[1, -1, +1, 0x1f, -0o17, 0b11, 1.5, .5, 1.2.3, inf, nan, -x, 0x, 500m, _1]",
             "a:\nb: ~\nc: 'null'\nd: !!str 1\ne: !!int '2'\nf: True\n80: g\nh: !!binary aGk=\n",
             "\u{feff}---\n# comment\na: |\n  x\n  y\nb: >-\n  x\n  y\nc: \"\\u00e9\\n\"\n...\n",
