@@ -61,7 +61,7 @@ test: lint
 
 # The long-running tests against the release build. Resumable; reports go to target/acceptance/.
 acceptance: build
-	@.ci/packages test
+	@.ci/packages acceptance
 	XEBEC=$(XEBEC) tests/e2e/scripts/acceptance $(PARTS)
 
 # Every drill and Jepsen workload with the day's seeds. Resumable; the index is target/nightly/DATE/index.html.

@@ -3,13 +3,12 @@
 mod bench;
 mod certs;
 mod check;
+mod completion;
 mod controllers;
-mod diff;
 mod down;
 mod drill;
+mod examples;
 mod export;
-mod get;
-mod history;
 mod import;
 mod jepsen;
 mod master;
@@ -27,7 +26,7 @@ mod worker;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::process::current_thread_runtime;
 
@@ -61,9 +60,9 @@ pub(crate) enum Command {
     Import(Box<import::Import>),
     Export(Box<export::Export>),
     SecretsEncrypt(secrets_encrypt::SecretsEncrypt),
-    Get(get::Get),
-    History(history::History),
-    Diff(diff::Diff),
+    #[command(flatten)]
+    Client(Box<ctl::Command>),
+    Completion(completion::Completion),
     Recover(recover::Recover),
     Sim(sim::Sim),
     #[command(subcommand)]
@@ -73,6 +72,11 @@ pub(crate) enum Command {
     Check(check::CheckCommand),
     #[command(subcommand)]
     Bench(bench::BenchCommand),
+}
+
+/// Returns the command line, with the examples in its help texts.
+pub(crate) fn command() -> clap::Command {
+    examples::add(Cli::command(), &[])
 }
 
 /// Runs a subcommand and returns its exit code.
@@ -96,9 +100,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::SecretsEncrypt(command) => {
             current_thread_runtime()?.block_on(secrets_encrypt::run(&command))?
         }
-        Command::Get(options) => current_thread_runtime()?.block_on(get::run(&options))?,
-        Command::History(options) => current_thread_runtime()?.block_on(history::run(&options))?,
-        Command::Diff(options) => return Ok(current_thread_runtime()?.block_on(diff::run(&options))),
+        Command::Client(command) => return Ok(command.run()),
+        Command::Completion(options) => completion::run(&options, self::command())?,
         Command::Sim(options) => return Ok(sim::run(&options)),
         Command::Drill(command) => return drill::run(&command),
         Command::Jepsen(options) => return Ok(jepsen::run(&options)),
@@ -109,8 +112,6 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

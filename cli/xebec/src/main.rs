@@ -3,6 +3,7 @@
 //! # Layout
 //! - [`commands`]: flags and output, one module per subcommand. [`flags`] and [`output`] hold what several
 //!   commands share.
+//!   The commands that only need a kubeconfig, such as `get` and `undo`, are in the `ctl` crate.
 //! - [`settings`]: flags from the environment and the configuration file.
 //! - [`bootstrap`]: cluster configuration on disk, and how masters and workers join, rejoin or are restored.
 //! - [`backup`]: the keys in a backup, and where backups are kept.
@@ -39,7 +40,7 @@ mod worker;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::FromArgMatches;
 use tracing_subscriber::EnvFilter;
 
 use crate::commands::{Cli, Command};
@@ -51,7 +52,7 @@ use crate::process::raise_open_file_limit;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match settings::parse(Cli::command()) {
+    let cli = match settings::parse(commands::command()) {
         Ok(matches) => Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
         Err(error) => return fail(&error),
     };
@@ -59,6 +60,12 @@ fn main() -> ExitCode {
     let default_filter = match cli.command {
         // Simulated faults make the replicas log errors even when the run passes.
         Command::Sim(_) => "off",
+        // The HTTP client would log each error that these commands report themselves.
+        Command::Client(_)
+        | Command::Status(_)
+        | Command::Member(_)
+        | Command::Snapshot(_)
+        | Command::Export(_) => "info,openraft=error,kube_client=off",
         // Without a quorum, openraft logs about a hundred warnings per second, which would fill the disk. The
         // store logs each state change once.
         _ => "info,openraft=error",

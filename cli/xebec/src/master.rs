@@ -11,6 +11,7 @@ pub(crate) mod join_endpoint;
 pub(crate) mod kubelet_dialer;
 pub(crate) mod loopback;
 pub(crate) mod master_tokens;
+pub(crate) mod member_endpoint;
 pub(crate) mod node;
 pub(crate) mod readiness;
 pub(crate) mod runtimes;

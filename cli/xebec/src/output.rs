@@ -3,7 +3,6 @@
 pub(crate) mod exit_code;
 pub(crate) mod fault_report;
 pub(crate) mod format;
-pub(crate) mod history_table;
 pub(crate) mod migration_report;
 pub(crate) mod progress;
 pub(crate) mod table;

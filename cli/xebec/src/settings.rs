@@ -67,7 +67,7 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
             None => command,
         }
     });
-    Ok(command.get_matches_from(args))
+    Ok(ctl::parse(command, args))
 }
 
 /// Returns the directory for a command whose `--dir` has no default value, by the same precedence.

@@ -39,6 +39,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("controllers", &["client", "cron"]),
     ("kubelet", &["client", "network"]),
     ("proxy", &["client", "network"]),
+    // Checks and merges manifests with the schemas of the built-in kinds.
+    ("ctl", &["apimachinery", "kinds", "client"]),
     ("checker", &[]),
     ("sim", &["store-api", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
     (

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use ctl::{Api, KubeconfigArgs};
 use store::backup::State;
 
 use crate::backup::backup_file::BackupFile;
@@ -14,10 +15,8 @@ use crate::bootstrap::local_cluster::ClusterDir;
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::clients::admin::Masters;
-use crate::clients::api_server::ApiClient;
 use crate::clients::backups;
 use crate::files;
-use crate::flags::kubeconfig::KubeconfigArgs;
 use crate::settings::default_dir;
 
 /// The time allowed for a running master to write a snapshot.
@@ -39,7 +38,7 @@ pub(crate) struct Source {
     context: Option<String>,
 }
 
-fn api_of(dir: &Path, master: Option<&str>) -> Result<ApiClient> {
+fn api_of(dir: &Path, master: Option<&str>) -> Result<Api> {
     KubeconfigArgs::new(Some(ClusterDir::new(dir)?.admin_kubeconfig()), master.map(str::to_owned)).client()
 }
 
@@ -51,7 +50,7 @@ impl Source {
         self.dir.clone().or_else(|| Some(default_dir()).filter(|dir| !is_remote && is_cluster_dir(dir)))
     }
 
-    pub(crate) fn api(&self) -> Result<ApiClient> {
+    pub(crate) fn api(&self) -> Result<Api> {
         match self.dir() {
             Some(dir) => api_of(&dir, None),
             None => KubeconfigArgs::new(self.kubeconfig.clone(), self.context.clone()).client(),
@@ -117,7 +116,7 @@ async fn from_cluster_dir(dir: &Path) -> Result<BackupFile> {
 }
 
 /// Reads the state of a running master from its data directory. This needs no quorum, and works with every release.
-async fn read_running(api: &ApiClient, data_dir: &Path) -> Result<State> {
+async fn read_running(api: &Api, data_dir: &Path) -> Result<State> {
     let index = backups::request_snapshot(api).await?;
     let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
     loop {

@@ -35,6 +35,8 @@ pub(crate) struct Masters {
     pub(crate) urls: Vec<(String, String)>,
     /// The directory that contains the CAs and the admin certificate.
     pub(crate) pki: PathBuf,
+    /// The client of the kubeconfig that takes the place of that directory, if there is one.
+    pub(crate) remote: Option<ctl::Api>,
 }
 
 impl Masters {
@@ -44,7 +46,7 @@ impl Masters {
         if cluster_dir.cluster().exists() {
             let cluster = Cluster::read(&cluster_dir)?;
             let urls = cluster.masters.iter().map(|master| (master.name.clone(), master.url())).collect();
-            return Ok(Masters { cluster: cluster.id, urls, pki: cluster_dir.pki() });
+            return Ok(Masters { cluster: cluster.id, urls, pki: cluster_dir.pki(), remote: None });
         }
         let shared = multi_host::shared_dir(cluster_dir.path());
         let shared_config = SharedConfig::read(&shared).with_context(|| {
@@ -55,18 +57,28 @@ impl Masters {
                 local_cluster::DEFAULT_DIR
             )
         })?;
-        Ok(Masters { urls: shared_config.urls(), cluster: shared_config.id, pki: shared })
+        Ok(Masters { urls: shared_config.urls(), cluster: shared_config.id, pki: shared, remote: None })
     }
 
     /// Returns an admin client for these masters.
     pub(crate) fn admin(&self) -> Result<Admin> {
-        Admin::new(&self.pki, self.urls.iter().map(|(_, url)| url.clone()))
+        let urls = self.urls.iter().map(|(_, url)| url.clone()).filter(|url| !url.is_empty());
+        let Some(api) = &self.remote else { return Admin::new(&self.pki, urls) };
+        let clients = urls.map(|url| Ok((url.parse()?, api.at(&url)?))).collect::<Result<Vec<(Uri, _)>>>()?;
+        let servers = clients.iter().map(|(server, _)| server.clone()).collect();
+        Ok(Admin { credentials: Credentials::Kubeconfig(clients), servers })
     }
 }
 
-/// A client that authenticates with the cluster's admin certificate.
+enum Credentials {
+    AdminCertificate(ClientTls),
+    /// A client for each master.
+    Kubeconfig(Vec<(Uri, ctl::Api)>),
+}
+
+/// A client that authenticates with the cluster's admin certificate or with a kubeconfig.
 pub(crate) struct Admin {
-    tls: ClientTls,
+    credentials: Credentials,
     servers: Vec<Uri>,
 }
 
@@ -81,10 +93,8 @@ impl Admin {
         let admin = x509::read_pair(&pki.join("admin.crt"), &pki.join("admin.key"))?;
         let ca_pem = files::read_to_string(&pki.join("ca.crt"))?;
         let servers = urls.map(|url| Ok(url.parse()?)).collect::<Result<_>>()?;
-        Ok(Admin {
-            tls: ClientTls { trust: Trust::Ca(ca_pem), identity: Some((admin.cert, admin.key)) },
-            servers,
-        })
+        let tls = ClientTls { trust: Trust::Ca(ca_pem), identity: Some((admin.cert, admin.key)) };
+        Ok(Admin { credentials: Credentials::AdminCertificate(tls), servers })
     }
 
     async fn send(&self, request: Request<Bytes>) -> Result<(StatusCode, Bytes)> {
@@ -92,9 +102,19 @@ impl Admin {
     }
 
     async fn send_within(&self, request: Request<Bytes>, timeout: Duration) -> Result<(StatusCode, Bytes)> {
-        let pending = request_once(&self.tls, None, request, RESPONSE_BYTES_MAX);
-        let response = tokio::time::timeout(timeout, pending).await.context("request timed out")?;
-        response.map_err(|error| anyhow!("{error}"))
+        let pending = async {
+            match &self.credentials {
+                Credentials::AdminCertificate(tls) => request_once(tls, None, request, RESPONSE_BYTES_MAX)
+                    .await
+                    .map_err(|error| anyhow!("{error}")),
+                Credentials::Kubeconfig(clients) => {
+                    let client =
+                        clients.iter().find(|(server, _)| server.authority() == request.uri().authority());
+                    client.context("the master has no known address")?.1.exchange(request).await
+                }
+            }
+        };
+        tokio::time::timeout(timeout, Box::pin(pending)).await.context("request timed out")?
     }
 
     /// Tries each master in order and returns the first response.

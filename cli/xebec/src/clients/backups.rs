@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use ctl::Api;
 use http::Request;
 use http::header::ACCEPT;
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,6 @@ use serde_json::Value;
 use store::LogIndex;
 
 use crate::backup::recovery_key::Recipient;
-use crate::clients::api_server::ApiClient;
 
 const JSON: &str = "application/json";
 /// Long enough for the largest store over a slow link.
@@ -37,7 +37,7 @@ pub(crate) struct BackupStatus {
     pub(crate) error: Option<String>,
 }
 
-async fn post(api: &ApiClient, path: &str, accept: &str, body: String) -> Result<Bytes> {
+async fn post(api: &Api, path: &str, accept: &str, body: String) -> Result<Bytes> {
     let response = api.exchange(Request::post(path).header(ACCEPT, accept).body(body.into())?);
     let (status, body) = tokio::time::timeout(TIMEOUT, response).await.context("request timed out")??;
     if !status.is_success() {
@@ -48,7 +48,7 @@ async fn post(api: &ApiClient, path: &str, accept: &str, body: String) -> Result
 }
 
 /// Downloads a backup that includes every acknowledged write.
-pub(crate) async fn download(api: &ApiClient) -> Result<Vec<u8>> {
+pub(crate) async fn download(api: &Api) -> Result<Vec<u8>> {
     let body = post(api, SNAPSHOT_PATH, "application/octet-stream", String::new()).await?;
     ensure!(
         !body.starts_with(b"{"),
@@ -58,12 +58,12 @@ pub(crate) async fn download(api: &ApiClient) -> Result<Vec<u8>> {
 }
 
 /// Makes a master write a Raft snapshot, and returns the log index that it will cover.
-pub(crate) async fn request_snapshot(api: &ApiClient) -> Result<LogIndex> {
+pub(crate) async fn request_snapshot(api: &Api) -> Result<LogIndex> {
     let response: Value = serde_json::from_slice(&post(api, SNAPSHOT_PATH, JSON, String::new()).await?)?;
     response["covers"].as_u64().map(LogIndex).context("the snapshot response has no log index")
 }
 
 /// Makes `recipient` the one that later backups are encrypted to.
-pub(crate) async fn set_recipient(api: &ApiClient, recipient: Recipient) -> Result<()> {
+pub(crate) async fn set_recipient(api: &Api, recipient: Recipient) -> Result<()> {
     post(api, RECOVERY_KEY_PATH, JSON, recipient.to_string()).await.map(drop)
 }

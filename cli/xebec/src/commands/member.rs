@@ -1,22 +1,25 @@
 //! `xebec member`: lists and removes standalone masters.
 //!
 //! There is no `add` subcommand, because a master joins when it starts; see
-//! [`crate::bootstrap::wiped_master_rejoin`]. These commands use the peer protocol and authenticate with the peer
-//! CA key from the shared directory.
+//! [`crate::bootstrap::wiped_master_rejoin`]. On a master, these commands use the peer protocol and authenticate with
+//! the peer CA key from the shared directory. With a kubeconfig, they go through the API server.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use futures::future::join_all;
+use serde_json::{Value, json};
+use store::ANONYMOUS;
 use store::remote::RemoteCluster;
-use store::{ANONYMOUS, Member};
 
 use crate::bootstrap::multi_host::{SharedConfig, shared_dir};
-use crate::clients::admin::{Admin, Masters};
+use crate::clients::admin::Admin;
+use crate::flags::cluster::ClusterArgs;
+use crate::master::member_endpoint::REMOVE_MEMBER_PATH;
 use crate::output::table;
 use crate::pki::peer_tls;
 use crate::process::current_thread_runtime;
@@ -36,9 +39,11 @@ pub(crate) enum MemberCommand {
 /// List the masters.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct List {
-    /// Directory of a master on this host.
-    #[arg(long, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Output format.
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
 }
 
 /// Permanently remove a master, whether or not it is running.
@@ -46,19 +51,30 @@ pub(crate) struct List {
 pub(crate) struct Remove {
     /// Name of the master.
     name: String,
-    /// Directory of a master on this host.
-    #[arg(long, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
 }
 
 /// Runs `xebec member`.
 pub(crate) fn run(command: &MemberCommand) -> Result<()> {
     let output = match command {
-        MemberCommand::List(List { dir }) => {
-            table::lines(&current_thread_runtime()?.block_on(rows(dir))?).join("\n")
+        MemberCommand::List(List { cluster, output }) => {
+            let rows = current_thread_runtime()?.block_on(rows(cluster))?;
+            if output.is_some() {
+                let member = |[name, address, state]: &[String; 3]| json!({"name": name, "address": address, "state": state});
+                format!("{:#}", json!({"members": rows.iter().map(member).collect::<Value>()}))
+            } else {
+                let header = ["NAME", "ADDRESS", "STATE"].map(str::to_owned);
+                ctl::highlight(&table::lines(&[vec![header], rows].concat()).join("\n"))
+            }
         }
-        MemberCommand::Remove(Remove { name, dir }) => {
-            current_thread_runtime()?.block_on(remove(name, dir))?;
+        MemberCommand::Remove(Remove { name, cluster }) => {
+            current_thread_runtime()?.block_on(async {
+                match standalone_dir(cluster) {
+                    Some(dir) => remove(name, dir).await,
+                    None => remove_through_api(name, cluster).await,
+                }
+            })?;
             format!(
                 "{name} removed; stop its process. To let it join again, first delete the `master` directory in \
                  its --dir"
@@ -77,22 +93,42 @@ async fn connect(dir: &Path) -> Result<RemoteCluster> {
     Ok(RemoteCluster::connect(tls, &shared_config.peer_addresses()).await?)
 }
 
-async fn rows(dir: &Path) -> Result<Vec<Vec<String>>> {
-    let cluster = connect(dir).await?;
-    let admin = Masters::load(dir)?.admin()?;
-    let header = ["NAME", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
-    let members = cluster.members().iter().map(async |member| {
-        vec![member.name.clone(), member.peer_address.clone(), state(&admin, member).await.to_owned()]
-    });
-    Ok(std::iter::once(header).chain(join_all(members).await).collect())
+/// Returns the directory of the standalone master that selects the cluster, if one does.
+fn standalone_dir(cluster: &ClusterArgs) -> Option<&Path> {
+    cluster.local_dir().filter(|dir| SharedConfig::read(&shared_dir(dir)).is_ok())
+}
+
+/// Returns the name, peer address and state of each master.
+async fn rows(cluster: &ClusterArgs) -> Result<Vec<[String; 3]>> {
+    let mut masters = cluster.masters().await?;
+    let members: Vec<[String; 3]> = match standalone_dir(cluster) {
+        Some(dir) => {
+            let members = connect(dir).await?.members().to_vec();
+            members.into_iter().map(|member| [member.name, member.peer_address, member.client_url]).collect()
+        }
+        None => {
+            let admin = masters.admin()?;
+            let statuses = masters.urls.iter().map(|(_, url)| Box::pin(admin.status(url)));
+            let (status, _) = futures::future::select_ok(statuses).await?;
+            let fields = |member: &Value| {
+                ["name", "peerAddress", "clientURL"]
+                    .map(|field| member[field].as_str().unwrap_or_default().to_owned())
+            };
+            status["members"].as_array().into_iter().flatten().map(fields).collect()
+        }
+    };
+    masters.urls = members.iter().map(|[name, _, url]| (name.clone(), url.clone())).collect();
+    let admin = masters.admin()?;
+    let row = async |[name, address, url]: [String; 3]| [name, address, state(&admin, &url).await.to_owned()];
+    Ok(join_all(members.into_iter().map(row)).await)
 }
 
 /// Asks a master for its state. The membership records only that it has started at some time.
-async fn state(admin: &Admin, member: &Member) -> &'static str {
-    if member.client_url.is_empty() {
+async fn state(admin: &Admin, url: &str) -> &'static str {
+    if url.is_empty() {
         return "joining";
     }
-    match tokio::time::timeout(PROBE_TIMEOUT, admin.failed_checks(&member.client_url)).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, admin.failed_checks(url)).await {
         Ok(Ok(None)) => "started",
         Ok(Ok(Some(_))) => "not ready",
         Ok(Err(_)) | Err(_) => "unreachable",
@@ -105,4 +141,16 @@ async fn remove(name: &str, dir: &Path) -> Result<()> {
     let member = found.with_context(|| format!("master {name} not found"))?;
     ensure!(cluster.members().len() > 1, "cannot remove {name}: it is the only master");
     cluster.remove_member(member.id).await.with_context(|| format!("failed to remove {name}"))
+}
+
+async fn remove_through_api(name: &str, cluster: &ClusterArgs) -> Result<()> {
+    let masters = cluster.masters().await?;
+    let admin = masters.admin()?;
+    // The master that is removed stops, and might not respond any more.
+    let others = masters.urls.iter().filter(|(other, _)| other != name);
+    let states = join_all(others.map(async |(_, url)| (url, state(&admin, url).await))).await;
+    let ready = states.into_iter().find(|(_, state)| *state == "started");
+    let (url, _) = ready.with_context(|| format!("cannot remove {name}: no other master is ready"))?;
+    let removed = admin.post(url, REMOVE_MEMBER_PATH, json!({"name": name}).to_string().into_bytes()).await;
+    removed.map(drop).with_context(|| format!("failed to remove {name}"))
 }

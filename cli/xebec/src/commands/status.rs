@@ -3,7 +3,6 @@
 mod verdict;
 
 use std::io::Write;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,11 +16,12 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use crate::bootstrap::local_cluster::{self, Cluster, ClusterDir};
+use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
 use crate::bootstrap::worker_join::is_ready;
 use crate::clients::admin::{Admin, Masters};
 use crate::clients::backups::BACKUP_STATUS_PATH;
 use crate::files;
+use crate::flags::cluster::ClusterArgs;
 use crate::output::table;
 use crate::process::current_thread_runtime;
 use crate::supervisor::host_network;
@@ -52,9 +52,8 @@ const FIELDS: [&str; 14] = [
 /// Exits with 0 if the cluster is healthy, 1 if it is degraded, and 2 if it has no quorum.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Status {
-    /// Directory of an `xebec up` cluster or of a master on this host.
-    #[arg(long, default_value = local_cluster::DEFAULT_DIR)]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
     /// Output format.
     #[arg(short, long)]
     output: Option<Output>,
@@ -71,14 +70,14 @@ enum Output {
 
 /// Runs `xebec status`.
 pub(crate) fn run(status: &Status) -> Result<ExitCode> {
-    let cluster_dir = ClusterDir::new(&status.dir)?;
+    let cluster_dir = ClusterDir::new(status.cluster.dir())?;
     let mut out = std::io::stdout();
     if status.registry_address {
         writeln!(out, "{}", host_network::registry_address(&Cluster::read(&cluster_dir)?))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let masters = Masters::load(&status.dir)?;
     let runtime = current_thread_runtime()?;
+    let masters = runtime.block_on(status.cluster.masters())?;
     let mut report = runtime.block_on(report(&cluster_dir, &masters))?;
     let (verdict, reasons) = verdict::judge(&report);
     report["verdict"] = json!(verdict.name());
@@ -86,7 +85,7 @@ pub(crate) fn run(status: &Status) -> Result<ExitCode> {
     report["warnings"] = json!(verdict::warnings(&report));
     match status.output {
         Some(Output::Json) => writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?,
-        output => out.write_all(render(&report, output == Some(Output::Wide)).as_bytes())?,
+        output => out.write_all(ctl::highlight(&render(&report, output == Some(Output::Wide))).as_bytes())?,
     }
     Ok(ExitCode::from(verdict as u8))
 }
@@ -97,7 +96,8 @@ async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
     let deadline = Instant::now() + QUERY_TIMEOUT;
     let nodes = OnceCell::new();
     let queries = masters.urls.iter().map(async |(name, url)| {
-        let (member, lease) = query_master(cluster_dir, &admin, name, url, deadline).await;
+        let (member, lease) =
+            query_master(masters.remote.is_none().then_some(cluster_dir), &admin, name, url, deadline).await;
         if member["ready"] == true {
             // The verdict reports it if no master lists the nodes.
             let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
@@ -152,14 +152,14 @@ fn expiry(lease: &Value, queried_at: Timestamp) -> Option<Timestamp> {
 }
 
 async fn query_master(
-    cluster_dir: &ClusterDir,
+    cluster_dir: Option<&ClusterDir>,
     admin: &Admin,
     name: &str,
     url: &str,
     deadline: Instant,
 ) -> (Value, Value) {
     // `xebec up` writes a PID file; standalone masters report their PID in the status.
-    let pid = files::read_to_string(&cluster_dir.master(name).join("pid")).ok();
+    let pid = cluster_dir.and_then(|dir| files::read_to_string(&dir.master(name).join("pid")).ok());
     let pid = pid.and_then(|pid| pid.trim().parse::<u32>().ok());
     let mut member = json!({"name": name, "address": url, "pid": pid, "ready": false});
     let query = async {

@@ -22,6 +22,7 @@ use crate::master::backups::Backups;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
 use crate::master::master_tokens::MasterTokens;
+use crate::master::member_endpoint::{REMOVE_MEMBER_PATH, RemoveMemberHandler};
 use crate::master::secrets_encryption::SecretsEncryption;
 use crate::pki::dynamic_certificate::DynamicCertificate;
 use crate::pki::{front_proxy, x509};
@@ -70,6 +71,10 @@ pub(crate) async fn start_api_server(
         admission: admission::Admission::new().with_pod_security(identity.pod_security.clone()),
         service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
         extensions: vec![
+            Extension {
+                path: REMOVE_MEMBER_PATH,
+                handler: Arc::new(RemoveMemberHandler { store: store.handle(), client: store.client() }),
+            },
             Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
             Extension { path: JOIN_PATH, handler: join },
             Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },

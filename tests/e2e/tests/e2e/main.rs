@@ -5,6 +5,7 @@ mod api;
 mod applications;
 mod backups;
 mod bad_input;
+mod cli;
 mod containers;
 mod controller_process;
 mod controllers;
@@ -80,6 +81,7 @@ fn main() -> ExitCode {
     scenarios.extend(applications::SCENARIOS.iter());
     scenarios.extend(kubelet::SCENARIOS.iter());
     scenarios.extend(containers::SCENARIOS.iter());
+    scenarios.extend(cli::SCENARIOS.iter());
     scenarios.extend(admission::SCENARIOS.iter());
     scenarios.extend(extensions::SCENARIOS.iter());
     // These download and build other projects' programs, which takes too long for `make test`.

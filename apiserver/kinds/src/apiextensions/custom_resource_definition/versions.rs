@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use apimachinery::{FieldError, FieldErrors, Path, names};
 use apimachinery::json_path::JsonPath;
+use apimachinery::{FieldError, FieldErrors, Path, names};
 
 use super::schema;
 use crate::custom_resource::structural::Structural;

@@ -8,7 +8,6 @@ use store::WrittenAt;
 use crate::clients::store_gateway::{GatewayClient, number};
 use crate::flags::store_endpoint::EndpointArgs;
 use crate::output::format::{self, Output};
-use crate::output::history_table;
 
 /// Show who changed a key and when, back to the last compaction.
 #[derive(Args, Clone, Debug)]
@@ -34,7 +33,7 @@ pub(crate) async fn run(options: &KeyHistory) -> Result<()> {
     let changes = history["changes"].as_array();
     ensure!(changes.is_some_and(|changes| !changes.is_empty()), "key {:?} not found", options.key);
     match options.output {
-        Output::Table | Output::Wide => format::print_lines(&history_table::changes_table(&history)?),
+        Output::Table | Output::Wide => format::print_lines(&ctl::changes_table(&history)?),
         output => format::print_value(&history, output),
     }
 }

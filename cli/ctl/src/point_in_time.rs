@@ -1,11 +1,14 @@
 //! Point-in-time arguments (`--at`, `--from`, `--to`): a revision, a timestamp or a relative time.
 
+use std::fmt::{self, Display, Formatter};
+use std::time::Duration;
+
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
 
 /// A point in the store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PointInTime {
+pub enum PointInTime {
     /// The state at this revision.
     Revision(u64),
     /// The state that includes all writes up to this time.
@@ -16,7 +19,7 @@ impl PointInTime {
     /// Parses a revision, an RFC 3339 timestamp, or a duration before `now`.
     ///
     /// Examples: `1234`, `2026-01-02T15:04:05Z`, `5m`, `1h30m`.
-    pub(crate) fn parse(text: &str, now: Timestamp) -> Result<PointInTime> {
+    pub fn parse(text: &str, now: Timestamp) -> Result<PointInTime> {
         match text.parse() {
             Ok(revision) => Ok(PointInTime::Revision(revision)),
             Err(_) => PointInTime::parse_time(text, now).map(PointInTime::Time),
@@ -24,7 +27,7 @@ impl PointInTime {
     }
 
     /// Parses an RFC 3339 timestamp or a duration before `now`.
-    pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
+    pub fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
         if let Ok(time) = text.parse() {
             return Ok(time);
         }
@@ -39,13 +42,31 @@ impl PointInTime {
     }
 }
 
+/// Formats the point as the API server expects it.
+impl Display for PointInTime {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            PointInTime::Revision(revision) => revision.fmt(f),
+            PointInTime::Time(time) => time.fmt(f),
+        }
+    }
+}
+
+/// Parses a duration such as `1h30m`. A bare number means seconds.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
+    match text.parse() {
+        Ok(seconds) => Ok(Duration::from_secs(seconds)),
+        Err(_) => Ok(Duration::try_from(text.parse::<SignedDuration>()?)?),
+    }
+}
+
 /// Parses a flag value. Durations are relative to the local clock.
-pub(crate) fn parse_flag(text: &str) -> Result<PointInTime> {
+pub fn parse_flag(text: &str) -> Result<PointInTime> {
     PointInTime::parse(text, Timestamp::now())
 }
 
 /// Parses the value of a flag that accepts times but not revisions.
-pub(crate) fn parse_time_flag(text: &str) -> Result<Timestamp> {
+pub fn parse_time_flag(text: &str) -> Result<Timestamp> {
     PointInTime::parse_time(text, Timestamp::now())
 }
 

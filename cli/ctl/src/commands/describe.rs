@@ -1,0 +1,85 @@
+//! `xebec describe`: shows an object for reading, with its events. The upstream counterpart is kubectl's
+//! `describe` package, whose layout for custom resources serves here for every kind that has none of its own.
+
+mod builtin;
+mod page;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Args;
+use serde_json::Value;
+
+use self::page::Page;
+use crate::api::{JSON, items, text, with_query};
+use crate::error::status;
+use crate::kubeconfig::ConnectionArgs;
+use crate::selection::{Selection, Target};
+use crate::session::Session;
+use crate::terminal;
+
+/// Show the details and recent events of objects.
+#[derive(Args, Clone, Debug)]
+pub struct Describe {
+    #[command(flatten)]
+    selection: Selection,
+    /// Include the events [default: only for a single object].
+    #[arg(long, require_equals = true, num_args = 0..=1, default_missing_value = "true")]
+    show_events: Option<bool>,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl Describe {
+    pub(super) async fn run(&self) -> Result<ExitCode> {
+        let session = Session::open(&self.connection).await?;
+        let targets = self.selection.expand(&session, self.selection.targets(&session, true)?).await;
+        if targets.is_empty() && !session.has_failed() {
+            let scope = format!(" in {} namespace.", session.namespace);
+            terminal::notice(
+                None,
+                &format!("No resources found{}", if self.selection.all_namespaces { "" } else { &scope }),
+            );
+        }
+        let mut separator = "";
+        for target in &targets {
+            let objects = session.check(by_name_or_prefix(&session, target).await).unwrap_or_default();
+            let shows_events = self.show_events.unwrap_or(targets.len() == 1 && objects.len() == 1);
+            for object in objects {
+                let mut page = Page::default();
+                builtin::describe(&session, &target.resource, &object, &mut page).await;
+                let has_events = shows_events && !target.resource.is("", "secrets");
+                if has_events && let Ok(events) = events(&session, &object).await {
+                    page.events(items(&events["items"]), jiff::Timestamp::now());
+                }
+                terminal::write(format!("{separator}{}", terminal::highlight(&page.finish())))?;
+                separator = "\n\n";
+            }
+        }
+        Ok(session.exit_code())
+    }
+}
+
+/// Returns the object, or if there is none, those whose names start with its name.
+async fn by_name_or_prefix(session: &Session, target: &Target) -> Result<Vec<Value>> {
+    match session.api.get(&target.path()).await {
+        Err(error) if status(&error)["code"] == 404 => {
+            let list = session.api.list(&target.resource.path(&target.namespace, ""), JSON, "").await;
+            let mut objects = target.resource.items(list.unwrap_or_else(|_| serde_json::json!({})));
+            objects.retain(|object| text(&object["metadata"]["name"]).starts_with(&target.name));
+            if objects.is_empty() { Err(error) } else { Ok(objects) }
+        }
+        object => Ok(vec![object?]),
+    }
+}
+
+async fn events(session: &Session, object: &Value) -> Result<Value> {
+    let metadata = &object["metadata"];
+    // A kubelet reports its node's name in place of the UID.
+    let selector = match object["kind"].as_str() {
+        Some("Node") => format!("involvedObject.kind=Node,involvedObject.name={}", text(&metadata["name"])),
+        _ => format!("involvedObject.uid={}", text(&metadata["uid"])),
+    };
+    let path = session.discovery.find("events")?.path(text(&metadata["namespace"]), "");
+    session.api.list(&with_query(&path, &[("fieldSelector", &selector)]), JSON, "").await
+}

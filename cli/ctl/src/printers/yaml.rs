@@ -1,0 +1,103 @@
+//! YAML in kubectl's layout. Kubernetes reads YAML 1.1, in which `yes` is a boolean, so a YAML 1.2 library would
+//! leave strings unquoted that do not survive `get -o yaml | apply -f -`.
+
+use serde_json::Value;
+
+/// Formats a value as a YAML document.
+pub(crate) fn to_string(value: &Value) -> String {
+    let mut text = String::new();
+    write(value, 0, &mut text);
+    text
+}
+
+/// Writes a value whose first line has already been indented by `indent`.
+fn write(value: &Value, indent: usize, out: &mut String) {
+    let margin = |at: usize| " ".repeat(if at == 0 { 0 } else { indent });
+    match value {
+        Value::Object(fields) if !fields.is_empty() => {
+            for (at, (name, field)) in fields.iter().enumerate() {
+                *out += &format!("{}{}:", margin(at), scalar(name));
+                let (is_block, inner) = match field {
+                    Value::Object(fields) => (!fields.is_empty(), indent + 2),
+                    Value::Array(items) => (!items.is_empty(), indent),
+                    _ => (false, indent + 2),
+                };
+                *out += &if is_block { format!("\n{}", " ".repeat(inner)) } else { " ".to_owned() };
+                write(field, inner, out);
+            }
+        }
+        Value::Array(items) if !items.is_empty() => {
+            for (at, item) in items.iter().enumerate() {
+                *out += &(margin(at) + "- ");
+                write(item, indent + 2, out);
+            }
+        }
+        Value::String(text) if indent > 0 && fits_literal_block(text) => {
+            *out += if text.ends_with('\n') { "|\n" } else { "|-\n" };
+            for line in text.lines() {
+                *out += &format!("{}{line}\n", margin(line.len()));
+            }
+        }
+        Value::String(text) => *out += &(scalar(text) + "\n"),
+        _ => *out += &format!("{value}\n"),
+    }
+}
+
+fn needs_escape(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+}
+
+fn fits_literal_block(text: &str) -> bool {
+    text.contains('\n')
+        && !text.starts_with(char::is_whitespace)
+        && !text.ends_with("\n\n")
+        && !text.lines().any(|line| line.ends_with(' '))
+        && !text.contains(|character| character != '\n' && needs_escape(character))
+}
+
+fn scalar(text: &str) -> String {
+    if text.contains(needs_escape) {
+        let escape =
+            |it: char| if needs_escape(it) { format!("\\u{:04X}", it as u32) } else { it.to_string() };
+        return Value::from(text).to_string().chars().map(escape).collect();
+    }
+    let is_indicator = |it: char| "#,[]{}&*!|>'\"%@` ".contains(it);
+    let has_syntax = text.starts_with(is_indicator)
+        || ["- ", "? ", "---", "..."].iter().any(|prefix| text.starts_with(prefix))
+        || text.ends_with([':', ' '])
+        || text.contains(": ")
+        || text.contains(" #");
+    let is_date = text.get(..10).is_some_and(|date| date.parse::<jiff::civil::Date>().is_ok());
+    let is_base_60 = text.contains(':') && text.chars().all(|it| it.is_ascii_digit() || it == ':');
+    let is_special = matches!(&*text.to_lowercase(), "-" | "?" | "<<" | ".inf" | "-.inf" | "+.inf" | ".nan");
+    if has_syntax || is_date || is_base_60 || is_special || !apimachinery::yaml::is_plain_string(text) {
+        format!("'{}'", text.replace('\'', "''"))
+    } else {
+        text.to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_string_survives_a_round_trip() {
+        let pieces =
+            ["", "yes", "1", "0x1", "a", " ", "\n", "\t", "'", "\"", ": ", " #", "-", "\u{85}", "\x1b", "<<"];
+        for (first, second) in pieces.iter().flat_map(|first| pieces.map(|second| (first, second))) {
+            for text in pieces.map(|third| format!("{first}{second}{third}")) {
+                let value = json!({"a": [text, [text], {&text: text}], "b": {}, "c": {"d": text}});
+                let yaml = to_string(&value);
+                assert_eq!(apimachinery::yaml::parse(yaml.as_bytes()), Ok(value), "{yaml}");
+            }
+        }
+        assert_eq!(
+            to_string(&json!({"a": [{"b": "x\ny\n", "c": []}]})),
+            "a:\n- b: |\n    x\n    y\n  c: []\n"
+        );
+    }
+}
