@@ -205,13 +205,20 @@ impl Log {
         let mut line = Vec::new();
         let mut checked_at = tokio::time::Instant::now();
         let mut running = options.follow;
+        // The container may have written more lines since the tail was located.
+        let mut lines_left = options.tail_lines.filter(|_| !options.follow);
         loop {
+            if lines_left == Some(0) {
+                out.flush().await;
+                return Ok(());
+            }
             let count = reader.read_until(b'\n', &mut line).await?;
             if count > 0 && line.ends_with(b"\n") {
                 if !out.entry(&line).await {
                     return Ok(());
                 }
                 line.clear();
+                lines_left = lines_left.map(|left| left - 1);
                 continue;
             }
             // EOF, or a partially written entry.
@@ -387,6 +394,30 @@ mod tests {
         let since = "2026-01-01T00:00:02.5Z".parse().ok();
         check(LogOptions { since, timestamps: true, ..options }, "2026-01-01T00:00:03Z three words here\n")
             .await
+    }
+
+    #[tokio::test]
+    async fn tail_excludes_lines_written_during_the_read() -> io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let lines =
+            |count| format!("2026-01-01T00:00:01Z stdout F {}\n", "x".repeat(CHUNK_BYTES)).repeat(count);
+        std::fs::write(file.path(), lines(6))?;
+        let (sender, mut receiver) = mpsc::channel(1);
+        let log = Log { path: file.path().to_owned(), id: String::new(), cri: None };
+        let read =
+            async move { log.read(&LogOptions { tail_lines: Some(4), ..Default::default() }, &sender).await };
+        let receive = async {
+            let mut received = 0;
+            while receiver.recv().await.is_some() {
+                received += 1;
+                if received == 1 {
+                    io::Write::write_all(&mut file.as_file(), lines(9).as_bytes())?;
+                }
+            }
+            Ok(received)
+        };
+        assert_eq!(tokio::try_join!(read, receive)?.1, 4);
+        Ok(())
     }
 
     #[test]
