@@ -4,10 +4,14 @@
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::header::HeaderName;
 use http::{HeaderValue, Request, Response};
 use kube::client::Body;
 use tower::{BoxError, Service};
+
+use crate::rest_metrics::RequestTimer;
 
 /// The header that carries the fencing token: the leader lease term in which a write was decided. The store
 /// rejects the write unless it is appended to the log in that term.
@@ -34,20 +38,25 @@ struct Fenced<S> {
     fence: Option<HeaderValue>,
 }
 
-impl<S: Service<Request<Body>>> Service<Request<Body>> for Fenced<S> {
+impl<S, B> Service<Request<Body>> for Fenced<S>
+where
+    S: Service<Request<Body>, Response = Response<B>>,
+    S::Future: Send + 'static,
+{
     type Response = S::Response;
     type Error = S::Error;
-    type Future = S::Future;
+    type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.service.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> S::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(fence) = self.fence.clone() {
             request.headers_mut().insert(FENCE_HEADER, fence);
         }
         request.headers_mut().insert(EAGER_BOOKMARKS, HeaderValue::from_static("true"));
-        self.service.call(request)
+        let timer = RequestTimer::start("localhost", &request);
+        self.service.call(request).inspect(move |result| timer.finish(result)).boxed()
     }
 }

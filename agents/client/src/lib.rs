@@ -2,7 +2,8 @@
 //! `k8s.io/client-go`.
 //!
 //! - Connections: [`tls`], [`transport`], [`in_process`], [`discovery`] and [`leader_election`].
-//! - Reconcile loops: [`informer`], [`workqueue`], [`quarantine`], [`event_recorder`] and [`event_queue`].
+//! - Reconcile loops: [`informer`], [`workqueue`], [`quarantine`], [`event_recorder`], [`event_queue`] and
+//!   [`metrics`].
 //! - Rules on which several agents must agree (`k8s.io/component-helpers`): [`quantity`], [`pod_resources`],
 //!   [`quota`], [`node_selector`], [`node_fit`] and [`volume_claims`].
 //!
@@ -22,6 +23,7 @@ pub mod event_recorder;
 pub mod in_process;
 pub mod informer;
 pub mod leader_election;
+pub mod metrics;
 pub mod node_fit;
 pub mod node_selector;
 pub mod pod_resources;
@@ -29,6 +31,7 @@ pub mod quantity;
 pub mod quarantine;
 pub mod quota;
 mod resource_views;
+mod rest_metrics;
 pub mod tls;
 pub mod transport;
 pub mod volume_claims;

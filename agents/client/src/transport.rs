@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::join_all;
 use http::header::{AUTHORIZATION, HeaderValue, USER_AGENT};
 use http::{Request, Response, StatusCode, Uri};
@@ -29,6 +30,7 @@ use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOw
 use tower::{BoxError, Service};
 
 use crate::leader_election::{LEADER_PATH, Leader, choose};
+use crate::rest_metrics::RequestTimer;
 use crate::tls::{ClientTls, TlsError};
 
 /// Timeout for connecting and for HTTP/2 keepalive pings, which bounds how long a dead connection goes
@@ -398,8 +400,9 @@ impl Service<Request<Body>> for Transport {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let this = self.clone();
-        Box::pin(async move {
-            let Target { http, base, moved, .. } = this.target.borrow().clone();
+        let Target { http, base, moved, .. } = this.target.borrow().clone();
+        let timer = RequestTimer::start(base.authority().map_or("", |host| host.as_str()), &request);
+        let exchange = async move {
             let streams = is_stream(request.uri());
             *request.uri_mut() = rebase(&base, request.uri())?;
             request.headers_mut().insert(USER_AGENT, this.user_agent.clone());
@@ -418,7 +421,8 @@ impl Service<Request<Body>> for Transport {
             let response = response.map_err(with_sources)?;
             let moved = streams.then(|| Box::pin(moved.cancelled_owned()));
             Ok(response.map(|body| ResponseBody { body, moved }))
-        })
+        };
+        Box::pin(exchange.inspect(move |result| timer.finish(result)))
     }
 }
 

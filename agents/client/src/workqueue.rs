@@ -4,15 +4,21 @@
 //! A key is queued at most once, is never processed by two workers at a time, and is retried with exponential
 //! backoff.
 
+mod metrics;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+use self::metrics::QueueMetrics;
+use crate::metrics::{ScrapeHook, before_scrape};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Maximum delay. User input can request a delay that would overflow an `Instant`.
@@ -32,15 +38,17 @@ struct State<T> {
     /// The sequence number of the last key that became ready.
     sequence: u64,
     priority: fn(&T) -> i32,
-    /// Keys that are ready, or were added while being processed.
-    dirty: BTreeSet<T>,
-    processing: BTreeSet<T>,
+    /// Keys that are ready, or were added while being processed, with the time at which they were added.
+    dirty: BTreeMap<T, Instant>,
+    /// Keys that are being processed, with the time at which they were taken.
+    processing: BTreeMap<T, Instant>,
     delayed: BTreeMap<T, Instant>,
     /// The entries of `delayed`, ordered by deadline.
     due: BTreeSet<(Instant, T)>,
     failures: BTreeMap<T, u32>,
     /// The end of each key's backoff period.
     backoff_until: BTreeMap<T, Instant>,
+    metrics: Option<QueueMetrics>,
 }
 
 impl<T: Clone + Ord> Default for Workqueue<T> {
@@ -63,16 +71,31 @@ impl<T: Clone + Ord> Workqueue<T> {
                 ready: BTreeMap::new(),
                 sequence: 0,
                 priority,
-                dirty: BTreeSet::new(),
-                processing: BTreeSet::new(),
+                dirty: BTreeMap::new(),
+                processing: BTreeMap::new(),
                 delayed: BTreeMap::new(),
                 due: BTreeSet::new(),
                 failures: BTreeMap::new(),
                 backoff_until: BTreeMap::new(),
+                metrics: None,
             }),
             changed: Notify::new(),
             backoff_max,
         }
+    }
+
+    /// Reports the queue's metrics under `name`, which must be unique, until the result is dropped.
+    pub fn report_metrics(self: &Arc<Self>, name: &'static str) -> ScrapeHook
+    where
+        T: Send + 'static,
+    {
+        self.state.lock().metrics = Some(QueueMetrics::new(name));
+        let queue = Arc::clone(self);
+        before_scrape(move || {
+            let state = queue.state.lock();
+            let running: Vec<Duration> = state.processing.values().map(Instant::elapsed).collect();
+            state.record(|metrics| metrics.set_gauges(state.dirty.len(), &running));
+        })
     }
 
     /// Drops all keys and ignores new ones until the queue is reopened.
@@ -114,6 +137,7 @@ impl<T: Clone + Ord> Workqueue<T> {
     pub fn retry(&self, key: T) {
         let delay = {
             let mut state = self.state.lock();
+            state.record(|metrics| metrics.retries.inc());
             let failures = state.failures.entry(key.clone()).or_insert(0);
             let delay = BACKOFF_MIN.saturating_mul(1 << (*failures).min(20));
             *failures += 1;
@@ -173,8 +197,10 @@ impl<T: Clone + Ord> Workqueue<T> {
     /// Marks a key as processed, and requeues it if it was added in the meantime.
     fn done(&self, key: &T) {
         let mut state = self.state.lock();
-        state.processing.remove(key);
-        if state.dirty.contains(key) {
+        if let Some(taken) = state.processing.remove(key) {
+            state.record(|metrics| metrics.work_duration.observe(taken.elapsed().as_secs_f64()));
+        }
+        if state.dirty.contains_key(key) {
             state.push(key.clone());
             drop(state);
             self.changed.notify_one();
@@ -233,8 +259,19 @@ impl<T: Clone + Ord> Drop for WorkItem<'_, T> {
 }
 
 impl<T: Clone + Ord> State<T> {
+    fn record<R>(&self, update: impl FnOnce(&QueueMetrics) -> R) {
+        if let Some(metrics) = &self.metrics {
+            update(metrics);
+        }
+    }
+
     fn add(&mut self, key: T) {
-        if self.is_open && self.dirty.insert(key.clone()) && !self.processing.contains(&key) {
+        if !self.is_open || self.dirty.contains_key(&key) {
+            return;
+        }
+        self.dirty.insert(key.clone(), Instant::now());
+        self.record(|metrics| metrics.adds.inc());
+        if !self.processing.contains_key(&key) {
             self.push(key);
         }
     }
@@ -246,8 +283,10 @@ impl<T: Clone + Ord> State<T> {
 
     fn take(&mut self) -> Option<T> {
         let (_, key) = self.ready.pop_first()?;
-        self.dirty.remove(&key);
-        self.processing.insert(key.clone());
+        if let Some(added) = self.dirty.remove(&key) {
+            self.record(|metrics| metrics.queue_duration.observe(added.elapsed().as_secs_f64()));
+        }
+        self.processing.insert(key.clone(), Instant::now());
         Some(key)
     }
 

@@ -37,6 +37,10 @@ impl Controller for ClusterRoleAggregationController {
         "clusterrole-aggregation-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "ClusterRoleAggregator"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.roles)]
     }

@@ -88,6 +88,10 @@ impl Controller for DisruptionController {
         "controllermanager"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "disruption"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![
             CacheRef::new(&self.budgets),

@@ -45,6 +45,10 @@ impl Controller for StaleDisruptionController {
         "controllermanager"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "stale_pod_disruption"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.pods)]
     }

@@ -164,6 +164,10 @@ impl Controller for GarbageCollector {
         "garbage-collector-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "garbage_collector_attempt_to_delete"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         // All caches are dynamic; `plan` checks the ones that each key depends on.
         Vec::new()

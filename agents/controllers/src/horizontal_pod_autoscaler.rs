@@ -159,6 +159,10 @@ impl Controller for HorizontalPodAutoscalerController {
         "horizontal-pod-autoscaler"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "horizontalpodautoscaler"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![
             CacheRef::new(&self.autoscalers),

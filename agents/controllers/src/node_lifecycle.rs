@@ -69,6 +69,10 @@ impl Controller for NodeLifecycleController {
         "node-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "node_lifecycle_controller"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.nodes), CacheRef::new(&self.leases), CacheRef::new(&self.pods)]
     }

@@ -110,6 +110,10 @@ impl Controller for ResourceQuotaController {
         "resourcequota-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "resourcequota_primary"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         // The API server corrects usage computed from a stale cache, so only this controller's own writes
         // must be observed.

@@ -37,6 +37,10 @@ impl Controller for RootCaController {
         "root-ca-certificate-publisher-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "root_ca_cert_publisher"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.namespaces), CacheRef::new(&self.maps)]
     }

@@ -55,6 +55,10 @@ impl Controller for TaintEvictionController {
         "taint-eviction-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "noexec_taint_pod"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.nodes), CacheRef::new(&self.pods)]
     }

@@ -30,6 +30,10 @@ impl Controller for TtlAfterFinishedController {
         "ttl-after-finished-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "ttl_jobs_to_delete"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.jobs)]
     }

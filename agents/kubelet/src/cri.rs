@@ -16,6 +16,8 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use crate::metrics;
+
 /// The containerd namespace used by the CRI plugin.
 pub(crate) const NAMESPACE: &str = "k8s.io";
 
@@ -91,13 +93,13 @@ impl Cri {
 
     pub(crate) async fn version(&self) -> Result<cri::VersionResponse, CriError> {
         let request = cri::VersionRequest { version: "v1".to_owned() };
-        with_timeout(Duration::from_secs(10), self.runtime.clone().version(request)).await
+        call("version", Duration::from_secs(10), self.runtime.clone().version(request)).await
     }
 
     /// Returns the `RuntimeReady` and `NetworkReady` conditions.
     pub(crate) async fn ready(&self) -> Result<Readiness, CriError> {
         let request = cri::StatusRequest { verbose: false };
-        let response = with_timeout(CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
+        let response = call("status", CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
         let mut readiness = Readiness::default();
         for condition in response.status.map(|status| status.conditions).unwrap_or_default() {
             let message = if condition.status {
@@ -117,18 +119,19 @@ impl Cri {
     pub(crate) async fn sandboxes(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::PodSandbox>, CriError> {
         let filter = cri::PodSandboxFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListPodSandboxRequest { filter: Some(filter) };
-        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().list_pod_sandbox(request)).await?.items)
+        Ok(call("list_podsandbox", CALL_TIMEOUT, self.runtime.clone().list_pod_sandbox(request)).await?.items)
     }
 
     pub(crate) async fn sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatusResponse, CriError> {
         let request = cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
-        with_timeout(CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await
+        call("podsandbox_status", CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await
     }
 
     /// Returns the path of a sandbox's network namespace, or `None` if it uses the host network.
     pub(crate) async fn sandbox_network(&self, id: &str) -> Result<Option<PathBuf>, CriError> {
         let request = cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };
-        let response = with_timeout(CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await?;
+        let response =
+            call("podsandbox_status", CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await?;
         let info = response.info.get("info").map(String::as_str).unwrap_or_default();
         let info: serde_json::Value = serde_json::from_str(info).unwrap_or_default();
         let namespaces = info["runtimeSpec"]["linux"]["namespaces"].as_array();
@@ -143,29 +146,37 @@ impl Cri {
         handler: String,
     ) -> Result<String, CriError> {
         let request = cri::RunPodSandboxRequest { config: Some(config), runtime_handler: handler };
-        Ok(with_timeout(SANDBOX_TIMEOUT, self.runtime.clone().run_pod_sandbox(request)).await?.pod_sandbox_id)
+        Ok(call("run_podsandbox", SANDBOX_TIMEOUT, self.runtime.clone().run_pod_sandbox(request))
+            .await?
+            .pod_sandbox_id)
     }
 
     pub(crate) async fn stop_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        ignore_not_found(with_timeout(SANDBOX_TIMEOUT, self.runtime.clone().stop_pod_sandbox(request)).await)
+        ignore_not_found(
+            call("stop_podsandbox", SANDBOX_TIMEOUT, self.runtime.clone().stop_pod_sandbox(request)).await,
+        )
     }
 
     pub(crate) async fn remove_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        ignore_not_found(with_timeout(CALL_TIMEOUT, self.runtime.clone().remove_pod_sandbox(request)).await)
+        ignore_not_found(
+            call("remove_podsandbox", CALL_TIMEOUT, self.runtime.clone().remove_pod_sandbox(request)).await,
+        )
     }
 
     pub(crate) async fn containers(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::Container>, CriError> {
         let filter = cri::ContainerFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListContainersRequest { filter: Some(filter) };
-        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().list_containers(request)).await?.containers)
+        Ok(call("list_containers", CALL_TIMEOUT, self.runtime.clone().list_containers(request))
+            .await?
+            .containers)
     }
 
     /// Returns a container's status, or `None` if it has been removed.
     pub(crate) async fn container_status(&self, id: &str) -> Result<Option<cri::ContainerStatus>, CriError> {
         let request = cri::ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
-        match with_timeout(CALL_TIMEOUT, self.runtime.clone().container_status(request)).await {
+        match call("container_status", CALL_TIMEOUT, self.runtime.clone().container_status(request)).await {
             Ok(response) => Ok(response.status),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
@@ -183,12 +194,14 @@ impl Cri {
             config: Some(config),
             sandbox_config: Some(sandbox_config),
         };
-        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().create_container(request)).await?.container_id)
+        Ok(call("create_container", CALL_TIMEOUT, self.runtime.clone().create_container(request))
+            .await?
+            .container_id)
     }
 
     pub(crate) async fn start_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::StartContainerRequest { container_id: id.to_owned() };
-        with_timeout(CALL_TIMEOUT, self.runtime.clone().start_container(request)).await.map(|_| ())
+        call("start_container", CALL_TIMEOUT, self.runtime.clone().start_container(request)).await.map(|_| ())
     }
 
     /// Updates the cgroup limits of a running container.
@@ -202,7 +215,9 @@ impl Cri {
             linux: Some(resources),
             ..Default::default()
         };
-        with_timeout(CALL_TIMEOUT, self.runtime.clone().update_container_resources(request)).await.map(|_| ())
+        call("update_container", CALL_TIMEOUT, self.runtime.clone().update_container_resources(request))
+            .await
+            .map(|_| ())
     }
 
     /// Sends the stop signal to a container and kills it after `grace`.
@@ -210,19 +225,23 @@ impl Cri {
         let timeout = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
         let request = cri::StopContainerRequest { container_id: id.to_owned(), timeout };
         ignore_not_found(
-            with_timeout(grace + CALL_TIMEOUT, self.runtime.clone().stop_container(request)).await,
+            call("stop_container", grace + CALL_TIMEOUT, self.runtime.clone().stop_container(request)).await,
         )
     }
 
     pub(crate) async fn remove_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemoveContainerRequest { container_id: id.to_owned() };
-        ignore_not_found(with_timeout(CALL_TIMEOUT, self.runtime.clone().remove_container(request)).await)
+        ignore_not_found(
+            call("remove_container", CALL_TIMEOUT, self.runtime.clone().remove_container(request)).await,
+        )
     }
 
     /// Makes the runtime reopen a container's log file after rotation.
     pub(crate) async fn reopen_log(&self, id: &str) -> Result<(), CriError> {
         let request = cri::ReopenContainerLogRequest { container_id: id.to_owned() };
-        with_timeout(CALL_TIMEOUT, self.runtime.clone().reopen_container_log(request)).await.map(|_| ())
+        call("reopen_container_log", CALL_TIMEOUT, self.runtime.clone().reopen_container_log(request))
+            .await
+            .map(|_| ())
     }
 
     /// Runs a command in a container and waits up to `limit` for it to exit.
@@ -235,7 +254,8 @@ impl Cri {
         let timeout = i64::try_from(limit.as_secs()).unwrap_or(i64::MAX).max(1);
         let request = cri::ExecSyncRequest { container_id: id.to_owned(), cmd: command, timeout };
         let response =
-            with_timeout(limit + Duration::from_secs(5), self.runtime.clone().exec_sync(request)).await?;
+            call("exec_sync", limit + Duration::from_secs(5), self.runtime.clone().exec_sync(request))
+                .await?;
         let mut output = response.stdout;
         output.extend_from_slice(&response.stderr);
         Ok(ExecOutput {
@@ -254,20 +274,20 @@ impl Cri {
         tty: bool,
     ) -> Result<String, CriError> {
         let request = cri::AttachRequest { container_id: id.to_owned(), stdin, stdout, stderr, tty };
-        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().attach(request)).await?.url)
+        Ok(call("attach", CALL_TIMEOUT, self.runtime.clone().attach(request)).await?.url)
     }
 
     /// Returns an image, or `None` if it is not present on the node.
     pub(crate) async fn image(&self, name: &str) -> Result<Option<cri::Image>, CriError> {
         let request = cri::ImageStatusRequest { image: Some(image_spec(name)), verbose: false };
-        Ok(with_timeout(CALL_TIMEOUT, self.images.clone().image_status(request)).await?.image)
+        Ok(call("image_status", CALL_TIMEOUT, self.images.clone().image_status(request)).await?.image)
     }
 
     /// Returns the chain ID of an image, which names the snapshot of its layers, or `None` if it is not
     /// present.
     pub(crate) async fn image_chain(&self, name: &str) -> Result<Option<String>, CriError> {
         let request = cri::ImageStatusRequest { image: Some(image_spec(name)), verbose: true };
-        let response = with_timeout(CALL_TIMEOUT, self.images.clone().image_status(request)).await?;
+        let response = call("image_status", CALL_TIMEOUT, self.images.clone().image_status(request)).await?;
         let info =
             response.info.get("info").and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
         Ok(info.and_then(|info| info["chainID"].as_str().map(str::to_owned)))
@@ -276,7 +296,7 @@ impl Cri {
     /// Lists all images on the node.
     pub(crate) async fn images(&self) -> Result<Vec<cri::Image>, CriError> {
         let request = cri::ListImagesRequest { filter: None };
-        Ok(with_timeout(CALL_TIMEOUT, self.images.clone().list_images(request)).await?.images)
+        Ok(call("list_images", CALL_TIMEOUT, self.images.clone().list_images(request)).await?.images)
     }
 
     /// Pulls `name` and returns the image reference to create containers with.
@@ -291,18 +311,22 @@ impl Cri {
             auth,
             sandbox_config: Some(sandbox_config),
         };
-        Ok(with_timeout(PULL_TIMEOUT, self.images.clone().pull_image(request)).await?.image_ref)
+        Ok(call("pull_image", PULL_TIMEOUT, self.images.clone().pull_image(request)).await?.image_ref)
     }
 
     pub(crate) async fn remove_image(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemoveImageRequest { image: Some(image_spec(id)) };
-        ignore_not_found(with_timeout(CALL_TIMEOUT, self.images.clone().remove_image(request)).await)
+        ignore_not_found(call("remove_image", CALL_TIMEOUT, self.images.clone().remove_image(request)).await)
     }
 
     /// Returns the disk space used by images, in bytes.
     pub(crate) async fn image_bytes(&self) -> Result<u64, CriError> {
-        let response =
-            with_timeout(CALL_TIMEOUT, self.images.clone().image_fs_info(cri::ImageFsInfoRequest {})).await?;
+        let response = call(
+            "image_fs_info",
+            CALL_TIMEOUT,
+            self.images.clone().image_fs_info(cri::ImageFsInfoRequest {}),
+        )
+        .await?;
         let used = response.image_filesystems.into_iter().filter_map(|fs| fs.used_bytes);
         Ok(used.map(|bytes| bytes.value).sum())
     }
@@ -310,7 +334,9 @@ impl Cri {
     /// Lists the resource usage of all containers.
     pub(crate) async fn stats(&self) -> Result<Vec<cri::ContainerStats>, CriError> {
         let request = cri::ListContainerStatsRequest { filter: None };
-        Ok(with_timeout(CALL_TIMEOUT, self.runtime.clone().list_container_stats(request)).await?.stats)
+        Ok(call("list_container_stats", CALL_TIMEOUT, self.runtime.clone().list_container_stats(request))
+            .await?
+            .stats)
     }
 }
 
@@ -336,14 +362,22 @@ fn ignore_not_found<T>(result: Result<T, CriError>) -> Result<(), CriError> {
     }
 }
 
-/// Applies a timeout to a call. The future is boxed because generated calls are large and would bloat
-/// callers.
-fn with_timeout<'a, T: 'a>(
+/// Applies a timeout to a call and records its metrics. The future is boxed because generated calls are large
+/// and would bloat callers.
+fn call<'a, T: 'a>(
+    operation: &'static str,
     limit: Duration,
-    call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a,
+    request: impl Future<Output = Result<Response<T>, Status>> + Send + 'a,
 ) -> BoxFuture<'a, Result<T, CriError>> {
     Box::pin(async move {
-        match tokio::time::timeout(limit, call).await {
+        let started = tokio::time::Instant::now();
+        let result = tokio::time::timeout(limit, request).await;
+        metrics::RUNTIME_OPERATIONS.with([operation]).inc();
+        metrics::RUNTIME_DURATION.with([operation]).observe(started.elapsed().as_secs_f64());
+        if !matches!(result, Ok(Ok(_))) {
+            metrics::RUNTIME_ERRORS.with([operation]).inc();
+        }
+        match result {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(status.into()),
             Err(_) => Err(CriError {

@@ -160,6 +160,7 @@ pub(crate) async fn run(
             Some(victim) => {
                 let grace = if victim.is_soft { node.config.eviction_pod_grace_max } else { Duration::ZERO };
                 last_victim = Some((victim.uid.clone(), Instant::now() + grace + VICTIM_WAIT));
+                crate::metrics::EVICTIONS.with([threshold.signal.name()]).inc();
                 manager.add(victim);
             }
             None => tracing::warn!(?threshold, "eviction threshold met, but no pod is evictable"),

@@ -35,6 +35,7 @@ mod eviction;
 mod images;
 #[cfg(test)]
 mod live_tests;
+mod metrics;
 mod mounts;
 mod node;
 mod plan;

@@ -11,9 +11,12 @@ use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use containerd_client::services::v1::SubscribeRequest;
 use containerd_client::services::v1::events_client::EventsClient;
+use k8s_cri::v1::{ContainerState, PodSandboxState};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::cri::{Cri, CriError};
+use crate::metrics;
 use crate::pod::identity::{POD_NAME, POD_NAMESPACE, POD_UID};
 
 /// Interval between relists.
@@ -21,6 +24,14 @@ pub(crate) const RELIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay between a runtime event and the relist, which coalesces bursts of events.
 pub(crate) const HINT_DELAY: Duration = Duration::from_millis(20);
+
+/// The values of the `container_state` label.
+const CONTAINER_STATES: [(&str, ContainerState); 4] = [
+    ("created", ContainerState::ContainerCreated),
+    ("running", ContainerState::ContainerRunning),
+    ("exited", ContainerState::ContainerExited),
+    ("unknown", ContainerState::ContainerUnknown),
+];
 
 /// The result of one relist.
 #[derive(Default)]
@@ -34,7 +45,17 @@ pub(crate) struct Relist {
 /// Lists all sandboxes and containers, grouped by pod.
 pub(crate) async fn relist(cri: &Cri) -> Result<Relist, CriError> {
     let mut listed = Relist::default();
-    for sandbox in cri.sandboxes(&[]).await? {
+    let started = Instant::now();
+    let (sandboxes, containers) = (cri.sandboxes(&[]).await?, cri.containers(&[]).await?);
+    metrics::RELIST_DURATION.with([]).observe(started.elapsed().as_secs_f64());
+    metrics::RELIST_LAST_SEEN.with([]).set(client::metrics::unix_seconds());
+    let ready = sandboxes.iter().filter(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
+    metrics::RUNNING_PODS.with([]).set(ready.count() as f64);
+    for (name, state) in CONTAINER_STATES {
+        let count = containers.iter().filter(|container| container.state() == state).count();
+        metrics::RUNNING_CONTAINERS.with([name]).set(count as f64);
+    }
+    for sandbox in sandboxes {
         let label = |key: &str| sandbox.labels.get(key).cloned();
         let Some(uid) = label(POD_UID) else { continue };
         let metadata = ObjectMeta {
@@ -46,7 +67,7 @@ pub(crate) async fn relist(cri: &Cri) -> Result<Relist, CriError> {
         listed.owners.insert(uid.clone(), Pod { metadata, ..Pod::default() });
         listed.states.entry(uid).or_default().insert((sandbox.id, sandbox.state));
     }
-    for container in cri.containers(&[]).await? {
+    for container in containers {
         let Some(uid) = container.labels.get(POD_UID) else { continue };
         listed.states.entry(uid.clone()).or_default().insert((container.id, container.state));
     }

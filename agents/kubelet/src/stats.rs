@@ -73,6 +73,8 @@ impl PodUsage {
 pub(crate) struct ContainerUsage {
     pub(crate) id: String,
     pub(crate) name: String,
+    /// The digest of the image, as the runtime reports it.
+    pub(crate) image: String,
     pub(crate) created: Timestamp,
     /// The time at which the runtime took the sample.
     pub(crate) at: Timestamp,
@@ -143,12 +145,12 @@ async fn measure(
     walks_all: bool,
 ) -> Result<Snapshot, CriError> {
     let stats = node.cri.stats().await?;
-    let created: HashMap<String, i64> =
-        node.cri.containers(&[]).await?.into_iter().map(|c| (c.id, c.created_at)).collect();
+    let containers: HashMap<String, cri::Container> =
+        node.cri.containers(&[]).await?.into_iter().map(|c| (c.id.clone(), c)).collect();
     let images_bytes = node.cri.image_bytes().await.unwrap_or_default();
     let mut snapshot = Snapshot { at: Timestamp::now(), images_bytes, ..Snapshot::default() };
     for stats in stats {
-        if let Some((uid, pod, container)) = usage(stats, &created) {
+        if let Some((uid, pod, container)) = usage(stats, &containers) {
             snapshot.pods.entry(uid).or_insert(pod).containers.push(container);
         }
     }
@@ -183,7 +185,7 @@ pub(crate) async fn memory_bytes(cri: &Cri, uid: &str) -> Result<BTreeMap<String
 
 fn usage(
     stats: cri::ContainerStats,
-    created: &HashMap<String, i64>,
+    containers: &HashMap<String, cri::Container>,
 ) -> Option<(String, PodUsage, ContainerUsage)> {
     let attributes = stats.attributes?;
     let label = |name: &str| attributes.labels.get(name).cloned();
@@ -191,9 +193,11 @@ fn usage(
     let (cpu, memory) = (stats.cpu?, stats.memory?);
     let layer = stats.writable_layer.unwrap_or_default();
     let pod = PodUsage { namespace: label(POD_NAMESPACE)?, name: label(POD_NAME)?, ..PodUsage::default() };
+    let listed = containers.get(&attributes.id);
     let container = ContainerUsage {
         name: label(CONTAINER_NAME)?,
-        created: time(created.get(&attributes.id).copied().unwrap_or_default()),
+        image: listed.map(|container| container.image_ref.clone()).unwrap_or_default(),
+        created: time(listed.map_or(0, |container| container.created_at)),
         at: time(cpu.timestamp),
         cpu_nanoseconds: number(cpu.usage_core_nano_seconds),
         nano_cores: None,

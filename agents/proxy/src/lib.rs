@@ -19,6 +19,7 @@ mod error;
 mod fragment;
 mod host_ports;
 pub mod masquerade;
+mod metrics;
 mod netlink;
 pub mod nft;
 pub mod plan;

@@ -21,6 +21,7 @@ use crate::conntrack;
 use crate::dns::{Dns, Forwarder, Listeners, Zone, service_records, upstreams};
 use crate::error::ProxyError;
 use crate::host_ports::plan_pod;
+use crate::metrics;
 use crate::nft::Table;
 use crate::plan::{Fragment, NodeContext, assemble, base, service_of};
 use crate::ruleset::{Ruleset, diff};
@@ -50,6 +51,7 @@ struct DirtyKeys {
 impl Dirty {
     fn note(&self, add: impl FnOnce(&mut DirtyKeys)) {
         add(&mut self.keys.lock());
+        metrics::record_queued();
         self.changed.notify_one();
     }
 
@@ -155,8 +157,9 @@ impl Syncer {
                 Some(old) if self.table.is_present().unwrap_or(true) => self.table.apply(&diff(old, &wanted)),
                 _ => self.table.replace(&wanted),
             };
-            match done {
+            match done.inspect_err(|_| metrics::record_failure()) {
                 Ok(()) => {
+                    metrics::record_sync(started.elapsed());
                     clear_stale_conntrack(installed.as_ref().unwrap_or(&Ruleset::default()), &wanted);
                     installed = Some(wanted);
                     tokio::time::sleep_until(started + BATCH_INTERVAL).await;
@@ -198,6 +201,7 @@ impl Syncer {
     fn observe(&self) {
         let dirty = self.dirty.clone();
         self.services.on_change(move |change| {
+            metrics::SERVICE_CHANGES.with([]).inc();
             if let Some(service) = change.latest() {
                 dirty.note(|keys| keys.services.extend([ObjectKey::of(service.as_ref())]));
             }
@@ -206,6 +210,7 @@ impl Syncer {
         self.slices.on_change(move |change| {
             let affected = [&change.old, &change.new].into_iter().flatten();
             let affected: Vec<ObjectKey> = affected.filter_map(|slice| service_of(slice)).collect();
+            metrics::ENDPOINT_CHANGES.with([]).inc();
             dirty.note(|keys| keys.services.extend(affected));
         });
         let dirty = self.dirty.clone();

@@ -16,6 +16,7 @@
 pub mod algorithm;
 mod cache;
 mod event_handlers;
+mod metrics;
 pub mod plugins;
 pub mod preemption;
 mod run;

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use crate::algorithm::{Rotation, Unschedulable, schedule};
 use crate::cache::Assumed;
 use crate::event_handlers::{LeaderState, Queue, Queued, Slot, handler};
+use crate::metrics;
 use crate::preemption::{NoPreemption, PREEMPTED, Preemption, preemption};
 use crate::snapshot::{ClusterView, NAME, VolumeView, nominated_node, priority};
 
@@ -88,6 +89,11 @@ pub async fn run(config: SchedulerConfig) {
     caches.pods.on_change(handler(slot.clone(), LeaderState::pod_changed));
     caches.claims.on_change(handler(slot.clone(), LeaderState::claim_changed));
     caches.volumes.on_change(handler(slot.clone(), LeaderState::volume_changed));
+    let (pods, lease) = (caches.pods.clone(), config.lease.clone());
+    let _scrape_hook = client::metrics::before_scrape(move || {
+        let is_leading = lease.borrow().is_some();
+        metrics::count_pending(&if is_leading { pods.list() } else { Vec::new() });
+    });
     let client = config.client;
     while_held(config.lease, move |held| lead(caches.clone(), slot.clone(), client(held), held)).await;
 }
@@ -233,7 +239,10 @@ impl Scheduler {
             self.queue.forget(queued);
             return;
         };
-        match schedule(&pod, &view, &mut self.rotation) {
+        let started = Instant::now();
+        let selected = schedule(&pod, &view, &mut self.rotation);
+        metrics::ALGORITHM_DURATION.with([]).observe(started.elapsed().as_secs_f64());
+        match selected {
             Ok(node) if !view.volumes.to_bind(&pod).is_empty() => {
                 if self.choose_node(&view.volumes.to_bind(&pod), &node).await {
                     // The volumes tie the pod to this node, so reserve its resources or it could stay pending
@@ -246,9 +255,10 @@ impl Scheduler {
             Ok(node) => {
                 drop(view);
                 self.assume(&pod, Some(Assumed::Bound(node.clone())));
-                self.spawn_binding(pod, node);
+                self.spawn_binding(pod, node, started);
             }
             Err(why) => {
+                metrics::record_attempt("unschedulable", started.elapsed());
                 self.assume(&pod, None);
                 self.handle_unschedulable(&pod, &view, &why).await;
                 self.queue.back_off(queued, BACKOFF_MIN, BACKOFF_MAX);
@@ -260,8 +270,10 @@ impl Scheduler {
     /// Handles an unschedulable pod: tries preemption and reports the reason.
     async fn handle_unschedulable(&mut self, pod: &Pod, view: &ClusterView, why: &Unschedulable) {
         let mut message = why.to_string();
+        metrics::PREEMPTION_ATTEMPTS.with([]).inc();
         let nominated = match preemption(pod, view, why, &self.caches.budgets.list()) {
             Ok(preemption) => {
+                metrics::PREEMPTION_VICTIMS.with([]).observe(preemption.victims.len() as f64);
                 self.preempt(pod, &preemption).await;
                 Some(preemption.node)
             }
@@ -315,12 +327,14 @@ impl Scheduler {
     }
 
     /// Binds a pod that is assumed on `node`.
-    fn spawn_binding(&mut self, pod: Arc<Pod>, node: String) {
+    fn spawn_binding(&mut self, pod: Arc<Pod>, node: String, started: Instant) {
         let (client, state) = (self.client.clone(), self.state.clone());
         let (queue, events) = (self.queue.clone(), self.events.clone());
         self.bindings.spawn(async move {
             let queued = Queued::of(&pod);
-            match bind(&client, &pod, &node).await {
+            let result = bind(&client, &pod, &node).await;
+            metrics::record_attempt(if result.is_ok() { "scheduled" } else { "error" }, started.elapsed());
+            match result {
                 Ok(()) => {
                     queue.forget(&queued);
                     let message = format!("Successfully assigned {} to {node}", queued.key);

@@ -14,6 +14,7 @@ mod wire;
 pub use encode::{ListEncoder, write_watch_event};
 pub use error::ProtobufError;
 pub use table::{MessageTable, TableError};
+pub use wire::Writer;
 
 /// The media type of Kubernetes protobuf bodies.
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";

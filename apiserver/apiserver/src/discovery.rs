@@ -226,22 +226,44 @@ fn storage_version_hash(storage: &GroupVersionKind) -> String {
 
 /// Builds a cacheable response with an ETag, or a 304 if it matches `If-None-Match`.
 pub(crate) fn document(headers: &HeaderMap, value: &Value) -> Response<Body> {
-    let body = serde_json::to_vec(value).expect("invariant: a JSON value serializes");
-    let mut hasher = DefaultHasher::new();
-    body.hash(&mut hasher);
-    let etag = format!("\"{:016X}\"", hasher.finish());
-    let is_unchanged =
-        headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok()) == Some(etag.as_str());
-    let mut response = if is_unchanged {
-        let mut response = Response::new(Body::empty());
-        *response.status_mut() = StatusCode::NOT_MODIFIED;
-        response
-    } else {
-        response::bytes(StatusCode::OK, "application/json", body)
-    };
-    if let Ok(etag) = HeaderValue::from_str(&etag) {
-        response.headers_mut().insert(ETAG, etag);
+    Document::json(value).respond(headers)
+}
+
+/// An encoded document and its ETag.
+#[derive(Clone)]
+pub(crate) struct Document {
+    content_type: &'static str,
+    body: bytes::Bytes,
+    etag: String,
+}
+
+impl Document {
+    pub(crate) fn new(content_type: &'static str, body: Vec<u8>) -> Document {
+        let mut hasher = DefaultHasher::new();
+        body.hash(&mut hasher);
+        Document { content_type, body: body.into(), etag: format!("\"{:016X}\"", hasher.finish()) }
     }
-    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
-    response
+
+    pub(crate) fn json(value: &Value) -> Document {
+        Document::new(
+            "application/json",
+            serde_json::to_vec(value).expect("invariant: a JSON value serializes"),
+        )
+    }
+
+    /// Returns the document, or 304 if the client has it.
+    pub(crate) fn respond(self, headers: &HeaderMap) -> Response<Body> {
+        let mut response = if headers.get(IF_NONE_MATCH).is_some_and(|known| *known == self.etag) {
+            let mut response = Response::new(Body::empty());
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            response
+        } else {
+            response::bytes(StatusCode::OK, self.content_type, self.body)
+        };
+        if let Ok(etag) = HeaderValue::from_str(&self.etag) {
+            response.headers_mut().insert(ETAG, etag);
+        }
+        response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
+        response
+    }
 }

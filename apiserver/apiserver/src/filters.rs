@@ -114,6 +114,7 @@ impl FilterChain {
         let gvk = catalog.resource(&info.group, &info.version, &info.resource).map(|kind| &kind.gvk);
         response = audit_context.finish(&info, gvk, &self.server.tasks, response).await;
 
+        let response_bytes = response::length(&response);
         let account = response.extensions_mut().remove::<Arc<Account>>();
         // Proxied responses are passed through unmodified.
         if wants_pretty && info.subresource != "proxy" {
@@ -145,8 +146,9 @@ impl FilterChain {
             is_dry_run,
             is_terminated: flow.is_terminated,
             code,
+            response_bytes,
             duration: started.elapsed(),
-            excluded: flow.waited,
+            excluded: flow.waited + flow.in_webhooks,
         });
         if let Peer::Tls { certificate: Some(certificate), .. } = peer {
             self.server.metrics.observe_certificate(certificate.seconds_left(self.server.registry.now()));
@@ -209,7 +211,9 @@ impl FilterChain {
             return result.map(|response| cost::holding(response, memory));
         }
         let timeout = timeout::request_timeout(&call.query)?.saturating_sub(flow.waited);
-        match tokio::time::timeout(timeout, self.handle(call, request)).await {
+        let result = tokio::time::timeout(timeout, self.handle(call, request)).await;
+        flow.in_webhooks = *account.in_webhooks.lock();
+        match result {
             Ok(result) => result.map(|mut response| {
                 response.extensions_mut().insert(account);
                 response

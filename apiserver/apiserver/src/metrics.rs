@@ -1,13 +1,18 @@
 //! Prometheus metrics of the API server. `/metrics` serves one registry, which also holds the metrics of the
 //! store and the process. The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/metrics`.
 
+pub(crate) mod admission;
 mod family;
 pub(crate) mod flow_control;
 pub(crate) mod requests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
+use apimachinery::GroupVersion;
+use async_trait::async_trait;
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -16,7 +21,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use store_api::{Range, StoreHandle};
 
-use self::family::{Labels, registered};
+use self::admission::AdmissionMetrics;
+use self::family::{Labels, histograms, registered};
 use self::flow_control::FlowControlMetrics;
 use self::requests::RequestMetrics;
 
@@ -40,11 +46,28 @@ pub(crate) struct RequestLabels {
     pub(crate) user: String,
 }
 
+/// Metrics that another process of the master keeps.
+#[async_trait]
+pub trait MetricsSource: Send + Sync + 'static {
+    /// Returns them in the Prometheus text format, or nothing if they are unavailable. Must return within seconds.
+    async fn scrape(&self) -> String;
+}
+
+impl std::fmt::Debug for dyn MetricsSource {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("MetricsSource")
+    }
+}
+
 /// The metrics of one API server.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
+    sources: Mutex<Vec<Arc<dyn MetricsSource>>>,
     pub(crate) requests: RequestMetrics,
+    pub(crate) admission: AdmissionMetrics,
+    commit_duration: Family<Labels, Histogram>,
+    unavailable_api_services: Family<Labels, Gauge>,
     pub(crate) flow_control: Arc<FlowControlMetrics>,
     user_requests: Family<RequestLabels, Counter>,
     /// Number of series in `user_requests`.
@@ -65,6 +88,13 @@ impl Metrics {
     pub(crate) fn new() -> Metrics {
         let mut registry = Registry::default();
         let requests = RequestMetrics::new(&mut registry);
+        let admission = AdmissionMetrics::new(&mut registry);
+        let commit_duration = histograms(
+            &mut registry,
+            "etcd_request_duration_seconds",
+            "Latency of writes to the store",
+            || Histogram::new(requests::BUCKETS),
+        );
         let flow_control = Arc::new(FlowControlMetrics::new(&mut registry));
         let user_requests =
             registered(&mut registry, "xebec_user_requests", "Completed requests by user", Family::default());
@@ -76,6 +106,9 @@ impl Metrics {
         );
         let mut gauges =
             |name, help| registered(&mut registry, name, help, Family::<Labels, Gauge>::default());
+        gauges("kubernetes_build_info", "The version").get_or_create(&build_labels()).set(1);
+        let unavailable_api_services =
+            gauges("aggregator_unavailable_apiservice", "1 while an extension API server is unavailable");
         let storage_objects = gauges("apiserver_storage_objects", "Stored objects");
         let resource_objects = gauges("apiserver_resource_objects", "Stored objects");
         let watches = gauges("apiserver_longrunning_requests", "Open watches")
@@ -89,6 +122,10 @@ impl Metrics {
         let watch_events = counter("apiserver_watch_events", "Watch events sent");
         Metrics {
             registry,
+            sources: Mutex::default(),
+            admission,
+            commit_duration,
+            unavailable_api_services,
             requests,
             request_series: AtomicUsize::new(0),
             flow_control,
@@ -163,10 +200,50 @@ impl Metrics {
         }
     }
 
-    /// Renders all metrics in the Prometheus text format.
-    pub(crate) fn encode(&self) -> String {
+    /// Records the latency of a write to the store, made for a request with `verb`.
+    pub(crate) fn observe_commit(&self, verb: &str, duration: Duration) {
+        let operation = match verb {
+            "create" => "create",
+            "delete" | "deletecollection" => "delete",
+            _ => "update",
+        };
+        let labels = vec![("operation", operation.to_owned())];
+        self.commit_duration.get_or_create(&labels).observe(duration.as_secs_f64());
+    }
+
+    /// Replaces the set of extension API servers, each with whether it is available.
+    pub(crate) fn set_api_services<'a>(&self, services: impl Iterator<Item = (&'a GroupVersion, bool)>) {
+        self.unavailable_api_services.clear();
+        for (GroupVersion { group, version }, is_available) in services {
+            let labels = vec![("name", format!("{version}.{group}"))];
+            self.unavailable_api_services.get_or_create(&labels).set(i64::from(!is_available));
+        }
+    }
+
+    pub(crate) fn add_source(&self, source: Arc<dyn MetricsSource>) {
+        self.sources.lock().push(source);
+    }
+
+    /// Renders the server's metrics and those of its sources in the Prometheus text format.
+    pub(crate) async fn scrape(&self) -> String {
+        let (mut text, sources) = (self.encode(), self.sources.lock().clone());
+        for source in sources {
+            text += &source.scrape().await;
+        }
+        text
+    }
+
+    fn encode(&self) -> String {
         store_api::metrics::encode(&self.registry)
     }
+}
+
+/// Returns the labels of `kubernetes_build_info`.
+fn build_labels() -> Labels {
+    let info = crate::version::info();
+    let fields =
+        [("git_version", "gitVersion"), ("major", "major"), ("minor", "minor"), ("platform", "platform")];
+    fields.map(|(label, field)| (label, info[field].as_str().unwrap_or_default().to_owned())).into()
 }
 
 /// Keeps a gauge incremented until it is dropped.
@@ -205,6 +282,7 @@ mod tests {
             is_dry_run: false,
             is_terminated: false,
             code: 200,
+            response_bytes: 0,
             duration: std::time::Duration::from_millis(3),
             excluded: std::time::Duration::ZERO,
         });

@@ -8,8 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
-use http::header::{ACCEPT, CONTENT_TYPE};
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use kinds::Catalog;
 use serde_json::{Value, json};
 
@@ -21,9 +20,6 @@ use crate::request::body::read_body;
 use crate::request::negotiate::{self, Encoding, Format};
 use crate::response;
 use crate::state::ServerState;
-
-/// Major and minor version of the Kubernetes API that is served.
-pub(crate) const KUBERNETES_VERSION: (&str, &str) = ("1", "36");
 
 #[derive(Clone)]
 struct RouterState {
@@ -164,37 +160,14 @@ async fn healthz_check(
 }
 
 async fn version(headers: HeaderMap) -> Response<Body> {
-    let (major, minor) = KUBERNETES_VERSION;
-    let value = json!({
-        "major": major,
-        "minor": minor,
-        "emulationMajor": major,
-        "emulationMinor": minor,
-        "minCompatibilityMajor": major,
-        "minCompatibilityMinor": minor,
-        "gitVersion": format!("v{major}.{minor}.0+xebec.{}", env!("CARGO_PKG_VERSION")),
-        "gitCommit": "",
-        "gitTreeState": "clean",
-        "buildDate": "1970-01-01T00:00:00Z",
-        "goVersion": "",
-        "compiler": "rustc",
-        "platform": format!("{}/{}", std::env::consts::OS, platform()),
-    });
-    ok_response(&headers, &value)
-}
-
-/// Returns the CPU architecture under its Go name (`GOARCH`), as clients expect.
-fn platform() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
+    ok_response(&headers, &crate::version::info())
 }
 
 async fn metrics(State(server): Shared) -> Response<Body> {
     server.metrics.count_objects(&server.registry);
-    response::text(StatusCode::OK, server.metrics.encode())
+    let remotes = server.aggregator.remotes();
+    server.metrics.set_api_services(remotes.iter().map(|remote| (&remote.version, remote.is_available())));
+    response::text(StatusCode::OK, server.metrics.scrape().await)
 }
 
 async fn flow_control_dump(State(server): Shared, Path(table): Path<String>) -> Response<Body> {
@@ -250,20 +223,9 @@ async fn resources(apis: &Discovery, version: &GroupVersion, headers: &HeaderMap
     }
 }
 
-/// An empty OpenAPI v2 document in protobuf: `swagger: "2.0"` and an empty `info`. Clients request this
-/// encoding only as a fallback for kinds missing from OpenAPI v3, so an empty document gives them the correct
-/// result.
-const OPENAPI_V2_PROTOBUF: &[u8] = b"\x0a\x032.0\x12\x00";
-const OPENAPI_V2_PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-
-async fn openapi_v2(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
-    let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if accepted.contains("proto-openapi.spec.v2") && !accepted.contains("json") {
-        let mut reply = Response::new(Body::from(OPENAPI_V2_PROTOBUF));
-        reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENAPI_V2_PROTOBUF_TYPE));
-        return reply;
-    }
-    large_json(&headers, apis.catalog, kinds::openapi::v2).await
+async fn openapi_v2(State(server): Shared, headers: HeaderMap) -> Response<Body> {
+    let served = server.openapi_v2.serve(server.registry.catalog().snapshot(), &headers).await;
+    served.unwrap_or_else(|error| response::error(&error, Format::JSON))
 }
 
 async fn openapi_v3_index(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {

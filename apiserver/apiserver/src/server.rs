@@ -35,8 +35,9 @@ use crate::health::Readiness;
 use crate::keyed_mutex::KeyedMutex;
 use crate::listener::{Acceptor, TlsConfig};
 use crate::lookup::RegistryLookup;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, MetricsSource};
 use crate::node_proxy::NodeDialer;
+use crate::openapi_v2::OpenApiV2;
 use crate::quorum::QuorumMonitor;
 use crate::state::ServerState;
 use crate::tasks::Tasks;
@@ -122,15 +123,14 @@ impl ApiServer {
         let addresses: Vec<SocketAddr> =
             listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
 
-        let registry = Arc::new(Registry::new(
-            config.store.clone(),
-            config.kinds,
-            config.environment,
-            config.service_ranges,
-        ));
+        let metrics = Arc::new(Metrics::new().with_store(config.store.clone()));
+        let registry =
+            Registry::new(config.store.clone(), config.kinds, config.environment, config.service_ranges);
+        let observer = Arc::clone(&metrics);
+        registry.observe_commits(move |verb, duration| observer.observe_commit(verb, duration));
+        let registry = Arc::new(registry);
         let lookup = Arc::new(RegistryLookup::new(Arc::clone(&registry)));
         let tasks = Tasks::new();
-        let metrics = Arc::new(Metrics::new().with_store(config.store.clone()));
         let egress = Egress::new(Arc::clone(&registry), config.nodes.clone());
         let webhook_client = Arc::new(WebhookClient::new(Arc::clone(&registry), egress.clone()));
         let server = Arc::new(ServerState {
@@ -152,6 +152,7 @@ impl ApiServer {
             lookup,
             flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),
             metrics,
+            openapi_v2: OpenApiV2::default(),
             quorum: QuorumMonitor::default(),
             readiness: Readiness::new(config.store.clone()),
             nodes: config.nodes,
@@ -237,6 +238,11 @@ impl ApiServer {
     /// `identity`. This is the only way to obtain an identity without a credential.
     pub fn in_process(&self, identity: UserInfo) -> InProcess {
         InProcess { chain: Arc::clone(&self.chain), peer: Arc::new(Peer::InProcess(identity)) }
+    }
+
+    /// Appends the metrics of `source` to `/metrics`.
+    pub fn add_metrics(&self, source: Arc<dyn MetricsSource>) {
+        self.chain.server.metrics.add_source(source);
     }
 
     /// Stops accepting requests, ends all watches and waits up to the drain period for other requests to

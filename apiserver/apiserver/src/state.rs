@@ -21,6 +21,7 @@ use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
 use crate::node_activity::NodeActivity;
 use crate::node_proxy::NodeDialer;
+use crate::openapi_v2::OpenApiV2;
 use crate::quorum::QuorumMonitor;
 use crate::response::encoding_cache::EncodingCaches;
 use crate::tasks::Tasks;
@@ -41,6 +42,7 @@ pub(crate) struct ServerState {
     pub(crate) tokens: Arc<TokenSigner>,
     pub(crate) lookup: Arc<RegistryLookup>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) openapi_v2: OpenApiV2,
     pub(crate) readiness: Readiness,
     pub(crate) quorum: QuorumMonitor,
     pub(crate) flow_control: FlowControl,

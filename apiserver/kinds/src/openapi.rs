@@ -4,12 +4,10 @@
 //! Documents are generated on demand and not retained, because their descriptions make them larger than all
 //! schemas together. Callers may cache the compressed bytes by catalog generation. [`v3_index`] includes a
 //! hash per document, so clients fetch each only once.
-//!
-//! `/openapi/v2` is generated as JSON only. The API server returns an empty document to clients that accept
-//! only protobuf: kubectl requests it on every apply but does not need it for built-in kinds.
 
 mod definitions;
 mod paths;
+mod protobuf;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -18,6 +16,7 @@ use serde_json::{Map, Value, json};
 
 use self::definitions::Dialect;
 pub use self::paths::group_path;
+pub use self::protobuf::v2_protobuf;
 use crate::catalog::Catalog;
 use crate::kind::Kind;
 use crate::schema::{BODIES, DELETE_OPTIONS, OpenApiSource};

@@ -1,6 +1,6 @@
 //! The [`Registry`] type and the storage primitives that its operations share.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use apimachinery::patch::apply::{Writer, track_create, track_update};
@@ -51,7 +51,10 @@ pub struct Registry {
     pub(crate) selector_indexes: SelectorIndexes,
     hooks: HookTable,
     ttl_leases: TtlLeases,
+    commit_observer: OnceLock<Box<CommitObserver>>,
 }
+
+type CommitObserver = dyn Fn(&str, Duration) + Send + Sync;
 
 /// Request attributes that a write operation needs.
 #[derive(Clone, Debug)]
@@ -99,8 +102,15 @@ impl Registry {
             service_ranges,
             attribute_cache: Arc::default(),
             selector_indexes: SelectorIndexes::default(),
+            commit_observer: OnceLock::new(),
             ttl_leases: TtlLeases::default(),
         }
+    }
+
+    /// Sets the function that is told the request verb and the latency of each write to the store. Only the first
+    /// call has an effect.
+    pub fn observe_commits(&self, observe: impl Fn(&str, Duration) + Send + Sync + 'static) {
+        self.commit_observer.get_or_init(|| Box::new(observe));
     }
 
     /// Returns the underlying store.
@@ -219,11 +229,13 @@ impl Registry {
         let mut success = vec![op];
         success.extend(side.success);
         let failure = vec![Op::Get { range: KeyRange::key(key), limit: 1 }];
-        let result = self
-            .store
-            .txn(Txn { compare, success, failure }, context.write.clone(), WRITE_TIMEOUT)
-            .await
-            .map_err(|error| store_errors::write_error(&error))?;
+        let started = tokio::time::Instant::now();
+        let result =
+            self.store.txn(Txn { compare, success, failure }, context.write.clone(), WRITE_TIMEOUT).await;
+        if let Some(observe) = self.commit_observer.get() {
+            observe(&context.write.author.verb, started.elapsed());
+        }
+        let result = result.map_err(|error| store_errors::write_error(&error))?;
         if result.succeeded {
             return Ok(CommitOutcome::Applied(result.revision));
         }

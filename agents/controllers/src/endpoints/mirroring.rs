@@ -51,6 +51,10 @@ impl Controller for MirroringController {
         "endpoint-slice-mirroring-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "endpoint_slice_mirroring"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.endpoints), CacheRef::new(&self.services), CacheRef::new(&self.slices)]
     }

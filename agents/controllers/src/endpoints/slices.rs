@@ -55,6 +55,10 @@ impl Controller for EndpointSliceController {
         "endpoint-slice-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "endpoint_slice"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![
             CacheRef::new(&self.services),

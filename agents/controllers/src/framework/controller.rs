@@ -33,6 +33,11 @@ pub trait Controller: Send + Sync + 'static {
     /// Returns the name used in events and logs, such as `deployment-controller`. Names match upstream.
     fn name(&self) -> &'static str;
 
+    /// Returns the unique `name` label of the work queue's metrics. Names match upstream.
+    fn queue_name(&self) -> &'static str {
+        self.name().trim_end_matches("-controller")
+    }
+
     /// Returns the caches that plans read. The controller starts only once they have reached the leader lease's
     /// revision, and a key is not synced again until they reflect its previous writes. The first cache that
     /// holds a key provides the object that [`client::quarantine`] names.

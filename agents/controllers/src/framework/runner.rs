@@ -37,10 +37,12 @@ pub async fn run(
     lease: watch::Receiver<Option<HeldLease>>,
 ) {
     let mut tasks = JoinSet::new();
+    let mut scrape_hooks = Vec::new();
     for controller in &controllers {
         let (controller, client) = (controller.clone(), client.clone());
         let queue = Queue::default();
         queue.close();
+        scrape_hooks.push(queue.report_metrics(controller.queue_name()));
         controller.watch(&queue);
         tasks.spawn(while_held(lease.clone(), move |held| {
             run_term(controller.clone(), queue.clone(), client(held), held)

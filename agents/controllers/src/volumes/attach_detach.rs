@@ -57,6 +57,10 @@ impl Controller for VolumeAttacher {
         "attachdetach-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "volume_attachments"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![
             CacheRef::new(&self.volumes),
@@ -299,6 +303,10 @@ impl AttachedVolumes {
 impl Controller for AttachedVolumes {
     fn name(&self) -> &'static str {
         "attachdetach-controller"
+    }
+
+    fn queue_name(&self) -> &'static str {
+        "attached_volumes"
     }
 
     fn caches(&self) -> Vec<CacheRef> {

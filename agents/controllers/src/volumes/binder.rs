@@ -52,6 +52,10 @@ impl Controller for VolumeBinder {
         "persistentvolume-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "claims"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.claims), CacheRef::new(&self.volumes), CacheRef::new(&self.classes)]
     }

@@ -41,6 +41,10 @@ impl Controller for VolumeProtection {
         "pv-protection-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "pvprotection"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.volumes)]
     }
@@ -77,6 +81,10 @@ impl ClaimProtection {
 impl Controller for ClaimProtection {
     fn name(&self) -> &'static str {
         "pvc-protection-controller"
+    }
+
+    fn queue_name(&self) -> &'static str {
+        "pvcprotection"
     }
 
     fn caches(&self) -> Vec<CacheRef> {

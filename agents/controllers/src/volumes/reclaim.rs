@@ -40,6 +40,10 @@ impl Controller for VolumeReclaimer {
         "persistentvolume-controller"
     }
 
+    fn queue_name(&self) -> &'static str {
+        "volumes"
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.volumes), CacheRef::new(&self.claims), CacheRef::new(&self.nodes)]
     }

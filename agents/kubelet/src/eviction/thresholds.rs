@@ -51,7 +51,7 @@ impl Signal {
         SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, signal)| *signal)
     }
 
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         SIGNALS.iter().find(|(_, signal)| *signal == self).map_or("", |(name, _)| name)
     }
 

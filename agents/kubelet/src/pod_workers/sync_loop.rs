@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admission::fit::has_started;
 use crate::context::NodeContext;
+use crate::metrics;
 use crate::pleg::{self, HINT_DELAY, RELIST_INTERVAL, Relist};
 use crate::pod::identity::{self, PodIdentity, runtime_uid};
 use crate::pod_workers::worker::{DesiredPod, Worker, WorkerContext};
@@ -42,6 +43,7 @@ pub(crate) async fn run(shared: Arc<WorkerContext>, pods: Informer<Pod>, stop: C
         workers: HashMap::new(),
         tasks: JoinSet::new(),
         seen: HashMap::new(),
+        relisted_at: Instant::now(),
     };
     // Load the manifests before the first relist, so that running static pods are not mistaken for orphans.
     match sync_loop.node.config.static_pods_dir.clone() {
@@ -129,6 +131,7 @@ struct SyncLoop {
     tasks: JoinSet<()>,
     /// Sandbox and container states from the previous relist, by pod UID.
     seen: HashMap<String, BTreeSet<(String, i32)>>,
+    relisted_at: Instant,
 }
 
 impl SyncLoop {
@@ -234,6 +237,8 @@ impl SyncLoop {
 
     /// Relists the runtime, wakes the workers of changed pods, and starts workers to terminate orphaned pods.
     async fn relist(&mut self) {
+        let previous = std::mem::replace(&mut self.relisted_at, Instant::now());
+        metrics::RELIST_INTERVAL.with([]).observe(previous.elapsed().as_secs_f64());
         let listed = match pleg::relist(&self.node.cri).await {
             Ok(listed) => listed,
             Err(error) => {

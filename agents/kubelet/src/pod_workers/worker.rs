@@ -23,6 +23,7 @@ use crate::backoff::{Backoff, after};
 use crate::context::NodeContext;
 use crate::eviction::EvictionManager;
 use crate::eviction::policy::Victim;
+use crate::metrics;
 use crate::plan::sync_state::{Failure, PullFailure, SyncState};
 use crate::plan::{self, Op, Plan, Termination};
 use crate::pod::identity::{PodIdentity, container_ref, is_static};
@@ -96,6 +97,8 @@ pub(crate) struct Worker {
     adopted: bool,
     /// Whether the volumes of a terminal pod have been released.
     released: bool,
+    /// The time at which a pod that has not run yet was first seen.
+    starting_since: Option<Instant>,
 }
 
 /// The outcome of executing plan steps.
@@ -132,6 +135,7 @@ impl Worker {
             volumes_at: Instant::now(),
             adopted: false,
             released: false,
+            starting_since: None,
         }
     }
 
@@ -178,12 +182,15 @@ impl Worker {
                 continue;
             }
             if !plan.ops.is_empty() {
+                let (started, operation) =
+                    (Instant::now(), if observed.is_empty() { "create" } else { "sync" });
                 let executed = match status_delay {
                     Some(delay) => {
                         self.execute_with_deferred_status(&desired, &observed, &plan.ops, now, delay).await
                     }
                     None => self.execute(&desired, &observed, &plan.ops, termination.is_some()).await,
                 };
+                metrics::POD_WORKER_DURATION.with([operation]).observe(started.elapsed().as_secs_f64());
                 match executed {
                     StepResult::Finished => return,
                     StepResult::Progress => continue,
@@ -248,6 +255,7 @@ impl Worker {
             if !observed.is_empty() || has_started(pod) {
                 self.shared.admitted.insert(pod);
             } else if pod.metadata.deletion_timestamp.is_none() {
+                self.starting_since = Some(Instant::now());
                 self.admit(pod).await;
             }
         }
@@ -403,6 +411,10 @@ impl Worker {
     async fn report(&mut self, desired: &DesiredPod, observed: &Observed, now: Timestamp) -> SyncResult {
         match self.current_status(desired, observed, now) {
             Some((published, status)) => {
+                let has_run = matches!(status.phase.as_deref(), Some("Running" | "Succeeded"));
+                if let Some(since) = self.starting_since.take_if(|_| has_run) {
+                    metrics::POD_START_DURATION.with([]).observe(since.elapsed().as_secs_f64());
+                }
                 self.status_manager.report(&self.node.client, published, status).await
             }
             None => SyncResult::Synced,

@@ -1,5 +1,5 @@
-//! The `/metrics/resource` endpoint, which metrics-server scrapes. The upstream counterpart is the resource
-//! metrics collector in `pkg/kubelet/metrics/collectors`.
+//! The `/metrics/resource` endpoint, which metrics-server scrapes, and `/metrics/cadvisor`, which dashboards use.
+//! The upstream counterparts are in `pkg/kubelet/metrics/collectors` and cAdvisor.
 //!
 //! Each sample carries the time at which it was measured, from which scrapers compute CPU usage rates.
 //! `prometheus-client` cannot encode sample timestamps, so this module writes the text format directly.
@@ -16,6 +16,32 @@ pub(crate) fn resource_metrics(server: &Server) -> String {
     render(&server.stats.latest())
 }
 
+/// Renders the CPU and memory usage of containers with cAdvisor's names and labels.
+pub(crate) fn container_metrics(server: &Server) -> String {
+    let mut families = [
+        Family::new("container_cpu_usage_seconds_total", "counter", "CPU time in seconds."),
+        Family::new("container_memory_usage_bytes", "gauge", "Memory usage, including the page cache."),
+        Family::new("container_memory_working_set_bytes", "gauge", "Memory usage without inactive files."),
+        Family::new("container_memory_rss", "gauge", "Anonymous memory in bytes."),
+        Family::new("container_start_time_seconds", "gauge", "Start time since the Unix epoch."),
+    ];
+    let [cpu, usage, working_set, rss, start] = &mut families;
+    for pod in server.stats.latest().pods.values() {
+        for container in &pod.containers {
+            let labels = format!(
+                "{{container=\"{}\",namespace=\"{}\",pod=\"{}\",image=\"{}\",name=\"{}\"}}",
+                container.name, pod.namespace, pod.name, container.image, container.id
+            );
+            cpu.add(&labels, container.cpu_nanoseconds as f64 / 1e9, &container.at);
+            usage.add(&labels, container.memory_bytes, &container.at);
+            working_set.add(&labels, container.working_set_bytes, &container.at);
+            rss.add(&labels, container.rss_bytes, &container.at);
+            start.add(&labels, container.created.as_second(), &container.at);
+        }
+    }
+    families.into_iter().map(|family| family.text).collect()
+}
+
 struct Family {
     text: String,
     name: &'static str,
@@ -23,7 +49,7 @@ struct Family {
 
 impl Family {
     fn new(name: &'static str, kind: &str, help: &str) -> Family {
-        Family { text: format!("# HELP {name} [STABLE] {help}\n# TYPE {name} {kind}\n"), name }
+        Family { text: format!("# HELP {name} {help}\n# TYPE {name} {kind}\n"), name }
     }
 
     fn add(&mut self, labels: &str, value: impl std::fmt::Display, at: &Timestamp) {

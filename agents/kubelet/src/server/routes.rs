@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::server::auth::Caller;
 use crate::server::delegation::Access;
 use crate::server::query::Query;
-use crate::server::resource_metrics::resource_metrics;
+use crate::server::resource_metrics::{container_metrics, resource_metrics};
 use crate::server::response::{Body, HttpError, json_body, text};
 use crate::server::state::Server;
 use crate::server::{attach, exec, logs, metrics, port_forward, summary, tunnel};
@@ -50,7 +50,8 @@ async fn route(
         Endpoint::Health => Ok(text(StatusCode::OK, "ok".to_owned())),
         Endpoint::Tunnel => tunnel::handle(server, request).await,
         Endpoint::Pods => Ok(pods(server)),
-        Endpoint::Metrics => Ok(text(StatusCode::OK, metrics::render(server).await?)),
+        Endpoint::Metrics => Ok(text(StatusCode::OK, metrics::render(server))),
+        Endpoint::ContainerMetrics => Ok(text(StatusCode::OK, container_metrics(server))),
         Endpoint::ResourceMetrics => Ok(text(StatusCode::OK, resource_metrics(server))),
         Endpoint::Summary => Ok(json_body(&summary::summary(server))),
         Endpoint::Logs { namespace, name, container } => {
@@ -77,6 +78,7 @@ enum Endpoint<'a> {
     Health,
     Pods,
     Metrics,
+    ContainerMetrics,
     ResourceMetrics,
     Summary,
     Tunnel,
@@ -92,6 +94,7 @@ impl<'a> Endpoint<'a> {
             ["healthz"] => Endpoint::Health,
             ["pods"] => Endpoint::Pods,
             ["metrics"] => Endpoint::Metrics,
+            ["metrics", "cadvisor"] => Endpoint::ContainerMetrics,
             ["metrics", "resource"] => Endpoint::ResourceMetrics,
             ["stats", "summary"] => Endpoint::Summary,
             ["containerLogs", namespace, name, container] => Endpoint::Logs { namespace, name, container },
@@ -122,7 +125,9 @@ fn access(endpoint: Option<&Endpoint<'_>>) -> Access {
     let (verb, subresources): (_, &[&str]) = match endpoint {
         Some(Endpoint::Health) => ("get", &["healthz", "proxy"]),
         Some(Endpoint::Pods) => ("get", &["pods", "proxy"]),
-        Some(Endpoint::Metrics | Endpoint::ResourceMetrics) => ("get", &["metrics"]),
+        Some(Endpoint::Metrics | Endpoint::ContainerMetrics | Endpoint::ResourceMetrics) => {
+            ("get", &["metrics"])
+        }
         Some(Endpoint::Summary) => ("get", &["stats"]),
         Some(Endpoint::Logs { .. }) | None => ("get", &["proxy"]),
         Some(

@@ -96,20 +96,28 @@ impl<'a> Reader<'a> {
 
 /// A buffer of protobuf fields.
 #[derive(Default)]
-pub(super) struct Writer(pub(super) Vec<u8>);
+pub struct Writer(pub(super) Vec<u8>);
 
 impl Writer {
-    pub(super) fn varint_field(&mut self, number: u32, value: u64) {
+    /// Returns the encoded fields.
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+
+    /// Writes an integer or a boolean.
+    pub fn varint_field(&mut self, number: u32, value: u64) {
         self.key(number, VARINT);
         self.varint(value);
     }
 
-    pub(super) fn fixed64_field(&mut self, number: u32, value: u64) {
+    /// Writes the bits of a double.
+    pub fn fixed64_field(&mut self, number: u32, value: u64) {
         self.key(number, FIXED64);
         self.0.extend_from_slice(&value.to_le_bytes());
     }
 
-    pub(super) fn bytes_field(&mut self, number: u32, bytes: &[u8]) {
+    /// Writes a string or bytes.
+    pub fn bytes_field(&mut self, number: u32, bytes: &[u8]) {
         self.bytes_header(number, bytes.len());
         self.0.extend_from_slice(bytes);
     }
@@ -121,7 +129,7 @@ impl Writer {
     }
 
     /// Writes a nested message. Its length is known only afterwards, so the header is moved in front of it.
-    pub(super) fn message(&mut self, number: u32, write_fields: impl FnOnce(&mut Self)) {
+    pub fn message(&mut self, number: u32, write_fields: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         write_fields(self);
         let end = self.0.len();

@@ -75,6 +75,11 @@ impl Remote {
         }
     }
 
+    /// Returns whether the server responded to the last probe.
+    pub(crate) fn is_available(&self) -> bool {
+        self.documents.lock().is_some()
+    }
+
     /// Returns the URL of the OpenAPI v3 document, if the server has one.
     pub(crate) fn openapi_url(&self) -> Option<String> {
         self.documents.lock().as_ref()?.openapi_url.clone()

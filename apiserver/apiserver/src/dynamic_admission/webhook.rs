@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
 use kinds::Expression;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::activation::Activation;
 use super::configuration::ConfigurationCache;
@@ -19,6 +20,7 @@ use super::cost_limit::CostLimiter;
 use super::matching::{Match, Matcher, items};
 use super::reinvocation::Reinvocation;
 use super::{GROUP, match_conditions, review};
+use crate::metrics::admission::WebhookCall;
 use crate::webhook_client::WebhookConfig;
 
 /// Number of validating webhooks that one request calls at the same time. Each call holds a copy of the object.
@@ -116,7 +118,9 @@ impl DynamicPlugin for Webhooks {
             });
         }
         // Every call finishes, so that the client gets all warnings.
+        let started = Instant::now();
         let results: Vec<_> = stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await;
+        *context.call.account.in_webhooks.lock() += started.elapsed();
         results.into_iter().collect()
     }
 }
@@ -158,8 +162,10 @@ impl Webhook {
         key: &str,
     ) -> Result<bool, ApiError> {
         let review = found.review(request).await?;
-        let response = self.call(context, &review, true, key).await?;
-        let Some(response) = response.filter(|response| !response["patch"][0].is_null()) else {
+        let started = Instant::now();
+        let response = self.call(context, &review, true, key).await;
+        *context.call.account.in_webhooks.lock() += started.elapsed();
+        let Some(response) = response?.filter(|response| !response["patch"][0].is_null()) else {
             return Ok(false);
         };
         if review["object"].is_null() {
@@ -186,7 +192,20 @@ impl Webhook {
         key: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
         let digest = context.digest((&self.id, key, request));
-        let response = match context.once(digest, self.exchange(context, request, is_mutating)).await {
+        let exchange = async {
+            let started = Instant::now();
+            let result = self.exchange(context, request, is_mutating).await;
+            context.server.metrics.admission.record_webhook(&WebhookCall {
+                name: &self.name,
+                operation: request["operation"].as_str().unwrap_or_default(),
+                is_mutating,
+                fails_open: self.fails_open,
+                response: result.as_deref().ok(),
+                duration: started.elapsed(),
+            });
+            result
+        };
+        let response = match context.once(digest, exchange).await {
             Ok(response) => response,
             Err(error) if self.fails_open => {
                 tracing::warn!(webhook = self.name, error, "failed calling webhook; failing open");

@@ -30,6 +30,8 @@ const SAMPLE: u64 = 16;
 pub(super) struct Outcome {
     class: Option<Class>,
     pub(super) waited: Duration,
+    /// Time spent waiting for admission webhooks.
+    pub(super) in_webhooks: Duration,
     /// Whether the server gave up on the request, here or at its timeout.
     pub(super) is_terminated: bool,
 }

@@ -146,6 +146,7 @@ impl Budgets {
             is_node,
             is_taking_turns: AtomicBool::new(false),
             awaited_turns: AtomicUsize::new(0),
+            in_webhooks: Mutex::default(),
             seats: Mutex::default(),
             objects: Mutex::default(),
             response: Mutex::default(),
@@ -167,6 +168,8 @@ pub(crate) struct Account {
     /// The bytes of [`Pool::Objects`] that were asked for, and their reservation.
     objects: Mutex<(usize, Reservation)>,
     response: Mutex<Reservation>,
+    /// Time spent waiting for admission webhooks, which does not count against the service level.
+    pub(crate) in_webhooks: Mutex<Duration>,
 }
 
 /// Reserved memory. Dropping it releases the memory.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use super::family::{Labels, histograms, registered};
@@ -15,7 +15,7 @@ use crate::request::info::RequestInfo;
 /// Maximum number of combinations of verb, resource and scope. Further ones are recorded without a resource.
 const TARGETS_MAX: usize = 2048;
 /// Upper bounds of the latency buckets, in seconds. The SLI histogram lacks the first two.
-const BUCKETS: [f64; 23] = [
+pub(super) const BUCKETS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0,
     20.0, 30.0, 45.0, 60.0,
 ];
@@ -31,6 +31,8 @@ pub(crate) struct Completed<'a> {
     /// Whether the server gave up on the request to protect itself.
     pub(crate) is_terminated: bool,
     pub(crate) code: u16,
+    /// The length of the response, or 0 if it is streamed.
+    pub(crate) response_bytes: usize,
     pub(crate) duration: Duration,
     /// The part of `duration` that does not count against the service level.
     pub(crate) excluded: Duration,
@@ -80,6 +82,7 @@ pub(crate) struct RequestMetrics {
     terminations: Family<Labels, Counter>,
     duration: Family<Labels, Histogram>,
     sli_duration: Family<Labels, Histogram>,
+    response_sizes: Family<Labels, Histogram>,
 }
 
 impl RequestMetrics {
@@ -99,10 +102,16 @@ impl RequestMetrics {
                 "Request latency, excluding long-running requests",
                 || Histogram::new(BUCKETS),
             ),
+            response_sizes: histograms(
+                registry,
+                "apiserver_response_sizes",
+                "Bytes per unstreamed response",
+                || Histogram::new(exponential_buckets(1000.0, 10.0, 7)),
+            ),
             sli_duration: histograms(
                 registry,
                 "apiserver_request_sli_duration_seconds",
-                "Request latency without the time in flow control queues",
+                "Request latency without the time in flow control queues and webhooks",
                 || Histogram::new(BUCKETS.into_iter().skip(2)),
             ),
         }
@@ -119,6 +128,9 @@ impl RequestMetrics {
         if is_timed {
             let counted = request.duration.saturating_sub(request.excluded);
             self.sli_duration.get_or_create(&labels).observe(counted.as_secs_f64());
+        }
+        if request.response_bytes > 0 {
+            self.response_sizes.get_or_create(&labels).observe(request.response_bytes as f64);
         }
         if request.is_terminated {
             self.terminations.get_or_create(&[std::slice::from_ref(&code), &labels].concat()).inc();

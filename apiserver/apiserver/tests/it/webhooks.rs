@@ -118,6 +118,10 @@ async fn denial_applies_to_every_verb_on_every_server_and_costs_one_call() {
         (&Value::Null, &created, &json!(true))
     );
 
+    let metrics = String::from_utf8_lossy(&peer.get("/metrics").await.bytes).into_owned();
+    let counted = r#"rejection_count{name="deny.example.com",operation="CREATE",type="validating",error_type="no_error",rejection_code="403"} 1"#;
+    assert!(metrics.contains(counted), "{metrics}");
+
     // The configuration itself is exempt.
     cluster.configure("validating", &[]).await;
     peer.post(CONFIG_MAPS, &config_map("new")).await.expect(201);

@@ -189,6 +189,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let (serving, serving_cert) = watch::channel(certificates.serving.clone());
+    client::metrics::extend(store::register_process_metrics);
     // The kubelet and the proxy share informers, so the node receives each pod event once.
     let informers = Arc::new(Informers::new(connection.client()));
     let kubelet = kubelet::run(

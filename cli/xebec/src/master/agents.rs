@@ -4,12 +4,14 @@
 
 pub(crate) mod child;
 mod gateway;
+mod metrics;
 mod protocol;
 mod supervisor;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -29,6 +31,7 @@ use crate::master::loopback::Loopback;
 use crate::master::{events, readiness};
 use crate::networking::API_PORT;
 use gateway::Gateway;
+use metrics::ControllerMetrics;
 pub(crate) use protocol::Settings;
 use protocol::View;
 use supervisor::Supervisor;
@@ -75,7 +78,9 @@ impl Agents {
         let view = watch::Sender::new(View::default());
         tasks.spawn(events::record(Loopback::new(server), store.clone(), live.clone()));
         tasks.spawn(update_view(store.clone(), config.tls_sans.clone(), lease, live, view.clone()));
-        let (gateway, runtime) = (Gateway::new(server, view.subscribe()), Handle::current());
+        let (report, reports) = watch::channel(String::new());
+        server.add_metrics(Arc::new(ControllerMetrics { view: view.clone(), reports }));
+        let (gateway, runtime) = (Gateway::new(server, view.subscribe(), report), Handle::current());
         let supervisor =
             Supervisor { settings, store, gateway, runtime, view, strikes: Strikes::default(), child: None };
         Ok(Agents { tasks, supervisor })

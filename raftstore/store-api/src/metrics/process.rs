@@ -4,7 +4,7 @@ use prometheus_client::registry::Registry;
 
 use crate::metrics::scrape::register_collector;
 
-/// Registers resident memory, CPU time and open file descriptors. A value that cannot be read is omitted.
+/// Registers resident memory, CPU time, start time and open file descriptors. A value that cannot be read is omitted.
 pub fn register_process(registry: &mut Registry) {
     register_collector(registry, |scrape| {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
@@ -13,6 +13,11 @@ pub fn register_process(registry: &mut Registry) {
         }
         if let Some(seconds) = cpu_seconds(&read("stat")) {
             scrape.counter("process_cpu_seconds_total", "User and system CPU time in seconds.", seconds)?;
+        }
+        if let Some(seconds) =
+            start_time(&read("stat"), &std::fs::read_to_string("/proc/stat").unwrap_or_default())
+        {
+            scrape.gauge("process_start_time_seconds", "Start time since the Unix epoch.", seconds)?;
         }
         if let Ok(fds) = std::fs::read_dir("/proc/self/fd") {
             scrape.gauge("process_open_fds", "Open file descriptors.", fds.count())?;
@@ -35,6 +40,13 @@ fn cpu_seconds(stat: &str) -> Option<f64> {
     let mut times = fields.split_whitespace().skip(11).map(str::parse::<u64>);
     let (user, system) = (times.next()?.ok()?, times.next()?.ok()?);
     Some((user + system) as f64 / 100.0)
+}
+
+/// Parses the start time from `/proc/self/stat`, where it is relative to the boot time in `/proc/stat`.
+fn start_time(stat: &str, system: &str) -> Option<u64> {
+    let ticks: u64 = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
+    let boot: u64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.parse().ok()?;
+    Some(boot + ticks / 100)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ mod ha;
 mod history;
 mod kubelet;
 mod membership;
+mod metrics;
 mod migration;
 mod multi_host;
 mod power_loss;
@@ -80,6 +81,7 @@ fn main() -> ExitCode {
     scenarios.extend(up_options::SCENARIOS.iter());
     scenarios.extend(applications::SCENARIOS.iter());
     scenarios.extend(kubelet::SCENARIOS.iter());
+    scenarios.extend(metrics::SCENARIOS.iter());
     scenarios.extend(containers::SCENARIOS.iter());
     scenarios.extend(cli::SCENARIOS.iter());
     scenarios.extend(admission::SCENARIOS.iter());

@@ -111,6 +111,8 @@ pub(super) async fn dispatch(
         let actions = &invocation.binding.spec["validationActions"];
         for Failure { index, message, reason } in verdict.failures {
             for action in items(actions) {
+                let name = action.as_str().unwrap_or_default();
+                context.server.metrics.admission.record_policy_failure(policy, binding, name);
                 match action.as_str() {
                     Some("Warn") => context.call.warn(format!("Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{binding}': {message}")),
                     // Like upstream, record only the first failure.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use client::kube::Client;
 use client::kube::client::Body;
+use client::metrics::{self, Gauge, Metric};
 use client::{HeldLease, Informers, quarantine};
 use controllers::ControllersConfig;
 use controllers::certificates::CertificateController;
@@ -36,6 +37,13 @@ use crate::process::current_thread_runtime;
 
 /// The address space that the allocator may reserve without using it.
 const RESERVED_BYTES: u64 = 2 << 30;
+
+static IS_LEADER: Metric<Gauge, 1> = Metric::new(
+    "leader_election_master_status",
+    "1 on the holder of the leader lease.",
+    ["name"],
+    Gauge::default,
+);
 
 /// Runs the controller process of the master that started it. Returns only on failure.
 pub(crate) fn run() -> Result<()> {
@@ -116,7 +124,12 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
     all.push(Arc::new(KubernetesServiceController::new(&informers, ready, API_PORT)));
     tasks.spawn(controllers::run(all, fenced(protocol::CONTROLLER_MANAGER), lease));
 
+    let (scrapes_sender, scrapes) = watch::channel(0);
     let apply = |view: View| {
+        for name in ["kube-controller-manager", "kube-scheduler"] {
+            IS_LEADER.with([name]).set(f64::from(view.lease.is_some()));
+        }
+        publish(&scrapes_sender, view.scrapes);
         quarantine::set_aside(view.set_aside);
         publish(&names_sender, view.master_names);
         publish(&ready_sender, view.ready_masters);
@@ -125,6 +138,7 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
     };
     tokio::select! {
         Err(error) = send_heartbeats(master.clone(), apply) => Err(error.context("lost the master")),
+        Err(error) = report_metrics(master.clone(), scrapes) => Err(error.context("lost the master")),
         ended = tasks.join_next() => bail!("a task of the controller process ended: {ended:?}"),
     }
 }
@@ -143,6 +157,18 @@ async fn send_heartbeats(mut master: SendRequest<Body>, apply: impl Fn(View)) ->
         let request = Request::post(format!("http://{}/", protocol::SUPERVISOR)).body(Body::from(seen))?;
         seen = master.send_request(request).await?.into_body().collect().await?.to_bytes().into();
         apply(serde_json::from_slice(&seen)?);
+    }
+}
+
+/// Sends this process's metrics to the master whenever `scrapes` changes.
+async fn report_metrics(
+    mut master: SendRequest<Body>,
+    mut scrapes: watch::Receiver<u64>,
+) -> Result<Infallible> {
+    loop {
+        scrapes.changed().await?;
+        let report = Body::from(metrics::encode().into_bytes());
+        master.send_request(Request::post(format!("http://{}/", protocol::METRICS)).body(report)?).await?;
     }
 }
 

@@ -21,18 +21,24 @@ use tower::{BoxError, ServiceExt};
 
 use super::protocol::{self, View};
 
-const HEARTBEAT_BYTES_MAX: usize = 4 << 20;
+/// The limit on a heartbeat or a metrics report.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Passes the API requests of the controller process to the filter chain, and responds to its heartbeats.
 pub(super) struct Gateway {
     scheduler: InProcess,
     controller_manager: InProcess,
     view: watch::Receiver<View>,
+    metrics: watch::Sender<String>,
     has_heartbeat: AtomicBool,
 }
 
 impl Gateway {
-    pub(super) fn new(server: &ApiServer, view: watch::Receiver<View>) -> Arc<Gateway> {
+    pub(super) fn new(
+        server: &ApiServer,
+        view: watch::Receiver<View>,
+        metrics: watch::Sender<String>,
+    ) -> Arc<Gateway> {
         let client = |name: &str| {
             let groups = vec![auth::AUTHENTICATED.to_owned()];
             server.in_process(UserInfo { name: name.to_owned(), groups, ..UserInfo::default() })
@@ -41,6 +47,7 @@ impl Gateway {
             scheduler: client(auth::SCHEDULER),
             controller_manager: client(auth::CONTROLLER_MANAGER),
             view,
+            metrics,
             has_heartbeat: AtomicBool::new(false),
         })
     }
@@ -64,6 +71,10 @@ impl Gateway {
                 let api = match request.uri().host() {
                     Some(protocol::SCHEDULER) => gateway.scheduler.clone(),
                     Some(protocol::CONTROLLER_MANAGER) => gateway.controller_manager.clone(),
+                    Some(protocol::METRICS) => {
+                        gateway.metrics.send_replace(String::from_utf8(read(request).await?.into())?);
+                        return Ok(Response::new(Either::Right(Full::default())));
+                    }
                     _ => return Ok(Response::new(Either::Right(gateway.heartbeat(request).await?))),
                 };
                 Ok::<_, BoxError>(api.oneshot(request).await?.map(Either::Left))
@@ -84,12 +95,15 @@ impl Gateway {
 
     async fn heartbeat(&self, request: Request<Incoming>) -> Result<Full<Bytes>, BoxError> {
         self.has_heartbeat.store(true, Ordering::Relaxed);
-        let body = Limited::new(request.into_body(), HEARTBEAT_BYTES_MAX).collect().await?.to_bytes();
-        let seen: View = serde_json::from_slice(&body)?;
+        let seen: View = serde_json::from_slice(&read(request).await?)?;
         let mut view = self.view.clone();
         let changed = async { view.wait_for(|view| *view != seen).await.map(drop) };
         tokio::time::timeout(protocol::HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(()))?;
         let current = serde_json::to_vec(&*self.view.borrow())?;
         Ok(Full::from(current))
     }
+}
+
+async fn read(request: Request<Incoming>) -> Result<Bytes, BoxError> {
+    Ok(Limited::new(request.into_body(), MESSAGE_BYTES_MAX).collect().await?.to_bytes())
 }

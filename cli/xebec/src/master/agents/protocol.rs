@@ -22,6 +22,8 @@ pub(super) const CONTROLLER_MANAGER: &str = "controller-manager";
 /// one as soon as it differs, or after [`HEARTBEAT_INTERVAL`].
 pub(super) const SUPERVISOR: &str = "supervisor";
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The authority to which the process sends its metrics whenever [`View::scrapes`] changes.
+pub(super) const METRICS: &str = "metrics";
 
 /// The HTTP/2 flow control window of a stream.
 pub(super) const STREAM_WINDOW: u32 = 1 << 20;
@@ -49,4 +51,6 @@ pub(super) struct View {
     /// The addresses of the masters that are ready.
     pub(super) ready_masters: BTreeSet<Ipv4Addr>,
     pub(super) set_aside: Vec<Suspect>,
+    /// The number of times that the master has been asked for metrics.
+    pub(super) scrapes: u64,
 }

@@ -1,0 +1,49 @@
+//! The kubelet's metrics. The upstream counterpart is `pkg/kubelet/metrics`.
+
+use client::metrics::{Counter, Gauge, Histogram, Metric, default_histogram, exponential_buckets};
+
+const OPERATION: [&str; 1] = ["operation_type"];
+
+pub(crate) static NODE_NAME: Metric<Gauge, 1> =
+    Metric::new("kubelet_node_name", "The node's name. The value is always 1.", ["node"], Gauge::default);
+pub(crate) static DESIRED_PODS: Metric<Gauge, 1> =
+    Metric::new("kubelet_desired_pods", "Pods bound to the node.", ["static"], Gauge::default);
+pub(crate) static RUNNING_PODS: Metric<Gauge, 0> =
+    Metric::new("kubelet_running_pods", "Pods with a ready sandbox.", [], Gauge::default);
+pub(crate) static RUNNING_CONTAINERS: Metric<Gauge, 1> =
+    Metric::new("kubelet_running_containers", "Containers.", ["container_state"], Gauge::default);
+pub(crate) static EVICTIONS: Metric<Counter, 1> = Metric::new(
+    "kubelet_evictions",
+    "Pods evicted under node pressure.",
+    ["eviction_signal"],
+    Counter::default,
+);
+
+pub(crate) static POD_START_DURATION: Metric<Histogram, 0> = Metric::new(
+    "kubelet_pod_start_duration_seconds",
+    "Time from first seeing a pod until it runs.",
+    [],
+    || {
+        let minutes = [1, 2, 3, 4, 5, 6, 8, 10, 15, 20, 30, 45, 60].map(|minutes| minutes * 60);
+        let seconds = [1, 2, 3, 4, 5, 6, 8, 10, 20, 30, 45].into_iter().chain(minutes);
+        Histogram::new([0.5].into_iter().chain(seconds.map(f64::from)))
+    },
+);
+pub(crate) static POD_WORKER_DURATION: Metric<Histogram, 1> =
+    Metric::new("kubelet_pod_worker_duration_seconds", "Time to sync a pod.", OPERATION, default_histogram);
+
+pub(crate) static RELIST_DURATION: Metric<Histogram, 0> =
+    Metric::new("kubelet_pleg_relist_duration_seconds", "Time to list the runtime.", [], default_histogram);
+pub(crate) static RELIST_INTERVAL: Metric<Histogram, 0> =
+    Metric::new("kubelet_pleg_relist_interval_seconds", "Time between relists.", [], default_histogram);
+pub(crate) static RELIST_LAST_SEEN: Metric<Gauge, 0> =
+    Metric::new("kubelet_pleg_last_seen_seconds", "Time of the last successful relist.", [], Gauge::default);
+
+pub(crate) static RUNTIME_OPERATIONS: Metric<Counter, 1> =
+    Metric::new("kubelet_runtime_operations", "CRI calls.", OPERATION, Counter::default);
+pub(crate) static RUNTIME_ERRORS: Metric<Counter, 1> =
+    Metric::new("kubelet_runtime_operations_errors", "Failed CRI calls.", OPERATION, Counter::default);
+pub(crate) static RUNTIME_DURATION: Metric<Histogram, 1> =
+    Metric::new("kubelet_runtime_operations_duration_seconds", "Latency of CRI calls.", OPERATION, || {
+        Histogram::new(exponential_buckets(0.005, 2.5, 14))
+    });

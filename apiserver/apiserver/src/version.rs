@@ -1,0 +1,35 @@
+//! The version that the server reports. The upstream counterpart is `k8s.io/component-base/version`.
+
+use serde_json::{Value, json};
+
+/// Major and minor version of the Kubernetes API that is served.
+const KUBERNETES_VERSION: (&str, &str) = ("1", "36");
+
+/// Returns the document of `/version`.
+pub(crate) fn info() -> Value {
+    let (major, minor) = KUBERNETES_VERSION;
+    json!({
+        "major": major,
+        "minor": minor,
+        "emulationMajor": major,
+        "emulationMinor": minor,
+        "minCompatibilityMajor": major,
+        "minCompatibilityMinor": minor,
+        "gitVersion": format!("v{major}.{minor}.0+xebec.{}", env!("CARGO_PKG_VERSION")),
+        "gitCommit": "",
+        "gitTreeState": "clean",
+        "buildDate": "1970-01-01T00:00:00Z",
+        "goVersion": "",
+        "compiler": "rustc",
+        "platform": format!("{}/{}", std::env::consts::OS, platform()),
+    })
+}
+
+/// Returns the CPU architecture under its Go name (`GOARCH`), as clients expect.
+fn platform() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
