@@ -143,6 +143,7 @@ async fn run_workload(
 
     let (stop, mut clients, mut observers, mut delivered) =
         (CancellationToken::new(), JoinSet::new(), JoinSet::new(), Vec::new());
+    let (stop_probes, mut probes) = (CancellationToken::new(), JoinSet::new());
     let has_spot_checks = matches!(workload, Workload::Watch | Workload::Kubernetes);
     for (member, etcd) in etcds.iter().enumerate() {
         let mut new_client = || Client::new(&shared, member, etcd, &mut random);
@@ -152,7 +153,8 @@ async fn run_workload(
         let (observed, observer) = (recorder.clone(), etcd.clone());
         observers.spawn(async move { watchers::leaderships(&observed, member, observer).await });
         let compacts = has_spot_checks && member == 0 && members.is_some();
-        let roles = [Role::Probe].into_iter().chain([Role::Workload(workload); CLIENTS_PER_MEMBER]);
+        probes.spawn(Box::pin(work(new_client(), Role::Probe, stop_probes.clone())));
+        let roles = [Role::Workload(workload); CLIENTS_PER_MEMBER].into_iter();
         for role in roles
             .chain(has_spot_checks.then_some(Role::SpotChecks))
             .chain(compacts.then_some(Role::Compactor))
@@ -173,6 +175,9 @@ async fn run_workload(
     }
     stop.cancel();
     clients.join_all().await;
+    // The probes stop last, or the wait for a slow client would count as downtime.
+    stop_probes.cancel();
+    probes.join_all().await;
 
     // A last write marks the end: a watch that delivers it must have delivered everything else.
     let (mut last, mut end) = (Client::new(&shared, 0, &etcd, &mut random), None);
