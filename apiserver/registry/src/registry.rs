@@ -167,7 +167,7 @@ impl Registry {
 
     /// Returns whether `kind` has a storage hook.
     pub(crate) fn has_hook(&self, kind: &Kind) -> bool {
-        self.hooks.get(&kind.storage_resource()).is_some()
+        self.hooks.contains_key(&kind.storage_resource())
     }
 
     /// Runs the storage hook of `kind`, if it has one.
