@@ -8,6 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
+use http::header::ACCEPT;
 use http::{HeaderMap, Response, StatusCode};
 use kinds::Catalog;
 use serde_json::{Value, json};
