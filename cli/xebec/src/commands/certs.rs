@@ -32,12 +32,10 @@ const PER_MASTER: [(&str, &str); 4] =
 #[derive(Subcommand, Debug)]
 pub(crate) enum CertsCommand {
     /// List the certificates; fails if one is invalid or expires within 30 days.
-    #[command(after_help = "Example:\n  xebec certs check")]
     Check(DirArgs),
     /// Replace the certificates and keys of the master and the admin, but not the CAs.
     ///
     /// A running master uses them within a second, except for its peer certificate.
-    #[command(after_help = "Example:\n  xebec certs rotate")]
     Rotate(DirArgs),
 }
 

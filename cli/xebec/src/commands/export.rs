@@ -20,7 +20,6 @@ use crate::pki::encryption_keys;
 ///
 /// The keys for Secrets come from --dir, or from the backup if a recovery key is given.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  xebec export snapshot.db --dir /var/lib/xebec")]
 pub(crate) struct Export {
     /// File to write, for `etcdutl snapshot restore`.
     file: Location,

@@ -33,9 +33,6 @@ use crate::{files, process};
 /// In an empty --dir, creates a cluster with this host as its first master. In the directory of a stopped cluster,
 /// replaces the objects and keeps the keys; the existing data is renamed, not deleted.
 #[derive(Args, Clone, Debug)]
-#[command(
-    after_help = "Example:\n  xebec import snapshot.db --name a --address 10.0.0.1 --pki-dir /etc/kubernetes/pki"
-)]
 pub(crate) struct Import {
     /// Result of `etcdctl snapshot save` or `k3s etcd-snapshot save`.
     file: Location,

@@ -32,7 +32,6 @@ pub(crate) enum TokenCommand {
 
 /// List the join tokens, without their secrets.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  xebec token list")]
 pub(crate) struct List {
     /// Directory of a master or of an `xebec up` cluster.
     #[arg(long, default_value = "/var/lib/xebec")]
@@ -41,7 +40,6 @@ pub(crate) struct List {
 
 /// Delete a join token. Hosts that have joined with it are not affected.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  xebec token delete abcdef")]
 pub(crate) struct Delete {
     /// The token or its ID.
     token: String,

@@ -45,8 +45,8 @@ impl ClusterArgs {
             let files = kubeconfig.files().unwrap_or_default();
             kubeconfig.context.is_none() && matches!(&files[..], [file] if file.canonicalize().ok() == own)
         };
-        let mut defaults = [dir.as_path(), Path::new("/var/lib/xebec")].into_iter();
-        defaults.find(|dir| Masters::load(dir).is_ok() && (!kubeconfig.is_explicit() || is_own(dir)))
+        Some(dir.as_path())
+            .filter(|dir| Masters::load(dir).is_ok() && (!kubeconfig.is_explicit() || is_own(dir)))
     }
 
     /// Finds the masters.

@@ -11,7 +11,6 @@ use crate::clients::backups;
 
 /// Replace the recovery key of a running cluster. Earlier backups still need the old key.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  xebec snapshot new-recovery-key > recovery-key.txt")]
 pub(crate) struct NewRecoveryKey {
     #[command(flatten)]
     source: Source,
