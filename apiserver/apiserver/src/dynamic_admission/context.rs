@@ -15,6 +15,7 @@ use serde_json::Value;
 use super::reinvocation::Reinvocation;
 use crate::authorizer::ServerAuthorizer;
 use crate::lookup::RegistryLookup;
+use crate::metrics::Metrics;
 use crate::request::call::ApiCall;
 use crate::webhook_client::WebhookClient;
 
@@ -49,6 +50,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) lookup: &'a RegistryLookup,
     pub(crate) authorizer: &'a Arc<ServerAuthorizer>,
     pub(crate) webhook_client: &'a WebhookClient,
+    pub(crate) metrics: &'a Metrics,
 }
 
 /// What a dynamic plugin can use. It lasts for all storage attempts of one request.

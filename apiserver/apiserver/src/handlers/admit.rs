@@ -85,8 +85,8 @@ impl<'a> RequestAdmission<'a> {
         options: Option<Value>,
     ) -> RequestAdmission<'a> {
         let options = typed_options(resource, operation, options);
-        let ServerState { registry, lookup, authorizer, webhook_client, .. } = resource.server;
-        let dependencies = Dependencies { registry, lookup, authorizer, webhook_client };
+        let ServerState { registry, lookup, authorizer, webhook_client, metrics, .. } = resource.server;
+        let dependencies = Dependencies { registry, lookup, authorizer, webhook_client, metrics };
         RequestAdmission {
             resource,
             operation,
