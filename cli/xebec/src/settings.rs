@@ -58,7 +58,7 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
         let dir = match command.get_name() {
             "master" => host_dir.clone(),
             "worker" => host_dir.as_ref().map(|dir| format!("{dir}/worker")),
-            "up" | "down" => from_env.clone(),
+            "up" | "down" | "drill" => from_env.clone(),
             _ => existing.clone(),
         };
         match dir {
