@@ -80,6 +80,10 @@ fn list_all(api: &Api) -> Result<Objects> {
             }
         }
     }
+    // kube-apiserver renews its identity Lease every few seconds, and recreates it when it starts.
+    objects
+        .values_mut()
+        .for_each(|named| named.retain(|name, _| !name.starts_with("kube-system/apiserver-")));
     Ok(objects)
 }
 
@@ -287,11 +291,7 @@ fn kube_apiserver_round_trip() -> Result<()> {
     let with_old_token =
         api.with_token(text(&token["status"]["token"])).get("/apis").context("the old cluster's token");
     api.create_config_map("written-by-xebec")?;
-    let mut objects = list_all(&api)?;
-    // kube-apiserver recreates its identity Lease when it starts.
-    objects
-        .values_mut()
-        .for_each(|named| named.retain(|name, _| !name.starts_with("kube-system/apiserver-")));
+    let objects = list_all(&api)?;
     masters.stop(0)?;
 
     let etcd = export(&masters)?;
