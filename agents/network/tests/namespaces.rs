@@ -73,6 +73,8 @@ async fn namespaces_joined_by_a_bridge_reach_each_other() -> Outcome {
     assert_eq!(links.find("v0").await?.expect("the port is listed").controller, Some(bridge.index));
     assert!(links.addresses().await?.iter().any(|address| address.subnet == gateway));
 
+    // A new namespace inherits the host's setting.
+    sysctl::set(Some(&leaf), "net.ipv4.ip_forward", "0")?;
     sysctl::set(Some(&hub), "net.ipv4.ip_forward", "1")?;
     assert_eq!(sysctl::get(Some(&hub), "net.ipv4.ip_forward")?, "1");
     assert_eq!(sysctl::get(Some(&leaf), "net.ipv4.ip_forward")?, "0");
