@@ -186,7 +186,7 @@ fn three_hosts_three_commands() -> Result<()> {
     let third = hosts[1].printed_command()?;
     hosts[2].rejects(&second, "already used")?;
     hosts[2].start(&third)?;
-    let tokens = hosts[2].run("xebec token list")?.ok()?;
+    let tokens = eventually("the tokens are listed", READY, || hosts[2].run("xebec token list")?.ok())?;
     ensure!(tokens.contains("used by b") && tokens.contains("used by c"), "{tokens}");
 
     fs::copy(hosts[0].path("lib/admin.kubeconfig"), laptop.path().join("kubeconfig"))?;
@@ -222,7 +222,10 @@ fn three_hosts_three_commands() -> Result<()> {
             hosts[dead].link("up")?;
             hosts[dead].start(&commands[dead])?;
         }
-        eventually("the cluster is healthy", READY, || hosts[0].run("xebec status")?.ok())?;
+        for host in &hosts[..3] {
+            let own = Kubectl::new("1.36", &host.path("lib/admin.kubeconfig"))?.at(host.name);
+            eventually("every master is ready", READY, || own.ok(&["get", "--raw", "/readyz"]))?;
+        }
         let victim = *dead.insert(holder(&hosts)?);
         hosts[victim].link("down")?;
         hosts[victim].master = None;
