@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 
 const CONNECT_WAIT: Duration = Duration::from_secs(10);
 const LEADER_WAIT: Duration = Duration::from_millis(300);
+/// For decisions that must not mistake a slow host for a master without a leader.
+const PATIENT_LEADER_WAIT: Duration = Duration::from_secs(5);
 const GET_WAIT: Duration = Duration::from_secs(30);
 const PROBE_WAIT: Duration = Duration::from_secs(1);
 
@@ -118,7 +120,11 @@ impl Api {
 
     /// Returns the master's view of the leader lease, if it has one.
     pub async fn leader(&self) -> Option<Leader> {
-        let (status, body) = self.request(Method::GET, LEADER_PATH, None, LEADER_WAIT).await?;
+        self.leader_within(LEADER_WAIT).await
+    }
+
+    async fn leader_within(&self, wait: Duration) -> Option<Leader> {
+        let (status, body) = self.request(Method::GET, LEADER_PATH, None, wait).await?;
         if status == 200 { serde_json::from_str(&body).ok() } else { None }
     }
 
@@ -158,7 +164,11 @@ pub async fn converged<A: AsRef<Api>>(apis: &[A], within: Duration) -> Option<Du
         loop {
             let probes = apis.iter().enumerate().map(|(index, api)| async move {
                 let name = format!("xebec-probe-{index}");
-                if api.as_ref().serves(&name).await { api.as_ref().leader().await } else { None }
+                if api.as_ref().serves(&name).await {
+                    api.as_ref().leader_within(PATIENT_LEADER_WAIT).await
+                } else {
+                    None
+                }
             });
             let leaders = join_all(probes).await;
             let terms: Vec<Option<u64>> =
@@ -181,8 +191,9 @@ pub async fn holder<A: AsRef<Api>>(
     let found = async {
         loop {
             let candidates = apis.iter().enumerate().filter(|(index, _)| Some(*index) != except);
-            let leaders =
-                join_all(candidates.map(|(index, api)| async move { (index, api.as_ref().leader().await) }));
+            let leaders = join_all(candidates.map(|(index, api)| async move {
+                (index, api.as_ref().leader_within(PATIENT_LEADER_WAIT).await)
+            }));
             let holding = |(index, leader): (usize, Option<Leader>)| {
                 let leader = leader.filter(|leader| leader.is_self && leader.expires_in_milliseconds > 0)?;
                 Some((index, leader))
