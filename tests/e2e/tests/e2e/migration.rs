@@ -296,6 +296,7 @@ fn kube_apiserver_round_trip() -> Result<()> {
 
     let etcd = export(&masters)?;
     let new = KubeApiServer::start(Path::new(&pki), etcd.endpoint(), &[])?;
+    eventually("kube-apiserver has loaded the custom resources", TIMEOUT, || list_all(&new.api))?;
     let identical = compare(&new.api, "", &objects, |_| true)?;
     let total: usize = objects.values().map(BTreeMap::len).sum();
     note(format!("{identical} of {total} objects identical after the export; the others were written since"));
