@@ -104,6 +104,10 @@ async fn recover(
     parameters: Parameters,
     faults: &mut Faults,
 ) -> Result<Revision, String> {
+    if parameters.diverges {
+        // The nemesis's last restarts may still be pending, and the divergence scenario counts every start.
+        cluster.sleep(Duration::from_secs(3)).await;
+    }
     let revision = converge(cluster, recorder, watchers, 900).await?;
     if !parameters.auto_compacts && !parameters.diverges {
         return Ok(revision);

@@ -174,7 +174,7 @@ pub(crate) const CONTRADICTED: &str = "contradicted";
 
 /// Writes the quarantine marker, which prevents any further start from this directory.
 pub(crate) async fn quarantine<E: Env>(env: &E, reason: &str) -> io::Result<()> {
-    write_marker(env, QUARANTINE, reason).await
+    replace(env, QUARANTINE, reason.into()).await
 }
 
 /// Fails if the directory is quarantined.
@@ -185,20 +185,12 @@ pub(crate) async fn check_quarantine<E: Env>(env: &E) -> Result<(), StartError> 
 
 /// Writes the [`CONTRADICTED`] marker, which prevents a start until the operator removes it.
 pub(crate) async fn mark_contradicted<E: Env>(env: &E, explanation: &str) -> io::Result<()> {
-    write_marker(env, CONTRADICTED, explanation).await
+    replace(env, CONTRADICTED, explanation.into()).await
 }
 
 /// Fails if the directory has the [`CONTRADICTED`] marker.
 pub(crate) async fn check_contradicted<E: Env>(env: &E) -> Result<(), StartError> {
     read_marker(env, CONTRADICTED).await?.map_or(Ok(()), |text| Err(StartError::Contradicted(text)))
-}
-
-async fn write_marker<E: Env>(env: &E, name: &str, text: &str) -> io::Result<()> {
-    let disk = env.disk();
-    let file = disk.open(Path::new(name), OpenMode::Write).await?;
-    file.set_len(0).await?;
-    file.write_at_and_sync(0, Bytes::copy_from_slice(text.as_bytes())).await?;
-    disk.sync_dir(Path::new("")).await
 }
 
 async fn read_marker<E: Env>(env: &E, name: &str) -> Result<Option<String>, StartError> {
