@@ -107,8 +107,8 @@ impl Registry {
         }
     }
 
-    /// Sets the function that is told the request verb and the latency of each write to the store. Only the first
-    /// call has an effect.
+    /// Registers a callback that receives the request verb and the latency of each store write. Only the first
+    /// registration takes effect.
     pub fn observe_commits(&self, observe: impl Fn(&str, Duration) + Send + Sync + 'static) {
         self.commit_observer.get_or_init(|| Box::new(observe));
     }
