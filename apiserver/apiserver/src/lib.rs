@@ -37,7 +37,7 @@ mod filters;
 mod flow_control;
 mod handlers;
 mod health;
-mod keyed_mutex;
+mod keyed_semaphore;
 mod listener;
 mod lookup;
 mod metrics;

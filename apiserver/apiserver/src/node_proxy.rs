@@ -26,6 +26,11 @@ const KUBELET_PORT: u16 = 10250;
 /// `logs -f` and `exec` run until the client disconnects.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of connections that one tenant may be opening to one kubelet. A kubelet cannot tell the tenants behind a
+/// master apart during the TLS handshake, so a larger burst would displace the connections of others.
+pub(crate) const DIALS_MAX: usize = 16;
+/// The part of a backend's response that is buffered for a client that does not read. It also limits the headers.
+const BUFFER_BYTES: usize = 64 * 1024;
 
 /// A TLS connection to a kubelet whose certificate has been verified.
 pub trait NodeStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -153,8 +158,8 @@ pub(crate) async fn forward_over(
 ) -> HandlerResult {
     let failed =
         |error: &dyn std::fmt::Display| ApiError::internal(format_args!("error proxying to {host}: {error}"));
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
+    let handshake = http1::Builder::new().max_buf_size(BUFFER_BYTES).handshake(TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(|error| failed(&error))?;
     let stop = tasks.stop.clone();
     tasks.spawn(async move {
         // Completes when the response ends or the stream is handed to the tunnel.

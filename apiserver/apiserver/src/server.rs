@@ -32,7 +32,7 @@ use crate::filters::FilterChain;
 use crate::filters::authentication::Peer;
 use crate::flow_control::FlowControl;
 use crate::health::Readiness;
-use crate::keyed_mutex::KeyedMutex;
+use crate::keyed_semaphore::KeyedSemaphore;
 use crate::listener::{Acceptor, TlsConfig};
 use crate::lookup::RegistryLookup;
 use crate::metrics::{Metrics, MetricsSource};
@@ -160,7 +160,8 @@ impl ApiServer {
             audit: config.audit,
             tasks: tasks.clone(),
             encodings: Arc::default(),
-            quota_locks: KeyedMutex::default(),
+            kubelet_dials: KeyedSemaphore::new(crate::node_proxy::DIALS_MAX),
+            quota_locks: KeyedSemaphore::new(1),
             service_port: addresses.first().map_or(DEFAULT_PORT, SocketAddr::port),
             store: config.store,
             registry,

@@ -1,12 +1,14 @@
 //! The components that the filters and handlers share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use admission::Admission;
 use apimachinery::ApiError;
-use auth::{Attributes, Authenticator, Authorizer, Decision, TokenSigner};
+use auth::{Attributes, Authenticator, Authorizer, Decision, TokenSigner, UserInfo};
 use registry::Registry;
 use store_api::StoreHandle;
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::aggregator::Aggregator;
 use crate::audit::AuditSink;
@@ -14,9 +16,9 @@ use crate::authorizer::{Decide, ServerAuthorizer};
 use crate::custom_resources::CustomResources;
 use crate::dynamic_admission::DynamicAdmission;
 use crate::egress::Egress;
-use crate::flow_control::FlowControl;
+use crate::flow_control::{FlowControl, tenant_of};
 use crate::health::Readiness;
-use crate::keyed_mutex::KeyedMutex;
+use crate::keyed_semaphore::KeyedSemaphore;
 use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
 use crate::node_activity::NodeActivity;
@@ -26,6 +28,9 @@ use crate::quorum::QuorumMonitor;
 use crate::response::encoding_cache::EncodingCaches;
 use crate::tasks::Tasks;
 use crate::webhook_client::WebhookClient;
+
+/// Maximum time that a request waits for its tenant's other connections to a kubelet to open.
+const DIAL_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// State shared by the filters and handlers.
 pub(crate) struct ServerState {
@@ -50,8 +55,10 @@ pub(crate) struct ServerState {
     pub(crate) node_activity: NodeActivity,
     pub(crate) audit: Option<Arc<dyn AuditSink>>,
     pub(crate) tasks: Tasks,
+    /// Limits the connections that are being opened, per tenant and node.
+    pub(crate) kubelet_dials: KeyedSemaphore,
     /// Per-namespace locks that serialize quota charging.
-    pub(crate) quota_locks: KeyedMutex,
+    pub(crate) quota_locks: KeyedSemaphore,
     /// Encoded objects that lists and watches share.
     pub(crate) encodings: Arc<EncodingCaches>,
     /// Target port of the `kubernetes` Service.
@@ -67,6 +74,14 @@ impl ServerState {
     /// See [`ServerAuthorizer::with_decisions`].
     pub(crate) async fn with_decisions<T>(&self, run: impl Fn(&Authorizer, &Decide<'_>) -> T) -> T {
         self.authorizer.with_decisions(self.registry.now(), run).await
+    }
+
+    /// Waits until the tenant of `user` may open another connection to the kubelet of `node`, or fails with 429. The
+    /// caller holds the permit until the kubelet has responded.
+    pub(crate) async fn dial_permit(&self, user: &UserInfo, node: &str) -> Result<OwnedSemaphorePermit, ApiError> {
+        let key = format!("{node} {}", tenant_of(user));
+        let permit = tokio::time::timeout(DIAL_WAIT_MAX, self.kubelet_dials.acquire(&key)).await.ok().flatten();
+        permit.ok_or_else(|| ApiError::too_many_requests(format!("too many pending connections to node {node}"), 1))
     }
 
     /// Returns the kubelet client, or fails with 503 if none is configured.

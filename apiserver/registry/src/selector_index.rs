@@ -41,6 +41,8 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 const LOAD_PAGE: u64 = 1000;
 /// Maximum number of revisions by which the log of a new index is extended into the past.
 const BACKFILL_REVISIONS_MAX: u64 = 100_000;
+/// Maximum time that a watch waits for another to extend the log.
+const BACKFILL_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The indexes of a registry. Dropping it stops their tasks.
 #[derive(Default)]
@@ -201,7 +203,8 @@ impl SelectorIndex {
         if self.reach(Revision(0)).await.is_none() || gap_end().is_none() {
             return;
         }
-        let _only_one = self.backfill.lock().await;
+        // The holder may belong to a throttled tenant. Without the log, the watch reads the store until it catches up.
+        let Ok(_only_one) = tokio::time::timeout(BACKFILL_WAIT_MAX, self.backfill.lock()).await else { return };
         if let Some(floor) = gap_end()
             && let Ok(Some(earlier)) = tokio::time::timeout(WAIT_MAX, self.read_log(revision, floor)).await
             && let Some(table) = &mut self.state.lock().table

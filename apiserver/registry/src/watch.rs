@@ -147,9 +147,10 @@ impl ApiWatch {
         }
     }
 
-    /// Returns the number of initial objects that the watch still holds.
-    pub fn initial_objects_left(&self) -> usize {
-        self.initial.len()
+    /// Returns the memory of the initial objects that the watch still holds. The store shares it only until they
+    /// are overwritten.
+    pub fn initial_bytes(&self) -> usize {
+        self.initial.as_slice().iter().map(|kv| size_of::<KeyValue>() + kv.key.len() + kv.value.len()).sum()
     }
 
     /// Returns the next event, or `None` when the watch times out. An error ends the watch.

@@ -241,7 +241,7 @@ impl RequestAdmission<'_> {
         if quotas(ReadAt::Any).await?.is_empty() {
             return Ok(());
         }
-        let lock = if self.dry_run { None } else { server.quota_locks.lock(&request.namespace).await };
+        let lock = if self.dry_run { None } else { server.quota_locks.acquire(&request.namespace).await };
         let charged = match server.admission.charge(request, &quotas(ReadAt::Any).await?) {
             Ok(charged) => charged,
             Err(_) => server.admission.charge(request, &quotas(ReadAt::Newest).await?)?,

@@ -33,9 +33,7 @@ const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmar
 const EAGER_BOOKMARK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
-/// Estimated memory for each object that a watch has yet to send, apart from its value, which is shared.
-const INITIAL_OBJECT_BYTES: usize = 160;
-/// The most that one watch reserves for them, so that a watch on any collection can start beside others.
+/// The most that one watch reserves for its initial objects, so that a watch on any collection can start beside others.
 const INITIAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
@@ -56,7 +54,7 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     }
     let watch = server.registry.watch(resource.kind, resource.namespace(), &options).await?;
     let account = Arc::clone(&resource.call.account);
-    let initial_bytes = (watch.initial_objects_left() * INITIAL_OBJECT_BYTES).min(INITIAL_BYTES_MAX);
+    let initial_bytes = watch.initial_bytes().min(INITIAL_BYTES_MAX);
     let initial_memory = Some(account.reserve(Pool::Streams, initial_bytes).await?);
     let (stop, catalog, kind) =
         (server.tasks.stop.clone(), server.registry.catalog().clone(), Arc::clone(resource.kind));

@@ -47,6 +47,7 @@ pub(super) async fn connect(resource: &ResourceRequest<'_>, request: Request<Bod
     };
     let address =
         node_proxy::kubelet_address(&resource.read(resource.stored_kind("", "nodes")?, node).await?)?;
+    let _permit = resource.server.dial_permit(&resource.call.user, node).await?;
     let response = node_proxy::forward(
         resource.server.node_dialer()?,
         &resource.server.tasks,
@@ -90,6 +91,7 @@ async fn kubelet_error(response: Response<Body>) -> ApiError {
     match status {
         StatusCode::BAD_REQUEST => ApiError::bad_request(reason),
         StatusCode::NOT_FOUND => ApiError::new(404, StatusReason::NotFound, reason),
+        StatusCode::TOO_MANY_REQUESTS => ApiError::too_many_requests(reason, 1),
         _ => ApiError::internal(reason),
     }
 }

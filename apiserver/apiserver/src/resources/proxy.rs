@@ -122,6 +122,7 @@ async fn to_node(resource: &ResourceRequest<'_>, request: Request<Body>) -> Hand
         return forward(resource, &address.host, port, None, destination.tls, request).await;
     }
     let target = format!("/{}{}", resource.call.info.rest, raw_query(&request));
+    let _permit = resource.server.dial_permit(&resource.call.user, &address.node).await?;
     node_proxy::forward(resource.server.node_dialer()?, &resource.server.tasks, &address, &target, request)
         .await
 }
@@ -185,8 +186,10 @@ async fn forward(
     let Some(allowed) = ip.parse().ok().filter(|ip| is_routable(*ip)) else {
         return Err(ApiError::bad_request("address not allowed"));
     };
+    let permit = resource.server.dial_permit(&resource.call.user, node.unwrap_or(ip)).await?;
     let dial = dial(&resource.server.egress, SocketAddr::new(allowed, port), node, tls);
     let dialed = tokio::time::timeout(DIAL_TIMEOUT, Box::pin(dial)).await;
+    drop(permit);
     let unreachable = |reason: &dyn std::fmt::Display| {
         ApiError::service_unavailable(format!("error trying to reach service: {ip}:{port}: {reason}"))
     };

@@ -2,6 +2,8 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 use std::time::Duration;
 
 use apiserver::{NodeAddress, NodeDialer, NodeStream};
@@ -92,8 +94,37 @@ pub(crate) async fn with_token(api: &Api) -> String {
     token["status"]["token"].as_str().expect("a token").to_owned()
 }
 
+/// A kubelet that never completes a handshake, and counts the attempts.
+#[derive(Default)]
+struct Stalled(AtomicUsize);
+
+#[async_trait]
+impl NodeDialer for Stalled {
+    async fn dial(&self, _: &NodeAddress) -> io::Result<Box<dyn NodeStream>> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        std::future::pending().await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_tenant_opens_few_connections_to_a_kubelet_at_a_time() {
+    let kubelet = Arc::new(Stalled::default());
+    let (api, _) = with_pod_on(kubelet.clone()).await;
+    let log = async |user: &str| {
+        let client = api.server.in_process(auth::UserInfo::new(user, ["system:masters"]));
+        crate::api::call(&client, Method::GET, "/api/v1/namespaces/default/pods/p/log", &[], "").await
+    };
+    let requests = std::iter::repeat_n("greedy", 300).chain(["other"]).map(log);
+    assert!(tokio::time::timeout(Duration::from_secs(1), futures::future::join_all(requests)).await.is_err());
+    assert_eq!(kubelet.0.load(Ordering::Relaxed), 16 + 1);
+}
+
 async fn with_pod() -> (Api, String) {
-    let api = Api::start_with(Some(Arc::new(Echo))).await;
+    with_pod_on(Arc::new(Echo)).await
+}
+
+async fn with_pod_on(kubelet: Arc<dyn NodeDialer>) -> (Api, String) {
+    let api = Api::start_with(Some(kubelet)).await;
     let token = with_token(&api).await;
     api.post("/api/v1/nodes", &json!({"metadata": {"name": "n1"}})).await.expect(201);
     let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});

@@ -148,7 +148,7 @@ async fn watches_of_a_tenant_are_limited_by_their_memory() {
     let api = with_config_maps(100, 1).await;
     let idle = format!("watch=1&resourceVersion={}", api.store.revision());
     let selective = format!("{idle}&labelSelector={}a", "a,".repeat(10_000));
-    for (query, expected) in [(&*idle, 5000..7000), ("watch=1", 2000..3000), (&*selective, 50..150)] {
+    for (query, expected) in [(&*idle, 5000..7000), ("watch=1", 500..2000), (&*selective, 50..150)] {
         let (path, client) = (format!("{CONFIG_MAPS}?{query}"), tenant(&api, 0));
         let mut open = Vec::new();
         loop {
@@ -166,6 +166,17 @@ async fn watches_of_a_tenant_are_limited_by_their_memory() {
         open.pop();
         assert_eq!(call(&client, Method::GET, &path, &[], "").await.status(), 200);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsent_initial_objects_count_against_their_tenant() {
+    let api = with_config_maps(8, 1_000_000).await;
+    let (path, mut unread) = (format!("{CONFIG_MAPS}?watch=1"), Vec::new());
+    for n in 0..20 {
+        unread.push(call(&tenant(&api, n), Method::GET, &path, &[], "").await);
+    }
+    assert_eq!(unread.iter().filter(|response| response.status() == 200).count(), 8);
+    assert_eq!(call(&api.user("other"), Method::GET, &path, &[], "").await.status(), 200);
 }
 
 #[tokio::test(start_paused = true)]
