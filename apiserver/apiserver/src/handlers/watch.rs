@@ -17,6 +17,7 @@ use registry::options::{WatchFrom, WatchOptions, parse_resource_version};
 use registry::watch::BOOKMARK_INTERVAL;
 use registry::{ApiWatch, ReadAt, WatchEvent};
 use store_api::Revision;
+use tokio::time::Instant;
 
 use crate::flow_control::{Account, Pool, Reservation};
 use crate::handlers::get;
@@ -31,6 +32,9 @@ use crate::response::encode::{CHUNK_BYTES, Encoder};
 /// ones, are known to be current.
 const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmarks");
 const EAGER_BOOKMARK_INTERVAL: Duration = Duration::from_millis(100);
+/// The rate at which a watch may send partial chunks, and the number that it may send without a delay.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(10);
+const FLUSH_BURST: u32 = 20;
 /// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
 /// The most that one watch reserves for its initial objects, so that a watch on any collection can start beside others.
@@ -101,6 +105,18 @@ struct Chunk {
     memory: Reservation,
 }
 
+impl Chunk {
+    /// Appends the lines that are ready, up to about [`CHUNK_BYTES`].
+    fn fill(&mut self, lines: &mut (impl Stream<Item = Chunk> + Unpin)) {
+        while self.bytes.len() < CHUNK_BYTES
+            && let Some(Some(line)) = lines.next().now_or_never()
+        {
+            self.bytes.extend_from_slice(&line.bytes);
+            self.memory.merge(line.memory);
+        }
+    }
+}
+
 impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
@@ -147,16 +163,24 @@ fn encode_events(
 }
 
 /// Joins the lines that are ready at the same time into chunks of about [`CHUNK_BYTES`].
+///
+/// Each chunk costs a system call and a wakeup of the client, which is far more than an event does. So a busy watch
+/// sends partial chunks only every [`FLUSH_INTERVAL`], while a quiet one sends each event at once.
 fn batch(lines: impl Stream<Item = Chunk>) -> impl Stream<Item = Result<Bytes, Infallible>> {
-    stream::unfold(Box::pin(lines.fuse()), |mut lines| async move {
+    // `refilled` is the time at which the watch's token bucket is full again.
+    stream::unfold((Box::pin(lines.fuse()), Instant::now()), |(mut lines, mut refilled)| async move {
         let mut chunk = lines.next().await?;
-        while chunk.bytes.len() < CHUNK_BYTES
-            && let Some(Some(line)) = lines.next().now_or_never()
-        {
-            chunk.bytes.extend_from_slice(&line.bytes);
-            chunk.memory.merge(line.memory);
+        chunk.fill(&mut lines);
+        if chunk.bytes.len() < CHUNK_BYTES {
+            let now = Instant::now();
+            refilled = refilled.max(now) + FLUSH_INTERVAL;
+            let delay = (refilled - now).saturating_sub(FLUSH_BURST * FLUSH_INTERVAL);
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+                chunk.fill(&mut lines);
+            }
         }
-        Some((Ok(Bytes::from_owner(chunk)), lines))
+        Some((Ok(Bytes::from_owner(chunk)), (lines, refilled)))
     })
 }
 

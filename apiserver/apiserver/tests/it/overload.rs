@@ -180,6 +180,29 @@ async fn unsent_initial_objects_count_against_their_tenant() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_busy_watch_sends_several_events_at_a_time() {
+    let api = with_config_maps(0, 0).await;
+    let path = format!("{CONFIG_MAPS}?watch=1&resourceVersion={}", api.store.revision());
+    let mut body = call(&api.user("a"), Method::GET, &path, &[], "").await.into_body();
+    let write = async {
+        for n in 0..200 {
+            api.post(CONFIG_MAPS, &json!({"metadata": {"name": format!("c{n}")}})).await.expect(201);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let read = async {
+        let mut events_per_chunk = Vec::new();
+        while events_per_chunk.iter().sum::<usize>() < 200 {
+            let chunk = body.frame().await.expect("a frame").expect("no error").into_data().expect("data");
+            events_per_chunk.push(chunk.split_inclusive(|byte| *byte == b'\n').count());
+        }
+        events_per_chunk
+    };
+    let ((), events_per_chunk) = tokio::join!(write, read);
+    assert!(events_per_chunk[..10] == [1; 10] && events_per_chunk.len() < 100, "{events_per_chunk:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_protobuf_lists_are_encoded_as_they_are_read() {
     let api = with_config_maps(12, 1_000_000).await;
     let accept = [("accept", "application/vnd.kubernetes.protobuf")];
