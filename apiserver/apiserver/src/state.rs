@@ -78,10 +78,17 @@ impl ServerState {
 
     /// Waits until the tenant of `user` may open another connection to the kubelet of `node`, or fails with 429. The
     /// caller holds the permit until the kubelet has responded.
-    pub(crate) async fn dial_permit(&self, user: &UserInfo, node: &str) -> Result<OwnedSemaphorePermit, ApiError> {
+    pub(crate) async fn dial_permit(
+        &self,
+        user: &UserInfo,
+        node: &str,
+    ) -> Result<OwnedSemaphorePermit, ApiError> {
         let key = format!("{node} {}", tenant_of(user));
-        let permit = tokio::time::timeout(DIAL_WAIT_MAX, self.kubelet_dials.acquire(&key)).await.ok().flatten();
-        permit.ok_or_else(|| ApiError::too_many_requests(format!("too many pending connections to node {node}"), 1))
+        let permit =
+            tokio::time::timeout(DIAL_WAIT_MAX, self.kubelet_dials.acquire(&key)).await.ok().flatten();
+        permit.ok_or_else(|| {
+            ApiError::too_many_requests(format!("too many pending connections to node {node}"), 1)
+        })
     }
 
     /// Returns the kubelet client, or fails with 503 if none is configured.

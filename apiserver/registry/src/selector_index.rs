@@ -204,7 +204,9 @@ impl SelectorIndex {
             return;
         }
         // The holder may belong to a throttled tenant. Without the log, the watch reads the store until it catches up.
-        let Ok(_only_one) = tokio::time::timeout(BACKFILL_WAIT_MAX, self.backfill.lock()).await else { return };
+        let Ok(_only_one) = tokio::time::timeout(BACKFILL_WAIT_MAX, self.backfill.lock()).await else {
+            return;
+        };
         if let Some(floor) = gap_end()
             && let Ok(Some(earlier)) = tokio::time::timeout(WAIT_MAX, self.read_log(revision, floor)).await
             && let Some(table) = &mut self.state.lock().table
