@@ -6,6 +6,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod metrics_api;
+pub(crate) mod pod_peers;
 
 use apimachinery::{GroupVersion, GroupVersionKind};
 use async_trait::async_trait;
@@ -98,14 +99,18 @@ impl Backends {
     }
 
     /// Returns all served groups in discovery order: those in `catalog`, then those of the registered
-    /// backends.
+    /// backends that list any resource.
     pub(crate) fn groups(&self, catalog: &Catalog) -> Vec<ApiGroup> {
         let to_group = |(name, versions): (&str, Vec<&str>)| ApiGroup {
             name: name.to_owned(),
             versions: versions.into_iter().map(str::to_owned).collect(),
         };
         let mut groups: Vec<ApiGroup> = catalog.groups().into_iter().map(to_group).collect();
-        for (GroupVersion { group: name, version }, _) in &self.registered {
+        let listed = self
+            .registered
+            .iter()
+            .filter(|(version, backend)| !backend.resources(catalog, version).is_empty());
+        for (GroupVersion { group: name, version }, _) in listed {
             match groups.iter_mut().find(|group| group.name == *name) {
                 Some(group) if group.versions.contains(version) => {}
                 Some(group) => group.versions.push(version.clone()),

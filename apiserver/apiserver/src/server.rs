@@ -24,6 +24,7 @@ use crate::authorizer::ServerAuthorizer;
 use crate::backends::Backends;
 use crate::backends::catalog::CatalogBackend;
 use crate::backends::metrics_api::{self, MetricsBackend};
+use crate::backends::pod_peers::{self, PodPeersBackend};
 use crate::custom_resources::CustomResources;
 use crate::dynamic_admission::DynamicAdmission;
 use crate::egress::Egress;
@@ -212,6 +213,7 @@ impl ApiServer {
         tasks.spawn(bootstrap::run(Arc::clone(&server), tasks.stop.clone()));
         let mut backends = Backends::new(CatalogBackend::new(resources::builtin()));
         backends.register(metrics_api::group_version(), MetricsBackend::default());
+        backends.register(pod_peers::group_version(), PodPeersBackend);
         let chain = Arc::new(FilterChain::new(server, backends, config.extensions));
         let acceptor = Acceptor::new(Arc::clone(&chain), tls);
         for listener in listeners {

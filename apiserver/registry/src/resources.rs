@@ -2,6 +2,7 @@
 //! any resource of the same name in another group, is stored as a plain object.
 
 pub(crate) mod custom_resource_definition;
+mod network_policy;
 mod persistent_volume;
 pub(crate) mod service_allocator;
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use self::custom_resource_definition::NameAllocator;
+use self::network_policy::SizeLimit;
 use self::persistent_volume::PhaseTransitionTime;
 use self::service_allocator::{ServiceAllocator, ServiceRanges};
 use crate::environment::Environment;
@@ -20,6 +22,7 @@ pub(crate) fn builtin_hooks(service_ranges: ServiceRanges) -> HookTable {
     let mut table = HookTable::new();
     table.insert(GroupResource::new("", "persistentvolumes"), Box::new(PhaseTransitionTime));
     table.insert(GroupResource::new("", "services"), Box::new(ServiceAllocator(service_ranges)));
+    table.insert(network_policy::resource(), Box::new(SizeLimit));
     table.insert(kinds::custom_resource::definitions_resource(), Box::new(NameAllocator));
     table
 }

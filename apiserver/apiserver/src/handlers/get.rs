@@ -31,7 +31,9 @@ pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
 }
 
 pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
-    let encoder = Encoder::new(resource.call, resource.kind)?.sharing(&resource.server.encodings);
+    let encoder = Encoder::new(resource.call, resource.kind)?
+        .redacting(resource.policy.redact)
+        .sharing(&resource.server.encodings);
     let options = list_options(&resource.call.query)?;
     let page = resource.server.registry.list(resource.kind, resource.namespace(), &options).await?;
     encoder.reserve_list(&page).await?;

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::authorizer::Decide;
 use crate::request::call::ApiCall;
+use crate::response::encode::Redact;
 use crate::state::ServerState;
 
 /// Modifies the new object after mutating admission. The last argument is the old object, if any.
@@ -29,6 +30,8 @@ pub(crate) struct ResourcePolicy {
     pub(crate) returns_deleted_object: bool,
     /// Whether each object is a namespace, and so is authorized and admitted within itself.
     pub(crate) is_namespace: bool,
+    /// What lists and watches show of each object, if not all of it.
+    pub(crate) redact: Option<Redact>,
     pub(crate) mutate: Option<MutateHook>,
     pub(crate) authorize: Option<AuthorizeHook>,
 }

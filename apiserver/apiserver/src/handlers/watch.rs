@@ -41,7 +41,9 @@ const SECONDS_MAX: u64 = 365 * 24 * 3600;
 const INITIAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
-    let encoder = Encoder::new(resource.call, resource.kind)?.sharing(&resource.server.encodings);
+    let encoder = Encoder::new(resource.call, resource.kind)?
+        .redacting(resource.policy.redact)
+        .sharing(&resource.server.encodings);
     let eager = resource.call.headers.contains_key(EAGER_BOOKMARKS);
     let bookmark_interval = if eager { EAGER_BOOKMARK_INTERVAL } else { BOOKMARK_INTERVAL };
     let mut options = watch_options(&resource.call.query, bookmark_interval)?;

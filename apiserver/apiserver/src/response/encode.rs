@@ -36,6 +36,9 @@ pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
 const PARTIAL_KIND: &str = "PartialObjectMetadata";
 
+/// Reduces an object to the part that the client may see.
+pub(crate) type Redact = fn(&Value) -> Value;
+
 /// Encoder for the response to one request.
 #[derive(Clone, Debug)]
 pub(crate) struct Encoder {
@@ -46,6 +49,7 @@ pub(crate) struct Encoder {
     is_protobuf: bool,
     accepts_json: bool,
     include: IncludeObject,
+    redact: Option<Redact>,
     now: Timestamp,
     caches: Option<Arc<EncodingCaches>>,
 }
@@ -71,9 +75,18 @@ impl Encoder {
             is_protobuf: protobuf_view.is_some(),
             accepts_json: call.format().is_ok_and(|format| format.encoding == Encoding::Json),
             include,
+            redact: None,
             now: call.now,
             caches: None,
         })
+    }
+
+    /// Passes list items and the objects of watch events through `redact`. They are then always sent as JSON.
+    pub(crate) fn redacting(self, redact: Option<Redact>) -> Encoder {
+        match redact {
+            Some(_) => Encoder { redact, format: Format::JSON, is_protobuf: false, ..self },
+            None => self,
+        }
     }
 
     /// Shares encoded list items and watch events with other requests. The results of a conversion webhook are
@@ -90,6 +103,7 @@ impl Encoder {
             view,
             meta_version,
             is_protobuf: self.is_protobuf,
+            is_redacted: self.redact.is_some(),
             include: self.include,
             event_type,
         }
@@ -109,7 +123,12 @@ impl Encoder {
 
     /// Returns whether stored bytes can be copied to the response without decoding.
     fn splices(&self) -> bool {
-        self.format == Format::JSON && !self.is_protobuf && self.kind.reads_as_stored()
+        self.format == Format::JSON && self.is_as_stored()
+    }
+
+    /// Returns whether the client gets the fields of an object as they are stored.
+    fn is_as_stored(&self) -> bool {
+        !self.is_protobuf && self.redact.is_none() && self.kind.reads_as_stored()
     }
 
     /// Encodes a stored object.
@@ -318,6 +337,9 @@ impl Encoder {
 
     /// Encodes one list item.
     fn item(&self, mut value: Value, protobuf: Option<ListEncoder<'_>>) -> Vec<u8> {
+        if let Some(redact) = self.redact {
+            return object::canonical_bytes(&redact(&value));
+        }
         if let Some(list) = protobuf {
             let mut out = Vec::new();
             list.push(&value, &mut out);
@@ -409,7 +431,7 @@ impl Encoder {
                 return self.write_event("BOOKMARK", &object, out);
             }
         };
-        if self.format.view == View::Full && !self.is_protobuf && self.kind.reads_as_stored() {
+        if self.format.view == View::Full && self.is_as_stored() {
             out.extend_from_slice(b"{\"type\":\"");
             out.extend_from_slice(name.as_bytes());
             out.extend_from_slice(b"\",\"object\":");
@@ -427,7 +449,7 @@ impl Encoder {
         }
         let value = registry::decode(&self.kind, stored).await?;
         let value = match self.format.view {
-            View::Full => value,
+            View::Full => self.redact.map(|redact| redact(&value)).unwrap_or(value),
             View::Metadata => self.partial(&value),
             View::Table => {
                 let metadata = json!({"resourceVersion": object::resource_version(&value)});

@@ -34,6 +34,7 @@ pub(crate) struct Representation {
     pub(crate) view: View,
     pub(crate) meta_version: &'static str,
     pub(crate) is_protobuf: bool,
+    pub(crate) is_redacted: bool,
     pub(crate) include: IncludeObject,
     /// The type of a watch event, or empty for a list item.
     pub(crate) event_type: &'static str,
@@ -232,6 +233,7 @@ mod tests {
             view: View::Full,
             meta_version: "",
             is_protobuf: true,
+            is_redacted: false,
             include: IncludeObject::None,
             event_type: "ADDED",
         };

@@ -365,21 +365,20 @@ async fn pod_subresources_cannot_set_labels_or_the_mirror_annotation() {
 #[tokio::test]
 async fn every_write_of_a_kind_that_is_not_enforced_gets_a_warning() {
     let api = Api::start().await;
-    let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
-    let path = format!("{policies}/deny");
-    let policy = json!({
-        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
-        "metadata": {"name": "deny"}, "spec": {"podSelector": {}},
+    let classes = "/apis/resource.k8s.io/v1/deviceclasses";
+    let path = format!("{classes}/gpu");
+    let class = json!({
+        "apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass", "metadata": {"name": "gpu"}, "spec": {},
     });
     let writes = [
-        api.post(&format!("{policies}?dryRun=All"), &policy).await,
-        api.post(policies, &policy).await,
-        api.put(&path, &policy).await,
+        api.post(&format!("{classes}?dryRun=All"), &class).await,
+        api.post(classes, &class).await,
+        api.put(&path, &class).await,
         api.patch(&path, "application/merge-patch+json", &json!({})).await,
-        api.patch(&format!("{path}?fieldManager=t"), "application/apply-patch+yaml", &policy).await,
+        api.patch(&format!("{path}?fieldManager=t"), "application/apply-patch+yaml", &class).await,
     ];
-    let expected =
-        "299 - \"NetworkPolicy is stored but not enforced by this cluster: traffic is not restricted\"";
+    let expected = "299 - \"DeviceClass is stored but not enforced by this cluster: dynamic resource allocation is not \
+         implemented\"";
     for reply in writes {
         assert_eq!(
             reply.headers.get_all("warning").iter().collect::<Vec<_>>(),

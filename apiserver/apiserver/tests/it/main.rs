@@ -27,6 +27,7 @@ mod health;
 mod history;
 mod lists;
 mod metrics_api;
+mod network_policies;
 mod node_proxy;
 mod overload;
 mod patches;

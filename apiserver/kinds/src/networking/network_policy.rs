@@ -16,9 +16,8 @@ use crate::strategy::Strategy;
 use crate::table::format::selector;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<NetworkPolicy>(|kind| {
-    kind.not_enforced("traffic is not restricted").generation(true).strategy(NetworkPolicyStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<NetworkPolicy>(|kind| kind.generation(true).strategy(NetworkPolicyStrategy));
 
 struct NetworkPolicyStrategy;
 

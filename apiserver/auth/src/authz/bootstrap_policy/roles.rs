@@ -239,6 +239,15 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
     ("xebec:history-viewer", &["history | * | *"]),
     ("xebec:join", &["post | /xebec/v1/join"]),
     ("xebec:leader-viewer", &["get | /xebec/v1/leader"]),
+    // `podpeers` has the labels and addresses of all pods, which a node may not list.
+    (
+        "xebec:network-policy",
+        &[
+            "list,watch | core | namespaces",
+            "list,watch | internal.xebec.io | podpeers",
+            "list,watch | networking.k8s.io | networkpolicies",
+        ],
+    ),
 ];
 
 /// Roles and the aggregated role that each contributes to.
@@ -316,6 +325,7 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
         "xebec:leader-viewer",
         &["group:system:authenticated", "group:system:unauthenticated"],
     ),
+    ("xebec:network-policy", "xebec:network-policy", &["group:system:nodes"]),
     ("xebec:worker-proxy", "system:node-proxier", &["group:system:nodes"]),
     ("xebec:controllers", "xebec:controllers", &["user:system:kube-controller-manager"]),
     ("xebec:cloud-controller", "xebec:cloud-controller", &["user:system:cloud-controller-manager"]),

@@ -47,7 +47,7 @@
     errors: |
       spec.parentRef: Invalid value: ...
 - kind: networking.k8s.io/v1 NetworkPolicy
-  state: stored but has no effect
+  state: done
   defaults:
   - given: {spec: {podSelector: {}, egress: [{ports: [{port: 53}]}]}}
     becomes: {spec: {podSelector: {}, egress: [{ports: [{port: 53, protocol: TCP}]}], policyTypes: [Ingress, Egress]}}
