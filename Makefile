@@ -8,7 +8,8 @@ KUBECTL := $(CARGO_TARGET_DIR)/kubectl
 
 # Parts of `make acceptance` to run; empty means all.
 PARTS ?=
-# A regular expression that selects among the tests of `make conformance`; empty means all.
+# A regular expression that selects among the tests of `make conformance`; empty means all. If it matches no
+# conformance test, such as `Netpol`, it selects among all of upstream's e2e tests.
 FOCUS ?=
 # Targets of `make fuzz`, and the time for each; empty means all.
 TARGETS ?=
