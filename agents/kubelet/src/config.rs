@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Taint;
 use network::Subnet;
 use tokio::sync::watch;
+
+use crate::policy_enforcer::PolicyEnforcer;
 
 /// The default hard eviction thresholds, as upstream on Linux.
 pub(crate) const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
@@ -38,6 +41,8 @@ pub struct KubeletConfig {
     pub containerd: Containerd,
     /// Pod network provider.
     pub pod_network: PodNetwork,
+    /// The enforcer of NetworkPolicies, for which new sandboxes wait.
+    pub policy_enforcer: Option<Arc<dyn PolicyEnforcer>>,
     /// Settings of the HTTPS server for logs, exec and port forwarding.
     pub server: ServerConfig,
     /// Pod capacity that the Node reports (upstream's `maxPods`).
@@ -145,6 +150,7 @@ impl KubeletConfig {
             root_dir,
             containerd,
             pod_network: PodNetwork::Bridge { bridge: "cni0".to_owned(), mtu: 0 },
+            policy_enforcer: None,
             server,
             pods_max: 110,
             cgroup_root: "/kubepods".to_owned(),

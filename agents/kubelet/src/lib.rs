@@ -42,6 +42,7 @@ mod plan;
 mod pleg;
 mod pod;
 mod pod_workers;
+mod policy_enforcer;
 mod prober;
 mod qos;
 mod resize;
@@ -81,6 +82,7 @@ use crate::volumes::manager::create_pods_dir;
 
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig};
 pub use error::KubeletError;
+pub use policy_enforcer::PolicyEnforcer;
 pub use tree::remove_tree;
 
 /// Maximum number of concurrent API requests, not counting informers and node lease renewals.

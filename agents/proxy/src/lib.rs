@@ -1,17 +1,18 @@
-//! The node proxy: Services and host ports in nftables, and cluster DNS. It replaces kube-proxy
-//! (`pkg/proxy/nftables`, KEP-3866) and CoreDNS.
+//! The node proxy: Services, host ports and NetworkPolicies in nftables, and cluster DNS. It replaces
+//! kube-proxy (`pkg/proxy/nftables`, KEP-3866), a network policy agent and CoreDNS.
 //!
 //! # Invariants
 //! - The desired [`ruleset`] is a pure function of the API objects ([`plan`]). The difference between two
 //!   rulesets is applied as one atomic batch whose size is proportional to the change.
-//! - All rules live in the table `ip xebec`, which is replaced atomically at startup. The rules remain after
-//!   the proxy exits and keep serving until its successor has synced.
+//! - Service rules live in the table `ip xebec`, and [`policy`] rules in `xebec-policy`. Each is replaced
+//!   atomically at startup. The rules remain after the proxy exits and apply until its successor has synced.
 //! - DNS returns NXDOMAIN only after the informers have synced.
 //!
 //! # Non-goals
-//! IPv6, `healthCheckNodePort`, NetworkPolicy, NodePorts on addresses other than the node's InternalIP, and
+//! IPv6, `healthCheckNodePort`, NodePorts on addresses other than the node's InternalIP, and
 //! caching of forwarded DNS responses. The kubelet manages the routes between nodes.
 
+mod br_netfilter;
 pub mod config;
 mod conntrack;
 mod dns;
@@ -23,6 +24,7 @@ mod metrics;
 mod netlink;
 pub mod nft;
 pub mod plan;
+pub mod policy;
 pub mod redirect;
 pub mod ruleset;
 mod service_rules;

@@ -6,11 +6,14 @@ mod raw;
 
 use std::io;
 
-use nftnl::FinalizedBatch;
+use nftnl::{FinalizedBatch, ProtoFamily};
 use nix::sys::socket::SockProtocol;
 
 use crate::netlink::{Socket, attribute, request};
 use crate::ruleset::{Change, Map, Ruleset, diff};
+
+/// The name of the tables that enforce NetworkPolicies.
+const POLICY_TABLE: &str = "xebec-policy";
 
 /// An error from an nftables operation.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +29,7 @@ pub enum NftError {
 /// An nftables table in the network namespace in which the handle was opened.
 pub struct Table {
     socket: Socket,
+    family: ProtoFamily,
     name: String,
     /// The verdict maps that the table contains.
     maps: &'static [Map],
@@ -34,7 +38,13 @@ pub struct Table {
 impl Table {
     /// Opens a handle to the proxy's table without modifying it.
     pub fn open() -> Result<Table, NftError> {
-        Table::with(batch::TABLE, &Map::ALL)
+        Table::with(batch::TABLE, &[Map::Services, Map::Refused, Map::ClusterIps])
+    }
+
+    /// Opens handles to the IPv4 and the IPv6 table of NetworkPolicies.
+    pub(crate) fn policy() -> Result<[Table; 2], NftError> {
+        let ipv6 = Table { family: ProtoFamily::Ipv6, ..Table::plain(POLICY_TABLE)? };
+        Ok([Table::with(POLICY_TABLE, &[Map::Ingress, Map::Egress])?, ipv6])
     }
 
     /// Opens a handle to another table, which has no verdict maps.
@@ -44,12 +54,17 @@ impl Table {
 
     fn with(name: &str, maps: &'static [Map]) -> Result<Table, NftError> {
         let socket = Socket::open(SockProtocol::NetlinkNetFilter).map_err(NftError::Socket)?;
-        Ok(Table { socket, name: name.to_owned(), maps })
+        Ok(Table { socket, family: ProtoFamily::Ipv4, name: name.to_owned(), maps })
     }
 
     /// Atomically replaces the contents of the table: every packet sees either the old or the new rules.
     pub fn replace(&self, ruleset: &Ruleset) -> Result<(), NftError> {
-        self.send(&batch::rebuild(&self.name, self.maps, &diff(&Ruleset::default(), ruleset)))
+        self.rebuild(&diff(&Ruleset::default(), ruleset))
+    }
+
+    /// Atomically empties the table and applies `changes`.
+    pub(crate) fn rebuild(&self, changes: &[Change]) -> Result<(), NftError> {
+        self.send(&batch::rebuild(self.family, &self.name, self.maps, changes))
     }
 
     /// Applies `changes` atomically.
@@ -57,12 +72,12 @@ impl Table {
         if changes.is_empty() {
             return Ok(());
         }
-        self.send(&batch::changes(&self.name, changes))
+        self.send(&batch::changes(self.family, &self.name, changes))
     }
 
     /// Deletes the table. Succeeds if it does not exist.
     pub fn delete(&self) -> Result<(), NftError> {
-        self.send(&batch::delete(&self.name))
+        self.send(&batch::delete(self.family, &self.name))
     }
 
     /// Returns whether the table exists. It disappears if someone runs `nft flush ruleset`.
@@ -72,7 +87,7 @@ impl Table {
         let kind = (libc::NFNL_SUBSYS_NFTABLES << 8) | libc::NFT_MSG_GETTABLE;
         let flags = libc::NLM_F_REQUEST | libc::NLM_F_DUMP;
         let mut found = false;
-        let all = request(kind as u16, flags, [libc::NFPROTO_IPV4 as u8, 0, 0, 0], &[]);
+        let all = request(kind as u16, flags, [self.family as u8, 0, 0, 0], &[]);
         let dump_result = self.socket.dump(&all, |body| {
             let name = body.get(4..).and_then(|attributes| attribute(attributes, NAME));
             found |= name.and_then(|name| name.strip_suffix(&[0])) == Some(self.name.as_bytes());

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use network::Subnet;
@@ -75,8 +76,38 @@ pub struct Ruleset {
     pub chains: BTreeMap<ChainName, Chain>,
     /// Session affinity sets and their timeouts in seconds.
     pub affinity_sets: BTreeMap<ChainName, u32>,
+    /// The sets of pods that NetworkPolicies select. Their members are tracked separately, because they change
+    /// without any rule changing.
+    pub peer_sets: BTreeMap<ChainName, SetKey>,
     /// The elements of the verdict maps.
     pub elements: BTreeMap<Element, Verdict>,
+}
+
+/// The part of a packet that is looked up in a peer set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SetKey {
+    /// An address.
+    Address,
+    /// The destination address, protocol and port.
+    Port,
+}
+
+/// A member of a peer set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Member {
+    /// In a set of [`SetKey::Address`].
+    Address(Ipv4Addr),
+    /// In a set of [`SetKey::Port`].
+    Port(Frontend),
+}
+
+/// One of the two addresses of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// The source address.
+    Source,
+    /// The destination address.
+    Destination,
 }
 
 /// A base chain or a regular chain.
@@ -133,6 +164,22 @@ pub enum Match {
     Dnatted,
     /// The source address is in a session affinity set.
     InAffinitySet(ChainName),
+    /// The packet belongs or is related to a connection that has already been allowed.
+    Established,
+    /// An address is in a range.
+    InRange(Side, RangeInclusive<Ipv4Addr>),
+    /// An address is in a peer set.
+    InPeerSet(Side, ChainName),
+    /// The packet has this protocol, and its destination port is in a range.
+    Ports(Protocol, RangeInclusive<u16>),
+    /// The destination address, protocol and port are in a peer set.
+    InPortSet(ChainName),
+    /// The packet arrived on this interface, or on a port of this bridge.
+    InputInterface(Arc<str>),
+    /// The packet is a link-layer broadcast.
+    Broadcast,
+    /// The packet is a link-layer multicast.
+    Multicast,
 }
 
 /// The action of a rule.
@@ -142,6 +189,8 @@ pub enum Action {
     Jump(ChainName),
     /// Continues in a chain without returning.
     Goto(ChainName),
+    /// Ends the evaluation of the base chain. Other base chains still apply.
+    Accept,
     /// Drops the packet.
     Drop,
     /// Rejects the packet with ICMP port unreachable.
@@ -169,18 +218,21 @@ pub enum Map {
     Refused,
     /// Contains the allocated ClusterIPs, whose unused ports are rejected rather than dropped.
     ClusterIps,
+    /// Maps a destination address to the chain of a pod that is isolated for ingress.
+    Ingress,
+    /// Maps a source address to the chain of a pod that is isolated for egress.
+    Egress,
 }
 
 impl Map {
-    /// All maps.
-    pub(crate) const ALL: [Map; 3] = [Map::Services, Map::Refused, Map::ClusterIps];
-
     /// Returns the map's name in nftables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Map::Services => "services",
             Map::Refused => "refused",
             Map::ClusterIps => "cluster-ips",
+            Map::Ingress => "ingress-isolated",
+            Map::Egress => "egress-isolated",
         }
     }
 }
@@ -194,6 +246,10 @@ pub enum Element {
     Refused(Frontend),
     /// In [`Map::ClusterIps`].
     ClusterIp(Ipv4Addr),
+    /// In [`Map::Ingress`].
+    Ingress(Ipv4Addr),
+    /// In [`Map::Egress`].
+    Egress(Ipv4Addr),
 }
 
 impl Element {
@@ -203,6 +259,8 @@ impl Element {
             Element::Service(_) => Map::Services,
             Element::Refused(_) => Map::Refused,
             Element::ClusterIp(_) => Map::ClusterIps,
+            Element::Ingress(_) => Map::Ingress,
+            Element::Egress(_) => Map::Egress,
         }
     }
 }
@@ -233,8 +291,14 @@ pub enum Change {
     AddElement(Element, Verdict),
     /// Deletes an unreferenced chain.
     DeleteChain(ChainName),
-    /// Deletes an unreferenced affinity set.
+    /// Deletes an unreferenced affinity or peer set.
     DeleteSet(ChainName),
+    /// Creates an empty peer set.
+    AddPeerSet(ChainName, SetKey),
+    /// Adds members to a peer set.
+    AddMembers(ChainName, Vec<Member>),
+    /// Deletes members of a peer set.
+    DeleteMembers(ChainName, Vec<Member>),
 }
 
 /// Returns the changes from `old` to `new` in an order that the kernel accepts: objects are created before
@@ -292,6 +356,12 @@ pub fn diff(old: &Ruleset, new: &Ruleset) -> Vec<Change> {
         if old.affinity_sets.get(name) != Some(seconds) {
             changes.push(Change::AddSet(name.clone(), *seconds));
         }
+    }
+    for name in old.peer_sets.keys().filter(|name| !new.peer_sets.contains_key(*name)) {
+        changes.push(Change::DeleteSet(name.clone()));
+    }
+    for (name, key) in new.peer_sets.iter().filter(|(name, _)| !old.peer_sets.contains_key(*name)) {
+        changes.push(Change::AddPeerSet(name.clone(), *key));
     }
     for name in added.iter().chain(&changed) {
         for rule in new.chains[*name].rules.iter() {

@@ -10,12 +10,13 @@ use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use client::{Informer, Informers, ObjectKey};
 use hickory_proto::rr::Name;
-use network::{Links, Subnet, sysctl};
+use network::{Links, Subnet};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::br_netfilter;
 use crate::config::ProxyConfig;
 use crate::conntrack;
 use crate::dns::{Dns, Forwarder, Listeners, Zone, service_records, upstreams};
@@ -33,7 +34,6 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which an idle proxy checks that its table still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
-const BRIDGE_NETFILTER: &str = "net.bridge.bridge-nf-call-iptables";
 
 /// The objects that need replanning. Bounded by the number of objects.
 #[derive(Default)]
@@ -89,10 +89,11 @@ pub async fn run(
     Ok(())
 }
 
-/// Removes the proxy's nftables table and the `dns_listen` address from the current network namespace.
+/// Removes the proxy's nftables tables and the `dns_listen` address from the current network namespace.
 /// Idempotent.
 pub async fn teardown(dns_listen: Ipv4Addr) -> Result<(), ProxyError> {
     Table::open()?.delete()?;
+    crate::policy::Tables::open()?.delete()?;
     crate::dns::remove_from_loopback(dns_listen).await
 }
 
@@ -115,7 +116,7 @@ struct Syncer {
 impl Syncer {
     fn new(config: ProxyConfig, informers: &Informers, dns: Arc<Dns>, table: Table) -> Syncer {
         let node = &config.node_name;
-        let seen = enable_br_netfilter();
+        let seen = br_netfilter::enable();
         if let Err(error) = &seen {
             tracing::warn!(
                 %error,
@@ -300,12 +301,4 @@ fn clear_stale_conntrack(old: &Ruleset, new: &Ruleset) {
         Ok(count) => tracing::debug!(count, "deleted stale UDP conntrack entries"),
         Err(error) => tracing::warn!(%error, "failed to delete stale UDP conntrack entries"),
     }
-}
-
-/// Enables `br_netfilter` for IPv4, so that traffic between local pods traverses the IP hooks.
-fn enable_br_netfilter() -> Result<(), sysctl::SysctlError> {
-    if sysctl::get(None, BRIDGE_NETFILTER)? != "1" {
-        sysctl::set(None, BRIDGE_NETFILTER, "1")?;
-    }
-    Ok(())
 }

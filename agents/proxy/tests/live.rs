@@ -1,5 +1,7 @@
 //! Runs the proxy in a network namespace on the real kernel, against a fake API server. Skipped without root.
 
+#[path = "live/policy.rs"]
+mod policy;
 mod support;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -45,6 +47,15 @@ fn main() -> std::process::ExitCode {
         trial(
             "many_services_are_installed_at_once_and_changed_one_by_one",
             many_services_are_installed_at_once_and_changed_one_by_one,
+        ),
+        trial("ingress_policies_select_peers_and_ports", policy::ingress_policies_select_peers_and_ports),
+        trial(
+            "egress_policies_cover_services_and_the_node",
+            policy::egress_policies_cover_services_and_the_node,
+        ),
+        trial(
+            "isolation_precedes_a_pod_and_outlives_the_proxy",
+            policy::isolation_precedes_a_pod_and_outlives_the_proxy,
         ),
         trial("host_ports_reach_their_pod", host_ports_reach_their_pod),
         trial("cluster_dns_responds_over_udp_and_tcp", cluster_dns_responds_over_udp_and_tcp),

@@ -2,3 +2,4 @@
 
 pub(crate) mod master_discovery;
 pub(crate) mod node_ip;
+pub(crate) mod policy_gate;

@@ -28,7 +28,7 @@ use crate::plan::sync_state::{Failure, PullFailure, SyncState};
 use crate::plan::{self, Op, Plan, Termination};
 use crate::pod::identity::{PodIdentity, container_ref, is_static};
 use crate::pod::spec::{find_container, is_sidecar, is_terminal};
-use crate::pod::start_failure::{StartFailure, Waiting};
+use crate::pod::start_failure::{StartFailure, Waiting, waiting};
 use crate::prober::handler::Action;
 use crate::prober::manager::{ProbeKind, ProbeManager, ProbeResult, Target};
 use crate::resize::{self, PENDING, Resize, ResourceState, from_status, same_resources, with_resources_of};
@@ -55,6 +55,10 @@ const SANDBOX_STATUS_DELAY: Duration = Duration::from_secs(30);
 /// Time for which the status update for a new sandbox is deferred, to merge it with that of the first
 /// containers. It matches upstream's relist period.
 const CONTAINERS_STATUS_DELAY: Duration = Duration::from_secs(1);
+/// Time after which a sandbox that waits for its NetworkPolicies reports that.
+const POLICY_WAIT: Duration = Duration::from_secs(30);
+/// Time after which a static pod starts without its NetworkPolicies, because it must also run without a master.
+const STATIC_POD_POLICY_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time between syncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -99,6 +103,8 @@ pub(crate) struct Worker {
     released: bool,
     /// The time at which a pod that has not run yet was first seen.
     starting_since: Option<Instant>,
+    /// The sandbox whose NetworkPolicies are known to be enforced.
+    enforced_sandbox: Option<String>,
 }
 
 /// The outcome of executing plan steps.
@@ -136,6 +142,7 @@ impl Worker {
             adopted: false,
             released: false,
             starting_since: None,
+            enforced_sandbox: None,
         }
     }
 
@@ -152,6 +159,7 @@ impl Worker {
                     continue;
                 }
             };
+            self.report_address(&desired.pod, &observed);
             self.adopt(&desired, &observed).await;
             self.allocate(&mut desired);
             self.check_deadline(&desired.pod, now);
@@ -192,7 +200,7 @@ impl Worker {
                 };
                 metrics::POD_WORKER_DURATION.with([operation]).observe(started.elapsed().as_secs_f64());
                 match executed {
-                    StepResult::Finished => return,
+                    StepResult::Finished => break,
                     StepResult::Progress => continue,
                     StepResult::Failed => {
                         if status_delay.is_some() {
@@ -223,6 +231,9 @@ impl Worker {
                 resync_at = earlier(resync_at, after(now, VOLUMES_REFRESH));
             }
             self.wait(resync_at).await;
+        }
+        if let Some(enforcer) = &self.node.config.policy_enforcer {
+            enforcer.forget(uid(&self.desired.borrow().pod));
         }
     }
 
@@ -558,7 +569,10 @@ impl Worker {
         if before.is_some_and(|(before, spec)| plan::is_outdated(before, &spec)) {
             self.sync_state.restart_backoff.reset(name);
         }
-        let result = self.shared.runtime.start_container(pod, observed, name, attempt, sandbox).await;
+        let result = match self.wait_for_policies(pod, observed, sandbox).await {
+            Ok(()) => self.shared.runtime.start_container(pod, observed, name, attempt, sandbox).await,
+            Err(failure) => Err(failure),
+        };
         let now = Timestamp::now();
         if let (Some(resize), Some(spec)) = (&mut self.sync_state.resize, find_container(pod, name)) {
             resize.actuate(&spec);
@@ -590,6 +604,52 @@ impl Worker {
         if attempt > 0 {
             self.sync_state.restart_backoff.next(name, now);
         }
+    }
+}
+
+// NetworkPolicies.
+impl Worker {
+    fn report_address(&self, pod: &Arc<Pod>, observed: &Observed) {
+        let Some(enforcer) = &self.node.config.policy_enforcer else { return };
+        let sandbox = observed.ready_sandbox();
+        // Containers can outlive their sandbox process, and still use its address.
+        if sandbox.is_some() || !observed.containers.iter().any(Container::is_running) {
+            let address = sandbox.and_then(|sandbox| sandbox.ips.first()?.parse().ok());
+            enforcer.report(pod, address);
+        }
+    }
+
+    /// Holds back the first container of a sandbox until the pod's NetworkPolicies are enforced.
+    async fn wait_for_policies(
+        &mut self,
+        pod: &Pod,
+        observed: &Observed,
+        sandbox: &str,
+    ) -> Result<(), StartFailure> {
+        let Some(enforcer) = &self.node.config.policy_enforcer else { return Ok(()) };
+        let has_address = observed.ready_sandbox().is_some_and(|sandbox| !sandbox.ips.is_empty());
+        let has_passed = self.enforced_sandbox.as_deref() == Some(sandbox)
+            || observed.containers.iter().any(|container| container.sandbox == sandbox);
+        if !has_address || has_passed {
+            return Ok(());
+        }
+        let limit = if is_static(pod) { STATIC_POD_POLICY_WAIT } else { POLICY_WAIT };
+        let enforced = enforcer.enforced(pod, observed.containers.is_empty() && !is_static(pod));
+        let result =
+            tokio::time::timeout(limit, enforced).await.unwrap_or_else(|_| Err("timed out".to_owned()));
+        if let Err(error) = result {
+            let message = format!("NetworkPolicies are not enforced yet: {error}");
+            self.node.events.warning(
+                PodIdentity::of(pod).reference(None),
+                "NetworkNotReady",
+                message.clone(),
+            );
+            if !is_static(pod) {
+                return Err(StartFailure::Blocked(waiting("ContainerCreating", message)));
+            }
+        }
+        self.enforced_sandbox = Some(sandbox.to_owned());
+        Ok(())
     }
 }
 

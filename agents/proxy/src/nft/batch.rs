@@ -6,7 +6,7 @@ use nftnl::{Batch, Chain, ChainType, FinalizedBatch, Hook as At, MsgType, ProtoF
 
 use super::expressions;
 use super::raw::{NoAck, Set, SetSpec, c_string};
-use crate::ruleset::{Action, Change, Element, Frontend, Hook, Map, Verdict};
+use crate::ruleset::{Action, Change, Element, Frontend, Hook, Map, Member, SetKey, Verdict};
 
 /// The name of the proxy's table.
 pub(super) const TABLE: &str = "xebec";
@@ -19,8 +19,8 @@ const TYPE_FRONTEND: u32 = (7 << 12) | (12 << 6) | 13;
 const AFFINITY_CLIENTS_MAX: u32 = 65_535;
 
 /// Returns a batch that recreates the table with `maps` and then applies `changes`.
-pub(super) fn rebuild(table: &str, maps: &[Map], changes: &[Change]) -> FinalizedBatch {
-    let mut writer = Writer::new(table);
+pub(super) fn rebuild(family: ProtoFamily, table: &str, maps: &[Map], changes: &[Change]) -> FinalizedBatch {
+    let mut writer = Writer::new(family, table);
     writer.drop_table();
     writer.batch.add(&NoAck(&writer.table), MsgType::Add);
     for map in maps {
@@ -34,15 +34,15 @@ pub(super) fn rebuild(table: &str, maps: &[Map], changes: &[Change]) -> Finalize
 }
 
 /// Returns a batch that applies `changes`.
-pub(super) fn changes(table: &str, changes: &[Change]) -> FinalizedBatch {
-    let mut writer = Writer::new(table);
+pub(super) fn changes(family: ProtoFamily, table: &str, changes: &[Change]) -> FinalizedBatch {
+    let mut writer = Writer::new(family, table);
     writer.all(changes);
     writer.batch.finalize()
 }
 
 /// Returns a batch that deletes the table.
-pub(super) fn delete(table: &str) -> FinalizedBatch {
-    let mut writer = Writer::new(table);
+pub(super) fn delete(family: ProtoFamily, table: &str) -> FinalizedBatch {
+    let mut writer = Writer::new(family, table);
     writer.drop_table();
     writer.batch.finalize()
 }
@@ -54,8 +54,8 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(table: &str) -> Writer {
-        Writer { table: Table::new(c_string(table), ProtoFamily::Ipv4), batch: Batch::new(), ids: 0 }
+    fn new(family: ProtoFamily, table: &str) -> Writer {
+        Writer { table: Table::new(c_string(table), family), batch: Batch::new(), ids: 0 }
     }
 
     /// Deletes the table, creating it first because deleting a missing table fails.
@@ -72,7 +72,7 @@ impl Writer {
     fn map_spec(&mut self, map: Map) -> SetSpec<'static> {
         let (key_type, key_bytes) = match map {
             Map::Services | Map::Refused => (TYPE_FRONTEND, 12),
-            Map::ClusterIps => (TYPE_ADDRESS, 4),
+            Map::ClusterIps | Map::Ingress | Map::Egress => (TYPE_ADDRESS, 4),
         };
         SetSpec {
             name: c"",
@@ -133,6 +133,18 @@ impl Writer {
         set.write_elements(&mut self.batch, kind);
     }
 
+    fn members(&mut self, name: &str, members: &[Member], kind: MsgType) {
+        // Only the name of the set is sent with its elements.
+        let mut set = peer_set(&self.table, name, 0, SetKey::Address);
+        for member in members {
+            match member {
+                Member::Address(address) => set.push(&address.octets(), None),
+                Member::Port(frontend) => set.push(&frontend_key(frontend), None),
+            }
+        }
+        set.write_elements(&mut self.batch, kind);
+    }
+
     fn one(&mut self, change: &Change) {
         match change {
             Change::AddSet(name, seconds) => {
@@ -144,6 +156,12 @@ impl Writer {
                 let set = affinity_set(&self.table, name, 0, None);
                 self.batch.add(&set, MsgType::Del);
             }
+            Change::AddPeerSet(name, key) => {
+                let id = self.next_id();
+                self.batch.add(&peer_set(&self.table, name, id, *key), MsgType::Add);
+            }
+            Change::AddMembers(name, members) => self.members(name, members, MsgType::Add),
+            Change::DeleteMembers(name, members) => self.members(name, members, MsgType::Del),
             Change::AddChain(name, hook) => {
                 let mut chain = Chain::new(c_string(name), &self.table);
                 if let Some(hook) = hook {
@@ -203,6 +221,26 @@ impl Writer {
     }
 }
 
+fn peer_set(table: &Table, name: &str, id: u32, key: SetKey) -> Set {
+    let (key_type, key_bytes) = match key {
+        SetKey::Address => (TYPE_ADDRESS, 4),
+        SetKey::Port => (TYPE_FRONTEND, 12),
+    };
+    let name = c_string(name);
+    let spec = SetSpec {
+        name: &name,
+        id,
+        flags: 0,
+        key_type,
+        key_bytes,
+        host_order: false,
+        verdicts: false,
+        timeout: None,
+        elements_max: None,
+    };
+    Set::new(table, &spec)
+}
+
 fn affinity_set(table: &Table, name: &str, id: u32, seconds: Option<u32>) -> Set {
     let name = c_string(name);
     let spec = SetSpec {
@@ -235,7 +273,9 @@ fn position(hook: Hook) -> (At, ChainType, i32) {
 fn key(element: &Element) -> Vec<u8> {
     match element {
         Element::Service(frontend) | Element::Refused(frontend) => frontend_key(frontend).to_vec(),
-        Element::ClusterIp(address) => address.octets().to_vec(),
+        Element::ClusterIp(address) | Element::Ingress(address) | Element::Egress(address) => {
+            address.octets().to_vec()
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use nftnl::Rule as Message;
 use nftnl::nftnl_sys as sys;
 
 use super::raw::{Raw, Value, c_string};
-use crate::ruleset::{Action, Map, Match, Rule};
+use crate::ruleset::{Action, Map, Match, Rule, Side};
 
 /// The name template of anonymous maps; the kernel replaces `%d`.
 pub(super) const ANONYMOUS_MAP: &CStr = c"__map%d";
@@ -28,6 +28,7 @@ const DESTINATION_OFFSET: u32 = 16;
 const PORT_OFFSET: u32 = 2;
 
 const STATE_NEW: u32 = 8;
+const STATE_ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 const STATUS_DST_NAT: u32 = 1 << 5;
 const PORT_UNREACHABLE: u8 = 3;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: randomizes source ports, which makes SNAT port collisions unlikely.
@@ -60,24 +61,89 @@ fn write_match(condition: &Match, to: &mut Message<'_>) {
             load_connection(libc::NFT_CT_STATUS, to);
             any_bit(STATUS_DST_NAT, to);
         }
-        Match::InAffinitySet(set) => {
-            load_header(libc::NFT_PAYLOAD_NETWORK_HEADER, SOURCE_OFFSET, 4, FIRST, to);
-            let set = c_string(set);
-            to.add_expr(&Raw {
-                name: c"lookup",
-                attributes: vec![
-                    (number(sys::NFTNL_EXPR_LOOKUP_SREG), Value::Number(FIRST)),
-                    (number(sys::NFTNL_EXPR_LOOKUP_SET), Value::Text(&set)),
-                ],
-            });
+        Match::Established => {
+            load_connection(libc::NFT_CT_STATE, to);
+            any_bit(STATE_ESTABLISHED_OR_RELATED, to);
         }
+        Match::InAffinitySet(set) => {
+            load_address(Side::Source, to);
+            in_set(set, to);
+        }
+        Match::InPeerSet(side, set) => {
+            load_address(*side, to);
+            in_set(set, to);
+        }
+        Match::InPortSet(set) => {
+            load_frontend(to);
+            in_set(set, to);
+        }
+        Match::InRange(side, range) => {
+            load_address(*side, to);
+            between(&range.start().octets(), &range.end().octets(), to);
+        }
+        Match::Ports(protocol, ports) => {
+            load_meta(libc::NFT_META_L4PROTO, FIRST, to);
+            compare(libc::NFT_CMP_EQ, &[protocol.number()], to);
+            load_header(libc::NFT_PAYLOAD_TRANSPORT_HEADER, PORT_OFFSET, 2, FIRST, to);
+            between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes(), to);
+        }
+        Match::InputInterface(name) => {
+            load_meta(libc::NFT_META_IIFNAME, FIRST, to);
+            let mut padded = name.as_bytes().to_vec();
+            padded.resize(libc::IFNAMSIZ, 0);
+            compare(libc::NFT_CMP_EQ, &padded, to);
+        }
+        Match::Broadcast => packet_type(libc::PACKET_BROADCAST, to),
+        Match::Multicast => packet_type(libc::PACKET_MULTICAST, to),
     }
+}
+
+fn packet_type(kind: u8, to: &mut Message<'_>) {
+    load_meta(libc::NFT_META_PKTTYPE, FIRST, to);
+    compare(libc::NFT_CMP_EQ, &[kind], to);
+}
+
+/// Requires the first register to be within two big-endian values.
+fn between(first: &[u8], last: &[u8], to: &mut Message<'_>) {
+    if first == last {
+        compare(libc::NFT_CMP_EQ, first, to);
+    } else {
+        compare(libc::NFT_CMP_GTE, first, to);
+        compare(libc::NFT_CMP_LTE, last, to);
+    }
+}
+
+fn in_set(set: &str, to: &mut Message<'_>) {
+    let set = c_string(set);
+    to.add_expr(&Raw {
+        name: c"lookup",
+        attributes: vec![
+            (number(sys::NFTNL_EXPR_LOOKUP_SREG), Value::Number(FIRST)),
+            (number(sys::NFTNL_EXPR_LOOKUP_SET), Value::Text(&set)),
+        ],
+    });
+}
+
+fn load_address(side: Side, to: &mut Message<'_>) {
+    let offset = match side {
+        Side::Source => SOURCE_OFFSET,
+        Side::Destination => DESTINATION_OFFSET,
+    };
+    load_header(libc::NFT_PAYLOAD_NETWORK_HEADER, offset, 4, FIRST, to);
+}
+
+/// Loads the concatenation of the destination address, the protocol and the destination port.
+fn load_frontend(to: &mut Message<'_>) {
+    load_address(Side::Destination, to);
+    load_meta(libc::NFT_META_L4PROTO, FIRST_PLUS_4, to);
+    load_header(libc::NFT_PAYLOAD_TRANSPORT_HEADER, PORT_OFFSET, 2, FIRST_PLUS_8, to);
 }
 
 fn write_action(action: &Action, random_map: u32, to: &mut Message<'_>) {
     match action {
         Action::Jump(chain) => verdict(libc::NFT_JUMP, Some(chain), to),
         Action::Goto(chain) => verdict(libc::NFT_GOTO, Some(chain), to),
+        Action::Accept => verdict(libc::NF_ACCEPT, None, to),
         Action::Drop => verdict(libc::NF_DROP, None, to),
         Action::Reject => to.add_expr(&Raw {
             name: c"reject",
@@ -135,12 +201,12 @@ fn in_range(offset: u32, range: Subnet, inside: bool, to: &mut Message<'_>) {
         let mask = u32::MAX.checked_shl(32 - u32::from(range.prefix())).unwrap_or(0);
         and_xor(&mask.to_be_bytes(), &[0; 4], to);
     }
-    compare(inside, &range.network().octets(), to);
+    compare(if inside { libc::NFT_CMP_EQ } else { libc::NFT_CMP_NEQ }, &range.network().octets(), to);
 }
 
 fn any_bit(bit: u32, to: &mut Message<'_>) {
     and_xor(&bit.to_ne_bytes(), &[0; 4], to);
-    compare(false, &[0; 4], to);
+    compare(libc::NFT_CMP_NEQ, &[0; 4], to);
 }
 
 fn set_mark(keep: u32, set: u32, to: &mut Message<'_>) {
@@ -200,8 +266,7 @@ fn and_xor(mask: &[u8; 4], xor: &[u8; 4], to: &mut Message<'_>) {
     });
 }
 
-fn compare(equal: bool, with: &[u8], to: &mut Message<'_>) {
-    let operation = if equal { libc::NFT_CMP_EQ } else { libc::NFT_CMP_NEQ };
+fn compare(operation: i32, with: &[u8], to: &mut Message<'_>) {
     to.add_expr(&Raw {
         name: c"cmp",
         attributes: vec![
@@ -247,13 +312,10 @@ fn dnat(address: Ipv4Addr, port: u16, to: &mut Message<'_>) {
 }
 
 fn dispatch(map: Map, to: &mut Message<'_>) {
-    load_header(libc::NFT_PAYLOAD_NETWORK_HEADER, DESTINATION_OFFSET, 4, FIRST, to);
     match map {
-        Map::Services | Map::Refused => {
-            load_meta(libc::NFT_META_L4PROTO, FIRST_PLUS_4, to);
-            load_header(libc::NFT_PAYLOAD_TRANSPORT_HEADER, PORT_OFFSET, 2, FIRST_PLUS_8, to);
-        }
-        Map::ClusterIps => {}
+        Map::Services | Map::Refused => load_frontend(to),
+        Map::ClusterIps | Map::Ingress => load_address(Side::Destination, to),
+        Map::Egress => load_address(Side::Source, to),
     }
     look_up(&c_string(map.name()), 0, to);
 }

@@ -47,6 +47,16 @@ impl FakeApi {
         self.revision.send_replace(state.events.len());
     }
 
+    /// Deletes an object.
+    pub(crate) fn delete(&self, path: &str, name: &str) {
+        let mut state = self.lock();
+        let mut object =
+            state.objects.remove(&(path.to_owned(), json!(name).to_string())).expect("an existing object");
+        object["metadata"]["resourceVersion"] = json!((state.events.len() + 1).to_string());
+        state.events.push((path.to_owned(), json!({ "type": "DELETED", "object": object })));
+        self.revision.send_replace(state.events.len());
+    }
+
     pub(crate) fn client(&self) -> Client {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
@@ -61,7 +71,7 @@ impl FakeApi {
     }
 
     fn respond(&self, request: &Request<Body>) -> Response<UnsyncBoxBody<Bytes, Infallible>> {
-        let path = request.uri().path().to_owned();
+        let path = request.uri().path().replace("/namespaces/default/", "/");
         let query = request.uri().query().unwrap_or_default();
         let parameter = |name: &str| {
             query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).map(str::to_owned)

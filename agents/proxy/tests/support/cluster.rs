@@ -13,6 +13,7 @@ use client::kube::Client;
 use network::{Links, Namespace, Subnet, sysctl};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use proxy::policy::{self, Gate};
 use proxy::{ProxyConfig, ProxyError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
@@ -43,12 +44,14 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     namespaces: Vec<Namespace>,
     proxies: Vec<(CancellationToken, JoinHandle<Result<(), ProxyError>>)>,
+    /// The gate of the proxy that was started last.
+    pub(crate) gate: Option<Gate>,
 }
 
 impl Cluster {
     pub(crate) async fn new(name: &str) -> Outcome<Cluster> {
         let dir = std::env::temp_dir().join(format!("xebec-proxy-{name}-{}", std::process::id()));
-        let mut cluster = Cluster { dir, namespaces: Vec::new(), proxies: Vec::new() };
+        let mut cluster = Cluster { dir, namespaces: Vec::new(), proxies: Vec::new(), gate: None };
         for name in ["host", "node1", "node2", "a", "b", "c"] {
             let made = Namespace::create(&cluster.dir, name)?;
             cluster.namespaces.push(made);
@@ -127,7 +130,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs a proxy on a dedicated thread in node1's namespace.
+    /// Runs a proxy and a NetworkPolicy enforcer on a dedicated thread in node1's namespace.
     pub(crate) fn start_proxy(
         &mut self,
         client: impl FnOnce() -> Client + Send + 'static,
@@ -136,17 +139,24 @@ impl Cluster {
         let config = config(upstream_dns)?;
         let (stop, node) = (CancellationToken::new(), self.ns("node1").clone());
         let stopped = stop.clone();
+        let (gate_sender, gate) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
             node.enter().expect("node1's namespace");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("a runtime");
             runtime.block_on(async move {
                 let informers = Arc::new(Informers::new(client()));
-                let running = tokio::spawn(proxy::run(config, informers, stopped));
-                running.await.expect("the proxy's task")
+                let gate = Gate::new(&informers);
+                gate_sender.send(gate.clone()).expect("the caller is waiting");
+                let enforcer =
+                    policy::run(config.clone(), "cni0".to_owned(), informers.clone(), gate, stopped.clone());
+                let (enforcer, proxy) =
+                    (tokio::spawn(enforcer), tokio::spawn(proxy::run(config, informers, stopped)));
+                enforcer.await.expect("the enforcer's task").and(proxy.await.expect("the proxy's task"))
             })
         });
         self.proxies.push((stop, thread));
+        self.gate = Some(gate.recv()?);
         Ok(())
     }
 
@@ -158,9 +168,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the output of `nft list` for the proxy's table in node1.
+    /// Returns the output of `nft list` for the proxy's tables in node1.
     pub(crate) fn nft(&self) -> Outcome<String> {
-        self.run_nft(&["list", "table", "ip", "xebec"])
+        self.run_nft(&["list", "ruleset"])
     }
 
     /// Runs `nft flush ruleset` in node1.
@@ -205,6 +215,17 @@ impl Cluster {
             Ok::<String, io::Error>(reply)
         };
         tokio::time::timeout(Duration::from_secs(3), exchange).await?
+    }
+
+    /// Polls until a connection is dropped.
+    pub(crate) async fn expect_dropped(&self, from: &str, to: SocketAddr) -> Outcome {
+        for _ in 0..600 {
+            if tokio::time::timeout(Duration::from_millis(300), self.ns(from).connect(to)).await.is_err() {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Err(format!("{from} → {to} is not dropped\n{}", self.nft()?).into())
     }
 
     /// Like `request`, but retries to tolerate host stalls.

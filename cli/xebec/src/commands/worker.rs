@@ -12,12 +12,12 @@ use client::Informers;
 use client::tls::{ClientTls, Trust};
 use client::transport::{ConnectConfig, ConnectError, connect, connect_lazy};
 use http::Uri;
-use kubelet::{Containerd, KubeletConfig, ManagedContainerd, ServerConfig};
+use kubelet::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig};
 use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Uid;
-use proxy::ProxyConfig;
+use proxy::{ProxyConfig, policy};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -30,6 +30,7 @@ use crate::flags::node::NodeArgs;
 use crate::pki::node_cert_rotation::{CertificateRotator, Purpose};
 use crate::worker::master_discovery::{discover_masters, servers};
 use crate::worker::node_ip::detect_node_ip;
+use crate::worker::policy_gate::PolicyGate;
 use crate::{files, process, systemd};
 
 /// The time to wait for a master at startup before running static pods without one.
@@ -192,13 +193,17 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     client::metrics::extend(store::register_process_metrics);
     // The kubelet and the proxy share informers, so the node receives each pod event once.
     let informers = Arc::new(Informers::new(connection.client()));
-    let kubelet = kubelet::run(
-        kubelet_config(args, &name, ip, &response, serving_cert)?,
-        informers.clone(),
-        stop.clone(),
-    );
-    let proxy = proxy::run(proxy_config(&name, ip, &response)?, informers.clone(), stop.clone());
+    let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert)?;
+    let proxy_config = proxy_config(&name, ip, &response)?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
+    if let PodNetwork::Bridge { bridge, .. } = kubelet_config.pod_network.clone() {
+        let gate = policy::Gate::new(&informers);
+        kubelet_config.policy_enforcer = Some(Arc::new(PolicyGate(gate.clone())));
+        let enforcer = policy::run(proxy_config.clone(), bridge, informers.clone(), gate, stop.clone());
+        components.spawn(async move { enforcer.await.context("NetworkPolicy enforcer failed") });
+    }
+    let kubelet = kubelet::run(kubelet_config, informers.clone(), stop.clone());
+    let proxy = proxy::run(proxy_config, informers.clone(), stop.clone());
     components.spawn(async move { kubelet.await.context("kubelet failed") });
     components.spawn(async move { proxy.await.context("proxy failed") });
     let rotator = CertificateRotator { dir: &args.dir, name: &name, client: connection.client() };

@@ -24,6 +24,7 @@ mod membership;
 mod metrics;
 mod migration;
 mod multi_host;
+mod networking;
 mod power_loss;
 mod recover;
 mod secrets_encryption;
@@ -92,6 +93,7 @@ fn main() -> ExitCode {
     }
     scenarios.extend(controllers::SCENARIOS.iter());
     scenarios.extend(workloads::SCENARIOS.iter());
+    scenarios.extend(networking::SCENARIOS.iter());
     scenarios.extend(examples::SCENARIOS.iter());
     scenarios.extend(ha::SCENARIOS.iter());
     scenarios.extend(power_loss::SCENARIOS.iter());
