@@ -5,7 +5,7 @@
 //! - Reconcile loops: [`informer`], [`workqueue`], [`quarantine`], [`event_recorder`], [`event_queue`] and
 //!   [`metrics`].
 //! - Rules on which several agents must agree (`k8s.io/component-helpers`): [`quantity`], [`pod_resources`],
-//!   [`quota`], [`node_selector`], [`node_fit`] and [`volume_claims`].
+//!   [`quota`], [`node_selector`], [`node_fit`], [`load_balancer`] and [`volume_claims`].
 //!
 //! # Invariants
 //! - An agent never switches to a leader older than one that it has already seen.
@@ -23,6 +23,7 @@ pub mod event_recorder;
 pub mod in_process;
 pub mod informer;
 pub mod leader_election;
+pub mod load_balancer;
 pub mod metrics;
 pub mod node_fit;
 pub mod node_selector;

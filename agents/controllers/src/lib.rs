@@ -17,6 +17,7 @@ pub mod framework;
 pub mod util;
 
 pub mod certificates;
+pub mod cloud;
 pub mod clusterrole_aggregation;
 pub mod cronjob;
 pub mod daemonset;
@@ -75,7 +76,7 @@ pub struct ControllersConfig {
 }
 
 /// Creates the controllers and starts their informers. The caller adds those that need other dependencies:
-/// [`certificates`] and [`kubernetes_service`].
+/// [`certificates`], [`cloud`] and [`kubernetes_service`].
 pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn Controller>> {
     let ControllersConfig { root_ca_pem, pod_cidr, node_mask, service_cidr, node_monitor_grace, member } =
         config;

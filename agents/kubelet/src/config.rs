@@ -26,6 +26,10 @@ pub struct KubeletConfig {
     pub node_labels: BTreeMap<String, String>,
     /// Taints to register the Node with.
     pub node_taints: Vec<Taint>,
+    /// Whether an external cloud controller initializes the Node and sets its addresses.
+    pub has_external_cloud_provider: bool,
+    /// The Node's `spec.providerID`, if it is known without the cloud controller.
+    pub provider_id: Option<String>,
     /// The node's pod CIDR. If `None`, the kubelet waits for the Node's `spec.podCIDR`.
     pub pod_cidr: Option<Subnet>,
     /// ClusterIP of the cluster DNS Service.
@@ -143,6 +147,8 @@ impl KubeletConfig {
             node_ip,
             node_labels: BTreeMap::new(),
             node_taints: Vec::new(),
+            has_external_cloud_provider: false,
+            provider_id: None,
             pod_cidr: None,
             cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
             cluster_domain: "cluster.local".to_owned(),

@@ -220,6 +220,16 @@ impl Links {
         Ok(found)
     }
 
+    /// Returns the link that has `address`, and the subnet of that address.
+    pub async fn link_of(&self, address: Ipv4Addr) -> Result<(Link, Subnet), LinkError> {
+        let missing = || LinkError::Missing { name: format!("with address {address}") };
+        let found = self.addresses().await?.into_iter().find(|known| known.subnet.address() == address);
+        let Address { link: index, subnet } = found.ok_or_else(missing)?;
+        let mut found = self.handle.link().get().match_index(index).execute();
+        let message = found.try_next().await.map_err(|error| kernel("look up a link", &error))?;
+        Ok((link(&message.ok_or_else(missing)?), subnet))
+    }
+
     /// Adds an address to a link. Succeeds if the link already has it.
     pub async fn add_address(&self, name: &str, subnet: Subnet) -> Result<(), LinkError> {
         let index = self.index(name).await?;

@@ -9,7 +9,7 @@
 //! - DNS returns NXDOMAIN only after the informers have synced.
 //!
 //! # Non-goals
-//! IPv6, `healthCheckNodePort`, NodePorts on addresses other than the node's InternalIP, and
+//! IPv6, NodePorts on addresses other than the node's InternalIP, and
 //! caching of forwarded DNS responses. The kubelet manages the routes between nodes.
 
 mod br_netfilter;
@@ -19,6 +19,7 @@ mod dns;
 mod error;
 mod fragment;
 mod host_ports;
+mod load_balancer;
 pub mod masquerade;
 mod metrics;
 mod netlink;

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use client::k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
+use client::load_balancer::{ON_NODES, has_reason};
 use network::Subnet;
 
 use crate::fragment::{Fragment, NodeContext, single};
@@ -171,8 +172,15 @@ impl ServicePortPlan<'_> {
         for ingress in ingress {
             // With `ipMode: Proxy`, traffic must go through the load balancer and may not be short-circuited.
             let short_cut = ingress.ip_mode.as_deref() != Some("Proxy");
+            // On the nodes' addresses, a port that the controller has not approved could be the kubelet's.
+            let is_approved = !has_reason(self.service, ON_NODES)
+                || ingress.ports.iter().flatten().any(|approved| {
+                    approved.port == self.port.port
+                        && Protocol::parse(Some(&approved.protocol)) == Some(self.protocol)
+                });
             if let Some(address) = ingress.ip.as_deref().and_then(|text| text.parse().ok())
                 && short_cut
+                && is_approved
                 && !found.contains(&(at(address, self.number), false))
             {
                 found.push((at(address, self.number), true));

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
-use client::{Informer, Informers, ObjectKey};
+use client::load_balancer::is_eligible;
+use client::{Informer, Informers, ObjectKey, Recorder, event_queue};
 use hickory_proto::rr::Name;
 use network::{Links, Subnet};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +23,7 @@ use crate::conntrack;
 use crate::dns::{Dns, Forwarder, Listeners, Zone, service_records, upstreams};
 use crate::error::ProxyError;
 use crate::host_ports::plan_pod;
+use crate::load_balancer::{Balanced, BalancedService, health, speaker};
 use crate::metrics;
 use crate::nft::Table;
 use crate::plan::{Fragment, NodeContext, assemble, base, service_of};
@@ -84,7 +86,14 @@ pub async fn run(
     let own = [config.dns_listen, config.cluster_dns];
     let forwarder = Forwarder::new(upstreams(&config.upstream_dns, &own));
     let dns = Arc::new(Dns::new(Zone::new(domain, config.cluster_dns), forwarder));
-    let syncing = stop.run_until_cancelled(Syncer::new(config, &informers, dns.clone(), table).run());
+    let syncer = Syncer::new(config.clone(), &informers, dns.clone(), table);
+    let balanced = syncer.published.subscribe();
+    let (events, writer) =
+        event_queue::channel(Recorder::new(informers.client(), "speaker", &config.node_name));
+    let syncing = stop.run_until_cancelled(Box::pin(async {
+        let announcing = speaker::run(&config, balanced.clone(), events);
+        tokio::join!(syncer.run(), announcing, health::run(config.node_ip, balanced), writer.run())
+    }));
     tokio::join!(dns.clone().serve(listeners, stop.clone()), syncing);
     Ok(())
 }
@@ -111,6 +120,9 @@ struct Syncer {
     dirty: Arc<Dirty>,
     service_fragments: BTreeMap<ObjectKey, Fragment>,
     pod_fragments: BTreeMap<ObjectKey, Fragment>,
+    /// The planned state, which is published once its rules are in the kernel.
+    balanced: Balanced,
+    published: watch::Sender<Balanced>,
 }
 
 impl Syncer {
@@ -135,6 +147,8 @@ impl Syncer {
             dirty: Arc::default(),
             service_fragments: BTreeMap::new(),
             pod_fragments: BTreeMap::new(),
+            balanced: Balanced::default(),
+            published: watch::Sender::default(),
         }
     }
 
@@ -163,6 +177,10 @@ impl Syncer {
                     metrics::record_sync(started.elapsed());
                     clear_stale_conntrack(installed.as_ref().unwrap_or(&Ruleset::default()), &wanted);
                     installed = Some(wanted);
+                    self.balanced.is_synced = true;
+                    if *self.published.borrow() != self.balanced {
+                        self.published.send_replace(self.balanced.clone());
+                    }
                     tokio::time::sleep_until(started + BATCH_INTERVAL).await;
                     self.wait_for_change().await;
                 }
@@ -178,6 +196,7 @@ impl Syncer {
                         error = &error as &dyn std::error::Error,
                         "failed to sync nftables rules"
                     );
+                    self.published.send_modify(|published| published.is_synced = false);
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -222,7 +241,9 @@ impl Syncer {
         });
         let dirty = self.dirty.clone();
         self.nodes.on_change(move |change| {
-            if change.old.as_deref().and_then(zone) != change.new.as_deref().and_then(zone) {
+            let [old, new] = [&change.old, &change.new]
+                .map(|node| node.as_deref().map(|node| (zone(node), is_eligible(node))));
+            if old != new {
                 dirty.note(|_| {});
             }
         });
@@ -232,6 +253,7 @@ impl Syncer {
     fn plan(&mut self, context: &mut NodeContext) {
         let mut dirty = self.dirty.take();
         let node = self.nodes.get(&ObjectKey::new("", self.config.node_name.as_str()));
+        self.balanced.is_node_eligible = node.as_deref().is_some_and(is_eligible);
         let zone = node.as_deref().and_then(zone);
         if zone != context.zone.as_deref() {
             context.zone = zone.map(str::to_owned);
@@ -247,6 +269,7 @@ impl Syncer {
             }
         }
         for key in dirty.services {
+            self.balanced.services.remove(&key);
             let Some(service) = self.services.get(&key) else {
                 self.service_fragments.remove(&key);
                 self.dns.update(|zone| zone.set(&key, None));
@@ -255,6 +278,8 @@ impl Syncer {
             let own: Vec<&EndpointSlice> = slices.get(&key).into_iter().flatten().map(Arc::as_ref).collect();
             let records = service_records(&service, &own);
             self.dns.update(|zone| zone.set(&key, Some(records)));
+            let balanced = BalancedService::of(&service, &own, &self.config.node_name);
+            self.balanced.services.extend(balanced.map(|balanced| (key.clone(), balanced)));
             self.service_fragments.insert(key, plan_service(&service, &own, context));
         }
         for key in dirty.pods {

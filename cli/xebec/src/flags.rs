@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod cluster;
+pub(crate) mod components;
 pub(crate) mod duration;
 pub(crate) mod identity;
 pub(crate) mod networking;

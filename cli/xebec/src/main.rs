@@ -25,6 +25,7 @@ mod backup;
 mod bootstrap;
 mod clients;
 mod commands;
+mod components;
 mod files;
 mod flags;
 mod master;

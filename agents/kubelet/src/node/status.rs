@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client::k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeSpec,
-    NodeStatus, NodeSystemInfo,
+    NodeStatus, NodeSystemInfo, Taint,
 };
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use client::load_balancer::{EXTERNAL_ANNOTATION, UNINITIALIZED_TAINT};
 use client::volume_claims::LOCAL_PATH_DIR;
 use jiff::Timestamp;
 use k8s_cri::v1 as cri;
@@ -43,18 +44,25 @@ pub(crate) fn object(
     let starting = "container runtime status check may not have completed yet".to_owned();
     let starting =
         NodeObservation { readiness: Err(starting), images: Vec::new(), pressures: BTreeSet::new() };
+    let mut annotations =
+        BTreeMap::from([(LOCAL_PATH_DIR.to_owned(), config.local_path_dir().display().to_string())]);
+    let mut taints = config.node_taints.clone();
+    if config.has_external_cloud_provider {
+        annotations.insert("alpha.kubernetes.io/provided-node-ip".to_owned(), config.node_ip.to_string());
+        annotations.insert(EXTERNAL_ANNOTATION.to_owned(), "true".to_owned());
+        let (key, value) = (UNINITIALIZED_TAINT.to_owned(), Some("true".to_owned()));
+        taints.push(Taint { key, value, effect: "NoSchedule".to_owned(), time_added: None });
+    }
     Node {
         metadata: ObjectMeta {
             name: Some(config.node_name.clone()),
             labels: Some(labels),
-            annotations: Some(BTreeMap::from([(
-                LOCAL_PATH_DIR.to_owned(),
-                config.local_path_dir().display().to_string(),
-            )])),
+            annotations: Some(annotations),
             ..ObjectMeta::default()
         },
         spec: Some(NodeSpec {
-            taints: Some(config.node_taints.clone()).filter(|taints| !taints.is_empty()),
+            taints: Some(taints).filter(|taints| !taints.is_empty()),
+            provider_id: config.provider_id.clone(),
             ..NodeSpec::default()
         }),
         status: Some(status(config, machine, allocatable, &starting, &NodeStatus::default(), now)),

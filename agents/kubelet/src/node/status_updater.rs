@@ -64,6 +64,10 @@ pub(crate) async fn run(
         let mut status = status::status(&node.config, &machine, allocatable, &seen, &old, now);
         let published = node.nodes.get(&ObjectKey::new("", &node.config.node_name));
         let published = published.and_then(|node| node.status.clone()).unwrap_or_default();
+        if node.config.has_external_cloud_provider {
+            // After registration, the addresses are the cloud controller's.
+            status.addresses = None;
+        }
         status::add_extended_resources(&mut status, &published);
         let ready = status::is_ready(&status);
         let mut due = written.as_ref().is_none_or(|(last, at)| {

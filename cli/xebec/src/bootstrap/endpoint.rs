@@ -8,6 +8,7 @@ use anyhow::Result;
 use http::uri::Authority;
 use serde::{Deserialize, Serialize};
 
+use crate::components::Components;
 use crate::files;
 use crate::networking::API_PORT;
 
@@ -23,6 +24,8 @@ pub(crate) struct Endpoint {
     /// The `HOST[:PORT]` of an external load balancer.
     pub(crate) control_plane_endpoint: Option<String>,
     pub(crate) tls_sans: Vec<String>,
+    /// Kept in this file because they are saved and inherited in the same way.
+    pub(crate) components: Components,
 }
 
 impl Endpoint {

@@ -8,6 +8,7 @@ use anyhow::{Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use store::{Member, MemberId};
 
+use crate::components::Components;
 use crate::files;
 use crate::networking::{API_PORT, Networking, PEER_PORT};
 
@@ -31,6 +32,9 @@ pub(crate) struct Cluster {
     pub(crate) networking: Networking,
     /// Whether the cluster has a bridge, which requires root.
     pub(crate) bridged: bool,
+    /// Absent while the defaults apply; see [`Cluster::components`].
+    #[serde(default, rename = "components")]
+    pub(crate) saved_components: Option<Components>,
 }
 
 /// A master of an `xebec up` cluster.
@@ -127,7 +131,8 @@ impl Cluster {
                 netns: None,
             })
             .collect();
-        let mut cluster = Cluster { id, number, masters, workers: Vec::new(), networking, bridged };
+        let mut cluster =
+            Cluster { id, number, masters, workers: Vec::new(), networking, bridged, saved_components: None };
         cluster.set_workers(workers)?;
         Ok(cluster)
     }
@@ -152,6 +157,14 @@ impl Cluster {
     pub(crate) fn virtual_ip(&self) -> Option<Ipv4Addr> {
         let is_shared = self.masters.iter().all(|master| master.netns.is_none());
         (self.bridged && is_shared).then(|| Ipv4Addr::new(10, 89, self.number, 100))
+    }
+
+    /// Returns the settings of the built-in components. By default, the pool is the part of the bridge's subnet above
+    /// the workers.
+    pub(crate) fn components(&self) -> Components {
+        let bridge = |host: u8| Ipv4Addr::new(10, 89, self.number, host);
+        let load_balancer_pool = Vec::from_iter(self.bridged.then(|| bridge(201)..=bridge(250)));
+        self.saved_components.clone().unwrap_or(Components { load_balancer_pool, ..Components::default() })
     }
 
     /// Returns the nftables table that redirects the virtual IP.

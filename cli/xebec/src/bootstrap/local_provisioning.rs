@@ -52,6 +52,7 @@ fn master_config(cluster_dir: &ClusterDir, cluster: &Cluster, master: &Master) -
         dir: cluster_dir.master(&master.name),
         pki: cluster_dir.pki(),
         networking: cluster.networking.clone(),
+        components: cluster.components(),
         tls_sans: endpoint(cluster).names(),
         virtual_ip: cluster
             .virtual_ip()

@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use store::{Member, ProvisionedCluster, Store};
 
+use crate::components::Components;
 use crate::networking::Networking;
 
 /// A master's configuration, as stored in `config.json`.
@@ -34,6 +35,8 @@ pub(crate) struct MasterConfig {
     pub(crate) tls_sans: Vec<String>,
     #[serde(default)]
     pub(crate) virtual_ip: Option<VirtualIp>,
+    #[serde(default)]
+    pub(crate) components: Components,
 }
 
 /// An address at which clients reach the holder of the leader lease.

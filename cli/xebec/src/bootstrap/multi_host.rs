@@ -211,6 +211,7 @@ impl SharedConfig {
             networking: self.networking.clone(),
             tls_sans: endpoint.names(),
             virtual_ip: endpoint.vip.map(VirtualIp::OnLink),
+            components: endpoint.components.clone(),
         })
     }
 

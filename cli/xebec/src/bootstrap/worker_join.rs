@@ -20,6 +20,7 @@ use serde_json::Value;
 use time::OffsetDateTime;
 
 use crate::bootstrap::join_client::JoinClient;
+use crate::components::Components;
 use crate::files;
 use crate::pki::node_cert_rotation::NodeCertificates;
 use crate::pki::x509::{self, CertKeyPair, Subject};
@@ -50,6 +51,8 @@ pub(crate) struct JoinResponse {
     pub(crate) cluster_domain: String,
     pub(crate) service_cidr: String,
     pub(crate) pod_cidr: String,
+    #[serde(default)]
+    pub(crate) components: Components,
 }
 
 /// Joins the cluster through the first of `servers` that responds.

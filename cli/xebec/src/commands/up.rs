@@ -14,6 +14,7 @@ use nix::unistd::Uid;
 use crate::backup::recovery_key::{self, Recipient, RecoveryKey};
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
 use crate::files;
+use crate::flags::components::ComponentArgs;
 use crate::flags::networking::NetworkingArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
 use crate::output::progress::Progress;
@@ -62,6 +63,8 @@ pub(crate) struct Up {
     nodes: NodeMonitorArgs,
     #[command(flatten)]
     networking: NetworkingArgs,
+    #[command(flatten)]
+    components: ComponentArgs,
 }
 
 /// Runs `xebec up`.
@@ -138,6 +141,7 @@ fn load_or_create_cluster(up: &Up, cluster_dir: &ClusterDir, progress: &Progress
         let networking = up.networking.for_cluster(number)?;
         let masters = up.masters.unwrap_or(DEFAULT_MASTERS);
         let mut cluster = Cluster::new(id, number, masters, workers, networking, root)?;
+        apply_component_flags(up, &mut cluster)?;
         if up.isolate_masters {
             cluster.isolate_masters()?;
         }
@@ -175,12 +179,24 @@ fn load_or_create_cluster(up: &Up, cluster_dir: &ClusterDir, progress: &Progress
         "the cluster in {} was created by root and must be started as root",
         cluster_dir.path().display()
     );
+    let saved = cluster.clone();
+    apply_component_flags(up, &mut cluster)?;
     if let Some(workers) = up.workers {
         cluster.set_workers(workers)?;
+    }
+    if cluster != saved {
         files::write_json(&cluster_dir.cluster(), &cluster)?;
     }
     progress.report(format!("resuming cluster {} in {}", cluster.id, cluster_dir.path().display()));
     Ok(cluster)
+}
+
+fn apply_component_flags(up: &Up, cluster: &mut Cluster) -> Result<()> {
+    let components = up.components.apply(cluster.components(), &cluster.networking, cluster.virtual_ip())?;
+    if components != cluster.components() {
+        cluster.saved_components = Some(components);
+    }
+    Ok(())
 }
 
 /// Returns the process of one master, forwarding the flags of `xebec up` that apply to it.

@@ -25,6 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::bootstrap::join_client::check_servers;
 use crate::bootstrap::worker_join::{JoinResponse, load_or_join, load_saved, run_dir, saved_name};
+use crate::components::CloudProvider;
+use crate::flags::components::SwitchArgs;
 use crate::flags::duration::duration;
 use crate::flags::node::NodeArgs;
 use crate::pki::node_cert_rotation::{CertificateRotator, Purpose};
@@ -108,6 +110,11 @@ pub(crate) struct WorkerArgs {
     minimum_image_ttl_duration: Duration,
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    switches: SwitchArgs,
+    /// ID of this machine at an external cloud provider, such as aws:///eu-west-1a/i-0123.
+    #[arg(long, value_name = "ID")]
+    provider_id: Option<String>,
     /// Whether a master runs this worker as its child process.
     #[arg(long, hide = true)]
     colocated: bool,
@@ -274,6 +281,9 @@ fn kubelet_config(
     config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
     config.pod_logs_dir = logs;
     (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());
+    let components = args.switches.apply(response.components.clone());
+    config.has_external_cloud_provider = components.cloud_provider == CloudProvider::External;
+    config.provider_id.clone_from(&args.provider_id);
     config.static_pods_dir.clone_from(&args.static_pods);
     if let Some(thresholds) = &args.eviction_hard {
         config.eviction_hard.clone_from(thresholds);

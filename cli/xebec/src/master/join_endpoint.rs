@@ -127,6 +127,7 @@ pub(crate) fn node_response(
         cluster_domain: config.networking.cluster_domain.clone(),
         service_cidr: config.networking.service_cidr.clone(),
         pod_cidr: config.networking.pod_cidr.clone(),
+        components: config.components.clone(),
     })
 }
 

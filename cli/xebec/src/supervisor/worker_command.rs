@@ -1,6 +1,7 @@
 //! The command line with which `xebec up` runs and tears down a worker.
 
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master, Worker};
+use crate::flags::components::worker_args;
 use crate::supervisor::host_network;
 
 /// The eviction thresholds of `xebec up` workers. There is no disk threshold, because they share the disk
@@ -26,5 +27,6 @@ pub(crate) fn process_args(cluster_dir: &ClusterDir, cluster: &Cluster, worker: 
     ] {
         args.extend([flag.to_owned(), value]);
     }
+    args.extend(worker_args(&cluster.components()));
     args
 }

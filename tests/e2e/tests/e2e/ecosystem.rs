@@ -8,6 +8,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use e2e::binary::target_dir;
+use e2e::host::ChildGuard;
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually, note, p50_and_max};
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -23,6 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "ecosystem::helm", run: helm },
     Scenario { name: "ecosystem::operator", run: operator },
     Scenario { name: "ecosystem::many_crds", run: many_crds },
+    Scenario { name: "ecosystem::cloud_provider", run: cloud_provider },
 ];
 
 /// Installs the programs and returns their directory.
@@ -127,6 +129,38 @@ fn traefik() -> Result<()> {
     let route = object("gateway.networking.k8s.io/v1", "HTTPRoute", "bad", relative);
     expect_rejection(&kubectl, &route, "value must be an absolute path")?;
     kubectl.ok(&["delete", "namespace", "traefik", "--timeout=120s"]).map(drop)
+}
+
+/// A controller on upstream's `k8s.io/cloud-provider` initializes the Nodes, and deletes one whose machine is gone.
+fn cloud_provider() -> Result<()> {
+    let program = e2e::upstream::program("cloud-provider")?;
+    let flags =
+        ["--masters=1", "--workers=2", "--cloud-provider=external", "--node-monitor-grace-period=15s"];
+    let (cluster, machines) = (Cluster::up(&flags)?, tempfile::tempdir()?);
+    let kubectl = cluster.kubectl()?;
+    kubectl.apply(&server("web", &cluster.registry()?, 1))?;
+    wait_for_value(&kubectl, &["pods"], ".items[0].status.conditions[0].reason", "Unschedulable")?;
+    for worker in cluster.workers()? {
+        let address =
+            get(&kubectl, &["node", &worker], ".status.addresses[?(@.type=='InternalIP')].address")?;
+        std::fs::write(machines.path().join(worker), address)?;
+    }
+    let _controller = ChildGuard(
+        Command::new(program).arg(cluster.dir().join("admin.kubeconfig")).arg(machines.path()).spawn()?,
+    );
+    kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
+    wait_for_value(&kubectl, &["nodes"], ".items[*].spec.providerID", "files://worker-1 files://worker-2")?;
+
+    // A restarted kubelet keeps the provider's addresses.
+    cluster.signal("worker-1", "KILL")?;
+    cluster.pause("worker-2")?;
+    std::fs::remove_file(machines.path().join("worker-2"))?;
+    let deleted = wait_for_value(&kubectl, &["nodes"], ".items[*].metadata.name", "worker-1");
+    cluster.signal("worker-2", "CONT")?;
+    deleted?;
+    let hostname = get(&kubectl, &["node", "worker-1"], ".status.addresses[?(@.type=='Hostname')].address")?;
+    ensure!(hostname == "worker-1.example", "{hostname}");
+    Ok(())
 }
 
 fn logs(kubectl: &Kubectl, what: &str) -> String {

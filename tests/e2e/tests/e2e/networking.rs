@@ -1,13 +1,22 @@
-//! NetworkPolicies with real pods.
+//! NetworkPolicies and LoadBalancer Services with real pods.
 
-use anyhow::{Result, ensure};
-use e2e::{Kubectl, Scenario, eventually};
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, Kubectl, Scenario, eventually, note};
 use serde_json::json;
 
-use crate::fixtures::{TIMEOUT, create_namespace, get, object, pod, server, shared, wait_for_value};
+use crate::fixtures::{TIMEOUT, create_namespace, fetch, get, object, pod, server, shared, wait_for_value};
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "networking::network_policies", run: network_policies }];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "networking::network_policies", run: network_policies },
+    Scenario { name: "networking::load_balancer_from_the_pool", run: load_balancer_from_the_pool },
+    Scenario {
+        name: "networking::load_balancer_on_nodes_then_external_provider",
+        run: load_balancer_on_nodes_then_external_provider,
+    },
+];
 
 /// Returns whether the pod `from` gets a response from `url` within a second.
 fn reaches(kubectl: &Kubectl, from: &str, url: &str) -> Result<bool> {
@@ -83,4 +92,126 @@ fn network_policies() -> Result<()> {
         wait_for_reachability(&kubectl, client, &outside, true)?;
     }
     kubectl.ok(&["delete", "namespace", "policies", "policies-open", "--wait=false"]).map(drop)
+}
+
+const ADDRESS: &str = ".status.loadBalancer.ingress[0].ip";
+const REASON: &str = ".status.conditions[0].reason";
+
+/// Creates a LoadBalancer Service for the Deployment `web`.
+fn expose(kubectl: &Kubectl, name: &str, port: u16) -> Result<()> {
+    let spec = json!({"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": port, "targetPort": 8080}]});
+    kubectl.apply(&object("v1", "Service", name, spec)).map(drop)
+}
+
+fn wait_until_served(address: &str) -> Result<()> {
+    eventually(&format!("{address} responds"), TIMEOUT, || {
+        ensure!(fetch(&format!("http://{address}"))?.contains("busybox"));
+        Ok(())
+    })
+}
+
+/// Waits until this host's ARP cache maps `address` to a worker for which `is_expected` holds, and returns it.
+fn announcer(cluster: &Cluster, address: &str, is_expected: impl Fn(&str) -> bool) -> Result<String> {
+    let output = |args: &[&str]| {
+        Ok::<_, anyhow::Error>(String::from_utf8(Command::new("ip").args(args).output()?.stdout)?)
+    };
+    eventually(&format!("the expected worker announces {address}"), TIMEOUT, || {
+        let entry = output(&["neighbor", "show", address])?;
+        let hardware = entry.split_whitespace().nth(4).with_context(|| entry.clone())?;
+        for worker in cluster.workers()?.into_iter().filter(|worker| is_expected(worker)) {
+            if output(&["-n", &cluster.netns(&worker)?, "link", "show", "eth0"])?.contains(hardware) {
+                return Ok(worker);
+            }
+        }
+        anyhow::bail!("{entry}")
+    })
+}
+
+/// An address from the pool survives the loss of the lease holder and of its announcer, and with
+/// `externalTrafficPolicy: Local` it follows the endpoint.
+fn load_balancer_from_the_pool() -> Result<()> {
+    let cluster = shared()?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "balanced")?;
+    kubectl.apply(&server("web", &cluster.registry()?, 1))?;
+    expose(&kubectl, "web", 80)?;
+    wait_for_value(&kubectl, &["service", "web"], REASON, "AddressFromPool")?;
+    let address = get(&kubectl, &["service", "web"], ADDRESS)?;
+    wait_until_served(&address)?;
+
+    // The next holder must not assign the address again.
+    let holder = cluster.holder()?;
+    cluster.signal(&holder, "KILL")?;
+    wait_until_served(&address)?;
+    cluster.wait_ready(&holder, TIMEOUT)?;
+    eventually("a Service is created", TIMEOUT, || expose(&kubectl, "second", 80))?;
+    wait_for_value(&kubectl, &["service", "second"], REASON, "AddressFromPool")?;
+    ensure!(get(&kubectl, &["service", "second"], ADDRESS)? != address);
+
+    // Only the announcer's ARP stops, because the pod may be on its node.
+    let first = announcer(&cluster, &address, |_| true)?;
+    cluster.pause(&first)?;
+    let started = Instant::now();
+    let second = announcer(&cluster, &address, |worker| worker != first);
+    note(format!("the address moved in {} ms", started.elapsed().as_millis()));
+    let served = second.and_then(|_| wait_until_served(&address));
+    cluster.signal(&first, "CONT")?;
+    served?;
+
+    kubectl.ok(&["patch", "service", "web", "-p", r#"{"spec": {"externalTrafficPolicy": "Local"}}"#])?;
+    let port = get(&kubectl, &["service", "web"], ".spec.healthCheckNodePort")?;
+    for node in ["worker-1", "worker-2"] {
+        let patch = json!({"spec": {"template": {"spec": {"nodeName": node}}}}).to_string();
+        kubectl.ok(&["patch", "deployment", "web", "-p", &patch])?;
+        kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
+        announcer(&cluster, &address, |worker| worker == node)?;
+        wait_until_served(&address)?;
+        for worker in cluster.workers()? {
+            let host =
+                get(&kubectl, &["node", &worker], ".status.addresses[?(@.type=='InternalIP')].address")?;
+            eventually("the health check counts local endpoints", TIMEOUT, || {
+                let body = fetch(&format!("http://{host}:{port}/healthz"))?;
+                ensure!(
+                    body.contains(&format!("\"localEndpoints\": {}", u8::from(worker == node))),
+                    "{body}"
+                );
+                Ok(())
+            })?;
+        }
+    }
+
+    kubectl.ok(&["patch", "service", "second", "-p", r#"{"spec": {"type": "ClusterIP"}}"#])?;
+    wait_for_value(&kubectl, &["service", "second"], ".metadata.finalizers}{.status.conditions", "")?;
+    kubectl.ok(&["delete", "service", "web", "--timeout=60s"])?;
+    kubectl.ok(&["delete", "namespace", "balanced", "--wait=false"]).map(drop)
+}
+
+/// Without a pool, Services share the ports of the nodes. With an external provider they are handed back, and new
+/// nodes wait for it.
+fn load_balancer_on_nodes_then_external_provider() -> Result<()> {
+    let cluster = Cluster::up(&["--masters", "1", "--workers", "1", "--load-balancer-pool", "none"])?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "balanced")?;
+    kubectl.apply(&server("web", &cluster.registry()?, 1))?;
+    let node = get(&kubectl, &["node", "worker-1"], ".status.addresses[?(@.type=='InternalIP')].address")?;
+    for (name, port, reason) in
+        [("web", 80, "NodeAddresses"), ("next", 80, "PortUnavailable"), ("bad", 10250, "PortUnavailable")]
+    {
+        expose(&kubectl, name, port)?;
+        wait_for_value(&kubectl, &["service", name], REASON, reason)?;
+    }
+    wait_for_value(&kubectl, &["service", "web"], ADDRESS, &node)?;
+    wait_until_served(&node)?;
+    kubectl.ok(&["delete", "service", "web", "--timeout=60s"])?;
+    wait_for_value(&kubectl, &["service", "next"], ADDRESS, &node)?;
+
+    kubectl.ok(&["delete", "deployment", "web"])?;
+    cluster.stop()?;
+    cluster.start(&["--workers", "2", "--cloud-provider", "external"])?;
+    wait_for_value(
+        &kubectl,
+        &["services"],
+        ".items[*].metadata.finalizers}{.items[*].status.loadBalancer.ingress",
+        "",
+    )?;
+    let taints = ".spec.taints[?(@.value=='true')].key";
+    wait_for_value(&kubectl, &["node", "worker-2"], taints, "node.cloudprovider.kubernetes.io/uninitialized")
 }

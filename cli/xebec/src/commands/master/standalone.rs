@@ -22,16 +22,17 @@ use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::master_join::Joining;
 use crate::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions, SharedConfig};
 use crate::bootstrap::preflight;
+use crate::flags::components::ComponentArgs;
 use crate::flags::networking::NetworkingArgs;
 use crate::flags::node::NodeArgs;
 use crate::master::master_tokens::{DEFAULT_TTL, MasterTokens};
 use crate::master::node::ColocatedNode;
-use crate::networking::{API_PORT, resolve};
+use crate::networking::{API_PORT, Networking, resolve};
 use crate::pki::join_token;
 use crate::{files, process};
 
 /// The IDs of the flags that do not apply to a master of `xebec up`.
-pub(super) const FLAGS: [&str; 16] = [
+pub(super) const FLAGS: [&str; 19] = [
     "name",
     "address",
     "new_cluster",
@@ -48,6 +49,9 @@ pub(super) const FLAGS: [&str; 16] = [
     "service_cidr",
     "pod_cidr",
     "cluster_domain",
+    "disable",
+    "cloud_provider",
+    "load_balancer_pool",
 ];
 /// The value that removes a saved setting.
 const NONE: &str = "none";
@@ -107,6 +111,8 @@ pub(super) struct StandaloneArgs {
     worker_arg: Vec<String>,
     #[command(flatten)]
     networking: NetworkingArgs,
+    #[command(flatten)]
+    components: ComponentArgs,
 }
 
 impl StandaloneArgs {
@@ -152,7 +158,7 @@ impl StandaloneArgs {
 
     fn create(&self, options: &mut SetupOptions) -> Result<()> {
         let (name, networking) = (options.name.clone(), self.networking.for_cluster(0)?);
-        let endpoint = self.endpoint(Endpoint::default())?;
+        let endpoint = self.endpoint(Endpoint::default(), &networking)?;
         let mut masters = self.masters.clone();
         if masters.is_empty() {
             let address = options.address.map_or_else(|| preflight::default_address(endpoint.vip), Ok)?;
@@ -192,7 +198,12 @@ impl StandaloneArgs {
             !found.has_node || masters.contains_key(name),
             "a Node named {name} exists; choose another --name, or run `kubectl delete node {name}` if its host is gone"
         );
-        let endpoint = self.endpoint(found.endpoint.clone())?;
+        let endpoint = self.endpoint(found.endpoint.clone(), &found.cluster.networking)?;
+        ensure!(
+            endpoint.components == found.endpoint.components,
+            "--disable, --cloud-provider or --load-balancer-pool contradicts the cluster's setting; omit it, or first \
+             restart the other masters with it"
+        );
         ensure!(
             endpoint.vip == found.endpoint.vip,
             "--vip contradicts the cluster's virtual IP, {}; omit it, or first restart the other masters with it",
@@ -227,7 +238,7 @@ impl StandaloneArgs {
             options.address = Some(preflight::default_address(cluster.current().values().next().copied())?);
         }
         let previous = Endpoint::read(&shared)?;
-        let endpoint = self.endpoint(previous.clone())?;
+        let endpoint = self.endpoint(previous.clone(), &cluster.networking)?;
         if let Some(address) = options.address.or(saved) {
             preflight::check_address(address)?;
             endpoint.vip.map(|vip| preflight::virtual_ip_link(vip, address)).transpose()?;
@@ -246,7 +257,7 @@ impl StandaloneArgs {
             endpoint.write(&shared)?;
             tracing::warn!(
                 ?endpoint,
-                "shared addresses changed on this master; restart the others with the same flags"
+                "shared settings changed on this master; restart the others with the same flags"
             );
         }
         if !self.masters.is_empty() {
@@ -269,8 +280,8 @@ impl StandaloneArgs {
         Ok(self.token.clone().or(from_file).map(|token| token.parse()).transpose()?)
     }
 
-    /// Applies the flags to the saved shared addresses.
-    fn endpoint(&self, mut endpoint: Endpoint) -> Result<Endpoint> {
+    /// Applies the flags to the saved shared settings.
+    fn endpoint(&self, mut endpoint: Endpoint, networking: &Networking) -> Result<Endpoint> {
         let is_set = |value: &&String| *value != NONE;
         if self.vip.is_some() {
             let vip = self.vip.as_ref().filter(is_set).map(|vip| resolve(vip));
@@ -282,6 +293,7 @@ impl StandaloneArgs {
         if !self.tls_san.is_empty() {
             endpoint.tls_sans = self.tls_san.iter().filter(is_set).map(|name| name.to_lowercase()).collect();
         }
+        endpoint.components = self.components.apply(endpoint.components, networking, endpoint.vip)?;
         if let Some(text) = &endpoint.control_plane_endpoint {
             ensure!(
                 text.parse::<Authority>().is_ok_and(|it| it.port_u16().is_some() || it.host() == text),

@@ -14,6 +14,8 @@ use client::metrics::{self, Gauge, Metric};
 use client::{HeldLease, Informers, quarantine};
 use controllers::ControllersConfig;
 use controllers::certificates::CertificateController;
+use controllers::cloud::builtin::Builtin;
+use controllers::cloud::provider::Provider;
 use controllers::kubernetes_service::KubernetesServiceController;
 use http::uri::{Authority, Scheme};
 use http::{Request, Uri};
@@ -28,6 +30,7 @@ use tokio::task::JoinSet;
 use tower::BoxError;
 
 use super::protocol::{self, Settings, View};
+use crate::components::{CloudProvider, Component};
 use crate::files;
 use crate::master::runtimes::AGENTS_PRIORITY;
 use crate::networking::{API_PORT, NODE_CIDR_PREFIX};
@@ -122,6 +125,12 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
     let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
     all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
     all.push(Arc::new(KubernetesServiceController::new(&informers, ready, API_PORT)));
+    let components = &config.components;
+    let provider = (components.cloud_provider == CloudProvider::Builtin).then(|| {
+        let pool = components.has(Component::LoadBalancer).then(|| components.load_balancer_pool.clone());
+        Arc::new(Builtin::new(&informers, pool)) as Arc<dyn Provider>
+    });
+    all.extend(controllers::cloud::controllers(&informers, provider));
     tasks.spawn(controllers::run(all, fenced(protocol::CONTROLLER_MANAGER), lease));
 
     let (scrapes_sender, scrapes) = watch::channel(0);

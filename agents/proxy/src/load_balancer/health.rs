@@ -1,0 +1,110 @@
+//! The HTTP health checks of external load balancers: each Service's `healthCheckNodePort`, and the proxy's own port.
+//! The upstream counterpart is `pkg/proxy/healthcheck`.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use client::ObjectKey;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Balanced;
+
+/// The port of kube-proxy's `/healthz`.
+const PROXY_PORT: u16 = 10256;
+const CONNECTIONS_PER_PORT_MAX: usize = 16;
+const REQUEST_BYTES_MAX: u64 = 8192;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Keeps one listener on `address` for every port.
+pub(crate) async fn run(address: Ipv4Addr, mut balanced: watch::Receiver<Balanced>) {
+    let mut servers = BTreeMap::new();
+    loop {
+        let mut wanted = vec![(PROXY_PORT, None)];
+        for (key, service) in &balanced.borrow_and_update().services {
+            wanted.extend(service.health_check_port.map(|port| (port, Some(key.clone()))));
+        }
+        let mut old = std::mem::take(&mut servers);
+        for id in wanted {
+            let start =
+                || AbortOnDropHandle::new(tokio::spawn(serve(address, id.0, id.1.clone(), balanced.clone())));
+            let server = old.remove(&id).unwrap_or_else(start);
+            servers.insert(id, server);
+        }
+        drop(old);
+        if balanced.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn serve(
+    address: Ipv4Addr,
+    port: u16,
+    service: Option<ObjectKey>,
+    balanced: watch::Receiver<Balanced>,
+) {
+    let mut has_failed = false;
+    let listener = loop {
+        match TcpListener::bind((address, port)).await {
+            Ok(listener) => break listener,
+            Err(error) if !has_failed => {
+                tracing::warn!(%error, port, "failed to listen for health checks; retrying")
+            }
+            Err(_) => {}
+        }
+        has_failed = true;
+        tokio::time::sleep(RETRY).await;
+    };
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= CONNECTIONS_PER_PORT_MAX {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let response = response(&balanced.borrow(), service.as_ref());
+                connections.spawn(tokio::time::timeout(REQUEST_TIMEOUT, respond(stream, response)));
+            }
+            Err(_) => tokio::time::sleep(RETRY).await,
+        }
+    }
+}
+
+/// Reads the head of any request and sends `response`.
+async fn respond(mut stream: TcpStream, response: String) -> std::io::Result<()> {
+    let mut lines = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX)).lines();
+    while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
+    stream.write_all(response.as_bytes()).await
+}
+
+fn response(balanced: &Balanced, service: Option<&ObjectKey>) -> String {
+    let Balanced { is_synced, is_node_eligible, .. } = balanced;
+    let (weight, body) = match service {
+        Some(key @ ObjectKey { namespace, name }) => {
+            let count = balanced.services.get(key).map_or(0, |service| service.local_endpoints);
+            let service = format!(r#"{{"namespace": "{namespace}", "name": "{name}"}}"#);
+            (
+                count,
+                format!(
+                    r#"{{"service": {service}, "localEndpoints": {count}, "serviceProxyHealthy": {is_synced}}}"#
+                ),
+            )
+        }
+        None => (
+            usize::from(*is_node_eligible),
+            format!(r#"{{"healthy": {is_synced}, "nodeEligible": {is_node_eligible}}}"#),
+        ),
+    };
+    let status = if *is_synced && weight > 0 { "200 OK" } else { "503 Service Unavailable" };
+    format!(
+        "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n\
+         X-Load-Balancing-Endpoint-Weight: {weight}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+        body.len()
+    )
+}

@@ -1,0 +1,45 @@
+//! Which of the built-in components a cluster uses, and their settings. The counterparts are k3s's `--disable` flags.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+/// A built-in component that can be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Component {
+    /// Addresses for LoadBalancer Services.
+    #[value(alias = "servicelb")]
+    LoadBalancer,
+    /// Nothing: enables all components again.
+    None,
+}
+
+/// The cloud controller manager of a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum CloudProvider {
+    /// The masters' own.
+    #[default]
+    Builtin,
+    /// One that you deploy. New nodes are tainted until it has initialized them.
+    External,
+}
+
+/// The settings that all masters share, and that a worker receives when it joins.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Components {
+    pub(crate) disable: BTreeSet<Component>,
+    pub(crate) cloud_provider: CloudProvider,
+    pub(crate) load_balancer_pool: Vec<RangeInclusive<Ipv4Addr>>,
+}
+
+impl Components {
+    pub(crate) fn has(&self, component: Component) -> bool {
+        !self.disable.contains(&component)
+    }
+}
