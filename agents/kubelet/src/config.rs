@@ -22,6 +22,8 @@ pub struct KubeletConfig {
     pub node_name: String,
     /// The Node's InternalIP, at which masters connect to the kubelet.
     pub node_ip: Ipv4Addr,
+    /// The subnet in which the node reaches others without a router. Traffic to any other node is encapsulated.
+    pub link_subnet: Option<Subnet>,
     /// Labels to register the Node with, in addition to the well-known ones.
     pub node_labels: BTreeMap<String, String>,
     /// Taints to register the Node with.
@@ -114,7 +116,7 @@ pub enum PodNetwork {
     Bridge {
         /// Name of the bridge in the node's network namespace.
         bridge: String,
-        /// Link MTU; 0 keeps the kernel default.
+        /// The pods' MTU; 0 derives it from that of the node's link.
         mtu: u32,
     },
     /// Another component provides the CNI configuration and the routes.
@@ -145,6 +147,7 @@ impl KubeletConfig {
         KubeletConfig {
             node_name: node_name.into(),
             node_ip,
+            link_subnet: None,
             node_labels: BTreeMap::new(),
             node_taints: Vec::new(),
             has_external_cloud_provider: false,

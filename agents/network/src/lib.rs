@@ -18,6 +18,7 @@ pub mod arp;
 pub mod cni;
 pub mod links;
 pub mod namespace;
+pub mod overlay;
 pub mod subnet;
 pub mod sysctl;
 

@@ -8,7 +8,8 @@ use std::os::fd::AsRawFd;
 use futures::TryStreamExt;
 use nix::errno::Errno;
 use rtnetlink::packet_route::address::{AddressAttribute, CacheInfo};
-use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
@@ -40,6 +41,10 @@ pub struct Link {
     pub up: bool,
     /// The index of the bridge to which the interface is attached.
     pub controller: Option<u32>,
+    /// The MTU.
+    pub mtu: u32,
+    /// The source address of a VXLAN device.
+    pub tunnel_source: Option<Ipv4Addr>,
 }
 
 /// An IPv4 address on a link.
@@ -155,9 +160,42 @@ impl Links {
         vni: u32,
         local: Ipv4Addr,
         port: u16,
+        hardware: [u8; 6],
     ) -> Result<(), LinkError> {
-        let message = LinkVxlan::new(name, vni).local(local).port(port).learning(false).build();
+        let message = LinkVxlan::new(name, vni)
+            .local(local)
+            .port(port)
+            .learning(false)
+            .address(hardware.into())
+            .build();
         self.add(&format!("vxlan {name}"), message).await
+    }
+
+    /// Resolves `address` on a VXLAN device to `hardware`, and sends frames for that to `remote`.
+    pub async fn replace_tunnel_neighbor(
+        &self,
+        name: &str,
+        address: Ipv4Addr,
+        hardware: [u8; 6],
+        remote: Ipv4Addr,
+    ) -> Result<(), LinkError> {
+        let (index, neighbors) = (self.index(name).await?, self.handle.neighbours());
+        let forwarding =
+            neighbors.add_bridge(index, &hardware).destination(remote.into()).flags(NeighbourFlags::Own);
+        for request in [forwarding, neighbors.add(index, address.into()).link_layer_address(&hardware)] {
+            request
+                .replace()
+                .execute()
+                .await
+                .map_err(|error| kernel(&format!("add neighbor {address} to {name}"), &error))?;
+        }
+        Ok(())
+    }
+
+    /// Sets the MTU of a link.
+    pub async fn set_mtu(&self, name: &str, mtu: u32) -> Result<(), LinkError> {
+        let message = self.by_name(name).await?.mtu(mtu).build();
+        self.change(&format!("set the MTU of link {name} to {mtu}"), message).await
     }
 
     /// Moves a link into another namespace, which sets it down and clears its addresses.
@@ -278,7 +316,8 @@ impl Links {
         Ok(found)
     }
 
-    /// Creates or replaces the route to `destination`, through `gateway` or directly through `link`.
+    /// Creates or replaces the route to `destination`, through `gateway` or directly through `link`. With both, the
+    /// gateway need not be in a subnet of the link.
     pub async fn replace_route(
         &self,
         destination: Subnet,
@@ -293,15 +332,19 @@ impl Links {
         }
         if let Some(link) = link {
             builder = builder.output_interface(self.index(link).await?);
+            if gateway.is_some() {
+                builder = builder.onlink();
+            }
         }
         let request = self.handle.route().add(builder.build()).replace();
         request.execute().await.map_err(|error| kernel(&format!("add a route to {destination}"), &error))
     }
 
-    /// Deletes the route to `destination`. Succeeds if it does not exist.
+    /// Deletes the route that [`Links::replace_route`] created to `destination`. Succeeds if it does not exist.
     pub async fn delete_route(&self, destination: Subnet) -> Result<(), LinkError> {
         let message = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(destination.network(), destination.prefix())
+            .protocol(RouteProtocol::from(ROUTE_PROTOCOL))
             .build();
         match self.handle.route().del(message).execute().await {
             Err(error) if errno(&error) != Some(Errno::ESRCH) => {
@@ -340,12 +383,24 @@ fn link(message: &LinkMessage) -> Link {
         kind: String::new(),
         up: message.header.flags.contains(LinkFlags::Up),
         controller: None,
+        mtu: 0,
+        tunnel_source: None,
     };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => found.name.clone_from(name),
             LinkAttribute::Controller(index) => found.controller = Some(*index),
+            LinkAttribute::Mtu(mtu) => found.mtu = *mtu,
             LinkAttribute::LinkInfo(infos) => {
+                found.tunnel_source = infos.iter().find_map(|info| match info {
+                    LinkInfo::Data(InfoData::Vxlan(options)) => {
+                        options.iter().find_map(|option| match option {
+                            InfoVxlan::Local(address) => Some(*address),
+                            _ => None,
+                        })
+                    }
+                    _ => None,
+                });
                 found.kind = infos
                     .iter()
                     .find_map(|info| match info {

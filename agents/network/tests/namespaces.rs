@@ -88,7 +88,9 @@ async fn namespaces_joined_by_a_bridge_reach_each_other() -> Outcome {
     server.read_exact(&mut received).await?;
     assert_eq!(&received, b"ahoy");
 
+    assert!(inside.routes().await?.iter().any(|route| route.destination == everything));
     inside.delete_route(everything).await?;
+    assert!(inside.routes().await?.iter().all(|route| route.destination != everything));
     inside.delete_route(everything).await?;
     links.delete("br0").await?;
     links.delete("br0").await?;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::{Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
+use network::overlay;
 
 pub use crate::fragment::{Fragment, NodeContext};
 use crate::host_ports::plan_pod;
@@ -108,13 +109,20 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
     fragment.hooked("nat-postrouting", Hook::NatPostrouting, leaving);
 
     let reject_rule = Rule { matches: vec![Match::New], action: Action::Dispatch(Map::Refused) };
+    // A pod that could send packets to the overlay's port could forge the address of any other pod.
+    let to_overlay = Match::Ports(Protocol::Udp, overlay::PORT..=overlay::PORT);
+    // Replies are exempt, since a client may happen to use that port.
+    let forged_local =
+        Rule { matches: vec![to_overlay, Match::New, Match::Source(config.pod_cidr)], action: Action::Drop };
+    let mut forged_remote = forged_local.clone();
+    forged_remote.matches.push(Match::DestinationNot(config.pod_cidr));
     let passing = vec![
         reject_rule.clone(),
         Rule { matches: vec![Match::New], action: Action::Dispatch(Map::ClusterIps) },
         Rule { matches: vec![Match::New, Match::Destination(config.service_cidr)], action: Action::Drop },
     ];
-    fragment.hooked("filter-input", Hook::FilterInput, vec![reject_rule]);
-    fragment.hooked("filter-forward", Hook::FilterForward, passing.clone());
+    fragment.hooked("filter-input", Hook::FilterInput, vec![reject_rule, forged_local]);
+    fragment.hooked("filter-forward", Hook::FilterForward, [passing.clone(), vec![forged_remote]].concat());
     fragment.hooked("filter-output", Hook::FilterOutput, passing);
 
     fragment.chain(&MARK_CHAIN.into(), vec![Rule { matches: Vec::new(), action: Action::Mark }]);

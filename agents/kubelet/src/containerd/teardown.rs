@@ -160,10 +160,18 @@ fn remove_cgroup(dir: &Path) {
 
 async fn remove_links(bridge: &str) {
     let Ok(links) = network::Links::open(None) else { return };
-    if let Err(error) = links.delete(bridge).await {
-        tracing::warn!(%error, "failed to delete pod bridge");
+    for link in [bridge, network::overlay::DEVICE] {
+        if let Err(error) = links.delete(link).await {
+            tracing::warn!(%error, link, "failed to delete link");
+        }
     }
-    for route in links.routes().await.unwrap_or_default().iter().filter(|route| route.ours) {
+    for route in links
+        .routes()
+        .await
+        .unwrap_or_default()
+        .iter()
+        .filter(|route| route.ours && route.destination.prefix() > 0)
+    {
         let _ = links.delete_route(route.destination).await;
     }
 }

@@ -1,67 +1,217 @@
 //! Pod network setup on the node: IP forwarding, the CNI bridge configuration and routes to the pod CIDRs of
-//! other nodes, comparable to flannel's `host-gw` backend.
+//! other nodes. Nodes on one link route directly and others through the overlay, like flannel's `vxlan` backend
+//! with `DirectRouting`.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Node;
+use client::kube::ResourceExt;
 use network::cni::{self, BridgeNetwork};
-use network::{Links, Route, Subnet, sysctl};
+use network::{Link, LinkError, Links, Namespace, Route, Subnet, overlay, sysctl};
 use tokio::sync::Notify;
 
 use crate::config::PodNetwork;
 use crate::context::NodeContext;
 use crate::cri::CriError;
 
+/// The Node annotation with the subnet of its link. Two nodes must agree on whether they share a link, which
+/// neither can tell from its own subnet alone.
+pub(crate) const LINK_ANNOTATION: &str = "xebec.io/link-subnet";
 /// Interval at which routes are reconciled even if no Node has changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 /// The CNI network name, which also names the directory of its IP allocations.
 const NETWORK_NAME: &str = "xebec";
+/// The MTU that is assumed if the node's IP is on the loopback interface.
+const ETHERNET_MTU: u32 = 1500;
+
+type Failure = Box<dyn Error + Send + Sync>;
 
 /// Reconciles the pod network. Returns immediately if the network is managed externally.
 pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
     let PodNetwork::Bridge { bridge, mtu } = node.config.pod_network.clone() else { return };
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
-    nodes.on_change(move |_| notify.notify_one());
-    let mut configured = None;
-    loop {
-        let pod_cidr = node.config.pod_cidr.or_else(|| {
-            let me = nodes.get(&client::ObjectKey::new("", node.config.node_name.clone()))?;
-            pod_cidr(&me)
-        });
-        let mut pause = RESYNC_INTERVAL;
-        if let Some(pod_cidr) = pod_cidr {
-            if configured != Some(pod_cidr) {
-                let network = BridgeNetwork {
-                    name: NETWORK_NAME.to_owned(),
-                    bridge: bridge.clone(),
-                    pod_cidr,
-                    data_dir: node.config.cni_data_dir(),
-                    mtu,
-                };
-                match configure(&node, &network).await {
-                    Ok(()) => configured = Some(pod_cidr),
-                    Err(error) => {
-                        tracing::warn!(error, "failed to configure pod network");
-                        pause = RETRY;
-                    }
-                }
-            }
-            if let Err(error) = sync_routes(&node, &nodes).await {
-                tracing::warn!(error, "failed to sync routes to other nodes");
-                pause = RETRY;
-            }
+    nodes.on_change(move |change| {
+        if change.old.as_deref().map(Peer::of) != change.new.as_deref().map(Peer::of) {
+            notify.notify_one();
         }
-        tokio::select! {
-            () = changed.notified() => {}
-            () = tokio::time::sleep(pause) => {}
+    });
+    let mut state = State { node, bridge, mtu, configured: None, tunnels: None };
+    loop {
+        let pause = match state.sync(&nodes.list()).await {
+            Ok(()) => RESYNC_INTERVAL,
+            Err(error) => {
+                tracing::warn!(%error, "failed to sync pod network");
+                RETRY
+            }
+        };
+        // The timeout is the periodic resync.
+        let _ = tokio::time::timeout(pause, changed.notified()).await;
+    }
+}
+
+/// What the routes depend on in a Node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Peer {
+    pod_cidr: Option<Subnet>,
+    address: Option<Ipv4Addr>,
+    link: Option<Subnet>,
+}
+
+impl Peer {
+    fn of(node: &Node) -> Peer {
+        let link = node.annotations().get(LINK_ANNOTATION).and_then(|text| text.parse().ok());
+        Peer { pod_cidr: pod_cidr(node), address: internal_ip(node), link }
+    }
+
+    /// Returns whether `self` reaches `other` without a router. A node of an earlier release publishes no subnet,
+    /// and is looked for in the `local` subnets.
+    fn shares_link(&self, other: &Peer, local: &[Subnet]) -> bool {
+        let has = |subnet: &Subnet, peer: &Peer| peer.address.is_some_and(|address| subnet.contains(address));
+        match self.link.zip(other.link) {
+            Some((own, theirs)) => has(&own, other) && has(&theirs, self),
+            None => local.iter().any(|subnet| has(subnet, other)),
         }
     }
+}
+
+/// Node addresses by pod CIDR.
+type NextHops = BTreeMap<Subnet, Ipv4Addr>;
+
+struct State {
+    node: Arc<NodeContext>,
+    bridge: String,
+    /// The configured MTU, or 0 to derive it.
+    mtu: u32,
+    configured: Option<BridgeNetwork>,
+    /// The index of the overlay device, and the peers that this process has added to it.
+    tunnels: Option<(u32, NextHops)>,
+}
+
+impl State {
+    async fn sync(&mut self, nodes: &[Arc<Node>]) -> Result<(), Failure> {
+        let node = self.node.clone();
+        let config = &node.config;
+        let (me, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|one| one.name_any() == config.node_name);
+        let Some(own_cidr) = config.pod_cidr.or_else(|| pod_cidr(me.first()?)) else { return Ok(()) };
+        let me = Peer { pod_cidr: Some(own_cidr), address: Some(config.node_ip), link: config.link_subnet };
+        let links = Links::open(None)?;
+        let local: Vec<Subnet> = links.addresses().await?.into_iter().map(|address| address.subnet).collect();
+        let (mut direct, mut tunneled) = (NextHops::new(), NextHops::new());
+        for other in others.into_iter().map(|other| Peer::of(other)) {
+            let hops = if me.shares_link(&other, &local) { &mut direct } else { &mut tunneled };
+            hops.extend(other.pod_cidr.filter(|cidr| *cidr != own_cidr).zip(other.address));
+        }
+
+        let link = links.link_of(config.node_ip).await.ok().filter(|(link, _)| link.name != "lo");
+        let overhead = if tunneled.is_empty() { 0 } else { overlay::OVERHEAD };
+        let mtu = match self.mtu {
+            0 => link.map_or(ETHERNET_MTU, |(link, _)| link.mtu).saturating_sub(overhead),
+            configured => configured,
+        };
+        let network = BridgeNetwork {
+            name: NETWORK_NAME.to_owned(),
+            bridge: self.bridge.clone(),
+            pod_cidr: own_cidr,
+            data_dir: config.cni_data_dir(),
+            mtu,
+        };
+        // The steps are independent, so the failure of one does not hold back the others.
+        let mut configured = Ok(());
+        if self.configured.as_ref() != Some(&network) {
+            configured = configure(&node, &network).await;
+            self.configured = configured.is_ok().then_some(network);
+        }
+        let existing = links.routes().await?;
+        let mut routed = self.sync_tunnels(&links, own_cidr, mtu, &tunneled, &existing).await;
+        for (destination, gateway) in direct.iter().filter(|(to, via)| !has_route(&existing, **to, **via)) {
+            routed = routed.and(links.replace_route(*destination, Some(*gateway), None).await);
+        }
+        // `xebec up` creates routes too, but none to a network of a node's size.
+        let is_stale = |route: &&Route| {
+            let to = &route.destination;
+            route.ours
+                && to.prefix() == own_cidr.prefix()
+                && !direct.contains_key(to)
+                && !tunneled.contains_key(to)
+        };
+        for route in existing.iter().filter(is_stale) {
+            routed = routed.and(links.delete_route(route.destination).await);
+        }
+        self.resize_pods(&links, own_cidr, mtu).await?;
+        configured?;
+        Ok(routed?)
+    }
+
+    async fn sync_tunnels(
+        &mut self,
+        links: &Links,
+        own_cidr: Subnet,
+        mtu: u32,
+        wanted: &NextHops,
+        existing: &[Route],
+    ) -> Result<(), LinkError> {
+        let known = self.tunnels.take();
+        if wanted.is_empty() {
+            return links.delete(overlay::DEVICE).await;
+        }
+        let index = overlay::ensure_device(links, self.node.config.node_ip, own_cidr, mtu).await?;
+        let added = known.filter(|(known, _)| *known == index).map(|(_, added)| added).unwrap_or_default();
+        if added.is_empty() {
+            tracing::info!(mtu, nodes = wanted.len(), "using the VXLAN overlay for nodes on other links");
+        }
+        let mut result = Ok(());
+        for (cidr, address) in wanted {
+            if added.get(cidr) != Some(address) || !has_route(existing, *cidr, cidr.network()) {
+                result = result.and(overlay::add_peer(links, *cidr, *address).await);
+            }
+        }
+        self.tunnels = result.is_ok().then(|| (index, wanted.clone()));
+        result
+    }
+
+    /// Gives running pods the current MTU. A bridge silently drops frames between ports with different MTUs.
+    async fn resize_pods(&self, links: &Links, own_cidr: Subnet, mtu: u32) -> Result<(), Failure> {
+        let all = links.list().await?;
+        let Some(bridge) = all.iter().find(|link| link.name == self.bridge) else { return Ok(()) };
+        let is_wrong = |link: &&Link| link.controller == Some(bridge.index) && link.mtu != mtu;
+        let wrong: Vec<&Link> = all.iter().filter(is_wrong).collect();
+        if !wrong.is_empty() {
+            tracing::info!(mtu, pods = wrong.len(), "changing the MTU of running pods");
+            for sandbox in self.node.cri.sandboxes(&[]).await? {
+                if let Err(error) = self.resize_sandbox(&sandbox.id, own_cidr, mtu).await {
+                    tracing::debug!(%error, sandbox = sandbox.id, "failed to change the MTU; the sandbox may have stopped");
+                }
+            }
+        }
+        for link in wrong.into_iter().chain(Some(bridge).filter(|bridge| bridge.mtu != mtu)) {
+            links.set_mtu(&link.name, mtu).await?;
+        }
+        Ok(())
+    }
+
+    async fn resize_sandbox(&self, id: &str, own_cidr: Subnet, mtu: u32) -> Result<(), Failure> {
+        let Some(path) = self.node.cri.sandbox_network(id).await? else { return Ok(()) };
+        let inside = Links::open(Some(&Namespace::open(&path)?))?;
+        for address in inside.addresses().await?.iter().map(|known| known.subnet.address()) {
+            if own_cidr.contains(address) {
+                inside.set_mtu(&inside.link_of(address).await?.0.name, mtu).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_route(existing: &[Route], destination: Subnet, gateway: Ipv4Addr) -> bool {
+    existing
+        .iter()
+        .any(|route| route.ours && route.destination == destination && route.gateway == Some(gateway))
 }
 
 async fn configure(node: &NodeContext, network: &BridgeNetwork) -> Result<(), String> {
@@ -91,60 +241,6 @@ async fn stop_sandboxes_outside(node: &NodeContext, pod_cidr: Subnet) -> Result<
     Ok(())
 }
 
-async fn sync_routes(node: &NodeContext, nodes: &Informer<Node>) -> Result<(), String> {
-    let links = Links::open(None).map_err(|error| error.to_string())?;
-    let local: Vec<Subnet> = links
-        .addresses()
-        .await
-        .map_err(|error| error.to_string())?
-        .into_iter()
-        .map(|address| address.subnet)
-        .collect();
-    let existing = links.routes().await.map_err(|error| error.to_string())?;
-    let all = nodes.list();
-    let others = all
-        .iter()
-        .filter(|other| other.metadata.name.as_deref() != Some(node.config.node_name.as_str()))
-        .filter_map(|other| Some((pod_cidr(other)?, internal_ip(other)?)));
-    let plan = routes(others.collect(), &local, &existing);
-    for (destination, gateway) in plan.add {
-        links.replace_route(destination, Some(gateway), None).await.map_err(|error| error.to_string())?;
-    }
-    for destination in plan.remove {
-        links.delete_route(destination).await.map_err(|error| error.to_string())?;
-    }
-    if !plan.unreachable.is_empty() {
-        return Err(format!("nodes {:?} are not on a directly connected network", plan.unreachable));
-    }
-    Ok(())
-}
-
-#[derive(Debug, Default, PartialEq, Eq)]
-struct RoutePlan {
-    add: Vec<(Subnet, Ipv4Addr)>,
-    remove: Vec<Subnet>,
-    /// Addresses of nodes that are not on a directly connected network.
-    unreachable: Vec<Ipv4Addr>,
-}
-
-/// Computes the routes to add and the stale kubelet-owned routes to remove.
-fn routes(others: BTreeMap<Subnet, Ipv4Addr>, local: &[Subnet], existing: &[Route]) -> RoutePlan {
-    let mut plan = RoutePlan::default();
-    for (destination, gateway) in &others {
-        if !local.iter().any(|subnet| subnet.contains(*gateway)) {
-            plan.unreachable.push(*gateway);
-        } else if !existing
-            .iter()
-            .any(|r| r.ours && r.destination == *destination && r.gateway == Some(*gateway))
-        {
-            plan.add.push((*destination, *gateway));
-        }
-    }
-    let stale = existing.iter().filter(|route| route.ours && !others.contains_key(&route.destination));
-    plan.remove.extend(stale.map(|route| route.destination));
-    plan
-}
-
 fn pod_cidr(node: &Node) -> Option<Subnet> {
     node.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()
 }
@@ -159,25 +255,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_routes_are_added_and_stale_routes_removed() {
-        let subnet = |text: &str| text.parse::<Subnet>().expect("valid CIDR");
-        let gateway = |last| Ipv4Addr::new(172, 30, 0, last);
-        let route = |destination: &str, last, ours| Route {
-            destination: subnet(destination),
-            gateway: Some(gateway(last)),
-            link: Some(2),
-            ours,
+    fn two_nodes_agree_on_whether_they_share_a_link() {
+        let peer = |text: &str| {
+            let link: Subnet = text.parse().expect("a valid CIDR");
+            Peer { pod_cidr: None, address: Some(link.address()), link: Some(link) }
         };
-        let others = BTreeMap::from([
-            (subnet("10.244.1.0/24"), gateway(2)),
-            (subnet("10.244.2.0/24"), gateway(3)),
-            (subnet("10.244.3.0/24"), Ipv4Addr::new(192, 0, 2, 1)),
-        ]);
-        let existing =
-            [route("0.0.0.0/0", 1, false), route("10.244.1.0/24", 2, true), route("10.244.9.0/24", 9, true)];
-        let plan = routes(others, &[subnet("172.30.0.4/16")], &existing);
-        assert_eq!(plan.add, [(subnet("10.244.2.0/24"), gateway(3))]);
-        assert_eq!(plan.remove, [subnet("10.244.9.0/24")]);
-        assert_eq!(plan.unreachable, [Ipv4Addr::new(192, 0, 2, 1)]);
+        for (a, b, expected) in [
+            ("10.0.0.1/24", "10.0.0.2/24", true),
+            ("10.0.0.1/24", "10.0.1.2/24", false),
+            ("10.0.0.1/16", "10.0.1.2/24", false),
+            ("10.0.0.1/32", "10.0.0.2/24", false),
+        ] {
+            let (a, b) = (peer(a), peer(b));
+            assert_eq!([a.shares_link(&b, &[]), b.shares_link(&a, &[])], [expected; 2], "{a:?} {b:?}");
+        }
+        let (own, earlier) = (peer("10.0.0.1/24"), Peer { link: None, ..peer("10.0.0.2/24") });
+        assert!(own.shares_link(&earlier, own.link.as_slice()));
     }
 }

@@ -18,6 +18,7 @@ use crate::config::KubeletConfig;
 use crate::cri::Readiness;
 use crate::eviction::thresholds::Pressure;
 use crate::node::machine::{MachineInfo, NodeResources, Reserved};
+use crate::node::network::LINK_ANNOTATION;
 
 /// The Kubernetes version that the kubelet reports.
 const VERSION: &str = "v1.36.0";
@@ -46,6 +47,7 @@ pub(crate) fn object(
         NodeObservation { readiness: Err(starting), images: Vec::new(), pressures: BTreeSet::new() };
     let mut annotations =
         BTreeMap::from([(LOCAL_PATH_DIR.to_owned(), config.local_path_dir().display().to_string())]);
+    annotations.extend(config.link_subnet.map(|subnet| (LINK_ANNOTATION.to_owned(), subnet.to_string())));
     let mut taints = config.node_taints.clone();
     if config.has_external_cloud_provider {
         annotations.insert("alpha.kubernetes.io/provided-node-ip".to_owned(), config.node_ip.to_string());

@@ -13,8 +13,8 @@ use client::tls::{ClientTls, Trust};
 use client::transport::{ConnectConfig, ConnectError, connect, connect_lazy};
 use http::Uri;
 use kubelet::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig};
-use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
+use network::{Links, Namespace, Subnet};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Uid;
 use proxy::{ProxyConfig, policy};
@@ -67,6 +67,13 @@ pub(crate) struct WorkerArgs {
     /// route to the first server].
     #[arg(long)]
     node_ip: Option<Ipv4Addr>,
+    /// Encapsulate pod traffic even to nodes on the same link, for networks that drop packets with pod addresses.
+    /// Traffic to nodes on other links always is.
+    #[arg(long)]
+    always_overlay: bool,
+    /// MTU of pods [default: that of the node's link, less 50 while the overlay is in use].
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65485))]
+    pod_mtu: Option<u32>,
     /// Network namespace to run in.
     #[arg(long)]
     netns: Option<String>,
@@ -201,6 +208,11 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     // The kubelet and the proxy share informers, so the node receives each pod event once.
     let informers = Arc::new(Informers::new(connection.client()));
     let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert)?;
+    kubelet_config.link_subnet = match args.always_overlay {
+        true => Some(Subnet::new(ip, 32)?),
+        // If no link has the address, the kubelet fails to listen on it and reports that.
+        false => Links::open(None)?.link_of(ip).await.ok().map(|(_, subnet)| subnet),
+    };
     let proxy_config = proxy_config(&name, ip, &response)?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     if let PodNetwork::Bridge { bridge, .. } = kubelet_config.pod_network.clone() {
@@ -284,6 +296,9 @@ fn kubelet_config(
     let components = args.switches.apply(response.components.clone());
     config.has_external_cloud_provider = components.cloud_provider == CloudProvider::External;
     config.provider_id.clone_from(&args.provider_id);
+    if let PodNetwork::Bridge { mtu, .. } = &mut config.pod_network {
+        *mtu = args.pod_mtu.unwrap_or(*mtu);
+    }
     config.static_pods_dir.clone_from(&args.static_pods);
     if let Some(thresholds) = &args.eviction_hard {
         config.eviction_hard.clone_from(thresholds);

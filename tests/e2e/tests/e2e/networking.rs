@@ -1,4 +1,6 @@
-//! NetworkPolicies and LoadBalancer Services with real pods.
+//! NetworkPolicies, LoadBalancer Services and the overlay, with real pods.
+
+mod routed;
 
 use std::process::Command;
 use std::time::Instant;
@@ -11,6 +13,7 @@ use crate::fixtures::{TIMEOUT, create_namespace, fetch, get, object, pod, server
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "networking::network_policies", run: network_policies },
+    Scenario { name: "networking::workers_behind_a_router", run: routed::workers_behind_a_router },
     Scenario { name: "networking::load_balancer_from_the_pool", run: load_balancer_from_the_pool },
     Scenario {
         name: "networking::load_balancer_on_nodes_then_external_provider",
