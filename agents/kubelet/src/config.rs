@@ -38,6 +38,8 @@ pub struct KubeletConfig {
     pub cluster_dns: Ipv4Addr,
     /// Cluster DNS domain, such as `cluster.local`.
     pub cluster_domain: String,
+    /// The resolver configuration on which that of pods is based. `None` uses the node's.
+    pub resolv_conf: Option<PathBuf>,
     /// Directory for volumes and the managed containerd's data. Must persist across restarts.
     pub root_dir: PathBuf,
     /// Directory for pod logs (upstream's `podLogsDir`), with one `NAMESPACE_NAME_UID` subdirectory per pod.
@@ -155,6 +157,7 @@ impl KubeletConfig {
             pod_cidr: None,
             cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
             cluster_domain: "cluster.local".to_owned(),
+            resolv_conf: None,
             pod_logs_dir: root_dir.join("logs"),
             root_dir,
             containerd,

@@ -10,6 +10,7 @@ mod tests;
 mod zone;
 
 pub(crate) use address::remove_from_loopback;
+pub use forward::nameservers;
 pub(crate) use forward::{Forwarder, upstreams};
 pub(crate) use records::service_records;
 pub(crate) use server::{Dns, Listeners};

@@ -32,5 +32,6 @@ mod service_rules;
 mod sync;
 
 pub use config::ProxyConfig;
+pub use dns::nameservers;
 pub use error::ProxyError;
 pub use sync::{run, teardown};

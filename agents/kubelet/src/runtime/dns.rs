@@ -8,6 +8,12 @@ use k8s_cri::v1 as cri;
 
 use crate::config::KubeletConfig;
 
+/// The limits of glibc's resolver, as upstream applies them.
+const SERVERS_MAX: usize = 3;
+const SEARCHES_MAX: usize = 32;
+const SEARCH_LINE_BYTES_MAX: usize = 2048;
+const DOMAIN_BYTES_MAX: usize = 253;
+
 /// The node's resolver configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Resolver {
@@ -24,9 +30,15 @@ impl Resolver {
             let mut words = line.split_whitespace();
             match words.next() {
                 Some("nameserver") => resolver.servers.extend(words.take(1).map(str::to_owned)),
-                // The last `search` or `options` line wins.
-                Some("search") => resolver.searches = words.map(str::to_owned).collect(),
-                Some("options") => resolver.options = words.map(str::to_owned).collect(),
+                // The last `search` line wins. systemd writes `search .`, which breaks musl's resolver in a pod.
+                Some("search") => {
+                    let domains = words.map(|word| word.strip_suffix('.').unwrap_or(word));
+                    resolver.searches =
+                        domains.filter(|domain| !domain.is_empty()).map(str::to_owned).collect();
+                }
+                Some("options") => {
+                    words.for_each(|option| set_option(&mut resolver.options, option.to_owned()))
+                }
                 _ => {}
             }
         }
@@ -137,14 +149,46 @@ pub(crate) fn dns(
         extend_unique(&mut dns.searches, own.searches.iter().flatten().cloned());
         for option in own.options.iter().flatten() {
             let Some(name) = &option.name else { continue };
-            dns.options.retain(|old| old.split(':').next() != Some(name));
-            dns.options.push(match option.value.as_deref() {
-                None | Some("") => name.clone(),
-                Some(value) => format!("{name}:{value}"),
-            });
+            set_option(
+                &mut dns.options,
+                match option.value.as_deref() {
+                    None | Some("") => name.clone(),
+                    Some(value) => format!("{name}:{value}"),
+                },
+            );
         }
     }
     dns
+}
+
+/// Cuts a configuration to what resolvers support, and returns the messages of the resulting events.
+pub(crate) fn fit_limits(dns: &mut cri::DnsConfig) -> Vec<String> {
+    let (mut messages, searches) = (Vec::new(), dns.searches.len());
+    if dns.servers.len() > SERVERS_MAX {
+        dns.servers.truncate(SERVERS_MAX);
+        messages.push(format!(
+            "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is: {}",
+            dns.servers.join(" ")
+        ));
+    }
+    dns.searches.truncate(SEARCHES_MAX);
+    dns.searches.retain(|domain| domain.len() <= DOMAIN_BYTES_MAX);
+    while dns.searches.join(" ").len() > SEARCH_LINE_BYTES_MAX {
+        dns.searches.pop();
+    }
+    if dns.searches.len() < searches {
+        messages.push(format!(
+            "Search Line limits were exceeded, some search paths have been omitted, the applied search line is: {}",
+            dns.searches.join(" ")
+        ));
+    }
+    messages
+}
+
+/// Adds an option such as `ndots:5`, replacing any of the same name.
+fn set_option(options: &mut Vec<String>, option: String) {
+    options.retain(|old| old.split(':').next() != option.split(':').next());
+    options.push(option);
 }
 
 fn cluster_dns(config: &KubeletConfig, namespace: &str, node: &Resolver) -> cri::DnsConfig {
@@ -181,6 +225,22 @@ mod tests {
     use super::*;
     use crate::runtime::cri_config::sandbox;
     use crate::runtime::cri_config::tests::{kubelet, pod};
+
+    #[test]
+    fn host_configuration_is_cleaned_and_limited() {
+        let text = "# nameserver 192.0.2.9\nsearch old\nsearch a.example. .\noptions ndots:2 edns0\noptions ndots:3\n";
+        let node = Resolver::parse(text);
+        assert_eq!((node.servers.len(), node.searches.join(" ")), (0, "a.example".to_owned()));
+        assert_eq!(node.options, ["edns0", "ndots:3"]);
+
+        let many = |count: usize, bytes: usize| vec!["x".repeat(bytes); count];
+        for (searches, kept) in [(many(32, 9), 32), (many(33, 9), 32), (many(1, 254), 0), (many(9, 253), 8)] {
+            let mut dns =
+                cri::DnsConfig { servers: many(4, 1), searches: searches.clone(), options: Vec::new() };
+            assert_eq!(fit_limits(&mut dns).len(), 1 + usize::from(kept < searches.len()));
+            assert_eq!((dns.servers.len(), dns.searches.len()), (3, kept));
+        }
+    }
 
     #[test]
     fn hostname_is_short_unless_fqdn_is_requested() {

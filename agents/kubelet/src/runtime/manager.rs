@@ -29,7 +29,7 @@ use crate::prober::handler::Action;
 use crate::qos::{CgroupLimits, container_resources, pod_limits};
 use crate::resize::{Resize, check_memory_decrease};
 use crate::runtime::cri_config::{self, ContainerInputs};
-use crate::runtime::dns::{Resolver, hosts_file};
+use crate::runtime::dns::{Resolver, fit_limits, hosts_file};
 use crate::runtime::observed::{Container, Observed};
 use crate::runtime::start_limiter::StartLimiter;
 use crate::volumes::image::mount_image;
@@ -49,21 +49,36 @@ pub(crate) struct RuntimeManager {
     node: Arc<NodeContext>,
     volumes: VolumeManager,
     puller: ImagePuller,
-    resolver: Resolver,
     pub(crate) limiter: StartLimiter,
 }
 
 impl RuntimeManager {
     pub(crate) fn new(node: Arc<NodeContext>) -> RuntimeManager {
-        let resolver = |path: &str| Resolver::parse(&fs::read_to_string(path).unwrap_or_default());
         RuntimeManager {
             volumes: VolumeManager::new(&node.config.root_dir, node.client.clone()),
             puller: ImagePuller::new(node.clone()),
-            resolver: resolver("/etc/resolv.conf").or_upstream(resolver("/run/systemd/resolve/resolv.conf")),
             // Starting containers is mostly CPU-bound.
             limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
             node,
         }
+    }
+
+    /// Reads the node's resolver configuration, which DHCP may have changed since the last sandbox.
+    fn resolver(&self) -> Result<Resolver, String> {
+        let read = |path: &Path| fs::read_to_string(path).map(|text| Resolver::parse(&text));
+        let Some(path) = &self.node.config.resolv_conf else {
+            let [own, upstream] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"]
+                .map(|path| read(path.as_ref()).unwrap_or_default());
+            return Ok(own.or_upstream(upstream));
+        };
+        read(path).map_err(|error| format!("failed to read --resolv-conf {}: {error}", path.display()))
+    }
+
+    /// Returns the configuration of an existing sandbox, for requests that do not use its DNS settings.
+    fn sandbox_config(&self, pod: &Pod, observed: &Observed, sandbox: &str) -> cri::PodSandboxConfig {
+        let attempt =
+            observed.sandboxes.iter().find(|known| known.id == sandbox).map_or(0, |known| known.attempt);
+        cri_config::sandbox(&self.node.config, pod, attempt, &Resolver::default())
     }
 
     /// Sets up a pod's volumes and creates its sandbox. Failures are reported only as events.
@@ -104,7 +119,11 @@ impl RuntimeManager {
             ));
             return Err(());
         }
-        let sandbox = cri_config::sandbox(&self.node.config, pod, attempt, &self.resolver);
+        let mut sandbox =
+            cri_config::sandbox(&self.node.config, pod, attempt, &self.resolver().map_err(&failed)?);
+        for message in sandbox.dns_config.iter_mut().flat_map(fit_limits) {
+            self.node.events.warning(identity.reference(None), "DNSConfigForming", message);
+        }
         let handler = self.runtime_handler(pod).await.map_err(&failed)?;
         let _slot = self.limiter.acquire().await;
         drop(next);
@@ -158,9 +177,7 @@ impl RuntimeManager {
         };
         let spec = spec.as_ref();
         let object_ref = container_ref(pod, name);
-        let sandbox_attempt =
-            observed.sandboxes.iter().find(|known| known.id == sandbox).map_or(0, |known| known.attempt);
-        let sandbox_config = cri_config::sandbox(&self.node.config, pod, sandbox_attempt, &self.resolver);
+        let sandbox_config = self.sandbox_config(pod, observed, sandbox);
         let image = self.puller.ensure_image(pod, spec, &object_ref, &sandbox_config).await?;
         self.mount_images(pod, spec, &object_ref, &sandbox_config).await?;
 

@@ -72,7 +72,8 @@ pub(crate) fn upstreams(configured: &[SocketAddr], own: &[Ipv4Addr]) -> Vec<Sock
     found
 }
 
-fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
+/// Returns the nameservers in the contents of a `resolv.conf`.
+pub fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
     let lines = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
     lines.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).map(|ip| SocketAddr::new(ip, 53)).collect()
 }

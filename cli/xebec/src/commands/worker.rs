@@ -83,6 +83,10 @@ pub(crate) struct WorkerArgs {
     /// Image registry to access over plain HTTP (e.g. 10.0.0.1:5000). Can be repeated.
     #[arg(long)]
     plain_http_registry: Vec<String>,
+    /// Resolver configuration for pods and for names outside the cluster [default: /etc/resolv.conf, or that of
+    /// systemd-resolved's upstream servers].
+    #[arg(long, value_name = "FILE")]
+    resolv_conf: Option<PathBuf>,
     /// Directory of static pod manifests in JSON or YAML.
     #[arg(long)]
     static_pods: Option<PathBuf>,
@@ -213,7 +217,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         // If no link has the address, the kubelet fails to listen on it and reports that.
         false => Links::open(None)?.link_of(ip).await.ok().map(|(_, subnet)| subnet),
     };
-    let proxy_config = proxy_config(&name, ip, &response)?;
+    let proxy_config = proxy_config(args, &name, ip, &response)?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     if let PodNetwork::Bridge { bridge, .. } = kubelet_config.pod_network.clone() {
         let gate = policy::Gate::new(&informers);
@@ -299,6 +303,7 @@ fn kubelet_config(
     if let PodNetwork::Bridge { mtu, .. } = &mut config.pod_network {
         *mtu = args.pod_mtu.unwrap_or(*mtu);
     }
+    config.resolv_conf.clone_from(&args.resolv_conf);
     config.static_pods_dir.clone_from(&args.static_pods);
     if let Some(thresholds) = &args.eviction_hard {
         config.eviction_hard.clone_from(thresholds);
@@ -314,7 +319,13 @@ fn kubelet_config(
     Ok(config)
 }
 
-fn proxy_config(name: &str, ip: Ipv4Addr, response: &JoinResponse) -> Result<ProxyConfig> {
+fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResponse) -> Result<ProxyConfig> {
+    let resolv_conf = args
+        .resolv_conf
+        .as_deref()
+        .map(files::read_to_string)
+        .transpose()
+        .context("invalid --resolv-conf")?;
     Ok(ProxyConfig {
         node_name: name.to_owned(),
         node_ip: ip,
@@ -323,7 +334,7 @@ fn proxy_config(name: &str, ip: Ipv4Addr, response: &JoinResponse) -> Result<Pro
         cluster_domain: response.cluster_domain.clone(),
         cluster_dns: cluster_dns(response)?,
         dns_listen: DNS_LISTEN,
-        upstream_dns: Vec::new(),
+        upstream_dns: resolv_conf.as_deref().map(proxy::nameservers).unwrap_or_default(),
     })
 }
 
