@@ -29,6 +29,7 @@ use crate::plan::{self, Op, Plan, Termination};
 use crate::pod::identity::{PodIdentity, container_ref, is_static};
 use crate::pod::spec::{find_container, is_sidecar, is_terminal};
 use crate::pod::start_failure::{StartFailure, Waiting, waiting};
+use crate::pod_workers::background_pull::{BackgroundPull, Pulled};
 use crate::prober::handler::Action;
 use crate::prober::manager::{ProbeKind, ProbeManager, ProbeResult, Target};
 use crate::resize::{self, PENDING, Resize, ResourceState, from_status, same_resources, with_resources_of};
@@ -59,6 +60,8 @@ const CONTAINERS_STATUS_DELAY: Duration = Duration::from_secs(1);
 const POLICY_WAIT: Duration = Duration::from_secs(30);
 /// Time after which a static pod starts without its NetworkPolicies, because it must also run without a master.
 const STATIC_POD_POLICY_WAIT: Duration = Duration::from_secs(5);
+/// Time after which a sync continues without the image that it is pulling.
+const PULL_WAIT: Duration = Duration::from_secs(1);
 /// Maximum time between syncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -105,6 +108,8 @@ pub(crate) struct Worker {
     starting_since: Option<Instant>,
     /// The sandbox whose NetworkPolicies are known to be enforced.
     enforced_sandbox: Option<String>,
+    /// By container name.
+    pulls: BTreeMap<String, BackgroundPull>,
 }
 
 /// The outcome of executing plan steps.
@@ -113,6 +118,8 @@ enum StepResult {
     Progress,
     /// Sync again after a backoff.
     Failed,
+    /// Sync again when something changes, such as the end of a background pull.
+    Waiting,
     /// The pod has been removed completely.
     Finished,
 }
@@ -143,6 +150,7 @@ impl Worker {
             released: false,
             starting_since: None,
             enforced_sandbox: None,
+            pulls: BTreeMap::new(),
         }
     }
 
@@ -168,6 +176,9 @@ impl Worker {
             self.sync_probes(&desired.pod, &observed, now);
             let termination = self.termination(&desired, now);
             let plan = plan::plan(&desired.pod, termination.as_ref(), &observed, &self.sync_state, now);
+            if termination.is_some() || plan.is_finished {
+                self.pulls.clear();
+            }
             self.record_backoff_events(&desired.pod, &last_waiting, &plan);
             last_waiting.clone_from(&plan.waiting);
             self.waiting = waiting_reasons(&self.waiting, &plan);
@@ -202,6 +213,10 @@ impl Worker {
                 match executed {
                     StepResult::Finished => break,
                     StepResult::Progress => continue,
+                    StepResult::Waiting if status_delay.is_some() => {
+                        reported = self.report(&desired, &observed, now).await
+                    }
+                    StepResult::Waiting => {}
                     StepResult::Failed => {
                         if status_delay.is_some() {
                             reported = self.report(&desired, &observed, now).await;
@@ -515,8 +530,7 @@ impl Worker {
                 }
             }
             Op::StartContainer { name, attempt, sandbox, .. } => {
-                self.start(desired, observed, name, *attempt, sandbox).await;
-                StepResult::Progress
+                self.start(desired, observed, name, *attempt, sandbox).await
             }
             Op::StopContainer { .. } => StepResult::Progress,
             Op::Resize { containers } => {
@@ -555,6 +569,41 @@ impl Worker {
         }
     }
 
+    /// Returns a container's image, or else how the sync continues while it is being pulled.
+    async fn image(
+        &mut self,
+        pod: &Arc<Pod>,
+        observed: &Observed,
+        name: &str,
+        image: &str,
+        sandbox: &str,
+    ) -> Result<Pulled, StepResult> {
+        let is_alone = pod.spec.as_ref().is_some_and(|spec| spec.containers.len() == 1)
+            && !observed.containers.iter().any(Container::is_running);
+        let (mut pull, limit, otherwise) = match self.pulls.remove(name).filter(|pull| pull.image == image) {
+            Some(pull) => (pull, Duration::ZERO, StepResult::Waiting),
+            None if is_alone => {
+                return Ok(self.shared.runtime.ensure_image(pod, observed, name, sandbox).await);
+            }
+            None => {
+                let (shared, pod, observed) = (self.shared.clone(), pod.clone(), observed.clone());
+                let (name, sandbox) = (name.to_owned(), sandbox.to_owned());
+                let pull = async move { shared.runtime.ensure_image(&pod, &observed, &name, &sandbox).await };
+                // The next sync observes the containers that this one has started.
+                (
+                    BackgroundPull::start(image.to_owned(), pull, self.changed.clone()),
+                    PULL_WAIT,
+                    StepResult::Progress,
+                )
+            }
+        };
+        let pulled = pull.result(limit).await;
+        if pulled.is_none() {
+            self.pulls.insert(name.to_owned(), pull);
+        }
+        pulled.ok_or(otherwise)
+    }
+
     async fn start(
         &mut self,
         desired: &DesiredPod,
@@ -562,15 +611,24 @@ impl Worker {
         name: &str,
         attempt: u32,
         sandbox: &str,
-    ) {
+    ) -> StepResult {
         let pod = &desired.pod;
         let image = find_container(pod, name).and_then(|spec| spec.into_owned().image).unwrap_or_default();
+        let pulled = match self.wait_for_policies(pod, observed, sandbox).await {
+            Ok(()) => match self.image(pod, observed, name, &image, sandbox).await {
+                Ok(pulled) => pulled,
+                Err(pending) => return pending,
+            },
+            Err(failure) => Err(failure),
+        };
         let before = observed.newest(name).zip(find_container(pod, name));
         if before.is_some_and(|(before, spec)| plan::is_outdated(before, &spec)) {
             self.sync_state.restart_backoff.reset(name);
         }
-        let result = match self.wait_for_policies(pod, observed, sandbox).await {
-            Ok(()) => self.shared.runtime.start_container(pod, observed, name, attempt, sandbox).await,
+        let result = match pulled {
+            Ok(pulled) => {
+                self.shared.runtime.start_container(pod, observed, name, attempt, sandbox, &pulled).await
+            }
             Err(failure) => Err(failure),
         };
         let now = Timestamp::now();
@@ -587,11 +645,11 @@ impl Worker {
             Err(StartFailure::Pull(message)) => {
                 self.sync_state.pull_backoff.next(&image, now);
                 self.sync_state.pull_failures.insert(image, PullFailure { at: now, message });
-                return;
+                return StepResult::Progress;
             }
             Err(StartFailure::Blocked(waiting)) => {
                 self.sync_state.blocked.insert(name.to_owned(), (waiting, after(now, BLOCKED_RETRY)));
-                return;
+                return StepResult::Progress;
             }
             Err(StartFailure::HookFailed { id, error }) => {
                 self.sync_state.to_kill.insert(id.clone(), ("FailedPostStartHook".to_owned(), None));
@@ -604,6 +662,7 @@ impl Worker {
         if attempt > 0 {
             self.sync_state.restart_backoff.next(name, now);
         }
+        StepResult::Progress
     }
 }
 

@@ -163,7 +163,20 @@ impl RuntimeManager {
         VolumeContext { pod, ips, node: &self.node.info, sources: &self.node.objects, fresh, now }
     }
 
-    /// Pulls the image, creates and starts the container, and runs its postStart hook.
+    /// Returns the image of a container, after pulling it if necessary.
+    pub(crate) async fn ensure_image(
+        &self,
+        pod: &Pod,
+        observed: &Observed,
+        name: &str,
+        sandbox: &str,
+    ) -> Result<cri::Image, StartFailure> {
+        let spec = find_container(pod, name).ok_or_else(not_in_pod)?;
+        let sandbox_config = self.sandbox_config(pod, observed, sandbox);
+        self.puller.ensure_image(pod, &spec, &container_ref(pod, name), &sandbox_config).await
+    }
+
+    /// Creates and starts the container, and runs its postStart hook.
     pub(crate) async fn start_container(
         &self,
         pod: &Pod,
@@ -171,21 +184,19 @@ impl RuntimeManager {
         name: &str,
         attempt: u32,
         sandbox: &str,
+        image: &cri::Image,
     ) -> Result<(), StartFailure> {
-        let Some(spec) = find_container(pod, name) else {
-            return Err(StartFailure::Blocked(waiting("CreateContainerError", "container not found in pod")));
-        };
+        let spec = find_container(pod, name).ok_or_else(not_in_pod)?;
         let spec = spec.as_ref();
         let object_ref = container_ref(pod, name);
         let sandbox_config = self.sandbox_config(pod, observed, sandbox);
-        let image = self.puller.ensure_image(pod, spec, &object_ref, &sandbox_config).await?;
         self.mount_images(pod, spec, &object_ref, &sandbox_config).await?;
 
         let error_event =
             |text: &str| self.node.events.warning(object_ref.clone(), "Failed", format!("Error: {text}"));
         let ips: Vec<String> = self.pod_ips(pod, observed);
         let target = target(pod, observed, name);
-        let configured = self.container_config(pod, spec, &ips, attempt, &image, target).await;
+        let configured = self.container_config(pod, spec, &ips, attempt, image, target).await;
         let (container_config, sub_paths) = configured.map_err(|error| {
             error_event(&error);
             StartFailure::Blocked(waiting("CreateContainerConfigError", error))
@@ -501,6 +512,10 @@ impl RuntimeManager {
         mounts.extend(extra);
         Ok((mounts, sub_paths))
     }
+}
+
+fn not_in_pod() -> StartFailure {
+    StartFailure::Blocked(waiting("CreateContainerError", "container not found in pod"))
 }
 
 /// Builds a container's raw block devices.

@@ -25,6 +25,7 @@ mod metrics;
 mod migration;
 mod multi_host;
 mod networking;
+mod pod_continuity;
 mod power_loss;
 mod recover;
 mod secrets_encryption;
@@ -94,6 +95,7 @@ fn main() -> ExitCode {
     scenarios.extend(controllers::SCENARIOS.iter());
     scenarios.extend(workloads::SCENARIOS.iter());
     scenarios.extend(networking::SCENARIOS.iter());
+    scenarios.extend(pod_continuity::SCENARIOS.iter());
     scenarios.extend(examples::SCENARIOS.iter());
     scenarios.extend(ha::SCENARIOS.iter());
     scenarios.extend(power_loss::SCENARIOS.iter());
