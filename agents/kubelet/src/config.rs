@@ -9,6 +9,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::Taint;
 use network::Subnet;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::policy_enforcer::PolicyEnforcer;
 
@@ -74,6 +75,8 @@ pub struct KubeletConfig {
     pub eviction_soft_grace_period: String,
     /// Maximum termination grace period for a pod evicted by a soft threshold.
     pub eviction_pod_grace_max: Duration,
+    /// Graceful node shutdown.
+    pub shutdown: ShutdownConfig,
     /// Resources reserved for the kubelet and the container runtime, such as `cpu=100m,memory=200Mi`.
     pub kube_reserved: String,
     /// Resources reserved for other system processes.
@@ -84,6 +87,17 @@ pub struct KubeletConfig {
     pub image_gc_low_percent: u8,
     /// Minimum time since the kubelet first saw an image before it may be garbage collected.
     pub image_gc_age_min: Duration,
+}
+
+/// Settings of graceful node shutdown.
+#[derive(Clone, Debug, Default)]
+pub struct ShutdownConfig {
+    /// Canceled when the host shuts down. The kubelet then terminates its pods and stops.
+    pub requested: CancellationToken,
+    /// The total time for terminating pods.
+    pub grace_period: Duration,
+    /// The part of it that is reserved for critical pods.
+    pub critical_pods_grace_period: Duration,
 }
 
 /// The containerd instance that runs the node's containers.
@@ -174,6 +188,7 @@ impl KubeletConfig {
             eviction_soft: String::new(),
             eviction_soft_grace_period: String::new(),
             eviction_pod_grace_max: Duration::ZERO,
+            shutdown: ShutdownConfig::default(),
             kube_reserved: String::new(),
             system_reserved: String::new(),
             image_gc_high_percent: 85,

@@ -23,7 +23,7 @@ use crate::context::{NodeContext, node_ref};
 use crate::eviction::policy::{ThresholdTimers, Victim};
 use crate::eviction::thresholds::{Pressure, Signal, Threshold};
 use crate::images::gc::ImageGc;
-use crate::pod::identity::runtime_uid;
+use crate::pod::identity::{is_static, mirrored, runtime_uid};
 use crate::stats::Stats;
 
 /// Time for which a pressure condition persists after its threshold was last met, as upstream.
@@ -31,13 +31,33 @@ const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 /// Time to wait for a victim beyond its grace period before choosing the next one, as upstream.
 const VICTIM_WAIT: Duration = Duration::from_secs(30);
 
+/// A phase of a graceful node shutdown.
+#[derive(Clone, Copy)]
+pub(crate) struct ShutdownPhase {
+    pub(crate) includes_critical: bool,
+    /// The limit on the pods' termination grace periods.
+    pub(crate) grace: Duration,
+}
+
+impl ShutdownPhase {
+    /// Returns whether a shutdown terminates a pod at all. A static pod must not fail, since nothing replaces it.
+    pub(crate) fn terminates(pod: &Pod) -> bool {
+        !is_static(pod) && mirrored(pod).is_none()
+    }
+
+    pub(crate) fn includes(self, pod: &Pod) -> bool {
+        ShutdownPhase::terminates(pod) && (self.includes_critical || !policy::is_critical(pod))
+    }
+}
+
 /// Current pressure conditions and pending evictions, shared with the pod workers and the node status loop.
 #[derive(Default)]
 pub(crate) struct EvictionManager {
     pressures: Mutex<BTreeMap<Pressure, Instant>>,
     /// Pods being evicted, by UID, until they are deleted. Bounded by the number of pods on the node.
     victims: Mutex<HashMap<String, Victim>>,
-    /// Notified when a victim is added.
+    shutdown: Mutex<Option<ShutdownPhase>>,
+    /// Notified when a victim is added, or a phase of a shutdown begins.
     pub(crate) changed: Notify,
     /// Notified when a pressure condition appears, so that it is reported before more pods are scheduled
     /// here.
@@ -53,6 +73,17 @@ impl EvictionManager {
             .filter(|(_, seen)| seen.elapsed() < PRESSURE_TRANSITION_PERIOD)
             .map(|(p, _)| *p)
             .collect()
+    }
+
+    /// Returns the current phase, if the node is shutting down.
+    pub(crate) fn shutdown(&self) -> Option<ShutdownPhase> {
+        *self.shutdown.lock()
+    }
+
+    pub(crate) fn begin_shutdown(&self, phase: ShutdownPhase) {
+        *self.shutdown.lock() = Some(phase);
+        self.changed.notify_one();
+        self.pressure_changed.notify_one();
     }
 
     /// Returns the eviction decision for a pod, if there is one.

@@ -16,8 +16,8 @@
 //! # Modules
 //! Each layer depends only on the layers listed after it, and on itself.
 //!
-//! - Entry points: `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics) and `node`
-//!   (node status, lease and routes).
+//! - Entry points: `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
+//!   (node status, lease and routes) and `shutdown`.
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
 //! - Node reobjects: `eviction`, `images`, `volumes`, `stats`, `containerd`, `cgroups` and `admission`.
 //! - Foundations: `resize`, `qos`, `context`, `pod`, `cri`, `mounts`, `tree`, `backoff`, `error` and
@@ -48,6 +48,7 @@ mod qos;
 mod resize;
 mod runtime;
 mod server;
+mod shutdown;
 mod static_pods;
 mod stats;
 mod status;
@@ -80,7 +81,7 @@ use crate::server::state::Server;
 use crate::stats::Stats;
 use crate::volumes::manager::create_pods_dir;
 
-pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig};
+pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig, ShutdownConfig};
 pub use error::KubeletError;
 pub use policy_enforcer::PolicyEnforcer;
 pub use tree::remove_tree;
@@ -176,6 +177,7 @@ async fn serve(
         volumes::local_path::run(node.clone(), node.nodes.clone()).boxed(),
         runtime::log_rotation::run(node.clone()).boxed(),
         writer.run().boxed(),
+        shutdown::run(node.clone(), eviction.clone(), admitted.clone(), pods.clone(), stop.clone()).boxed(),
         eviction::run(
             eviction,
             node.clone(),

@@ -3,3 +3,4 @@
 pub(crate) mod master_discovery;
 pub(crate) mod node_ip;
 pub(crate) mod policy_gate;
+pub(crate) mod shutdown;

@@ -43,8 +43,12 @@ pub(crate) fn object(
         labels.insert(key.to_owned(), value.to_owned());
     }
     let starting = "container runtime status check may not have completed yet".to_owned();
-    let starting =
-        NodeObservation { readiness: Err(starting), images: Vec::new(), pressures: BTreeSet::new() };
+    let starting = NodeObservation {
+        readiness: Err(starting),
+        images: Vec::new(),
+        pressures: BTreeSet::new(),
+        is_shutting_down: false,
+    };
     let mut annotations =
         BTreeMap::from([(LOCAL_PATH_DIR.to_owned(), config.local_path_dir().display().to_string())]);
     annotations.extend(config.link_subnet.map(|subnet| (LINK_ANNOTATION.to_owned(), subnet.to_string())));
@@ -78,6 +82,7 @@ pub(crate) struct NodeObservation {
     pub(crate) images: Vec<cri::Image>,
     /// Active pressure conditions.
     pub(crate) pressures: BTreeSet<Pressure>,
+    pub(crate) is_shutting_down: bool,
 }
 
 /// Builds the current status. Unchanged conditions keep their transition times from `old`.
@@ -193,6 +198,7 @@ fn conditions(seen: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<N
         }
     };
     let failure = match &seen.readiness {
+        _ if seen.is_shutting_down => Some("node is shutting down".to_owned()),
         Err(error) => Some(format!("container runtime is down: {error}")),
         Ok(Readiness { runtime: Some(why), .. }) => Some(format!("container runtime not ready: {why}")),
         Ok(Readiness { network: Some(why), .. }) => {

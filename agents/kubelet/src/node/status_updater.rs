@@ -58,6 +58,7 @@ pub(crate) async fn run(
             readiness: runtime.record(node.cri.ready().await, Instant::now()),
             images: images.clone(),
             pressures: eviction.pressures(),
+            is_shutting_down: eviction.shutdown().is_some(),
         };
         let old =
             written.as_ref().map(|(status, _)| status.clone()).or(known.status.clone()).unwrap_or_default();

@@ -201,9 +201,13 @@ impl SyncLoop {
         }
     }
 
-    /// Wakes the workers of evicted pods.
+    /// Wakes the workers of evicted pods, or all of them during a shutdown.
     fn wake_victims(&self) {
-        let victims = self.workers.iter().filter(|(uid, _)| self.shared.eviction.victim(uid).is_some());
+        let is_shutting_down = self.shared.eviction.shutdown().is_some();
+        let victims = self
+            .workers
+            .iter()
+            .filter(|(uid, _)| is_shutting_down || self.shared.eviction.victim(uid).is_some());
         victims.for_each(|(_, handle)| handle.changed.notify_one());
     }
 

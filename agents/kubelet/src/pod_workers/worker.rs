@@ -307,6 +307,10 @@ impl Worker {
     async fn admit(&mut self, pod: &Arc<Pod>) {
         let evicted = |message| Rejection { reason: "Evicted".to_owned(), message };
         let mut rejected = self.shared.eviction.admission_rejection(pod).map(evicted);
+        if self.shared.eviction.shutdown().is_some() && !is_static(pod) {
+            let message = "Pod was rejected as the node is shutting down.".to_owned();
+            rejected = Some(Rejection { reason: "NodeShutdown".to_owned(), message });
+        }
         if rejected.is_none() {
             rejected = security::rejection(pod, self.node.info.has_apparmor);
         }
@@ -330,15 +334,18 @@ impl Worker {
         }
     }
 
-    /// Fails the pod if the eviction manager has selected it.
+    /// Fails the pod if the eviction manager has selected it, or the node is shutting down.
     fn check_eviction(&mut self, pod: &Pod) {
         if self.sync_state.failed.is_some() || is_terminal(pod) {
             return;
         }
-        if let Some(Victim { message, is_soft, .. }) = self.shared.eviction.victim(uid(pod)) {
+        let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+        let own = Duration::from_secs(own.and_then(|own| u64::try_from(own).ok()).unwrap_or(30));
+        if let Some(phase) = self.shared.eviction.shutdown().filter(|phase| phase.includes(pod)) {
+            let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
+            self.fail("Terminated", message, Some(own.min(phase.grace)), true);
+        } else if let Some(Victim { message, is_soft, .. }) = self.shared.eviction.victim(uid(pod)) {
             self.node.events.warning(PodIdentity::of(pod).reference(None), "Evicted", message.clone());
-            let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-            let own = Duration::from_secs(own.and_then(|own| u64::try_from(own).ok()).unwrap_or(30));
             let allowed = self.node.config.eviction_pod_grace_max.min(own);
             let grace = if is_soft { allowed.max(EVICTION_GRACE) } else { EVICTION_GRACE };
             self.fail("Evicted", message, Some(grace), true);

@@ -33,6 +33,7 @@ use crate::pki::node_cert_rotation::{CertificateRotator, Purpose};
 use crate::worker::master_discovery::{discover_masters, servers};
 use crate::worker::node_ip::detect_node_ip;
 use crate::worker::policy_gate::PolicyGate;
+use crate::worker::shutdown::{self, ShutdownArgs};
 use crate::{files, process, systemd};
 
 /// The time to wait for a master at startup before running static pods without one.
@@ -123,6 +124,8 @@ pub(crate) struct WorkerArgs {
     node: NodeArgs,
     #[command(flatten)]
     switches: SwitchArgs,
+    #[command(flatten)]
+    shutdown: ShutdownArgs,
     /// ID of this machine at an external cloud provider, such as aws:///eu-west-1a/i-0123.
     #[arg(long, value_name = "ID")]
     provider_id: Option<String>,
@@ -177,7 +180,7 @@ pub(crate) fn run(args: &WorkerArgs) -> Result<()> {
 }
 
 async fn serve(args: &WorkerArgs) -> Result<()> {
-    let name = node_name(args)?;
+    let (name, shutdown) = (node_name(args)?, args.shutdown.config()?);
     if saved_name(&args.dir).is_none() {
         check_servers(&args.server)?;
     }
@@ -205,7 +208,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     };
 
     let stop = CancellationToken::new();
-    let mut terminate = signal(SignalKind::terminate())?;
+    let terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let (serving, serving_cert) = watch::channel(certificates.serving.clone());
     client::metrics::extend(store::register_process_metrics);
@@ -217,6 +220,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         // If no link has the address, the kubelet fails to listen on it and reports that.
         false => Links::open(None)?.link_of(ip).await.ok().map(|(_, subnet)| subnet),
     };
+    kubelet_config.shutdown = shutdown.clone();
     let proxy_config = proxy_config(args, &name, ip, &response)?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     if let PodNetwork::Bridge { bridge, .. } = kubelet_config.pod_network.clone() {
@@ -239,7 +243,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     systemd::notify_ready();
     // If any component exits, the whole worker exits: a restart is better than a partly working node.
     let first = tokio::select! {
-        _ = terminate.recv() => None,
+        () = shutdown::terminated(terminate, shutdown) => None,
         _ = interrupt.recv() => None,
         exited = components.join_next() => exited,
         error = client_rotation => Some(Ok(Err(error))),

@@ -1,6 +1,6 @@
 //! NetworkPolicies, LoadBalancer Services and the overlay, with real pods.
 
-mod routed;
+pub(crate) mod routed;
 
 use std::process::Command;
 use std::time::Instant;

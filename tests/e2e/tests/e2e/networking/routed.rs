@@ -17,16 +17,16 @@ const BRIDGE: &str = "xfar";
 const NETWORK: &str = "203.0.113";
 
 /// A worker named `far` that joins an `xebec up` cluster from another subnet. It is torn down on drop.
-pub(super) struct FarWorker<'a> {
+pub(crate) struct FarWorker<'a> {
     cluster: &'a Cluster,
-    pub(super) process: Option<ChildGuard>,
+    pub(crate) process: Option<ChildGuard>,
     host: Host,
     _router: Host,
     _bridge: Bridge,
 }
 
 impl FarWorker<'_> {
-    pub(super) fn new(cluster: &Cluster) -> Result<FarWorker<'_>> {
+    pub(crate) fn new(cluster: &Cluster) -> Result<FarWorker<'_>> {
         let (number, bridge) = (cluster.number()?, Bridge::new(BRIDGE, NETWORK)?);
         let router = Host::on(&format!("xebec{number}"), &format!("10.89.{number}"), 99)?;
         let host = Host::on(BRIDGE, NETWORK, 2)?;
@@ -62,7 +62,7 @@ impl FarWorker<'_> {
     }
 
     /// Starts the worker with further flags and environment, after killing its previous process.
-    pub(super) fn start(&mut self, flags: &[&str], env: &[(&str, &str)]) -> Result<()> {
+    pub(crate) fn start(&mut self, flags: &[&str], env: &[(&str, &str)]) -> Result<()> {
         self.process = None;
         self.process = Some(ChildGuard(self.command()?.args(flags).envs(env.iter().copied()).spawn()?));
         Ok(())
