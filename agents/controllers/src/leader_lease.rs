@@ -28,12 +28,13 @@ const DURATION_SECONDS: i32 = 40;
 pub struct LeaderLeaseController {
     leases: Informer<Lease>,
     member: String,
+    has_scheduler: bool,
 }
 
 impl LeaderLeaseController {
     /// Creates the controller for the master named `member`.
-    pub fn new(informers: &Informers, member: String) -> LeaderLeaseController {
-        LeaderLeaseController { leases: informers.of(), member }
+    pub fn new(informers: &Informers, member: String, has_scheduler: bool) -> LeaderLeaseController {
+        LeaderLeaseController { leases: informers.of(), member, has_scheduler }
     }
 }
 
@@ -49,7 +50,8 @@ impl Controller for LeaderLeaseController {
     fn watch(&self, _: &Queue) {}
 
     fn keys(&self) -> Vec<ObjectKey> {
-        NAMES.iter().map(|name| ObjectKey::new(NAMESPACE, *name)).collect()
+        let names = NAMES.iter().filter(|name| self.has_scheduler || **name != "kube-scheduler");
+        names.map(|name| ObjectKey::new(NAMESPACE, *name)).collect()
     }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {

@@ -73,13 +73,22 @@ pub struct ControllersConfig {
     pub node_monitor_grace: Duration,
     /// The name of this master, used as the holder identity of the leader election Leases.
     pub member: String,
+    /// Whether the masters run the scheduler. Otherwise its Lease is left to a replacement.
+    pub has_scheduler: bool,
 }
 
 /// Creates the controllers and starts their informers. The caller adds those that need other dependencies:
 /// [`certificates`], [`cloud`] and [`kubernetes_service`].
 pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn Controller>> {
-    let ControllersConfig { root_ca_pem, pod_cidr, node_mask, service_cidr, node_monitor_grace, member } =
-        config;
+    let ControllersConfig {
+        root_ca_pem,
+        pod_cidr,
+        node_mask,
+        service_cidr,
+        node_monitor_grace,
+        member,
+        has_scheduler,
+    } = config;
     let monitors = Arc::new(ResourceMonitors::new(informers.clone()));
     vec![
         Arc::new(service_account::ServiceAccountsController::new(informers)),
@@ -115,7 +124,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
             informers,
             monitors.clone(),
         )),
-        Arc::new(leader_lease::LeaderLeaseController::new(informers, member)),
+        Arc::new(leader_lease::LeaderLeaseController::new(informers, member, has_scheduler)),
         Arc::new(garbage_collector::GarbageCollector::new(monitors)),
         Arc::new(pod_gc::PodGcController::new(informers)),
     ]

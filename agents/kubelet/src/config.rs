@@ -50,6 +50,10 @@ pub struct KubeletConfig {
     pub containerd: Containerd,
     /// Pod network provider.
     pub pod_network: PodNetwork,
+    /// Directory of CNI configurations. `None` uses one below `root_dir`.
+    pub cni_conf_dir: Option<PathBuf>,
+    /// Whether the node offers a directory for local-path volumes.
+    pub has_local_path: bool,
     /// The enforcer of NetworkPolicies, for which new sandboxes wait.
     pub policy_enforcer: Option<Arc<dyn PolicyEnforcer>>,
     /// Settings of the HTTPS server for logs, exec and port forwarding.
@@ -176,6 +180,8 @@ impl KubeletConfig {
             root_dir,
             containerd,
             pod_network: PodNetwork::Bridge { bridge: "cni0".to_owned(), mtu: 0 },
+            cni_conf_dir: None,
+            has_local_path: true,
             policy_enforcer: None,
             server,
             pods_max: 110,
@@ -217,7 +223,7 @@ impl KubeletConfig {
     }
 
     pub(crate) fn cni_conf_dir(&self) -> PathBuf {
-        self.root_dir.join("cni/net.d")
+        self.cni_conf_dir.clone().unwrap_or_else(|| self.root_dir.join("cni/net.d"))
     }
 
     pub(crate) fn cni_data_dir(&self) -> PathBuf {

@@ -25,6 +25,19 @@ pub struct ProxyConfig {
     /// Upstream resolvers for names outside the cluster domain. If empty, the node's `/etc/resolv.conf` is
     /// used.
     pub upstream_dns: Vec<SocketAddr>,
+    /// The duties that other programs perform instead.
+    pub replaced: Replaced,
+}
+
+/// The duties of the proxy that another program can take over. By default none is.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Replaced {
+    /// The rules and health checks of Services.
+    pub services: bool,
+    /// Cluster DNS.
+    pub dns: bool,
+    /// Masquerading of pod traffic and host ports, which are a CNI plugin's.
+    pub pod_network: bool,
 }
 
 impl ProxyConfig {

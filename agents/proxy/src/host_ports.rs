@@ -16,7 +16,7 @@ pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
     let is_local = spec.node_name.as_deref() == Some(context.config.node_name.as_str());
     let ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
     let Some(address) = status.pod_ip.as_deref().and_then(|text| text.parse().ok()) else { return fragment };
-    if !is_local || ended || spec.host_network == Some(true) {
+    if context.config.replaced.pod_network || !is_local || ended || spec.host_network == Some(true) {
         return fragment;
     }
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);

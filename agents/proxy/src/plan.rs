@@ -92,14 +92,12 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
     fragment.hooked("nat-prerouting", Hook::NatPrerouting, dispatch());
     fragment.hooked("nat-output", Hook::NatOutput, dispatch());
 
-    let mut leaving = vec![
-        Rule { matches: vec![Match::Marked], action: Action::Masquerade },
+    let mut leaving = vec![Rule { matches: vec![Match::Marked], action: Action::Masquerade }];
+    if !config.replaced.pod_network {
         // External hosts have no route to pod IPs.
-        Rule {
-            matches: vec![Match::Source(config.pod_cidr), Match::DestinationNot(config.pod_cidr)],
-            action: Action::Masquerade,
-        },
-    ];
+        let matches = vec![Match::Source(config.pod_cidr), Match::DestinationNot(config.pod_cidr)];
+        leaving.push(Rule { matches, action: Action::Masquerade });
+    }
     if let Some(own) = context.bridged_pods {
         leaving.push(Rule {
             matches: vec![Match::Dnatted, Match::Source(own), Match::Destination(own)],
@@ -116,18 +114,32 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
         Rule { matches: vec![to_overlay, Match::New, Match::Source(config.pod_cidr)], action: Action::Drop };
     let mut forged_remote = forged_local.clone();
     forged_remote.matches.push(Match::DestinationNot(config.pod_cidr));
-    let passing = vec![
+    let mut passing = vec![
         reject_rule.clone(),
         Rule { matches: vec![Match::New], action: Action::Dispatch(Map::ClusterIps) },
-        Rule { matches: vec![Match::New, Match::Destination(config.service_cidr)], action: Action::Drop },
     ];
-    fragment.hooked("filter-input", Hook::FilterInput, vec![reject_rule, forged_local]);
-    fragment.hooked("filter-forward", Hook::FilterForward, [passing.clone(), vec![forged_remote]].concat());
+    if !config.replaced.services {
+        passing.push(Rule {
+            matches: vec![Match::New, Match::Destination(config.service_cidr)],
+            action: Action::Drop,
+        });
+    }
+    let (mut input, mut forward) = (vec![reject_rule], passing.clone());
+    // Another pod network may have the same port, and tunnels of its own.
+    if !config.replaced.pod_network {
+        input.push(forged_local);
+        forward.push(forged_remote);
+    }
+    fragment.hooked("filter-input", Hook::FilterInput, input);
+    fragment.hooked("filter-forward", Hook::FilterForward, forward);
     fragment.hooked("filter-output", Hook::FilterOutput, passing);
 
     fragment.chain(&MARK_CHAIN.into(), vec![Rule { matches: Vec::new(), action: Action::Mark }]);
     fragment.chain(&REJECT_CHAIN.into(), vec![Rule { matches: Vec::new(), action: Action::Reject }]);
 
+    if config.replaced.dns {
+        return fragment;
+    }
     let dns: ChainName = "dns".into();
     fragment.chain(&dns, vec![Rule { matches: Vec::new(), action: Action::Dnat(config.dns_listen, 53) }]);
     for protocol in [Protocol::Tcp, Protocol::Udp] {

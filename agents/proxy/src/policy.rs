@@ -85,19 +85,24 @@ pub async fn run(
     Ok(())
 }
 
+/// Removes the rules from the current network namespace. Idempotent.
+pub fn teardown() -> Result<(), ProxyError> {
+    Ok(Tables::open()?.delete()?)
+}
+
 /// The IPv4 table with the policies, and the IPv6 table that keeps pods from bypassing it.
-pub(crate) struct Tables {
+struct Tables {
     ipv4: Table,
     ipv6: Table,
 }
 
 impl Tables {
-    pub(crate) fn open() -> Result<Tables, NftError> {
+    fn open() -> Result<Tables, NftError> {
         let [ipv4, ipv6] = Table::policy()?;
         Ok(Tables { ipv4, ipv6 })
     }
 
-    pub(crate) fn delete(&self) -> Result<(), NftError> {
+    fn delete(&self) -> Result<(), NftError> {
         if self.ipv6.is_present()? {
             self.ipv6.delete()?;
         }

@@ -36,7 +36,8 @@ struct Endpoint {
 pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], context: &NodeContext) -> Fragment {
     let mut fragment = Fragment::default();
     let Some(spec) = &service.spec else { return fragment };
-    let elsewhere = service.metadata.labels.as_ref().is_some_and(|l| l.contains_key(OTHER_PROXY_LABEL));
+    let elsewhere = context.config.replaced.services
+        || service.metadata.labels.as_ref().is_some_and(|l| l.contains_key(OTHER_PROXY_LABEL));
     let Some(cluster_ip) = cluster_ip(spec).filter(|_| !elsewhere) else { return fragment };
     fragment.elements.push((Element::ClusterIp(cluster_ip), Verdict::Goto(REJECT_CHAIN.into())));
     for port in spec.ports.iter().flatten() {

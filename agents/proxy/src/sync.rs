@@ -10,6 +10,7 @@ use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use client::load_balancer::is_eligible;
 use client::{Informer, Informers, ObjectKey, Recorder, event_queue};
+use futures::future::OptionFuture;
 use hickory_proto::rr::Name;
 use network::{Links, Subnet};
 use parking_lot::Mutex;
@@ -22,6 +23,7 @@ use crate::config::ProxyConfig;
 use crate::conntrack;
 use crate::dns::{Dns, Forwarder, Listeners, Zone, service_records, upstreams};
 use crate::error::ProxyError;
+use crate::fragment::single;
 use crate::host_ports::plan_pod;
 use crate::load_balancer::{Balanced, BalancedService, health, speaker};
 use crate::metrics;
@@ -75,13 +77,12 @@ pub async fn run(
     });
     let domain = domain.map_err(|_| ProxyError::Domain(config.cluster_domain.clone()))?;
     let table = Table::open()?;
-    let links = Links::open(None)?;
-    links.up("lo").await?;
-    let listen = Subnet::new(config.dns_listen, 32).expect("invariant: 32 is a valid prefix length");
-    links.add_address("lo", listen).await?;
-    let listeners = Listeners::bind(config.dns_listen)
-        .await
-        .map_err(|source| ProxyError::Dns { address: config.dns_listen, source })?;
+    let listeners = if config.replaced.dns {
+        crate::dns::remove_from_loopback(config.dns_listen).await?;
+        None
+    } else {
+        Some(listen(config.dns_listen).await?)
+    };
 
     let own = [config.dns_listen, config.cluster_dns];
     let forwarder = Forwarder::new(upstreams(&config.upstream_dns, &own));
@@ -92,17 +93,28 @@ pub async fn run(
         event_queue::channel(Recorder::new(informers.client(), "speaker", &config.node_name));
     let syncing = stop.run_until_cancelled(Box::pin(async {
         let announcing = speaker::run(&config, balanced.clone(), events);
-        tokio::join!(syncer.run(), announcing, health::run(config.node_ip, balanced), writer.run())
+        let checking =
+            OptionFuture::from((!config.replaced.services).then(|| health::run(config.node_ip, balanced)));
+        tokio::join!(syncer.run(), announcing, checking, writer.run())
     }));
-    tokio::join!(dns.clone().serve(listeners, stop.clone()), syncing);
+    let serving = OptionFuture::from(listeners.map(|listeners| dns.clone().serve(listeners, stop.clone())));
+    tokio::join!(serving, syncing);
     Ok(())
+}
+
+/// Assigns the DNS server's address to the loopback interface and listens on it.
+async fn listen(address: Ipv4Addr) -> Result<Listeners, ProxyError> {
+    let links = Links::open(None)?;
+    links.up("lo").await?;
+    links.add_address("lo", single(address)).await?;
+    Listeners::bind(address).await.map_err(|source| ProxyError::Dns { address, source })
 }
 
 /// Removes the proxy's nftables tables and the `dns_listen` address from the current network namespace.
 /// Idempotent.
 pub async fn teardown(dns_listen: Ipv4Addr) -> Result<(), ProxyError> {
     Table::open()?.delete()?;
-    crate::policy::Tables::open()?.delete()?;
+    crate::policy::teardown()?;
     crate::dns::remove_from_loopback(dns_listen).await
 }
 
@@ -291,7 +303,11 @@ impl Syncer {
     }
 
     async fn node_context(&self) -> NodeContext {
-        let bridged_pods = if self.has_br_netfilter { None } else { Some(self.own_pod_cidr().await) };
+        let bridged_pods = if self.has_br_netfilter || self.config.replaced.pod_network {
+            None
+        } else {
+            Some(self.own_pod_cidr().await)
+        };
         // `plan` refreshes the zone, since it can change.
         NodeContext { config: self.config.clone(), bridged_pods, zone: None }
     }

@@ -24,6 +24,7 @@ fn context() -> NodeContext {
             cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
             dns_listen: Ipv4Addr::new(169, 254, 20, 10),
             upstream_dns: Vec::new(),
+            replaced: Default::default(),
         },
         bridged_pods: None,
         zone: Some("z1".to_owned()),

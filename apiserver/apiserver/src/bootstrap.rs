@@ -48,7 +48,13 @@ pub(crate) async fn run(server: Arc<ServerState>, stop: CancellationToken) {
 }
 
 async fn create_objects(server: &ServerState) -> Result<(), ApiError> {
-    registry::bootstrap(&server.registry, server.service_port, admission::system_priority_classes()).await?;
+    registry::bootstrap(
+        &server.registry,
+        server.service_port,
+        server.has_local_path,
+        admission::system_priority_classes(),
+    )
+    .await?;
     server.aggregator.bootstrap().await
 }
 

@@ -70,6 +70,8 @@ pub struct ApiServerConfig {
     pub admission: Admission,
     /// Service CIDR and NodePort range.
     pub service_ranges: ServiceRanges,
+    /// Whether a new cluster gets the `local-path` StorageClass.
+    pub has_local_path: bool,
     /// Additional non-resource endpoints.
     pub extensions: Vec<Extension>,
     /// Kubelet client. If `None`, logs, exec and similar requests fail with 503.
@@ -163,6 +165,7 @@ impl ApiServer {
             encodings: Arc::default(),
             kubelet_dials: KeyedSemaphore::new(crate::node_proxy::DIALS_MAX),
             quota_locks: KeyedSemaphore::new(1),
+            has_local_path: config.has_local_path,
             service_port: addresses.first().map_or(DEFAULT_PORT, SocketAddr::port),
             store: config.store,
             registry,

@@ -63,6 +63,8 @@ pub(crate) struct ServerState {
     pub(crate) encodings: Arc<EncodingCaches>,
     /// Target port of the `kubernetes` Service.
     pub(crate) service_port: u16,
+    /// Whether a new cluster gets the `local-path` StorageClass.
+    pub(crate) has_local_path: bool,
 }
 
 impl ServerState {

@@ -29,11 +29,16 @@ const CONCURRENCY: usize = 64;
 
 /// Creates the missing bootstrap objects and any additional `objects`. `port` is the port the API server
 /// listens on.
-pub async fn bootstrap(registry: &Registry, port: u16, mut objects: Vec<Value>) -> Result<(), ApiError> {
+pub async fn bootstrap(
+    registry: &Registry,
+    port: u16,
+    has_local_path: bool,
+    mut objects: Vec<Value>,
+) -> Result<(), ApiError> {
     registry.barrier(ReadAt::Newest).await?;
     // `kube-system` is created after the StorageClass, so its presence means that the class was already
     // created once.
-    if !has_namespace(registry, "kube-system")? {
+    if has_local_path && !has_namespace(registry, "kube-system")? {
         create_missing(registry, vec![storage_class()]).await?;
     }
     create_missing(registry, namespaces()).await?;

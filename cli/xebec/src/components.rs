@@ -11,6 +11,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Component {
+    /// The pod network: the bridge, routes, overlay, masquerading and NetworkPolicies.
+    Cni,
+    /// Enforcement of NetworkPolicies.
+    NetworkPolicy,
+    /// The rules for Services.
+    #[value(alias = "kube-proxy")]
+    Proxy,
+    /// Cluster DNS.
+    #[value(alias = "coredns")]
+    Dns,
+    /// The default scheduler.
+    Scheduler,
+    /// The default StorageClass and its provisioner.
+    #[value(alias = "local-storage")]
+    LocalPath,
     /// Addresses for LoadBalancer Services.
     #[value(alias = "servicelb")]
     LoadBalancer,

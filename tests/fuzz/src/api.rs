@@ -143,6 +143,7 @@ fn config(store: &Store) -> Result<ApiServerConfig> {
     let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let token_key = KeyPair::generate()?.serialize_pem();
     Ok(ApiServerConfig {
+        has_local_path: true,
         listeners: Vec::new(),
         tls: TlsConfig {
             certificates: vec![cert.der().clone()],

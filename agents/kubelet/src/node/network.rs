@@ -34,7 +34,13 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 /// Reconciles the pod network. Returns immediately if the network is managed externally.
 pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
-    let PodNetwork::Bridge { bridge, mtu } = node.config.pod_network.clone() else { return };
+    let PodNetwork::Bridge { bridge, mtu } = node.config.pod_network.clone() else {
+        // An earlier run may have had the built-in network.
+        if let Err(error) = cni::remove(&node.config.cni_conf_dir()) {
+            tracing::warn!(%error, "failed to remove the built-in CNI configuration");
+        }
+        return;
+    };
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
     nodes.on_change(move |change| {

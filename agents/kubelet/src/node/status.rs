@@ -49,8 +49,10 @@ pub(crate) fn object(
         pressures: BTreeSet::new(),
         is_shutting_down: false,
     };
-    let mut annotations =
-        BTreeMap::from([(LOCAL_PATH_DIR.to_owned(), config.local_path_dir().display().to_string())]);
+    let mut annotations = BTreeMap::new();
+    if config.has_local_path {
+        annotations.insert(LOCAL_PATH_DIR.to_owned(), config.local_path_dir().display().to_string());
+    }
     annotations.extend(config.link_subnet.map(|subnet| (LINK_ANNOTATION.to_owned(), subnet.to_string())));
     let mut taints = config.node_taints.clone();
     if config.has_external_cloud_provider {

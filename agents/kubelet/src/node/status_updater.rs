@@ -127,7 +127,11 @@ async fn register(
     match api.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(response)) if response.code == 409 => {
             let meta = &object.metadata;
-            let own: Value = json!({"metadata": {"labels": meta.labels, "annotations": meta.annotations}});
+            let mut own: Value =
+                json!({"metadata": {"labels": meta.labels, "annotations": meta.annotations}});
+            if !node.config.has_local_path {
+                own["metadata"]["annotations"][client::volume_claims::LOCAL_PATH_DIR] = Value::Null;
+            }
             let found =
                 api.patch(&node.config.node_name, &PatchParams::default(), &Patch::Merge(&own)).await?;
             let taints = found.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();

@@ -96,6 +96,7 @@ impl Api {
         let token_key = KeyPair::generate().expect("a key").serialize_pem();
         let catalog = SharedCatalog::default();
         let mut config = ApiServerConfig {
+            has_local_path: true,
             listeners: vec!["127.0.0.1:0".parse().expect("an address")],
             tls: TlsConfig {
                 certificates: vec![cert.der().clone()],

@@ -17,7 +17,7 @@ use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use network::{Links, Namespace, Subnet};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Uid;
-use proxy::{ProxyConfig, policy};
+use proxy::{ProxyConfig, Replaced, policy};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::bootstrap::join_client::check_servers;
 use crate::bootstrap::worker_join::{JoinResponse, load_or_join, load_saved, run_dir, saved_name};
-use crate::components::CloudProvider;
+use crate::components::{CloudProvider, Component};
 use crate::flags::components::SwitchArgs;
 use crate::flags::duration::duration;
 use crate::flags::node::NodeArgs;
@@ -75,6 +75,12 @@ pub(crate) struct WorkerArgs {
     /// MTU of pods [default: that of the node's link, less 50 while the overlay is in use].
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65485))]
     pod_mtu: Option<u32>,
+    /// Directory of CNI configurations [default: a private one; /etc/cni/net.d with --disable cni].
+    #[arg(long, value_name = "DIR")]
+    cni_conf_dir: Option<PathBuf>,
+    /// Directory of CNI plugins [default: /usr/lib/cni; /opt/cni/bin with --disable cni].
+    #[arg(long, value_name = "DIR")]
+    cni_bin_dir: Option<PathBuf>,
     /// Network namespace to run in.
     #[arg(long)]
     netns: Option<String>,
@@ -223,11 +229,14 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     kubelet_config.shutdown = shutdown.clone();
     let proxy_config = proxy_config(args, &name, ip, &response)?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
-    if let PodNetwork::Bridge { bridge, .. } = kubelet_config.pod_network.clone() {
+    let has_policies = args.switches.apply(response.components.clone()).has(Component::NetworkPolicy);
+    if let (PodNetwork::Bridge { bridge, .. }, true) = (kubelet_config.pod_network.clone(), has_policies) {
         let gate = policy::Gate::new(&informers);
         kubelet_config.policy_enforcer = Some(Arc::new(PolicyGate(gate.clone())));
         let enforcer = policy::run(proxy_config.clone(), bridge, informers.clone(), gate, stop.clone());
         components.spawn(async move { enforcer.await.context("NetworkPolicy enforcer failed") });
+    } else {
+        policy::teardown()?;
     }
     let kubelet = kubelet::run(kubelet_config, informers.clone(), stop.clone());
     let proxy = proxy::run(proxy_config, informers.clone(), stop.clone());
@@ -284,11 +293,18 @@ fn kubelet_config(
     response: &JoinResponse,
     certificate_pem: watch::Receiver<String>,
 ) -> Result<KubeletConfig> {
+    let components = args.switches.apply(response.components.clone());
+    // Network plugins install themselves into the conventional directories.
+    let cni_dir = |flag: &Option<PathBuf>, conventional: &str| {
+        let dir = flag.clone().or_else(|| (!components.has(Component::Cni)).then(|| conventional.into()));
+        dir.map(std::path::absolute).transpose()
+    };
     let containerd = match &args.containerd {
         Some(socket) => Containerd::Endpoint(socket.clone()),
         None => {
             let mut managed = ManagedContainerd::debian(run_dir(&args.cluster_id).join(name));
             managed.plain_http_registries.clone_from(&args.plain_http_registry);
+            managed.cni_bin_dir = cni_dir(&args.cni_bin_dir, "/opt/cni/bin")?.unwrap_or(managed.cni_bin_dir);
             Containerd::Managed(managed)
         }
     };
@@ -301,7 +317,11 @@ fn kubelet_config(
     config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
     config.pod_logs_dir = logs;
     (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());
-    let components = args.switches.apply(response.components.clone());
+    if !components.has(Component::Cni) {
+        config.pod_network = PodNetwork::External;
+    }
+    config.cni_conf_dir = cni_dir(&args.cni_conf_dir, "/etc/cni/net.d")?;
+    config.has_local_path = components.has(Component::LocalPath);
     config.has_external_cloud_provider = components.cloud_provider == CloudProvider::External;
     config.provider_id.clone_from(&args.provider_id);
     if let PodNetwork::Bridge { mtu, .. } = &mut config.pod_network {
@@ -330,7 +350,13 @@ fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResp
         .map(files::read_to_string)
         .transpose()
         .context("invalid --resolv-conf")?;
+    let components = args.switches.apply(response.components.clone());
     Ok(ProxyConfig {
+        replaced: Replaced {
+            services: !components.has(Component::Proxy),
+            dns: !components.has(Component::Dns),
+            pod_network: !components.has(Component::Cni),
+        },
         node_name: name.to_owned(),
         node_ip: ip,
         pod_cidr: response.pod_cidr.parse()?,

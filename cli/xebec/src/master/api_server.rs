@@ -16,6 +16,7 @@ use crate::bootstrap::join_client::JOIN_PATH;
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
 use crate::bootstrap::master_join::MASTER_TOKENS_PATH;
 use crate::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
+use crate::components::Component;
 use crate::files;
 use crate::flags::identity::Identity;
 use crate::master::backups::Backups;
@@ -70,6 +71,7 @@ pub(crate) async fn start_api_server(
         authorizer_chain: identity.authorizer_chain.clone(),
         admission: admission::Admission::new().with_pod_security(identity.pod_security.clone()),
         service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
+        has_local_path: config.components.has(Component::LocalPath),
         extensions: vec![
             Extension {
                 path: REMOVE_MEMBER_PATH,

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Worker};
 use crate::bootstrap::local_provisioning::{prepare, urls};
 use crate::clients::admin::Admin;
+use crate::components::Component;
 use crate::files;
 use crate::output::progress::Progress;
 use crate::pki::cluster_cas::{ADMIN_RENEWAL_INTERVAL, renew_admin};
@@ -185,6 +186,11 @@ async fn start(
         fs::create_dir_all(cluster_dir.worker(&worker.name))?;
         supervisor.supervise(worker_process(cluster_dir, cluster, worker));
     }
+    let components = cluster.components();
+    if !components.has(Component::Cni) {
+        progress.report("the nodes become Ready once a network plugin is installed");
+        return Ok(());
+    }
     let mut waiting: Vec<&Worker> = cluster.workers.iter().collect();
     while let Some(&worker) = waiting.first() {
         ensure!(
@@ -201,8 +207,10 @@ async fn start(
             tokio::time::sleep(READY_POLL).await;
         }
     }
-    wait_for_dns(cluster, deadline).await?;
-    progress.report("cluster DNS is ready");
+    if components.has(Component::Dns) {
+        wait_for_dns(cluster, deadline).await?;
+        progress.report("cluster DNS is ready");
+    }
     Ok(())
 }
 

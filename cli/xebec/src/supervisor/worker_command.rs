@@ -22,6 +22,9 @@ pub(crate) fn process_args(cluster_dir: &ClusterDir, cluster: &Cluster, worker: 
         ("--plain-http-registry", host_network::registry_address(cluster)),
         ("--cluster-id", cluster.id.clone()),
         ("--static-pods", cluster_dir.worker(&worker.name).join("static-pods").display().to_string()),
+        // The workers share a host, so even a third-party plugin must not use the conventional directories.
+        ("--cni-conf-dir", cluster_dir.worker(&worker.name).join("cni/net.d").display().to_string()),
+        ("--cni-bin-dir", "/usr/lib/cni".to_owned()),
         ("--eviction-hard", UP_EVICTION.to_owned()),
         ("--image-gc-high-threshold", "100".to_owned()),
     ] {

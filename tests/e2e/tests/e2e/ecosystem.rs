@@ -25,6 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "ecosystem::operator", run: operator },
     Scenario { name: "ecosystem::many_crds", run: many_crds },
     Scenario { name: "ecosystem::cloud_provider", run: cloud_provider },
+    Scenario { name: "ecosystem::replacements", run: replacements },
 ];
 
 /// Installs the programs and returns their directory.
@@ -160,6 +161,68 @@ fn cloud_provider() -> Result<()> {
     deleted?;
     let hostname = get(&kubectl, &["node", "worker-1"], ".status.addresses[?(@.type=='Hostname')].address")?;
     ensure!(hostname == "worker-1.example", "{hostname}");
+    Ok(())
+}
+
+/// Upstream's scheduler and proxy, CoreDNS, and a network plugin that a DaemonSet installs replace the built-in ones.
+fn replacements() -> Result<()> {
+    let dir = target_dir()?.join("replacements");
+    let script =
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/replacements")).arg(&dir).output()?;
+    Output::from(script).ok().context("failed to install the programs")?;
+    let cluster =
+        Cluster::up(&["--masters=1", "--workers=1", "--disable=cni,proxy,dns,scheduler,local-path"])?;
+    let (image, system) = (cluster.registry()?, cluster.kubectl()?.within("kube-system"));
+    let kubectl = create_namespace(&cluster.kubectl()?, "replaced")?;
+    ensure!(kubectl.ok(&["get", "storageclasses", "-o", "name"])?.is_empty());
+    kubectl.apply(&[server("web", &image, 1), server("backend", &image, 1)].concat())?;
+    kubectl.ok(&["expose", "deployment", "backend", "--port=80", "--target-port=8080"])?;
+    wait_for_value(&kubectl, &["nodes"], ".items[*].spec.taints[*].key", "node.kubernetes.io/not-ready")?;
+    let cidr = eventually("the node has a pod CIDR", TIMEOUT, || {
+        Some(get(&kubectl, &["node", "worker-1"], ".spec.podCIDR")?)
+            .filter(|cidr| !cidr.is_empty())
+            .context("none")
+    })?;
+
+    // The programs need the host's dynamic loader, and kube-proxy its `nft`.
+    let bin = dir.join("bin").display().to_string();
+    let paths = [
+        ("opt", "/opt", &*bin),
+        ("lib", "/lib", "/usr/lib"),
+        ("lib64", "/lib64", "/usr/lib64"),
+        ("sbin", "/usr/sbin", "/usr/sbin"),
+    ];
+    let mounts =
+        paths.iter().map(|(name, path, _)| json!({"name": name, "mountPath": path, "readOnly": true}));
+    let mounts: Value = mounts.chain([json!({"name": "config", "mountPath": "/config"})]).collect();
+    let volumes = paths.iter().map(|(name, _, path)| json!({"name": name, "hostPath": {"path": path}}));
+    let volumes: Value =
+        volumes.chain([json!({"name": "config", "configMap": {"name": "coredns"}})]).collect();
+    let (mounts, volumes, worker) =
+        (mounts.to_string(), volumes.to_string(), cluster.worker_dir("worker-1").display().to_string());
+    let master = format!("10.89.{}.1", cluster.number()?);
+    let variables = [
+        ("IMAGE", &*image),
+        ("MASTER", &master),
+        ("MOUNTS", &mounts),
+        ("VOLUMES", &volumes),
+        ("WORKER", &worker),
+        ("CIDR", &cidr),
+    ];
+    let replacements = manifests("replacements.yaml", &variables)?;
+    eventually("the replacements are accepted", TIMEOUT, || system.apply(&replacements))?;
+    system.ok(&["set", "selector", "service", "kube-dns", "k8s-app=kube-dns"])?;
+    let served = eventually("the application is reachable by its name", TIMEOUT, || {
+        kubectl.ok(&["exec", "deployment/web", "--", "timeout", "5", "wget", "-qO-", "http://backend"])
+    });
+    served.with_context(|| {
+        ["pod/kube-scheduler", "ds/kube-proxy", "pod/coredns"].map(|pod| logs(&system, pod)).join("\n")
+    })?;
+    let rules = Command::new("ip")
+        .args(["netns", "exec", &cluster.netns("worker-1")?, "nft", "list", "table", "ip", "xebec"])
+        .output()?;
+    let rules = Output::from(rules).ok()?;
+    ensure!(!rules.contains("dnat to"), "{rules}");
     Ok(())
 }
 

@@ -106,12 +106,15 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
         let master = master.clone();
         Arc::new(move |held: HeldLease| api_client(&master, component, Some(held.term)))
     };
-    tasks.spawn(scheduler::run(scheduler::SchedulerConfig {
-        informers: informers.clone(),
-        client: fenced(protocol::SCHEDULER),
-        lease: lease.clone(),
-    }));
     let config = &settings.master;
+    let has_scheduler = config.components.has(Component::Scheduler);
+    if has_scheduler {
+        tasks.spawn(scheduler::run(scheduler::SchedulerConfig {
+            informers: informers.clone(),
+            client: fenced(protocol::SCHEDULER),
+            lease: lease.clone(),
+        }));
+    }
     let controllers_config = ControllersConfig {
         root_ca_pem: files::read_to_string(&config.pki.join("ca.crt"))?,
         pod_cidr: config.networking.pod_cidr.clone(),
@@ -119,6 +122,7 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
         service_cidr: config.networking.service_cidr.clone(),
         node_monitor_grace: settings.node_monitor_grace,
         member: config.member.name.clone(),
+        has_scheduler,
     };
     let mut all = controllers::all(&informers, controllers_config);
     let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
