@@ -45,7 +45,7 @@ pub(crate) struct Declarations {
 pub(crate) struct Checker<'d> {
     declarations: &'d Declarations,
     locals: Vec<(String, Type)>,
-    patterns: Meter,
+    pub(crate) patterns: Meter,
     /// Whether list and map literals may mix types, as in the argument of `format`.
     mixed_literals: bool,
     pub(crate) referenced: BTreeMap<String, Decl>,
@@ -53,11 +53,11 @@ pub(crate) struct Checker<'d> {
 }
 
 impl<'d> Checker<'d> {
-    pub(crate) fn new(declarations: &'d Declarations, source_len: usize) -> Self {
+    pub(crate) fn new(declarations: &'d Declarations, source_len: usize, pattern_cost_max: u64) -> Self {
         Self {
             declarations,
             locals: Vec::new(),
-            patterns: Meter::new(PATTERN_COST.0 + PATTERN_COST.1 * source_len as u64),
+            patterns: Meter::new(pattern_cost_max.min(PATTERN_COST.0 + PATTERN_COST.1 * source_len as u64)),
             mixed_literals: false,
             referenced: BTreeMap::new(),
             issues: Vec::new(),

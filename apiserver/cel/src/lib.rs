@@ -43,9 +43,10 @@ mod value;
 pub use bindings::Bindings;
 pub use decl::{Decl, escape};
 pub use library::authz::{AccessCheck, Authorizer, Decision, Principal};
-pub use meter::EvalError;
+pub use library::regex::Pattern;
+pub use meter::{Budget, EvalError};
 pub use parser::is_identifier;
-pub use program::{Budget, CompileError, Env, Output, Program};
+pub use program::{CompileError, Env, Output, Program};
 pub use types::{Fields, Type};
 
 /// The most that one evaluation of one expression may cost.

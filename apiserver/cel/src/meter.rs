@@ -60,3 +60,34 @@ impl Meter {
         if self.spent() > self.limit { Err(EvalError::CostLimit) } else { Ok(()) }
     }
 }
+
+/// The cost that a series of evaluations may still incur. Each is also limited to
+/// [`PER_CALL_LIMIT`](crate::PER_CALL_LIMIT).
+#[derive(Debug)]
+pub struct Budget(u64);
+
+impl Budget {
+    /// Creates a budget.
+    pub fn new(total: u64) -> Self {
+        Self(total)
+    }
+
+    /// Returns what is left.
+    pub fn remaining(&self) -> u64 {
+        self.0
+    }
+
+    /// Deducts the cost of work that is done outside an expression.
+    pub fn charge(&mut self, cost: u64) -> Result<(), EvalError> {
+        let left = self.0.checked_sub(cost);
+        self.0 = left.unwrap_or(0);
+        left.map(drop).ok_or(EvalError::BudgetExhausted)
+    }
+
+    /// Runs `work` with a meter, and deducts what it has spent.
+    pub(crate) fn metered<T>(&mut self, work: impl FnOnce(&mut Meter) -> Outcome<T>) -> Outcome<T> {
+        let mut meter = Meter::new(self.0);
+        let result = work(&mut meter);
+        self.charge(meter.spent()).and(result)
+    }
+}

@@ -8,7 +8,7 @@ use crate::ast::Issue;
 use crate::bindings::{Bindings, Checked};
 use crate::checker::{Checker, Declarations};
 use crate::decl::Decl;
-use crate::meter::EvalError;
+use crate::meter::{Budget, EvalError};
 use crate::types::Type;
 use crate::{estimate, interpreter, parser};
 
@@ -64,9 +64,17 @@ impl Env {
 
     /// Parses and checks an expression.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
+        self.compile_within(source, &mut Budget::new(u64::MAX))
+    }
+
+    /// Like [`Env::compile`], for one of many expressions. The regular expressions that their programs retain are
+    /// charged to `patterns`. Once that has run out, they are compiled at each use.
+    pub fn compile_within(&self, source: &str, patterns: &mut Budget) -> Result<Program, CompileError> {
         let mut expr = parser::parse(source).map_err(|issue| CompileError::new(source, vec![issue]))?;
-        let mut checker = Checker::new(&self.0, source.len());
+        let mut checker = Checker::new(&self.0, source.len(), patterns.remaining());
         checker.check(&mut expr);
+        // Running out is not an error of the expression.
+        let _ = patterns.charge(checker.patterns.spent().min(checker.patterns.limit));
         if !checker.issues.is_empty() {
             return Err(CompileError::new(source, checker.issues));
         }
@@ -120,13 +128,8 @@ impl Program {
 
     /// Evaluates the expression and deducts its cost from `budget`.
     pub fn eval(&self, bindings: &Bindings<'_>, budget: &mut Budget) -> Result<Output, EvalError> {
-        let (result, spent) = interpreter::run(&self.0, bindings, budget.0);
-        let exhausted = spent > budget.0;
-        budget.0 = budget.0.saturating_sub(spent);
-        match result {
-            _ if exhausted => Err(EvalError::BudgetExhausted),
-            result => result.map(Output),
-        }
+        let (result, spent) = interpreter::run(&self.0, bindings, budget.remaining());
+        budget.charge(spent).and(result).map(Output)
     }
 }
 
@@ -136,23 +139,6 @@ impl<'a> Bindings<'a> {
     pub fn composited(mut self, name: &'a str, program: &'a Program) -> Self {
         self.composited.insert(name, &program.0);
         self
-    }
-}
-
-/// The cost that a series of evaluations may still incur. Each is also limited to
-/// [`PER_CALL_LIMIT`](crate::PER_CALL_LIMIT).
-#[derive(Debug)]
-pub struct Budget(u64);
-
-impl Budget {
-    /// Creates a budget.
-    pub fn new(total: u64) -> Self {
-        Self(total)
-    }
-
-    /// Returns what is left.
-    pub fn remaining(&self) -> u64 {
-        self.0
     }
 }
 

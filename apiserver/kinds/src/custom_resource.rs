@@ -5,6 +5,7 @@
 //! documents. It is decoded, and its patterns and CEL rules are compiled, on first use.
 //! No code here assumes that the schema is valid, because earlier releases stored CRDs without checking it.
 
+pub(crate) mod approval;
 pub(crate) mod coercion;
 mod formats;
 mod merge_schema;
@@ -17,12 +18,14 @@ use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
+use apimachinery::field_error::LazyPath;
 use apimachinery::json_path::JsonPath;
 use apimachinery::schema::{DecodeIssue, Schema};
-use apimachinery::{FieldError, FieldErrors, GroupResource, GroupVersionKind, Path, object, time};
+use apimachinery::{FieldError, FieldErrors, GroupResource, GroupVersionKind, Path, object, time, weight};
+use cel::Budget;
 use serde_json::{Value, json};
 
-use self::pattern::Patterns;
+use self::approval::Approval;
 use self::rules::Rules;
 use self::structural::Structural;
 use self::validation::Validator;
@@ -38,6 +41,13 @@ use crate::table::{Column, Row};
 
 /// The finalizer that keeps a CRD until its objects have been deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+/// The weight that defaults may add to an object that is read: a fixed part, and a multiple of its own weight.
+const READ_DEFAULTS_WEIGHT: (usize, usize) = (512 * 1024, 8);
+/// Maximum total length of the strings in a table row. Every column may select the same large value.
+const ROW_BYTES_MAX: usize = 64 * 1024;
+/// The length from which checking an `enum` or `required` list for each value is expensive.
+const LONG_LIST: usize = 64;
 
 /// Returns the resource of CRDs.
 pub fn definitions_resource() -> GroupResource {
@@ -65,6 +75,13 @@ pub fn set_condition(crd: &mut Value, name: &str, [status, reason, message]: [&s
         None => conditions.push(new),
     }
     crd["status"]["conditions"] = Value::Array(conditions);
+}
+
+/// Sets the condition `KubernetesAPIApprovalPolicyConformant`, if the CRD's group is protected (KEP-2337).
+pub fn set_approval_condition(crd: &mut Value, now: &str) {
+    if let Some((status, reason, message)) = Approval::of(crd).map(Approval::condition) {
+        set_condition(crd, "KubernetesAPIApprovalPolicyConformant", [status, reason, &message], now);
+    }
 }
 
 /// What all versions of a custom resource share.
@@ -102,8 +119,11 @@ impl Definition {
 
     /// Prunes and defaults an object by the schema of its version.
     pub(crate) fn coerce(&self, object: &mut Value) {
+        // Lists decode many objects at a time and are charged by stored size, so defaults that were added to the
+        // schema later must not expand an object without limit. A write applies all of them.
+        let added_max = READ_DEFAULTS_WEIGHT.0 + READ_DEFAULTS_WEIGHT.1 * weight::of(object);
         if let (Some(schema), Some(fields)) = (self.schema_of(object), object.as_object_mut()) {
-            coercion::coerce_resource(schema, fields);
+            coercion::coerce_resource(schema, fields, added_max.min(weight::MAX));
         }
     }
 }
@@ -178,9 +198,9 @@ fn kind_of(crd: &Value, version: &Value, definition: &Arc<Definition>) -> Kind {
         .lazy_openapi_schema(schema, Arc::clone(lazy))
         .selectable_fields(selectable.map(SelectableField::new))
         .strategy(CustomResourceStrategy {
-            has_expressions: has_expressions(schema),
+            is_expensive: is_expensive(schema),
             schema: Arc::clone(lazy),
-            patterns: Patterns::default(),
+            versions: definition.schemas.len(),
             rules: OnceLock::new(),
             scale: scale.clone(),
             columns: printer_columns(version),
@@ -211,11 +231,14 @@ fn kind_of(crd: &Value, version: &Value, definition: &Arc<Definition>) -> Kind {
     kind
 }
 
-/// Returns whether a schema has CEL rules or patterns, including those under `anyOf` and the like.
-fn has_expressions(schema: &Value) -> bool {
+/// Returns whether a schema has keywords that can take much longer to check than an object takes to decode.
+fn is_expensive(schema: &Value) -> bool {
     let mut children =
         schema.as_object().into_iter().flat_map(|fields| fields.values()).chain(list(schema, &[]));
-    schema["pattern"].is_string() || schema[rules::KEYWORD].is_array() || children.any(has_expressions)
+    schema["pattern"].is_string()
+        || [rules::KEYWORD, "allOf", "anyOf", "oneOf"].iter().any(|keyword| schema[keyword].is_array())
+        || ["enum", "required"].iter().any(|keyword| list(schema, &[keyword]).len() > LONG_LIST)
+        || children.any(is_expensive)
 }
 
 /// Recommends the most preferred served version that is newer than `gvk` and not deprecated, if there is one.
@@ -259,20 +282,18 @@ fn printer_columns(version: &Value) -> Vec<(Column, Option<JsonPath>)> {
 /// The strategy of one version of a custom resource.
 struct CustomResourceStrategy {
     schema: Arc<LazySchema>,
-    has_expressions: bool,
-    patterns: Patterns,
+    is_expensive: bool,
+    /// The number of versions of the CRD.
+    versions: usize,
     rules: OnceLock<Rules>,
     scale: Option<ScalePaths>,
     columns: Vec<(Column, Option<JsonPath>)>,
 }
 
 impl CustomResourceStrategy {
-    fn validator<'a>(&'a self, errors: &'a mut FieldErrors) -> Validator<'a> {
-        Validator { patterns: &self.patterns, errors }
-    }
-
     fn check_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-        self.validator(errors).check_root(Structural(self.schema.get()), new, old);
+        let budget = &mut Budget::new(validation::COST_MAX);
+        Validator { budget, errors }.run(Structural(self.schema.get()), new, old, &LazyPath::Root);
         self.check_scale_and_rules(new, old, errors);
     }
 
@@ -288,19 +309,22 @@ impl CustomResourceStrategy {
         }
         let schema = Structural(self.schema.get());
         // Errors in the rules themselves were reported when the CRD was written.
-        let rules = self.rules.get_or_init(|| Rules::compile(schema, &Path::root(), &mut FieldErrors::new()));
+        let rules = self
+            .rules
+            .get_or_init(|| Rules::compile(schema, self.versions, &Path::root(), &mut FieldErrors::new()));
         rules.check(schema, new, old, errors);
     }
 }
 
 impl Strategy for CustomResourceStrategy {
     fn validation_is_expensive(&self) -> bool {
-        self.has_expressions
+        self.is_expensive
     }
 
     fn set_defaults(&self, object: &mut Fields) {
-        // Pruning here also covers the fields that mutating admission has added.
-        coercion::coerce_resource(Structural(self.schema.get()), object);
+        // Pruning here also covers the fields that mutating admission has added. The registry rejects an object
+        // whose defaults exceed the limit.
+        coercion::coerce_resource(Structural(self.schema.get()), object, weight::MAX);
     }
 
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
@@ -321,7 +345,9 @@ impl Strategy for CustomResourceStrategy {
         if let (Some(schema), Some(status)) =
             (Structural(self.schema.get()).field("status"), new.value.get("status"))
         {
-            self.validator(errors).check_field("status", schema, status, old.value.get("status"));
+            let (budget, path) =
+                (&mut Budget::new(validation::COST_MAX), LazyPath::Field(&LazyPath::Root, "status"));
+            Validator { budget, errors }.run(schema, status, old.value.get("status"), &path);
         }
         self.check_scale_and_rules(new.value, Some(old.value), errors);
     }
@@ -331,9 +357,16 @@ impl Strategy for CustomResourceStrategy {
     }
 
     fn cells(&self, row: &Row<'_>) -> Vec<Value> {
+        let mut bytes_left = ROW_BYTES_MAX;
         let cells = self.columns.iter().map(|(column, path)| {
-            let value = path.as_ref().and_then(|path| path.first(row.object));
-            value.map_or(Value::Null, |value| cell(&column.column_type, value, row))
+            let value = path.as_ref().filter(|_| bytes_left > 0).and_then(|path| path.first(row.object));
+            let mut cell = value.map_or(Value::Null, |value| cell(&column.column_type, value, row));
+            if let Value::String(text) = &mut cell {
+                let length = text.len();
+                text.truncate(text.floor_char_boundary(bytes_left));
+                bytes_left = bytes_left.saturating_sub(length);
+            }
+            cell
         });
         [row.name()].into_iter().chain(cells).collect()
     }

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::Arc;
 
 use admission::AdmissionRequest;
-use apimachinery::ApiError;
+use apimachinery::{ApiError, weight};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use registry::Registry;
@@ -19,8 +19,9 @@ use crate::metrics::Metrics;
 use crate::request::call::ApiCall;
 use crate::webhook_client::WebhookClient;
 
-/// Number of webhook responses that one request remembers.
+/// Number of webhook responses that one request remembers, and the weight of all but the latest.
 const REMEMBERED_MAX: usize = 128;
+const REMEMBERED_WEIGHT_MAX: usize = 8 * 1024 * 1024;
 
 /// The response of a webhook, or the reason why the call failed.
 type CallResult = Result<Arc<Value>, String>;
@@ -58,7 +59,7 @@ pub(crate) struct AdmissionContext<'a> {
     pub(crate) server: Dependencies<'a>,
     pub(crate) call: &'a ApiCall,
     hasher: RandomState,
-    responses: Mutex<VecDeque<(u64, CallResult)>>,
+    responses: Mutex<VecDeque<(u64, usize, CallResult)>>,
 }
 
 impl<'a> AdmissionContext<'a> {
@@ -79,16 +80,19 @@ impl<'a> AdmissionContext<'a> {
     /// Runs `call`, unless an earlier attempt has run it for the same input. The registry repeats admission after
     /// conflicts over quota or an IP address, and to confirm an error, none of which upstream shows to a webhook.
     pub(super) async fn once(&self, digest: u64, call: impl Future<Output = CallResult>) -> CallResult {
-        let known = self.responses.lock().iter().find(|(key, _)| *key == digest).cloned();
-        if let Some((_, response)) = known {
+        let known = self.responses.lock().iter().find(|(key, ..)| *key == digest).cloned();
+        if let Some((.., response)) = known {
             return response;
         }
         let response = call.await;
+        let weight = response.as_ref().map_or_else(String::len, |response| weight::of(response));
         let mut responses = self.responses.lock();
-        if responses.len() >= REMEMBERED_MAX {
+        while responses.len() >= REMEMBERED_MAX
+            || responses.iter().map(|(_, weight, _)| weight).sum::<usize>() > REMEMBERED_WEIGHT_MAX
+        {
             responses.pop_front();
         }
-        responses.push_back((digest, response.clone()));
+        responses.push_back((digest, weight, response.clone()));
         response
     }
 }

@@ -2,7 +2,7 @@
 //! `plugin/webhook/errors`.
 
 use apimachinery::status::{StatusCause, StatusDetails};
-use apimachinery::{ApiError, StatusReason};
+use apimachinery::{ApiError, StatusReason, decode};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
@@ -11,8 +11,8 @@ pub(super) const V1: &str = "admission.k8s.io/v1";
 
 /// Returns the `response` of a review, with its `patch` decoded. Only version 1 is checked strictly.
 pub(super) fn verify(body: &[u8], version: &str, uid: &str, is_mutating: bool) -> Result<Value, String> {
-    let mut review: Value =
-        serde_json::from_slice(body).map_err(|error| format!("failed to call webhook: {error}"))?;
+    let (mut review, _) =
+        decode::from_slice(body).map_err(|error| format!("failed to call webhook: {error}"))?;
     let invalid = |reason: &str| format!("received invalid webhook response: {reason}");
     let response = review.get_mut("response").map(Value::take).filter(Value::is_object);
     let mut response = response.ok_or_else(|| invalid("webhook response was absent"))?;
@@ -46,9 +46,11 @@ pub(super) fn verify(body: &[u8], version: &str, uid: &str, is_mutating: bool) -
         let undecodable =
             |reason: String| format!("received undecodable patch in webhook response: {reason}");
         let bytes = BASE64_STANDARD.decode(patch).map_err(|error| undecodable(error.to_string()))?;
-        let operations: Option<Vec<Value>> =
-            serde_json::from_slice(&bytes).map_err(|error| undecodable(error.to_string()))?;
-        response["patch"] = Value::Array(operations.unwrap_or_default());
+        match decode::from_slice(&bytes).map_err(|error| undecodable(error.to_string()))?.0 {
+            Value::Null => {}
+            operations @ Value::Array(_) => response["patch"] = operations,
+            _ => return Err(undecodable("not a list of operations".to_owned())),
+        }
     }
     Ok(response)
 }

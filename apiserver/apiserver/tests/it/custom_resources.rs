@@ -390,3 +390,78 @@ async fn namespace_of_a_cluster_scoped_object_is_dropped() {
         }
     }
 }
+
+#[tokio::test]
+async fn protected_group_reports_its_approval() {
+    let mut crd = crd(json!({}));
+    crd["spec"]["group"] = json!("example.k8s.io");
+    let approval = |text: &str| json!({"annotations": {"api-approved.kubernetes.io": text}});
+    crd["metadata"] = approval("unapproved, a test");
+    crd["metadata"]["name"] = json!("widgets.example.k8s.io");
+    let api = Api::start().await;
+    let reason = |crd: Value| condition(&crd, "KubernetesAPIApprovalPolicyConformant")["reason"].clone();
+    assert_eq!(reason(api.post(CRDS, &crd).await.expect(201)), "UnapprovedAnnotation");
+    let patch = json!({"metadata": approval("https://example.com/1")});
+    assert_eq!(
+        reason(api.merge(&format!("{CRDS}/widgets.example.k8s.io"), &patch).await),
+        "ApprovedAnnotation"
+    );
+}
+
+fn repeated(count: usize, item: impl Fn(usize) -> Value) -> Value {
+    (0..count).map(item).collect()
+}
+
+#[tokio::test]
+async fn validation_that_multiplies_schema_and_object_runs_out_of_budget() {
+    let (long, text) = ("x".repeat(100_000), json!("a".repeat(100_000)));
+    let list = |items: Value| json!({"type": "array", "items": items});
+    let api = start(&crd(json!({
+        "enum": list(json!({"type": "string", "enum": [long, "a"]})),
+        "junctor": {"type": "string", "anyOf": repeated(2000, |_| json!({"minLength": 200_000}))},
+        "pattern": list(json!({"type": "string", "pattern": "a|(b{1000}){20}"})),
+    })))
+    .await;
+    api.post(&format!("{WIDGETS}?dryRun=All"), &widget(json!({"enum": ["a"], "pattern": ["a"]})))
+        .await
+        .expect(201);
+    for spec in [json!({"enum": vec!["a"; 10_000]}), json!({"junctor": text}), json!({"pattern": [text]})] {
+        assert_mentions(&api.post(WIDGETS, &widget(spec)).await.expect(422), &["ran out of cost budget"]);
+    }
+}
+
+#[tokio::test]
+async fn definitions_that_multiply_work_are_rejected() {
+    let api = Api::start().await;
+    let keyed = json!({
+        "type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["key"],
+        "items": {"type": "object", "properties": {"key": {"type": "string", "default": "x".repeat(1000)}}},
+    });
+    let pattern = json!({"type": "string", "pattern": "(a{1000}){1000}"});
+    let mut versions = crd(json!({}));
+    versions["spec"]["versions"] = repeated(65, |n| json!({"name": format!("v{n}")}));
+    for (crd, reason) in [
+        (crd(json!({"list": keyed})), "may not exceed 512 bytes"),
+        (crd(json!({"text": pattern})), "too expensive to compile"),
+        (versions, "must have at most 64 items"),
+    ] {
+        assert_mentions(&api.post(CRDS, &crd).await.expect(422), &[reason]);
+    }
+}
+
+#[tokio::test]
+async fn defaults_and_columns_cannot_expand_an_object_without_limit() {
+    let items = |properties: Value| json!({"list": {"type": "array", "items": {"type": "object", "properties": properties}}});
+    let api = start(&crd(items(json!({})))).await;
+    let object = widget(json!({"list": vec![json!({}); 1000]}));
+    api.post(WIDGETS, &object).await.expect(201);
+    let mut hostile = crd(items(json!({"x".repeat(100_000): {"type": "integer", "default": 0}})));
+    let column = |n| json!({"name": format!("c{n}"), "type": "string", "jsonPath": ".spec"});
+    hostile["spec"]["versions"][0]["additionalPrinterColumns"] = repeated(64, column);
+    redefine(&api, &hostile).await;
+    api.post(&format!("{WIDGETS}?dryRun=All"), &object).await.expect(413);
+    for accept in ["application/json", "application/json;as=Table;v=v1;g=meta.k8s.io"] {
+        let reply = api.send(Method::GET, WIDGETS, &[("accept", accept)], "").await;
+        assert!(reply.code == 200 && reply.bytes.len() < 2 << 20, "{accept}: {} bytes", reply.bytes.len());
+    }
+}

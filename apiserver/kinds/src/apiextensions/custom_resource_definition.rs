@@ -12,6 +12,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::custom_resource::approval::{ANNOTATION as APPROVAL, Approval};
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_user_metadata;
 use crate::json::{Fields, ensure_object, field, list, set_if_absent, set_if_zero, text};
@@ -28,7 +29,8 @@ pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CustomResourceDefinition
         .strategy(CustomResourceDefinitionStrategy)
 });
 
-const APPROVAL: &str = "api-approved.kubernetes.io";
+/// Maximum length of the lists whose items each cost every master memory or work. Upstream has no such limit.
+const LIST_LENGTH_MAX: usize = 64;
 
 struct CustomResourceDefinitionStrategy;
 
@@ -81,6 +83,9 @@ impl Strategy for CustomResourceDefinitionStrategy {
 
     fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
+        if !validate_lengths(&spec, errors) {
+            return;
+        }
         let (group, plural) = (spec.get("group"), spec.get2("names", "plural"));
         group.require_name(errors, names::dns1123_subdomain);
         if !group.is_zero() && !group.text().contains('.') {
@@ -113,7 +118,13 @@ impl Strategy for CustomResourceDefinitionStrategy {
     }
 
     fn validate_status_update(&self, new: &FieldRef<'_>, _old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        validate_names(&new.get2("status", "acceptedNames"), errors);
+        let accepted = new.get2("status", "acceptedNames");
+        validate_names(&accepted, errors);
+        for list in ["shortNames", "categories"].map(|name| accepted.get(name)) {
+            if list.len() > LIST_LENGTH_MAX {
+                errors.push(FieldError::too_many(&list.path, list.len(), LIST_LENGTH_MAX));
+            }
+        }
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
@@ -128,6 +139,17 @@ impl Strategy for CustomResourceDefinitionStrategy {
             after.get2("names", "kind").require_unchanged(&before.get2("names", "kind"), errors);
         }
     }
+}
+
+/// Rejects overlong lists. Returns whether there is none.
+fn validate_lengths(spec: &FieldRef<'_>, errors: &mut FieldErrors) -> bool {
+    let (versions, names) = (spec.get("versions"), spec.get("names"));
+    let columns = versions.items().into_iter().map(|version| version.get("additionalPrinterColumns"));
+    let lists = [names.get("shortNames"), names.get("categories"), spec.get("versions")];
+    let overlong = lists.into_iter().chain(columns).find(|list| list.len() > LIST_LENGTH_MAX);
+    errors
+        .extend(overlong.as_ref().map(|list| FieldError::too_many(&list.path, list.len(), LIST_LENGTH_MAX)));
+    overlong.is_none()
 }
 
 /// Validates the names that are set in `spec.names` or `status.acceptedNames`.
@@ -154,24 +176,13 @@ fn validate_names(all: &FieldRef<'_>, errors: &mut FieldErrors) {
 
 /// Requires the approval annotation in the groups that belong to the Kubernetes project (KEP-2337).
 fn validate_approval(crd: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let group = format!(".{}", crd.get2("spec", "group").text());
-    if !group.ends_with(".k8s.io") && !group.ends_with(".kubernetes.io") {
-        return;
-    }
     let path = Path::new("metadata").child("annotations").key(APPROVAL);
-    let detail = |form: &str| {
-        format!(
-            "protected groups must have approval annotation {APPROVAL:?}{form}, see \
-             https://github.com/kubernetes/enhancements/pull/1111"
-        )
-    };
-    match object::annotation(crd.value, APPROVAL).unwrap_or_default() {
-        "" => errors.push(FieldError::required(&path, detail(""))),
-        value if value.starts_with("unapproved") || value.contains("://") => {}
-        value => {
-            let form = r#" with either a URL or a reason starting with "unapproved""#;
-            errors.push(FieldError::invalid(&path, value, detail(form)));
+    match Approval::of(crd.value) {
+        Some(state @ Approval::Missing) => errors.push(FieldError::required(&path, state.condition().2)),
+        Some(state @ Approval::Invalid(value)) => {
+            errors.push(FieldError::invalid(&path, value, state.condition().2))
         }
+        _ => {}
     }
 }
 

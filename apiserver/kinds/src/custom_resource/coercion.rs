@@ -3,6 +3,8 @@
 //!
 //! Values of the wrong type are left alone, for validation to reject.
 
+use std::collections::HashMap;
+
 use apimachinery::field_error::LazyPath;
 use apimachinery::schema::{DecodeIssue, IssueKind};
 use apimachinery::weight;
@@ -29,15 +31,10 @@ pub(crate) fn prune_value(schema: Structural<'_>, value: &mut Value) -> Vec<Deco
     pruner.0
 }
 
-/// Prunes a resource and applies its defaults.
-pub(crate) fn coerce_resource(schema: Structural<'_>, fields: &mut Fields) {
+/// Prunes a resource and applies its defaults, until they weigh more than `added_max`.
+pub(crate) fn coerce_resource(schema: Structural<'_>, fields: &mut Fields, added_max: usize) {
     prune_resource(schema, fields);
-    Defaulter { added: 0 }.fields(schema, fields);
-}
-
-/// Applies the defaults within any value.
-pub(crate) fn default_value(schema: Structural<'_>, value: &mut Value) {
-    Defaulter { added: 0 }.value(schema, value);
+    Defaulter { added: 0, added_max, defaults: HashMap::new() }.fields(schema, fields);
 }
 
 struct Pruner(Vec<DecodeIssue>);
@@ -104,25 +101,23 @@ impl Pruner {
     }
 }
 
-struct Defaulter {
-    /// The weight of the defaults copied so far. Beyond [`weight::MAX`] the registry rejects the object, so
-    /// copying stops.
+struct Defaulter<'s> {
+    /// The weight of the defaults copied so far.
     added: usize,
+    added_max: usize,
+    /// The properties that have a default, by the address of their object's schema. Searching all properties for
+    /// each item of a list would take quadratic time.
+    defaults: HashMap<*const Value, Vec<(&'s str, &'s Value)>>,
 }
 
-impl Defaulter {
-    fn copy_default(&mut self, schema: Structural<'_>) -> Option<Value> {
-        let default = schema.default_value().filter(|_| self.added <= weight::MAX)?;
-        self.added += weight::of(default);
-        Some(default.clone())
-    }
-
-    fn value(&mut self, schema: Structural<'_>, value: &mut Value) {
-        if value.is_null()
-            && !schema.is_nullable()
-            && let Some(default) = self.copy_default(schema)
-        {
-            *value = default;
+impl<'s> Defaulter<'s> {
+    fn value(&mut self, schema: Structural<'s>, value: &mut Value) {
+        if self.added > self.added_max {
+            return;
+        }
+        if let Some(default) = schema.default_value().filter(|_| value.is_null() && !schema.is_nullable()) {
+            self.added += weight::of(default);
+            *value = default.clone();
         }
         match (value, schema.items()) {
             (Value::Object(fields), _) => self.fields(schema, fields),
@@ -131,12 +126,17 @@ impl Defaulter {
         }
     }
 
-    fn fields(&mut self, schema: Structural<'_>, fields: &mut Fields) {
-        for (name, property) in schema.properties() {
-            if !fields.contains_key(name)
-                && let Some(default) = self.copy_default(property)
-            {
-                fields.insert(name.to_owned(), default);
+    fn fields(&mut self, schema: Structural<'s>, fields: &mut Fields) {
+        let defaults = self.defaults.entry(std::ptr::from_ref(schema.0)).or_insert_with(|| {
+            schema
+                .properties()
+                .filter_map(|(name, property)| Some((name, property.default_value()?)))
+                .collect()
+        });
+        for &(name, default) in defaults.iter() {
+            if self.added <= self.added_max && !fields.contains_key(name) {
+                self.added += weight::of_name(name) + weight::of(default);
+                fields.insert(name.to_owned(), default.clone());
             }
         }
         for (name, value) in fields {

@@ -4,18 +4,19 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use apimachinery::names;
 use base64::Engine as _;
+use cel::Budget;
 
-use super::pattern::Patterns;
+use super::pattern;
 
 /// Returns whether `text` has the format. As upstream, an unknown format accepts everything.
-pub(super) fn matches(format: &str, text: &str, patterns: &Patterns) -> bool {
-    let pattern = match format.replace('-', "").as_str() {
+pub(super) fn matches(format: &str, text: &str, budget: &mut Budget) -> bool {
+    let source = match format.replace('-', "").as_str() {
         "byte" => return base64::engine::general_purpose::STANDARD.decode(text).is_ok(),
         "date" => return is_date(text),
         "datetime" => {
             let time = r"^([01]\d|2[0-3]):[0-5]\d:[0-5]\d(.\d+)?([zZ]|[+-]\d\d:\d\d)$";
             let parts = text.split_once(['T', 't']);
-            return parts.is_some_and(|(date, rest)| is_date(date) && patterns.is_match(time, rest));
+            return parts.is_some_and(|(date, rest)| is_date(date) && pattern::is_match(time, rest, budget));
         }
         "ipv4" => return text.contains('.') && text.parse::<IpAddr>().is_ok(),
         "ipv6" => return text.parse::<Ipv6Addr>().is_ok(),
@@ -48,7 +49,7 @@ pub(super) fn matches(format: &str, text: &str, patterns: &Patterns) -> bool {
         "ssn" => r"^\d{3}[- ]?\d{2}[- ]?\d{4}$",
         _ => return true,
     };
-    patterns.is_match(pattern, text)
+    pattern::is_match(source, text, budget)
 }
 
 fn is_date(text: &str) -> bool {

@@ -9,15 +9,18 @@ use apimachinery::{FieldError, FieldErrors, Path};
 use cel::{Bindings, Budget, Decl, Env, EvalError, Program, Type};
 use serde_json::Value;
 
+use super::pattern;
 use super::structural::Structural;
 use super::validation::shown;
 use crate::field_ref::FieldRef;
 use crate::json::list;
 
-pub(super) const KEYWORD: &str = "x-kubernetes-validations";
+pub(crate) const KEYWORD: &str = "x-kubernetes-validations";
 /// Maximum estimated cost of one expression, and of all expressions of a schema.
 const EXPRESSION_COST_MAX: u64 = 10_000_000;
 const SCHEMA_COST_MAX: u64 = 100_000_000;
+/// Maximum number of times that a rule is applied to a value of one object.
+const VISITS_MAX: u64 = 2_000_000;
 /// Maximum length of the result of a `messageExpression`.
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 const REASONS: [&str; 4] =
@@ -44,12 +47,19 @@ struct Rule {
 }
 
 impl Rules {
-    /// Compiles the rules of a resource's schema, and reports their errors relative to `path`.
-    pub(crate) fn compile(schema: Structural<'_>, path: &Path, errors: &mut FieldErrors) -> Rules {
+    /// Compiles the rules of a resource's schema, and reports their errors relative to `path`. The `versions` of a
+    /// CRD share the memory for compiled patterns.
+    pub(crate) fn compile(
+        schema: Structural<'_>,
+        versions: usize,
+        path: &Path,
+        errors: &mut FieldErrors,
+    ) -> Rules {
         if !has_rules(schema) {
             return Rules::default();
         }
-        let mut compiler = Compiler { errors, total_cost: 0 };
+        let patterns = Budget::new(pattern::COMPILE_COST_MAX / versions.max(1) as u64);
+        let mut compiler = Compiler { errors, total_cost: 0, patterns };
         let decl = Decl::from_schema(schema.0, true);
         let site =
             Site { path: path.clone(), decl: decl.as_ref(), occurrences: Some(1), uncorrelatable: None };
@@ -87,7 +97,8 @@ impl Rules {
             errors.push(FieldError::invalid(&shown(&LazyPath::Root), Value::Null, detail));
             return;
         }
-        let mut run = Evaluation { errors, budget: Budget::new(cel::RUNTIME_COST_BUDGET), is_stopped: false };
+        let (budget, visits) = (Budget::new(cel::RUNTIME_COST_BUDGET), Budget::new(VISITS_MAX));
+        let mut run = Evaluation { errors, budget, visits, is_stopped: false };
         run.node(self, schema, new, old, false, &LazyPath::Root);
     }
 }
@@ -111,6 +122,7 @@ struct Site<'a> {
 struct Compiler<'a> {
     errors: &'a mut FieldErrors,
     total_cost: u64,
+    patterns: Budget,
 }
 
 impl Compiler<'_> {
@@ -157,7 +169,7 @@ impl Compiler<'_> {
             rule.get("fieldPath").invalid(self.errors, "must be a valid path");
             Vec::new()
         });
-        let program = compile(source.text(), site, optional.is_true(), &Type::Bool);
+        let program = compile(source.text(), site, optional.is_true(), &Type::Bool, &mut self.patterns);
         match &program {
             _ if source.text().trim().is_empty() => source.required(self.errors, "rule is not specified"),
             Err(reason) => self.errors.push(FieldError::invalid(&source.path, rule.value.clone(), reason)),
@@ -181,7 +193,7 @@ impl Compiler<'_> {
         }
         let expression = rule.get("messageExpression");
         let message_program = (!expression.is_zero())
-            .then(|| compile(expression.text(), site, optional.is_true(), &Type::String));
+            .then(|| compile(expression.text(), site, optional.is_true(), &Type::String, &mut self.patterns));
         match &message_program {
             Some(Ok(program)) => {
                 self.charge(&expression, "estimated messageExpression cost", program.max_cost())
@@ -210,14 +222,21 @@ impl Compiler<'_> {
     }
 }
 
-fn compile(source: &str, site: &Site<'_>, optional_old_self: bool, result: &Type) -> Result<Program, String> {
+fn compile(
+    source: &str,
+    site: &Site<'_>,
+    optional_old_self: bool,
+    result: &Type,
+    patterns: &mut Budget,
+) -> Result<Program, String> {
     let decl = site.decl.ok_or("rule declared on schema that does not support validation rules")?;
     let old = if optional_old_self { decl.optional() } else { decl.clone() };
     let (prefix, wrong_type) = match result {
         Type::Bool => ("", "cel expression must evaluate to a bool"),
         _ => ("messageExpression ", "messageExpression must evaluate to a string"),
     };
-    let program = Env::new().variable("self", decl.clone()).variable("oldSelf", old).compile(source);
+    let program =
+        Env::new().variable("self", decl.clone()).variable("oldSelf", old).compile_within(source, patterns);
     let program = program.map_err(|error| format!("{prefix}compilation failed: {error}"))?;
     if program.result_type() == result { Ok(program) } else { Err(wrong_type.to_owned()) }
 }
@@ -245,6 +264,7 @@ fn cost_message(subject: &str, cost: u64, limit: u64) -> String {
 struct Evaluation<'a> {
     errors: &'a mut FieldErrors,
     budget: Budget,
+    visits: Budget,
     /// Whether a cost limit was reached, after which no rule runs.
     is_stopped: bool,
 }
@@ -260,7 +280,7 @@ impl Evaluation<'_> {
         is_unchanged: bool,
         path: &LazyPath<'_>,
     ) {
-        if value.is_null() {
+        if value.is_null() || self.is_stopped {
             return;
         }
         let old = old.filter(|old| !old.is_null());
@@ -268,6 +288,12 @@ impl Evaluation<'_> {
         for rule in &rules.own {
             if self.is_stopped || self.errors.is_full() {
                 return;
+            }
+            // A rule that is skipped or constant costs nothing in upstream's model.
+            if self.visits.charge(1).is_err() {
+                self.is_stopped = true;
+                let detail = EvalError::BudgetExhausted.to_string();
+                return self.errors.push(FieldError::invalid(&shown(path), schema.type_name(), detail));
             }
             let error = self.rule(rule, schema, value, old, is_unchanged, path);
             self.errors.extend(error);

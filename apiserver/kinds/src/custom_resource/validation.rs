@@ -1,25 +1,33 @@
 //! Validation of custom resources against their OpenAPI schema, with ratcheting (KEP-4008): a value that an
 //! update leaves unchanged is not checked again. The upstream counterparts are
 //! `k8s.io/apiextensions-apiserver/pkg/apiserver/validation` and `k8s.io/kube-openapi/pkg/validation`.
+//!
+//! Junctors, enums and patterns can cost the size of the schema times that of the object. Unlike upstream, which
+//! relies on preemption, a run is therefore charged to a budget, in CEL's units of cost.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use apimachinery::field_error::LazyPath;
 use apimachinery::status::quote;
-use apimachinery::{FieldError, FieldErrors, GroupVersion, Path, names};
+use apimachinery::{FieldError, FieldErrors, GroupVersion, Path, names, weight};
+use cel::Budget;
 use serde_json::{Number, Value};
 
-use super::formats;
-use super::pattern::Patterns;
 use super::structural::Structural;
+use super::{formats, pattern};
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, list, text};
 use crate::schema::object_meta_schema;
 
+/// The budget for one object, or for all defaults of one CRD: a few seconds at worst.
+pub(crate) const COST_MAX: u64 = 5_000_000;
+/// The bytes that are compared or copied for one unit of cost.
+const BYTES_PER_COST: usize = 256;
+
 /// One validation run.
 pub(crate) struct Validator<'a> {
-    pub(crate) patterns: &'a Patterns,
+    pub(crate) budget: &'a mut Budget,
     pub(crate) errors: &'a mut FieldErrors,
 }
 
@@ -29,22 +37,27 @@ pub(super) fn shown(path: &LazyPath<'_>) -> Path {
 }
 
 impl Validator<'_> {
-    pub(crate) fn check_root(&mut self, schema: Structural<'_>, value: &Value, old: Option<&Value>) {
-        self.check(schema, value, old, &LazyPath::Root);
+    /// Validates the value at `path`.
+    pub(crate) fn run(self, schema: Structural<'_>, value: &Value, old: Option<&Value>, path: &LazyPath<'_>) {
+        let mut found = FieldErrors::new();
+        Validator { budget: self.budget, errors: &mut found }.check(schema, value, old, path);
+        if self.budget.remaining() > 0 {
+            self.errors.extend(found.iter().cloned());
+            return;
+        }
+        // What was found is incomplete, and may be due to a check that was cut short.
+        let detail = "schema validation ran out of cost budget; make the object smaller, or use fewer allOf, anyOf, \
+                      oneOf and enum entries and simpler patterns in the schema";
+        self.errors.push(FieldError::forbidden(&shown(path), detail));
     }
 
-    pub(crate) fn check_field(
-        &mut self,
-        name: &str,
-        schema: Structural<'_>,
-        value: &Value,
-        old: Option<&Value>,
-    ) {
-        self.check(schema, value, old, &LazyPath::Field(&LazyPath::Root, name));
+    /// Charges for `steps` lookups and `bytes` of text. Returns whether the run may continue.
+    fn charge(&mut self, steps: usize, bytes: usize) -> bool {
+        self.budget.charge((steps + bytes / BYTES_PER_COST) as u64).is_ok() && !self.errors.is_full()
     }
 
     fn check(&mut self, schema: Structural<'_>, value: &Value, old: Option<&Value>, path: &LazyPath<'_>) {
-        if self.errors.is_full() || old == Some(value) || (value.is_null() && schema.is_nullable()) {
+        if !self.charge(1, 0) || old == Some(value) || (value.is_null() && schema.is_nullable()) {
             return;
         }
         let wanted = if schema.is_int_or_string() { "integer,string" } else { schema.type_name() };
@@ -63,12 +76,17 @@ impl Validator<'_> {
             Value::Null | Value::Bool(_) => {}
         }
         if schema.is_embedded_resource() && value.is_object() {
-            check_embedded_resource(&FieldRef::root(value).with_path(path.path()), self.errors);
+            let resource = FieldRef::root(value).with_path(path.path());
+            self.charge(8, 64 * resource.path.as_str().len());
+            check_embedded_resource(&resource, self.errors);
         }
         let allowed = list(schema.0, &["enum"]);
+        if allowed.is_empty() || !self.charge(0, allowed.iter().map(weight::of).sum::<usize>() / 4) {
+            return;
+        }
         let equals =
             |other: &Value| other == value || (other.is_number() && other.as_f64() == value.as_f64());
-        if !allowed.is_empty() && !allowed.iter().any(equals) {
+        if !allowed.iter().any(equals) {
             let texts: Vec<String> = allowed
                 .iter()
                 .map(|item| item.as_str().map_or_else(|| item.to_string(), str::to_owned))
@@ -87,55 +105,75 @@ impl Validator<'_> {
         self.errors.push(FieldError::type_invalid(&shown(path), found, detail));
     }
 
+    /// Returns the errors of a value under one alternative of a junctor.
+    fn branch(&mut self, schema: &Value, value: &Value, path: &LazyPath<'_>) -> FieldErrors {
+        let mut errors = FieldErrors::new();
+        Validator { budget: self.budget, errors: &mut errors }.check(Structural(schema), value, None, path);
+        for error in errors.iter() {
+            let quoted = error.value.as_ref().map_or(0, weight::of);
+            self.charge(2, 8 * (error.field.len() + error.detail.len()) + quoted);
+        }
+        errors
+    }
+
+    fn fail_junctor(&mut self, path: &LazyPath<'_>, rule: &str, causes: &FieldErrors) {
+        let detail = format!("{} {rule}", quote(path.path().as_str()));
+        self.errors.push(FieldError::invalid(&shown(&LazyPath::Root), "", detail));
+        self.errors.extend(causes.iter().cloned());
+    }
+
     fn check_junctors(&mut self, schema: Structural<'_>, value: &Value, path: &LazyPath<'_>) {
-        let patterns = self.patterns;
-        let run = |branch: &Value| {
-            let mut errors = FieldErrors::new();
-            Validator { patterns, errors: &mut errors }.check(Structural(branch), value, None, path);
-            errors
-        };
-        let mut fail = |rule: &str, causes: Vec<FieldErrors>| {
-            let detail = format!("{} {rule}", quote(path.path().as_str()));
-            self.errors.push(FieldError::invalid(&shown(&LazyPath::Root), "", detail));
-            self.errors.extend(causes.iter().flat_map(FieldErrors::iter).cloned());
-        };
         for junctor in ["anyOf", "oneOf", "allOf"] {
             let branches = list(schema.0, &[junctor]);
-            let mut failures: Vec<FieldErrors> = branches.iter().map(run).filter(|e| !e.is_empty()).collect();
-            let valid = branches.len() - failures.len();
-            if junctor != "allOf" {
-                // Only the errors of the closest alternative are shown.
-                failures.sort_by_key(FieldErrors::len);
-                failures.truncate(1);
+            let (mut valid, mut causes) = (0, FieldErrors::new());
+            for branch in branches {
+                let errors = self.branch(branch, value, path);
+                if self.budget.remaining() == 0 {
+                    return;
+                } else if errors.is_empty() {
+                    valid += 1;
+                } else if junctor == "allOf" {
+                    causes.extend(errors.iter().cloned());
+                } else if causes.is_empty() || errors.len() < causes.len() {
+                    // Only the errors of the closest alternative are shown.
+                    causes = errors;
+                }
             }
             let one = "must validate one and only one schema (oneOf).";
-            match (junctor, valid) {
-                _ if branches.is_empty() => {}
-                ("anyOf", 0) => fail("must validate at least one schema (anyOf)", failures),
-                ("oneOf", 0) => fail(&format!("{one} Found none valid"), failures),
-                ("oneOf", 2..) => fail(&format!("{one} Found {valid} valid alternatives"), Vec::new()),
-                ("allOf", 0) => fail("must validate all the schemas (allOf). None validated", failures),
-                ("allOf", _) if !failures.is_empty() => {
-                    fail("must validate all the schemas (allOf)", failures)
+            let rule = match (junctor, valid) {
+                _ if branches.is_empty() => continue,
+                ("anyOf", 0) => "must validate at least one schema (anyOf)".to_owned(),
+                ("oneOf", 0) => format!("{one} Found none valid"),
+                ("oneOf", 2..) => {
+                    causes = FieldErrors::new();
+                    format!("{one} Found {valid} valid alternatives")
                 }
-                _ => {}
-            }
+                ("allOf", 0) => "must validate all the schemas (allOf). None validated".to_owned(),
+                ("allOf", _) if !causes.is_empty() => "must validate all the schemas (allOf)".to_owned(),
+                _ => continue,
+            };
+            self.fail_junctor(path, &rule, &causes);
         }
-        if schema.0.get("not").is_some_and(|branch| run(branch).is_empty()) {
-            fail("must not validate the schema (not)", Vec::new());
+        if schema.0.get("not").is_some_and(|branch| self.branch(branch, value, path).is_empty()) {
+            self.fail_junctor(path, "must not validate the schema (not)", &FieldErrors::new());
         }
     }
 
     fn check_string(&mut self, schema: Structural<'_>, value: &str, path: &LazyPath<'_>) {
         let (pattern, format) = (text(schema.0, &["pattern"]), text(schema.0, &["format"]));
+        // Parsing a format takes longer than counting characters.
+        let scanned = value.len() * if format.is_empty() { 1 } else { 16 };
+        if !self.charge(0, scanned + pattern.len() + 16 * format.len()) {
+            return;
+        }
         if let Some(max) = limit(schema, "maxLength").filter(|max| value.chars().count() > *max) {
             self.errors.push(FieldError::too_long(&shown(path), max));
         } else if let Some(min) = limit(schema, "minLength").filter(|min| value.chars().count() < *min) {
             self.invalid(path, value, format_args!("should be at least {min} chars long"));
-        } else if !pattern.is_empty() && !self.patterns.is_match(pattern, value) {
+        } else if !pattern.is_empty() && !pattern::is_match(pattern, value, self.budget) {
             self.invalid(path, value, format_args!("should match '{pattern}'"));
         }
-        if !format.is_empty() && !formats::matches(format, value, self.patterns) {
+        if !format.is_empty() && !formats::matches(format, value, self.budget) {
             self.wrong_type(path, format, value);
         }
     }
@@ -189,6 +227,9 @@ impl Validator<'_> {
     ) {
         if let Some(item_schema) = schema.items() {
             for (index, (item, old)) in schema.correlate(items, old).enumerate() {
+                if self.budget.remaining() == 0 || self.errors.is_full() {
+                    return;
+                }
                 self.check(item_schema, item, old, &LazyPath::Item(path, index));
             }
         }
@@ -216,6 +257,9 @@ impl Validator<'_> {
     ) {
         self.check_size(schema, fields.len(), ["minProperties", "maxProperties", "properties"], path);
         for (name, value) in fields {
+            if !self.charge(1, name.len()) {
+                return;
+            }
             if let Some(field) = schema.field(name) {
                 self.check(field, value, old.and_then(|old| old.get(name)), &LazyPath::Field(path, name));
             } else if schema.0["additionalProperties"] == false {
@@ -224,7 +268,10 @@ impl Validator<'_> {
             }
         }
         for name in list(schema.0, &["required"]).iter().filter_map(Value::as_str) {
-            if !fields.contains_key(name) && !self.errors.is_full() {
+            if !self.charge(1, name.len()) {
+                return;
+            }
+            if !fields.contains_key(name) {
                 self.errors.push(FieldError::required(&path.path().child(name), ""));
             }
         }

@@ -33,7 +33,11 @@ impl Kind {
             Some(go_type) => go_type.normalize_decoded(object),
             None => self.normalize(object),
         }
-        defaults::apply(self.strategy.as_ref(), self.schema(), object);
+        match object.as_object_mut().filter(|_| self.definition.is_some()) {
+            // A custom resource's strategy applies the defaults of its schema.
+            Some(fields) => self.strategy.set_defaults(fields),
+            None => defaults::apply(self.strategy.as_ref(), self.schema(), object),
+        }
     }
 
     /// Prepares a new object: clears its status and sets its generation to 1.
@@ -199,10 +203,10 @@ impl Kind {
         self.strategy.default_propagation_warning()
     }
 
-    /// Enforces the `required` lists of a custom resource's schema. In a built-in type they only record the
-    /// absence of `omitempty`.
+    /// Enforces the `required` lists of a schema. In a built-in type they only record the absence of `omitempty`,
+    /// and a custom resource's strategy checks them itself.
     fn check_required(&self, object: &Value, errors: &mut FieldErrors) {
-        if !self.is_builtin() {
+        if !self.is_builtin() && self.definition.is_none() {
             required::check(self.schema(), object, errors);
         }
     }

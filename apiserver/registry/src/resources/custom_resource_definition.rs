@@ -11,7 +11,7 @@ use apimachinery::status::quote;
 use apimachinery::{ApiError, object, time};
 use bytes::Bytes;
 use kinds::Kind;
-use kinds::custom_resource::{condition_status, definitions_resource, set_condition};
+use kinds::custom_resource::{condition_status, definitions_resource, set_approval_condition, set_condition};
 use serde_json::{Value, json};
 use store_api::{Compare, CompareTarget, KeyRange, Op, Revision};
 
@@ -42,10 +42,14 @@ impl StorageHook for NameAllocator {
         let mut kept = BTreeSet::new();
         if let Some(new) = new {
             let is_renamed = old.is_none_or(|old| old["spec"]["names"] != new["spec"]["names"]);
-            if !is_renamed && condition_status(new, "NamesAccepted") != "Unknown" {
+            let needs_names = is_renamed || condition_status(new, "NamesAccepted") == "Unknown";
+            if needs_names {
+                accept_names(context, old, new, &mut side)?;
+            }
+            set_approval_condition(new, &time::format_time(context.environment.now().as_second()));
+            if !needs_names {
                 return Ok(side);
             }
-            accept_names(context, old, new, &mut side)?;
             kept = accepted_keys(new);
         }
         let Some(old) = old else { return Ok(side) };

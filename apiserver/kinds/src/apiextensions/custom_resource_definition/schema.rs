@@ -3,16 +3,22 @@
 
 use std::collections::BTreeSet;
 
+use apimachinery::field_error::LazyPath;
 use apimachinery::{FieldError, FieldErrors};
+use cel::{Budget, EvalError, Pattern};
 use serde_json::json;
 
-use crate::custom_resource::pattern::{self, Patterns};
-use crate::custom_resource::rules::Rules;
+use crate::custom_resource::rules::{KEYWORD, Rules};
 use crate::custom_resource::structural::Structural;
-use crate::custom_resource::{coercion, validation::Validator};
+use crate::custom_resource::validation::{COST_MAX, Validator};
+use crate::custom_resource::{coercion, pattern};
 use crate::field_ref::FieldRef;
 use crate::json::list;
 
+/// Maximum number of keys of a map list, and total length of their names and defaults. Server-side apply repeats
+/// them in the path of every item.
+const LIST_KEYS_MAX: usize = 16;
+const LIST_KEY_BYTES_MAX: usize = 512;
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 const UNSUPPORTED: [&str; 6] =
     ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"];
@@ -40,35 +46,61 @@ enum Level {
     Item,
 }
 
-pub(super) fn validate(root: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let before = errors.len();
-    if root.get("nullable").is_true() {
-        root.get("nullable").forbidden(errors, "nullable cannot be true at the root");
-    }
-    let mut checker = Checker { errors, patterns: Patterns::default(), valid_patterns: BTreeSet::new() };
-    checker.node(root, Level::Root);
-    // The types of CEL expressions can be derived only from a structural schema.
-    if errors.len() == before {
-        Rules::compile(Structural(root.value), &root.path, errors);
-    }
-}
-
 fn properties<'a>(node: &FieldRef<'a>) -> impl Iterator<Item = (&'a str, FieldRef<'a>)> {
     let path = node.path.child("properties");
     let properties = Structural(node.value).properties();
     properties.map(move |(name, schema)| (name, FieldRef { value: schema.0, path: path.key(name) }))
 }
 
-struct Checker<'a> {
+/// Validates the schemas of one CRD, which share their budgets.
+pub(super) struct Checker<'a> {
     errors: &'a mut FieldErrors,
-    patterns: Patterns,
+    versions: usize,
+    /// For the traversal and for validating defaults.
+    budget: Budget,
+    pattern_budget: Budget,
     /// Generated schemas repeat a few patterns many times.
     valid_patterns: BTreeSet<String>,
 }
 
-impl Checker<'_> {
+impl<'a> Checker<'a> {
+    pub(super) fn new(errors: &'a mut FieldErrors, versions: usize) -> Self {
+        let (budget, pattern_budget) = (Budget::new(COST_MAX), Budget::new(pattern::COMPILE_COST_MAX));
+        Self { errors, versions, budget, pattern_budget, valid_patterns: BTreeSet::new() }
+    }
+
+    pub(super) fn validate(&mut self, root: &FieldRef<'_>) {
+        let before = self.errors.len();
+        if root.get("nullable").is_true() {
+            root.get("nullable").forbidden(self.errors, "nullable cannot be true at the root");
+        }
+        self.node(root, Level::Root);
+        if self.errors.len() > before {
+            return;
+        }
+        if self.budget.remaining() == 0 {
+            root.forbidden(
+                self.errors,
+                "schema is too expensive to validate; use fewer or shorter nested names",
+            );
+        } else {
+            // The types of CEL expressions can be derived only from a structural schema.
+            Rules::compile(Structural(root.value), self.versions, &root.path, self.errors);
+        }
+    }
+
+    /// Charges for a node, whose path is copied for each keyword and property. Returns whether to check it.
+    fn visit(&mut self, node: &FieldRef<'_>) -> bool {
+        let copies =
+            32 + Structural(node.value).properties().count() + list(node.value, &[KEYWORD]).len() * 8;
+        let branches: usize =
+            ["allOf", "anyOf", "oneOf"].iter().map(|name| list(node.value, &[name]).len()).sum();
+        let cost = ((copies + 32 * branches) * node.path.as_str().len()) / 512;
+        self.budget.charge(cost as u64).is_ok() && !self.errors.is_full()
+    }
+
     fn node(&mut self, node: &FieldRef<'_>, level: Level) {
-        if self.errors.is_full() {
+        if !self.visit(node) {
             return;
         }
         let schema = Structural(node.value);
@@ -117,11 +149,15 @@ impl Checker<'_> {
         if let Some(source) =
             value["pattern"].as_str().filter(|source| !self.valid_patterns.contains(*source))
         {
-            match pattern::compile(source) {
+            match Pattern::new(source, &mut self.pattern_budget) {
                 Ok(_) => drop(self.valid_patterns.insert(source.to_owned())),
-                Err(error) => node
+                Err(EvalError::Failed(error)) => node
                     .get("pattern")
                     .invalid(errors, &format!("must be a valid regular expression, but isn't: {error}")),
+                Err(_) => node.get("pattern").forbidden(
+                    errors,
+                    "the patterns of the CRD are too expensive to compile; use fewer or smaller repetitions",
+                ),
             }
         }
     }
@@ -245,7 +281,19 @@ impl Checker<'_> {
     fn list_map_keys(&mut self, node: &FieldRef<'_>, items: &FieldRef<'_>) {
         let (errors, keys) = (&mut *self.errors, node.get("x-kubernetes-list-map-keys"));
         let names: BTreeSet<&str> = Structural(node.value).list_map_keys().collect();
-        if names.is_empty() {
+        let default_length = |name: &str| {
+            let default = Structural(items.value).property(name).and_then(Structural::default_value);
+            default.map_or(0, |default| default.to_string().len())
+        };
+        if keys.len() > LIST_KEYS_MAX {
+            return errors.push(FieldError::too_many(&keys.path, keys.len(), LIST_KEYS_MAX));
+        } else if names.iter().map(|name| name.len() + default_length(name)).sum::<usize>()
+            > LIST_KEY_BYTES_MAX
+        {
+            let detail =
+                format!("the names and defaults of the keys may not exceed {LIST_KEY_BYTES_MAX} bytes");
+            keys.forbidden(errors, &detail);
+        } else if names.is_empty() {
             keys.required(errors, "must not be empty if x-kubernetes-list-type is map");
         } else if names.len() < keys.len() {
             keys.invalid(errors, "must not contain duplicate entries");
@@ -290,6 +338,9 @@ impl Checker<'_> {
     }
 
     fn branch(&mut self, node: &FieldRef<'_>) {
+        if !self.visit(node) {
+            return;
+        }
         self.keywords(node);
         for (keyword, wanted) in STRUCTURAL_KEYWORDS {
             let field = node.get(keyword);
@@ -308,17 +359,15 @@ impl Checker<'_> {
 
     fn default_value(&mut self, node: &FieldRef<'_>) {
         let schema = Structural(node.value);
-        let Some(mut default) = schema.default_value().cloned() else { return };
+        let Some(mut default) = schema.default_value().filter(|_| self.budget.remaining() > 0).cloned()
+        else {
+            return;
+        };
         let field = node.get("default");
         if !coercion::prune_value(schema, &mut default).is_empty() {
             field.invalid(self.errors, "must not have unknown fields");
         }
-        coercion::default_value(schema, &mut default);
-        Validator { patterns: &self.patterns, errors: self.errors }.check_field(
-            field.path.as_str(),
-            schema,
-            &default,
-            None,
-        );
+        let path = LazyPath::Field(&LazyPath::Root, field.path.as_str());
+        Validator { budget: &mut self.budget, errors: self.errors }.run(schema, &default, None, &path);
     }
 }

@@ -26,9 +26,10 @@ pub(super) fn validate(versions: &FieldRef<'_>, errors: &mut FieldErrors) {
     if let Some(first) = items.first() {
         first.get("name").with_path(Path::new("spec.version")).check_name(errors, names::dns1035_label);
     }
+    let mut checker = schema::Checker::new(errors, items.len());
     for schema in distinct(&items, "schema", "validation") {
         if !schema.get("openAPIV3Schema").is_absent() {
-            schema::validate(&schema.get("openAPIV3Schema"), errors);
+            checker.validate(&schema.get("openAPIV3Schema"));
         }
     }
     for subresources in distinct(&items, "subresources", "subresources") {
