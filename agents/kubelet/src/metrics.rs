@@ -12,11 +12,12 @@ pub(crate) static RUNNING_PODS: Metric<Gauge, 0> =
     Metric::new("kubelet_running_pods", "Pods with a ready sandbox.", [], Gauge::default);
 pub(crate) static RUNNING_CONTAINERS: Metric<Gauge, 1> =
     Metric::new("kubelet_running_containers", "Containers.", ["container_state"], Gauge::default);
-pub(crate) static EVICTIONS: Metric<Counter, 1> = Metric::new(
+/// Declared as a gauge, because a counter would get the suffix `_total`, which upstream's alerts do not expect.
+pub(crate) static EVICTIONS: Metric<Gauge, 1> = Metric::new(
     "kubelet_evictions",
     "Pods evicted under node pressure.",
     ["eviction_signal"],
-    Counter::default,
+    Gauge::default,
 );
 
 pub(crate) static POD_START_DURATION: Metric<Histogram, 0> = Metric::new(

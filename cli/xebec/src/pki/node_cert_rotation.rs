@@ -13,6 +13,7 @@ use client::k8s_openapi::api::certificates::v1::{CertificateSigningRequest, Cert
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use client::kube::api::PostParams;
 use client::kube::{Api, Client};
+use client::metrics::{Gauge, Metric};
 use time::OffsetDateTime;
 
 use crate::files;
@@ -24,6 +25,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// The time to wait for a CSR to be signed, as in the upstream kubelet.
 const SIGNING_WAIT: Duration = Duration::from_secs(900);
 const SIGNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The metrics of one certificate. Failures are gauges, because a counter would get the suffix `_total`, which
+/// upstream's alerts do not expect.
+struct Metrics {
+    ttl: Metric<Gauge, 0>,
+    failures: Metric<Gauge, 0>,
+}
+
+impl Metrics {
+    const fn new(ttl: &'static str, failures: &'static str) -> Metrics {
+        Metrics {
+            ttl: Metric::new(ttl, "Remaining lifetime of the certificate.", [], Gauge::default),
+            failures: Metric::new(failures, "Failed renewals of the certificate.", [], Gauge::default),
+        }
+    }
+}
+
+static CLIENT_METRICS: Metrics = Metrics::new(
+    "kubelet_certificate_manager_client_ttl_seconds",
+    "kubelet_certificate_manager_client_expiration_renew_errors",
+);
+static SERVING_METRICS: Metrics =
+    Metrics::new("kubelet_certificate_manager_server_ttl_seconds", "kubelet_server_expiration_renew_errors");
 
 /// The purpose of a node certificate.
 #[derive(Clone, Copy, Debug)]
@@ -98,6 +122,11 @@ impl CertificateRotator<'_> {
         // Renew at 70–90% of the lifetime, as upstream does, so that nodes that joined together spread their
         // requests.
         let percent = rand::random_range(70..=90);
+        let metrics = match purpose {
+            Purpose::Client => &CLIENT_METRICS,
+            Purpose::Serving => &SERVING_METRICS,
+        };
+        let failures = metrics.failures.with([]);
         loop {
             let now = OffsetDateTime::now_utc().unix_timestamp();
             match x509::validity(&pem) {
@@ -112,12 +141,17 @@ impl CertificateRotator<'_> {
                         Ok(renewed) => pem = renewed,
                         Err(error) => {
                             let error = format!("{error:#}");
+                            failures.inc();
                             tracing::warn!(error, ?purpose, "failed to renew node certificate; will retry");
                         }
                     }
                 }
                 Ok(_) => {}
             }
+            let expiry = x509::validity(&pem).map_or(0, |validity| validity.end);
+            let _scrape_hook = client::metrics::before_scrape(move || {
+                metrics.ttl.with([]).set((expiry - OffsetDateTime::now_utc().unix_timestamp()) as f64);
+            });
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }

@@ -70,6 +70,7 @@ fn components_use_upstream_names() -> Result<()> {
             &[
                 "kubelet_node_name{",
                 "kubelet_running_pods",
+                "kubelet_certificate_manager_client_ttl_seconds",
                 r#"kubelet_running_containers{container_state="running"}"#,
                 "kubelet_pod_start_duration_seconds_count",
                 "kubelet_pod_worker_duration_seconds_count{",
