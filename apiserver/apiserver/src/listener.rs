@@ -4,13 +4,13 @@
 mod client_auth;
 mod connections;
 mod counted_stream;
+mod unread_body;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -184,7 +184,11 @@ impl Acceptor {
             first.cancel();
             request.extensions_mut().insert(on_authenticated.clone());
             let (chain, peer) = (Arc::clone(&chain), Arc::clone(&peer));
-            async move { Ok::<_, Infallible>(chain.serve(&peer, request.map(Body::new)).await) }
+            async move {
+                Ok::<_, Infallible>(
+                    unread_body::discarding(request, |request| chain.serve(&peer, request)).await,
+                )
+            }
         });
         let tasks = &self.chain.server.tasks;
         let mut builder = auto::Builder::new(tasks.clone());

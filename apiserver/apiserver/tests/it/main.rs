@@ -25,6 +25,7 @@ mod external_identity;
 mod flow_control;
 mod health;
 mod history;
+mod keep_alive;
 mod lists;
 mod metrics_api;
 mod network_policies;
