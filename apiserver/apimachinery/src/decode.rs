@@ -51,6 +51,31 @@ const PRIVATE_NAMES: &str = "$serde_json::private::";
 /// Parses JSON. The last occurrence of a duplicate field wins, and a bounded number of duplicates is
 /// reported. Fails if the value exceeds [`weight::MAX`].
 pub fn from_slice(body: &[u8]) -> Result<(Value, Vec<DecodeIssue>), serde_json::Error> {
+    parse(body).or_else(|error| with_replacement_characters(body).map_or(Err(error), |text| parse(&text)))
+}
+
+/// Replaces invalid UTF-8 and escapes of unpaired surrogates with U+FFFD, as Go does. Returns `None` if there are none.
+fn with_replacement_characters(body: &[u8]) -> Option<Vec<u8>> {
+    let mut text = String::from_utf8_lossy(body).into_owned().into_bytes();
+    let code_unit = |text: &[u8], at: usize| {
+        let digits = text.get(at..at + 6)?.strip_prefix(b"\\u")?;
+        u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
+    };
+    let mut at = 0;
+    while at < text.len() {
+        at += match code_unit(&text, at) {
+            Some(0xd800..0xdc00) if matches!(code_unit(&text, at + 6), Some(0xdc00..0xe000)) => 12,
+            Some(0xd800..0xe000) => {
+                text[at..at + 6].copy_from_slice(b"\\ufffd");
+                6
+            }
+            _ => 1 + usize::from(text[at] == b'\\'),
+        };
+    }
+    (text != body).then_some(text)
+}
+
+fn parse(body: &[u8]) -> Result<(Value, Vec<DecodeIssue>), serde_json::Error> {
     let (mut duplicates, mut budget) = (BTreeSet::new(), weight::MAX);
     let mut reports_left = DUPLICATES_MAX;
     let mut deserializer = serde_json::Deserializer::from_slice(body);
@@ -285,6 +310,13 @@ mod tests {
         check(&lists(DEPTH_MAX), Err("exceeded max depth"));
         let private = r#"{"$serde_json::private::RawValue":"no JSON"}"#;
         check(private, Err("field name is not allowed"));
+    }
+
+    #[test]
+    fn invalid_text_is_replaced() {
+        let body = [&br#"["\ud800", "\ud83d\ude00\udc00", "\\ud800", ""#[..], b"\xff\"]"].concat();
+        let expected = serde_json::json!(["\u{fffd}", "\u{1f600}\u{fffd}", "\\ud800", "\u{fffd}"]);
+        assert_eq!(from_slice(&body).expect("JSON").0, expected);
     }
 
     #[test]
