@@ -56,8 +56,8 @@ class Case:
     is_baseline: bool = False
 
 
-def request(*arguments):
-    return lambda client: client.send(*arguments)
+def request(*arguments, **options):
+    return lambda client: client.send(*arguments, **options)
 
 
 class Sample:

@@ -7,6 +7,7 @@ sample counts once, not again for each mutation of it.
 """
 import argparse
 import collections
+import itertools
 import json
 import pathlib
 import random
@@ -14,6 +15,7 @@ import sys
 
 import cases
 import compare
+import protocol
 import servers
 
 AGREEMENT_MIN = 0.99
@@ -35,7 +37,8 @@ def main():
     with (servers.xebec(args.xebec, directory) as ours,
           servers.reference(args.upstream, directory, servers.service_range(ours)) as reference,
           open(directory / "differences.jsonl", "w") as report):
-        for case in cases.generate(ours, reference, random.Random(args.seed), args.mutations):
+        dice = random.Random(args.seed)
+        for case in itertools.chain(cases.generate(ours, reference, dice, args.mutations), protocol.generate(reference, dice)):
             verdict, details = compare.judge(case.run(ours), case.run(reference), case.view, known[case.sample])
             if case.is_baseline and verdict == compare.OBJECT:
                 known[case.sample].update(map(compare.path_of, details))

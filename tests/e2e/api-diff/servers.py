@@ -34,10 +34,11 @@ class Client:
         self.connection = http.client.HTTPSConnection(address, context=tls, timeout=60)
         self.headers = {"User-Agent": "api-diff", **headers}
 
-    def send(self, method, path, body=None, content_type=JSON, accept=JSON):
+    def send(self, method, path, body=None, content_type=JSON, accept=JSON, headers=None):
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()
-        self.connection.request(method, path, body, {**self.headers, "Content-Type": content_type, "Accept": accept})
+        headers = {**self.headers, "Content-Type": content_type, "Accept": accept, **(headers or {})}
+        self.connection.request(method, path, body, headers)
         response = self.connection.getresponse()
         body = response.read()
         if response.status in (404, 405, 415):  # The server may close without reading the request body.
