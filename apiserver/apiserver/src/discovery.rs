@@ -20,15 +20,18 @@ use crate::response;
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// Non-resource paths listed at `/`.
-const NON_RESOURCE_PATHS: [&str; 12] = [
+const NON_RESOURCE_PATHS: [&str; 15] = [
     "/.well-known/openid-configuration",
+    "/flagz",
     "/healthz",
     "/livez",
     "/metrics",
+    "/metrics/slis",
     "/openapi/v2",
     "/openapi/v3",
     "/openid/v1/jwks",
     "/readyz",
+    "/statusz",
     "/version",
     "/xebec/v1/changes",
     "/xebec/v1/leader",

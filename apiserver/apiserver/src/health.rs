@@ -111,10 +111,38 @@ const CHECKS: [(&str, Check); 10] = [
 ];
 
 impl Probe {
+    fn name(self) -> &'static str {
+        match self {
+            Probe::Live => "livez",
+            Probe::Ready => "readyz",
+            Probe::Health => "healthz",
+        }
+    }
+
     /// Liveness does not depend on the store: restarting a master that lacks a quorum would also stop its member.
     fn checks(self) -> impl Iterator<Item = (&'static str, Check)> {
         CHECKS.into_iter().filter(move |(_, check)| self != Probe::Live || *check == Check::Ping)
     }
+}
+
+/// Returns `/metrics/slis`: the current result of every check in the Prometheus text format (KEP-3466).
+pub(crate) async fn sli_metrics(readiness: &Readiness) -> String {
+    let mut text =
+        "# HELP kubernetes_healthcheck 1 if the check passes.\n# TYPE kubernetes_healthcheck gauge\n"
+            .to_owned();
+    let has_quorum = readiness.quorum().await.is_ok();
+    for probe in [Probe::Health, Probe::Live, Probe::Ready] {
+        for (name, check) in probe.checks() {
+            let passes = if check == Check::Quorum { has_quorum } else { readiness.run(check).await.is_ok() };
+            let _ = writeln!(
+                text,
+                "kubernetes_healthcheck{{name={name:?},type={:?}}} {}",
+                probe.name(),
+                u8::from(passes)
+            );
+        }
+    }
+    text
 }
 
 /// Runs the checks of `probe`, or just the check named by `only`, and reports the result.
@@ -138,11 +166,7 @@ pub(crate) async fn serve(
         };
     }
     let mut excluded: BTreeSet<&str> = query.all("exclude").collect();
-    let name = match probe {
-        Probe::Live => "livez",
-        Probe::Ready => "readyz",
-        Probe::Health => "healthz",
-    };
+    let name = probe.name();
     let mut report = String::new();
     let mut failed = false;
     // The checks that report the store's state share one probe, so they cannot disagree or add up their timeouts.

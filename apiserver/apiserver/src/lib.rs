@@ -18,8 +18,7 @@
 //! - Connections, in-flight requests, body sizes and the memory of each user's requests are bounded.
 //!
 //! # Out of scope
-//! Raft, files and store internals: the server uses only `store_api::StoreHandle`. Protobuf is accepted in
-//! requests but never returned, since clients that prefer it also accept JSON.
+//! Raft, files and store internals: the server uses only `store_api::StoreHandle`.
 
 mod aggregator;
 mod audit;
@@ -55,6 +54,7 @@ mod tasks;
 mod version;
 mod webhook_client;
 mod writer;
+mod zpages;
 
 pub use aggregator::FrontProxy;
 pub use audit::{AuditPolicy, AuditPolicyError, AuditSink};

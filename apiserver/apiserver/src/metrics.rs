@@ -6,6 +6,7 @@ mod family;
 pub(crate) mod flow_control;
 pub(crate) mod requests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -68,6 +69,7 @@ pub(crate) struct Metrics {
     pub(crate) admission: AdmissionMetrics,
     commit_duration: Family<Labels, Histogram>,
     unavailable_api_services: Family<Labels, Gauge>,
+    api_service_outages: Family<Labels, Counter>,
     pub(crate) flow_control: Arc<FlowControlMetrics>,
     user_requests: Family<RequestLabels, Counter>,
     /// Number of series in `user_requests`.
@@ -98,6 +100,12 @@ impl Metrics {
         let flow_control = Arc::new(FlowControlMetrics::new(&mut registry));
         let user_requests =
             registered(&mut registry, "xebec_user_requests", "Completed requests by user", Family::default());
+        let api_service_outages = registered(
+            &mut registry,
+            "aggregator_unavailable_apiservice",
+            "Times that an extension API server became unavailable",
+            Family::default(),
+        );
         let certificate_expiration = registered(
             &mut registry,
             "apiserver_client_certificate_expiration_seconds",
@@ -126,6 +134,7 @@ impl Metrics {
             admission,
             commit_duration,
             unavailable_api_services,
+            api_service_outages,
             requests,
             request_series: AtomicUsize::new(0),
             flow_control,
@@ -211,12 +220,20 @@ impl Metrics {
         self.commit_duration.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 
-    /// Replaces the set of extension API servers, each with whether it is available.
-    pub(crate) fn set_api_services<'a>(&self, services: impl Iterator<Item = (&'a GroupVersion, bool)>) {
+    /// Replaces the set of extension API servers, each with whether it is available and its outages by reason.
+    pub(crate) fn set_api_services<'a>(
+        &self,
+        services: impl Iterator<Item = (&'a GroupVersion, bool, BTreeMap<&'static str, u64>)>,
+    ) {
         self.unavailable_api_services.clear();
-        for (GroupVersion { group, version }, is_available) in services {
+        self.api_service_outages.clear();
+        for (GroupVersion { group, version }, is_available, outages) in services {
             let labels = vec![("name", format!("{version}.{group}"))];
             self.unavailable_api_services.get_or_create(&labels).set(i64::from(!is_available));
+            for (reason, count) in outages {
+                let labels = [&labels[..], &[("reason", reason.to_owned())]].concat();
+                self.api_service_outages.get_or_create(&labels).inner().store(count, Ordering::Relaxed);
+            }
         }
     }
 

@@ -69,6 +69,9 @@ pub(crate) fn router(
         .route("/version", get(version))
         .route("/version/", get(version))
         .route("/metrics", get(metrics))
+        .route("/metrics/slis", get(sli_metrics))
+        .route("/statusz", get(statusz))
+        .route("/flagz", get(flagz))
         .route("/debug/api_priority_and_fairness/{table}", get(flow_control_dump))
         .route("/api", get(core_versions))
         .route("/api/", get(core_versions))
@@ -167,8 +170,22 @@ async fn version(headers: HeaderMap) -> Response<Body> {
 async fn metrics(State(server): Shared) -> Response<Body> {
     server.metrics.count_objects(&server.registry);
     let remotes = server.aggregator.remotes();
-    server.metrics.set_api_services(remotes.iter().map(|remote| (&remote.version, remote.is_available())));
+    server.metrics.set_api_services(
+        remotes.iter().map(|remote| (&remote.version, remote.is_available(), remote.outages.lock().clone())),
+    );
     response::text(StatusCode::OK, server.metrics.scrape().await)
+}
+
+async fn statusz(State(server): Shared, headers: HeaderMap) -> Response<Body> {
+    server.zpages.statusz(&headers, server.registry.now())
+}
+
+async fn flagz(State(server): Shared, headers: HeaderMap) -> Response<Body> {
+    server.zpages.flagz(&headers)
+}
+
+async fn sli_metrics(State(server): Shared) -> Response<Body> {
+    response::text(StatusCode::OK, health::sli_metrics(&server.readiness).await)
 }
 
 async fn flow_control_dump(State(server): Shared, Path(table): Path<String>) -> Response<Body> {
@@ -225,7 +242,10 @@ async fn resources(apis: &Discovery, version: &GroupVersion, headers: &HeaderMap
 }
 
 async fn openapi_v2(State(server): Shared, headers: HeaderMap) -> Response<Body> {
-    let served = server.openapi_v2.serve(server.registry.catalog().snapshot(), &headers).await;
+    let remotes = server.aggregator.remotes();
+    let extensions = remotes.iter().filter_map(|remote| Some((remote.version.clone(), remote.openapi_v2()?)));
+    let served =
+        server.openapi_v2.serve(server.registry.catalog().snapshot(), extensions.collect(), &headers).await;
     served.unwrap_or_else(|error| response::error(&error, Format::JSON))
 }
 
@@ -246,12 +266,12 @@ async fn openapi_v3(
     Path(path): Path<String>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    let version = match path.split('/').collect::<Vec<_>>()[..] {
-        ["api", version] => GroupVersion::new("", version),
-        ["apis", group, version] => GroupVersion::new(group, version),
-        _ => return not_found().await,
+    let build = move || match path.split('/').collect::<Vec<_>>()[..] {
+        ["api", version] => kinds::openapi::v3(&apis.catalog, &GroupVersion::new("", version)),
+        ["apis", group, version] => kinds::openapi::v3(&apis.catalog, &GroupVersion::new(group, version)),
+        _ => kinds::openapi::v3_of_endpoint(&path),
     };
-    let built = tokio::task::spawn_blocking(move || kinds::openapi::v3(&apis.catalog, &version)).await;
+    let built = tokio::task::spawn_blocking(build).await;
     match built {
         Ok(Some(document)) => discovery::document(&headers, &document),
         _ => not_found().await,

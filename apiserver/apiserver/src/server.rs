@@ -1,5 +1,6 @@
 //! API server configuration, startup and shutdown, and the in-process loopback client.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,6 +44,7 @@ use crate::quorum::QuorumMonitor;
 use crate::state::ServerState;
 use crate::tasks::Tasks;
 use crate::webhook_client::WebhookClient;
+use crate::zpages::ZPages;
 use crate::{bootstrap, resources};
 
 /// Target port of the `kubernetes` Service if the server has no listeners.
@@ -156,6 +158,7 @@ impl ApiServer {
             flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),
             metrics,
             openapi_v2: OpenApiV2::default(),
+            zpages: ZPages::new(registry.now()),
             quorum: QuorumMonitor::default(),
             readiness: Readiness::new(config.store.clone()),
             nodes: config.nodes,
@@ -249,6 +252,11 @@ impl ApiServer {
     /// Appends the metrics of `source` to `/metrics`.
     pub fn add_metrics(&self, source: Arc<dyn MetricsSource>) {
         self.chain.server.metrics.add_source(source);
+    }
+
+    /// Sets the flags that `/flagz` reports, which must contain no credentials. Only the first call has an effect.
+    pub fn publish_flags(&self, flags: BTreeMap<String, String>) {
+        self.chain.server.zpages.flags.get_or_init(|| flags);
     }
 
     /// Stops accepting requests, ends all watches and waits up to the drain period for other requests to

@@ -28,6 +28,7 @@ use crate::quorum::QuorumMonitor;
 use crate::response::encoding_cache::EncodingCaches;
 use crate::tasks::Tasks;
 use crate::webhook_client::WebhookClient;
+use crate::zpages::ZPages;
 
 /// Maximum time that a request waits for its tenant's other connections to a kubelet to open.
 const DIAL_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -49,6 +50,7 @@ pub(crate) struct ServerState {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) openapi_v2: OpenApiV2,
     pub(crate) readiness: Readiness,
+    pub(crate) zpages: ZPages,
     pub(crate) quorum: QuorumMonitor,
     pub(crate) flow_control: FlowControl,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,

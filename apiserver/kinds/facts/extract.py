@@ -3,7 +3,7 @@
 
     extract.py KUBERNETES_DIR
 
-Only names, verbs, list types, merge keys and defaults are extracted; descriptions are not copied.
+Only names, verbs, list types, merge keys, defaults, enums and unions are extracted; descriptions are not copied.
 Rerun it when upgrading Kubernetes, review the diff, and add any new kind to its API group module in ../src.
 """
 import glob, json, os, re, sys
@@ -70,14 +70,40 @@ v2 = json.load(open(f"{kubernetes}/api/openapi-spec/swagger.json"))["definitions
 v3 = {}
 for path in glob.glob(f"{kubernetes}/api/openapi-spec/v3/*.json"):
     v3.update(json.load(open(path))["components"].get("schemas", {}))
+
+# The published documents omit enums, which only the generated Go code has.
+enums = {}
+for line in open(f"{kubernetes}/pkg/generated/openapi/zz_generated.openapi.go"):
+    if m := re.match(r"func schema_\w*?([a-z]+_v\w+_\w+)\(", line):
+        type_name = m.group(1)
+    elif m := re.match(r'\t{5}"(\w+)": {', line):
+        field = m.group(1)
+    elif m := re.match(r"\t+Enum: +\[\]interface{}{(.*)},", line):
+        enums[type_name, field] = json.loads(f"[{m.group(1)}]")
+
+
+def word(value):
+    return json.dumps(value, separators=(",", ":")).replace(" ", "\\u0020")
+
+
 lines = []
 for name in sorted(v2):
     spec = v2[name]
     m = re.fullmatch(r".*\.((?:alpha|beta)?v\d+(?:(?:alpha|beta)\d+)?)\.\w+", name)
     if m and not re.fullmatch(r"v\d+", m.group(1)):
         continue
+    facts = []
     if spec.get("x-kubernetes-map-type"):
-        lines.append(f"{name} . map={spec['x-kubernetes-map-type']}")
+        facts.append("map=" + spec["x-kubernetes-map-type"])
+    if spec.get("required"):
+        facts.append("required=" + ",".join(spec["required"]))
+    if spec.get("x-kubernetes-unions"):
+        facts.append("unions=" + word(spec["x-kubernetes-unions"]))
+    zero = [field for field, p in v3.get(name, {}).get("properties", {}).items() if p.get("default") in ("", 0, {})]
+    if zero:
+        facts.append("zero=" + ",".join(zero))
+    if facts:
+        lines.append(f"{name} . " + " ".join(facts))
     for field, p in sorted(spec.get("properties", {}).items()):
         facts = []
         if "x-kubernetes-list-type" in p:
@@ -91,12 +117,15 @@ for name in sorted(v2):
             facts.append("retainKeys")
         default = v3.get(name, {}).get("properties", {}).get(field, {}).get("default")
         if default not in (None, "", 0, False) and default != {}:
-            facts.append("default=" + json.dumps(default, separators=(",", ":")))
+            facts.append("default=" + word(default))
+        if values := enums.get(("_".join(name.split(".")[-3:]), field)):
+            facts.append("enum=" + word(values))
         if facts:
             lines.append(f"{name} {field} " + " ".join(facts))
 with open(f"{here}/schema.txt", "w") as f:
-    f.write(header.format("api/openapi-spec"))
-    f.write("# type field(or . for the type) list=type[:keys] map=type merge=patch-merge-key retainKeys default=json\n")
+    f.write(header.format("api/openapi-spec and pkg/generated/openapi"))
+    f.write("# For a field: list=type[:keys] map=type merge=patch-merge-key retainKeys default=json enum=json\n")
+    f.write("# For the type (.): map=type required=fields unions=json zero=fields-that-default-to-their-zero-value\n")
     last = None
     for line in lines:
         name, rest = line.split(" ", 1)

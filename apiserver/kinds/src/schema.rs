@@ -4,6 +4,7 @@
 
 pub(crate) mod facts;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
 
@@ -25,6 +26,8 @@ pub(crate) struct ApiType {
     pub(crate) group: &'static str,
     pub(crate) version: &'static str,
     pub(crate) kind: &'static str,
+    /// Returns the name of the type's definition.
+    pub(crate) name: fn() -> Cow<'static, str>,
     pub(crate) generate: fn(&mut SchemaGenerator) -> schemars::Schema,
 }
 
@@ -34,6 +37,7 @@ impl ApiType {
             group: T::GROUP,
             version: T::VERSION,
             kind: T::KIND,
+            name: T::schema_name,
             generate: SchemaGenerator::subschema_for::<T>,
         }
     }
@@ -58,10 +62,11 @@ pub(crate) const BODIES: &[ApiType] = &[
     DELETE_OPTIONS,
 ];
 
-pub(crate) const DELETE_OPTIONS: ApiType = ApiType {
+const DELETE_OPTIONS: ApiType = ApiType {
     group: "meta.k8s.io",
     version: "v1",
     kind: "DeleteOptions",
+    name: k8s::apimachinery::pkg::apis::meta::v1::DeleteOptions::schema_name,
     generate: SchemaGenerator::subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::DeleteOptions>,
 };
 

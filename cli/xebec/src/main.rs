@@ -53,10 +53,14 @@ use crate::process::raise_open_file_limit;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match settings::parse(commands::command()) {
-        Ok(matches) => Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
+    let matches = match settings::parse(commands::command()) {
+        Ok(matches) => matches,
         Err(error) => return fail(&error),
     };
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if let Command::Master(master) = &mut cli.command {
+        master.published_flags = settings::publishable(&commands::command(), &matches);
+    }
     raise_open_file_limit();
     let default_filter = match cli.command {
         // Simulated faults make the replicas log errors even when the run passes.

@@ -166,12 +166,39 @@ fn flags(
     Ok(flags)
 }
 
+/// Returns the flags of the subcommand that have a value, from any source, with credentials redacted.
+pub(crate) fn publishable(root: &Command, matches: &ArgMatches) -> BTreeMap<String, String> {
+    let chosen =
+        matches.subcommand().and_then(|(name, matches)| Some((root.find_subcommand(name)?, matches)));
+    let flags = chosen.into_iter().flat_map(|(command, matches)| {
+        command.get_arguments().filter_map(move |flag| {
+            let (name, values) = (flag.get_long()?, matches.try_get_raw(flag.get_id().as_str()).ok()??);
+            let value = values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(",");
+            // A URL may have a password, and the value may be a flag of another command.
+            let is_secret = ["token", "secret", "password", "key"]
+                .iter()
+                .any(|word| name.contains(word) || value.contains(word))
+                || value.contains('@');
+            Some((name.to_owned(), if is_secret { "CLASSIFIED".to_owned() } else { value }))
+        })
+    });
+    flags.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
 
     use super::*;
     use crate::commands::Cli;
+
+    #[test]
+    fn published_flags_have_defaults_and_no_credentials() -> Result<()> {
+        let words = ["xebec", "master", "--server=https://a:6443", "--token=hidden"];
+        let flags = publishable(&Cli::command(), &Cli::command().try_get_matches_from(words)?);
+        assert_eq!((flags["token"].as_str(), flags["audit-log-maxage"].as_str()), ("CLASSIFIED", "30"));
+        Ok(())
+    }
 
     #[test]
     fn command_line_overrides_environment_which_overrides_file() -> Result<()> {

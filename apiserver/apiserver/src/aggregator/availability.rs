@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::{ApiError, time};
+use apimachinery::{ApiError, decode, time};
 use auth::UserInfo;
+use bytes::Bytes;
 use http::HeaderMap;
 use registry::{Registry, UpdatePart};
 use serde_json::{Value, json};
@@ -72,7 +73,9 @@ pub(super) async fn monitor(registry: &Registry, client: &WebhookClient, remote:
             },
         };
         if !condition.is_available {
-            *remote.documents.lock() = None;
+            if remote.documents.lock().take().is_some() || remote.outages.lock().is_empty() {
+                *remote.outages.lock().entry(condition.reason).or_default() += 1;
+            }
             passed_at = None;
         }
         if is_leader(registry)
@@ -114,10 +117,17 @@ async fn probe(client: &WebhookClient, remote: &Remote) -> Result<Documents, Str
     let resources = resources?;
     // OpenAPI is optional.
     let index = fetch(client, remote, "/openapi/v3").await.unwrap_or_default();
-    Ok(Documents::new(&remote.version, &resources, &index))
+    let v2 = fetch_bytes(client, remote, "/openapi/v2").await.ok();
+    Ok(Documents::new(&remote.version, &resources, &index, v2))
 }
 
 async fn fetch(client: &WebhookClient, remote: &Remote, path: &str) -> Result<Value, String> {
+    let body = fetch_bytes(client, remote, path).await?;
+    let parsed = tokio::task::spawn_blocking(move || decode::from_slice(&body).map(|(value, _)| value)).await;
+    parsed.map_err(|error| error.to_string())?.map_err(|error| format!("invalid JSON: {error}"))
+}
+
+async fn fetch_bytes(client: &WebhookClient, remote: &Remote, path: &str) -> Result<Bytes, String> {
     let mut headers = HeaderMap::new();
     let user = UserInfo::new("system:kube-aggregator", [auth::MASTERS]);
     set_identity(&mut headers, &user).map_err(|error| error.message)?;
@@ -125,8 +135,7 @@ async fn fetch(client: &WebhookClient, remote: &Remote, path: &str) -> Result<Va
     if !response.status().is_success() {
         return Err(format!("bad status from {}: {}", remote.config(path).url(), response.status().as_u16()));
     }
-    let parsed = tokio::task::spawn_blocking(move || serde_json::from_slice(response.body())).await;
-    parsed.map_err(|error| error.to_string())?.map_err(|error| format!("invalid JSON: {error}"))
+    Ok(response.into_body())
 }
 
 async fn report_remote(registry: &Registry, remote: &Remote, condition: &Condition) -> Result<(), ApiError> {

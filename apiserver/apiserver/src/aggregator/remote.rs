@@ -8,6 +8,7 @@ use std::time::Duration;
 use apimachinery::{ApiError, GroupVersion, StatusReason};
 use auth::UserInfo;
 use axum::body::Body;
+use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, LOCATION};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ pub(crate) struct Remote {
     tls: TlsOptions,
     /// `None` while the server is unavailable.
     pub(super) documents: Mutex<Option<Arc<Documents>>>,
+    /// The number of times that the server became unavailable, by reason.
+    pub(crate) outages: Mutex<BTreeMap<&'static str, u64>>,
     /// Canceled when the spec changes, the APIService is deleted or the API server stops.
     pub(super) removed: CancellationToken,
 }
@@ -52,7 +55,15 @@ impl Remote {
             ..WebhookConfig::from_client_config(spec).tls
         };
         let service = ServiceReference::from_value(&spec["service"]);
-        Remote { version, spec: spec.clone(), service, tls, documents: Mutex::default(), removed }
+        Remote {
+            version,
+            spec: spec.clone(),
+            service,
+            tls,
+            documents: Mutex::default(),
+            outages: Mutex::default(),
+            removed,
+        }
     }
 
     /// Returns the path of the group-version.
@@ -83,6 +94,11 @@ impl Remote {
     /// Returns the URL of the OpenAPI v3 document, if the server has one.
     pub(crate) fn openapi_url(&self) -> Option<String> {
         self.documents.lock().as_ref()?.openapi_url.clone()
+    }
+
+    /// Returns the OpenAPI v2 document, if the server has one.
+    pub(crate) fn openapi_v2(&self) -> Option<Bytes> {
+        self.documents.lock().as_ref()?.openapi_v2.clone()
     }
 
     /// Proxies a request on behalf of its user.
@@ -155,12 +171,18 @@ pub(super) struct Documents {
     /// In the format of aggregated discovery.
     resources: Vec<Value>,
     openapi_url: Option<String>,
+    openapi_v2: Option<Bytes>,
 }
 
 impl Documents {
     /// Converts the APIResourceList of `version` and the OpenAPI v3 index. Fields of the wrong type are dropped,
     /// because they would keep clients from decoding the discovery of all groups.
-    pub(super) fn new(version: &GroupVersion, list: &Value, openapi_index: &Value) -> Documents {
+    pub(super) fn new(
+        version: &GroupVersion,
+        list: &Value,
+        openapi_index: &Value,
+        openapi_v2: Option<Bytes>,
+    ) -> Documents {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let texts =
             |list: &Value| -> Vec<String> { list.as_array().into_iter().flatten().map(text).collect() };
@@ -199,6 +221,6 @@ impl Documents {
             let query = url.find('?').map_or("", |start| &url[start..]);
             format!("/openapi/v3/{path}{query}")
         });
-        Documents { resources: resources.into_values().collect(), openapi_url }
+        Documents { resources: resources.into_values().collect(), openapi_url, openapi_v2 }
     }
 }

@@ -183,6 +183,21 @@ pub(crate) fn wants_aggregated_discovery(headers: &HeaderMap) -> bool {
         })
 }
 
+/// Negotiates the format of `/statusz` or `/flagz`: an encoding and `apiVersion` of `kind`, or `None` for text.
+pub(crate) fn zpage_format(headers: &HeaderMap, kind: &str) -> Result<Option<(Encoding, String)>, ApiError> {
+    let media_ranges = media_ranges(headers);
+    for range in media_ranges.iter().map(|text| MediaRange::parse(text)) {
+        match (range.encoding(), range.get("as") == kind, range.get("g"), range.get("v")) {
+            (Some(encoding), true, group @ "config.k8s.io", version @ ("v1alpha1" | "v1beta1")) => {
+                return Ok(Some((encoding, format!("{group}/{version}"))));
+            }
+            _ if matches!(range.media_type, "text/plain" | "text/*" | "*/*") => return Ok(None),
+            _ => {}
+        }
+    }
+    if media_ranges.is_empty() { Ok(None) } else { Err(ApiError::not_acceptable(&["text/plain"])) }
+}
+
 /// Returns whether the client accepts gzip.
 pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
     headers

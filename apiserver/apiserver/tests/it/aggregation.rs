@@ -30,6 +30,17 @@ async fn extension(request: Request<Bytes>) -> Response<Body> {
         "/openapi/v3" => {
             json!({"paths": {"apis/metrics.k8s.io/v1beta1": {"serverRelativeURL": "/x?hash=1"}}})
         }
+        "/openapi/v2" => json!({
+            "paths": {
+                "/apis/metrics.k8s.io/v1beta1/things": {"get": {
+                    "parameters": [{"$ref": "#/parameters/limit"}],
+                    "responses": {"200": {"schema": {"$ref": "#/definitions/Thing"}}},
+                }},
+                "/api/v1/pods": {},
+            },
+            "parameters": {"limit": {"name": "limit", "in": "query", "type": "integer"}},
+            "definitions": {"Thing": {"type": "object"}, "Unused": {"type": "object"}},
+        }),
         path => json!({"path": path, "identity": remote}),
     })
 }
@@ -80,6 +91,12 @@ async fn extension_server_replaces_the_built_in_metrics_api_while_it_is_register
         format!("{openapi}?hash=1")
     );
     assert_eq!(api.get(openapi).await.expect(200)["path"], openapi);
+    let v2 = api.get("/openapi/v2").await.expect(200);
+    assert_eq!(v2["paths"][things]["get"]["parameters"][0]["name"], "limit");
+    assert!(v2["definitions"]["Thing"].is_object() && v2["definitions"]["Unused"].is_null());
+    assert!(v2["paths"]["/api/v1/pods"]["get"].is_object());
+    let outage = r#"aggregator_unavailable_apiservice_total{name="v1beta1.metrics.k8s.io",reason="ServiceNotFound"} 1"#;
+    assert!(String::from_utf8_lossy(&api.get("/metrics").await.bytes).contains(outage));
 
     let mut watch = api.watch(&format!("{things}?watch=1")).await;
     assert_eq!(watch.next().await, Some(json!({"type": "ADDED"})));

@@ -1,16 +1,24 @@
 //! The schema definitions of the OpenAPI documents.
 
-use apimachinery::GroupVersionKind;
-use k8s_openapi as k8s;
+use std::collections::BTreeSet;
+
+use apimachinery::{GroupVersion, GroupVersionKind};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use k8s_openapi::apimachinery::pkg::version::Info;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use crate::json::{ensure_object, entries};
 use crate::kind::Kind;
 use crate::schema::facts::{Facts, FieldFacts};
-use crate::schema::{ApiType, DELETE_OPTIONS, OBJECT_META, OpenApiSource, QUANTITY, definition_name};
+use crate::schema::{BODIES, OBJECT_META, OpenApiSource, QUANTITY, definition_name};
 
+/// The prefix of the names of the types in `meta/v1`.
+pub(super) const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 const LIST_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
+/// The types of `meta/v1` that are served as kinds of the core group, and those that every group has.
+const UNVERSIONED: [&str; 5] = ["APIGroup", "APIGroupList", "APIResourceList", "APIVersions", "Status"];
+const IN_EVERY_GROUP: [&str; 2] = ["DeleteOptions", "WatchEvent"];
 
 /// The OpenAPI version of a document.
 #[derive(Clone, Copy, PartialEq)]
@@ -20,55 +28,83 @@ pub(super) enum Dialect {
 }
 
 impl Dialect {
-    fn reference(self, name: &str) -> String {
+    pub(super) fn reference(self, name: &str) -> String {
         match self {
             Self::V2 => format!("#/definitions/{name}"),
             Self::V3 => format!("#/components/schemas/{name}"),
         }
     }
 
-    /// Returns the definitions of `kinds` and `bodies` and of every type they refer to.
-    pub(super) fn definitions<'a>(
-        self,
-        kinds: &[&Kind],
-        bodies: impl Iterator<Item = &'a ApiType>,
-    ) -> Map<String, Value> {
+    /// Returns the definitions that `paths`, which are those of `kinds`, refer to.
+    pub(super) fn definitions(self, kinds: &[&Kind], paths: &Value) -> Map<String, Value> {
         let mut generator = SchemaSettings::openapi3().into_generator();
-        let mut roots: Vec<_> = bodies.map(|body| (body.gvk(), body.define(&mut generator))).collect();
-        let mut custom = Vec::new();
-        for kind in kinds {
-            let name = match &kind.openapi {
-                OpenApiSource::Builtin(rust_type) => rust_type.define(&mut generator),
-                OpenApiSource::Custom { schema, .. } => {
-                    generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta>();
-                    let name = custom_definition_name(&kind.gvk);
-                    generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ListMeta>();
-                    let list = kind.group_version().with_kind(&kind.list_kind);
-                    custom.push((name.clone(), self.custom_definition(kind, &schema.to_value())));
-                    custom.push((custom_definition_name(&list), self.list_definition(&list, kind, &name)));
-                    name
-                }
-            };
-            roots.push((kind.gvk.clone(), name));
+        for define in [
+            schemars::SchemaGenerator::subschema_for::<meta::APIGroupList>,
+            schemars::SchemaGenerator::subschema_for::<meta::APIResourceList>,
+            schemars::SchemaGenerator::subschema_for::<meta::APIVersions>,
+            schemars::SchemaGenerator::subschema_for::<meta::Patch>,
+            schemars::SchemaGenerator::subschema_for::<meta::Status>,
+            schemars::SchemaGenerator::subschema_for::<meta::WatchEvent<()>>,
+            schemars::SchemaGenerator::subschema_for::<Info>,
+        ] {
+            define(&mut generator);
         }
-        generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::Status>();
+        let mut roots: Vec<_> = BODIES.iter().map(|body| (body.gvk(), body.define(&mut generator))).collect();
+        let (mut lists, mut custom) = (Vec::new(), Vec::new());
+        for kind in kinds {
+            let (name, list_name) = definition_names(kind);
+            let mut list = list_definition(kind, &name);
+            match &kind.openapi {
+                OpenApiSource::Builtin(rust_type) => {
+                    rust_type.define(&mut generator);
+                    lists.push((list_name.clone(), list));
+                }
+                OpenApiSource::Custom { schema, .. } => {
+                    custom.push((name.clone(), self.custom_definition(kind, schema.to_value())));
+                    self.rewrite_reference(&mut list["properties"]["metadata"]);
+                    self.rewrite_reference(&mut list["properties"]["items"]["items"]);
+                    custom.push((list_name.clone(), list));
+                }
+            }
+            roots.extend([
+                (kind.gvk.clone(), name),
+                (kind.group_version().with_kind(&kind.list_kind), list_name),
+            ]);
+        }
         let facts = Facts::read();
         let mut definitions = generator.take_definitions(false);
+        definitions.extend(lists);
         for (name, schema) in &mut definitions {
             self.complete(name, schema, &facts);
         }
         definitions.extend(custom);
-        for (gvk, name) in roots {
-            if let Some(schema) = definitions.get_mut(&name).filter(|_| gvk != DELETE_OPTIONS.gvk()) {
-                schema["x-kubernetes-group-version-kind"] = json!([gvk_json(&gvk)]);
+        let mut set_kinds = |name: &str, kinds: Vec<GroupVersionKind>| {
+            if let Some(schema) = definitions.get_mut(name) {
+                schema["x-kubernetes-group-version-kind"] = kinds.iter().map(gvk_json).collect();
+            }
+        };
+        roots.into_iter().for_each(|(gvk, name)| set_kinds(&name, vec![gvk]));
+        let core = GroupVersion::new("", "v1");
+        let mut versions = vec![core.clone()];
+        for version in kinds.iter().filter(|kind| kind.is_builtin()).map(|kind| kind.group_version()) {
+            if !versions.contains(&version) {
+                versions.push(version);
             }
         }
-        definitions
+        for name in UNVERSIONED {
+            set_kinds(&format!("{META}{name}"), vec![core.with_kind(name)]);
+        }
+        for name in IN_EVERY_GROUP {
+            set_kinds(
+                &format!("{META}{name}"),
+                versions.iter().map(|version| version.with_kind(name)).collect(),
+            );
+        }
+        take_reachable(paths, &mut definitions).0
     }
 
     /// Returns the definition of a kind that is not built in: its schema plus the standard fields.
-    fn custom_definition(self, kind: &Kind, schema: &Value) -> Value {
-        let mut schema = schema.clone();
+    fn custom_definition(self, kind: &Kind, mut schema: Value) -> Value {
         if self == Self::V2 {
             reduce_to_v2(&mut schema);
         }
@@ -82,41 +118,11 @@ impl Dialect {
             definition.retain(|keyword, _| keyword == "x-kubernetes-selectable-fields");
             definition.insert("type".into(), json!("object"));
         } else if let Some(properties) = ensure_object(&mut definition, &["properties"]) {
-            properties.extend(self.standard_properties(OBJECT_META, "Standard object's metadata."));
+            let mut standard = standard_properties(OBJECT_META, "Standard object's metadata.");
+            standard.values_mut().for_each(|property| self.rewrite_reference(property));
+            properties.extend(standard);
         }
         Value::Object(definition)
-    }
-
-    fn list_definition(self, list: &GroupVersionKind, kind: &Kind, item: &str) -> Value {
-        let mut properties = self.standard_properties(LIST_META, "Standard list metadata.");
-        let description = format!("List of {}.", kind.plural);
-        let items =
-            json!({"type": "array", "description": description, "items": {"$ref": self.reference(item)}});
-        properties.insert("items".into(), items);
-        json!({
-            "description": format!("{} is a list of {}", list.kind, kind.gvk.kind),
-            "type": "object",
-            "required": ["items"],
-            "properties": properties,
-            "x-kubernetes-group-version-kind": [gvk_json(list)],
-        })
-    }
-
-    fn standard_properties(self, metadata_type: &str, description: &str) -> Map<String, Value> {
-        let mut metadata = json!({"$ref": metadata_type, "description": description});
-        self.rewrite_references(&mut metadata);
-        let string = |description: &str| json!({"type": "string", "description": description});
-        Map::from_iter([
-            (
-                "apiVersion".into(),
-                string("APIVersion defines the versioned schema of this representation of an object."),
-            ),
-            (
-                "kind".into(),
-                string("Kind is a string value representing the REST resource this object represents."),
-            ),
-            ("metadata".into(), metadata),
-        ])
     }
 
     fn complete(self, name: &str, schema: &mut Value, facts: &Facts) {
@@ -128,41 +134,111 @@ impl Dialect {
             *schema = json!({"description": schema["description"]});
             return;
         }
-        if let Some(required) = schema.get_mut("required").and_then(Value::as_array_mut) {
-            required.retain(|field| field != "metadata");
-            if required.is_empty()
-                && let Some(fields) = schema.as_object_mut()
-            {
-                fields.remove("required");
-            }
+        let own = facts.of(name, ".").cloned().unwrap_or_default();
+        if !own.required.is_empty() {
+            schema["required"] = json!(own.required);
+        } else if let Some(fields) = schema.as_object_mut() {
+            fields.remove("required");
         }
-        if facts.of(name, ".").is_some_and(|facts| facts.map_atomic) {
+        if own.map_atomic {
             schema["x-kubernetes-map-type"] = json!("atomic");
+        }
+        if let Some(unions) = own.unions {
+            schema["x-kubernetes-unions"] = serde_json::from_str(unions).unwrap_or_default();
         }
         for (field, value) in
             schema.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten()
         {
-            self.rewrite_references(value);
+            if own.zero.contains(&field.as_str()) {
+                self.set_zero_default(value);
+            }
             if let Some(facts) = facts.of(name, field) {
-                add_extensions(value, facts);
+                self.add_extensions(value, facts);
+            }
+            self.complete_elements(value);
+            self.rewrite_reference(value);
+        }
+    }
+
+    /// Completes the items of a list and the values of a map.
+    fn complete_elements(self, value: &mut Value) {
+        for keyword in ["items", "additionalProperties"] {
+            if let Some(element) = value.get_mut(keyword).filter(|element| element.is_object()) {
+                let target = element["$ref"].as_str().unwrap_or_default();
+                // These types have their own JSON encodings.
+                let is_encoded =
+                    [".Quantity", ".Time", ".JSON", "OrStringArray"].iter().any(|end| target.ends_with(end));
+                if !is_encoded && element["format"] != "byte" {
+                    self.set_zero_default(element);
+                }
+                self.complete_elements(element);
+                self.rewrite_reference(element);
             }
         }
     }
 
-    /// Rewrites the references inside a schema for this OpenAPI version.
-    fn rewrite_references(self, value: &mut Value) {
-        for inner in ["items", "additionalProperties"] {
-            if let Some(inner) = value.get_mut(inner).filter(|inner| inner.is_object()) {
-                self.rewrite_references(inner);
-            }
-        }
+    /// Declares the zero value of a Go type as the default. As upstream, only OpenAPI v3 has defaults.
+    fn set_zero_default(self, value: &mut Value) {
+        value["default"] = match value["type"].as_str() {
+            _ if self == Self::V2 => return,
+            Some("string") => json!(""),
+            Some("integer" | "number") => json!(0),
+            Some("boolean") => json!(false),
+            Some(_) => return,
+            None => json!({}),
+        };
+    }
+
+    /// Rewrites a reference for this OpenAPI version. In v3, it cannot have sibling keywords.
+    fn rewrite_reference(self, value: &mut Value) {
         let Some(fields) = value.as_object_mut() else { return };
         let Some(reference) = fields.remove("$ref") else { return };
         let target = self.reference(definition_name(reference.as_str().unwrap_or_default()));
-        match self {
-            Self::V2 => fields.insert("$ref".into(), json!(target)),
-            Self::V3 => fields.insert("allOf".into(), json!([{"$ref": target}])),
+        if self == Self::V2 || fields.is_empty() {
+            fields.insert("$ref".into(), json!(target));
+        } else {
+            fields.insert("allOf".into(), json!([{"$ref": target}]));
+        }
+    }
+
+    /// Adds the `x-kubernetes-*` extensions, the allowed values and the default of a field.
+    fn add_extensions(self, value: &mut Value, facts: &FieldFacts) {
+        if let Some(allowed) = facts.allowed {
+            let target = if value["type"] == "array" { &mut value["items"] } else { &mut *value };
+            target["enum"] = serde_json::from_str(allowed).unwrap_or_default();
+        }
+        let Some(fields) = value.as_object_mut() else { return };
+        let mut set = |name: &str, value: Value| {
+            fields.insert(name.to_owned(), value);
         };
+        if facts.list_set {
+            set("x-kubernetes-list-type", json!("set"));
+        } else if !facts.list_keys.is_empty() {
+            set("x-kubernetes-list-type", json!("map"));
+            set("x-kubernetes-list-map-keys", json!(facts.list_keys));
+        } else if facts.list_atomic {
+            set("x-kubernetes-list-type", json!("atomic"));
+        }
+        if facts.map_atomic {
+            set("x-kubernetes-map-type", json!("atomic"));
+        } else if facts.map_granular {
+            set("x-kubernetes-map-type", json!("granular"));
+        }
+        let strategy = match (facts.merge.is_some(), facts.retain_keys) {
+            (true, true) => "merge,retainKeys",
+            (true, false) => "merge",
+            (false, true) => "retainKeys",
+            (false, false) => "",
+        };
+        if !strategy.is_empty() {
+            set("x-kubernetes-patch-strategy", json!(strategy));
+        }
+        if let Some(key) = facts.merge.filter(|key| !key.is_empty()) {
+            set("x-kubernetes-patch-merge-key", json!(key));
+        }
+        if let Some(default) = facts.default.as_ref().filter(|_| self == Self::V3) {
+            set("default", default.clone());
+        }
     }
 
     fn int_or_string(self, quantity: bool, schema: &mut Value) {
@@ -185,10 +261,73 @@ impl Dialect {
     }
 }
 
+fn list_definition(kind: &Kind, item: &str) -> Value {
+    let mut properties = standard_properties(LIST_META, "Standard list metadata.");
+    let description = format!("List of {}.", kind.plural);
+    properties.insert(
+        "items".into(),
+        json!({"type": "array", "description": description, "items": {"$ref": item}}),
+    );
+    json!({
+        "description": format!("{} is a list of {}", kind.list_kind, kind.gvk.kind),
+        "type": "object",
+        "required": ["items"],
+        "properties": properties,
+    })
+}
+
+fn standard_properties(metadata_type: &str, description: &str) -> Map<String, Value> {
+    let string = |description: &str| json!({"type": "string", "description": description});
+    Map::from_iter([
+        (
+            "apiVersion".into(),
+            string("APIVersion defines the versioned schema of this representation of an object."),
+        ),
+        (
+            "kind".into(),
+            string("Kind is a string value representing the REST resource this object represents."),
+        ),
+        ("metadata".into(), json!({"$ref": metadata_type, "description": description})),
+    ])
+}
+
+/// Removes and returns the definitions that `root` refers to, directly or not. Also returns whether all exist.
+pub(super) fn take_reachable(
+    root: &Value,
+    definitions: &mut Map<String, Value>,
+) -> (Map<String, Value>, bool) {
+    fn collect(value: &Value, names: &mut Vec<String>) {
+        names.extend(value["$ref"].as_str().map(|reference| definition_name(reference).to_owned()));
+        let fields = value.as_object().into_iter().flat_map(Map::values);
+        fields.chain(value.as_array().into_iter().flatten()).for_each(|child| collect(child, names));
+    }
+    let (mut reached, mut pending, mut is_complete) = (Map::new(), Vec::new(), true);
+    collect(root, &mut pending);
+    while let Some(name) = pending.pop() {
+        if let Some(definition) = definitions.remove(&name) {
+            collect(&definition, &mut pending);
+            reached.insert(name, definition);
+        } else {
+            is_complete &= reached.contains_key(&name);
+        }
+    }
+    (reached, is_complete)
+}
+
+/// Returns the names of the definitions of a kind and of its list.
+pub(super) fn definition_names(kind: &Kind) -> (String, String) {
+    let name = match &kind.openapi {
+        OpenApiSource::Builtin(rust_type) => (rust_type.name)().into_owned(),
+        OpenApiSource::Custom { .. } => custom_definition_name(&kind.gvk),
+    };
+    let list = format!("{}{}", name.strip_suffix(kind.gvk.kind.as_str()).unwrap_or(&name), kind.list_kind);
+    (name, list)
+}
+
 /// Removes what OpenAPI v2 cannot express, and whatever would then make a client reject a valid object.
 fn reduce_to_v2(schema: &mut Value) {
     let is_opaque = |schema: &Value| schema["nullable"] == true;
-    let nullable: Vec<String> = entries(schema, &["properties"])
+    let nullable: BTreeSet<String> = entries(schema, &["properties"])
         .filter(|(_, field)| is_opaque(field))
         .map(|(name, _)| name.into())
         .collect();
@@ -203,7 +342,7 @@ fn reduce_to_v2(schema: &mut Value) {
     for (keyword, value) in fields {
         match (keyword.as_str(), value) {
             ("required", Value::Array(names)) => {
-                names.retain(|name| !nullable.iter().any(|other| name == other))
+                names.retain(|name| !name.as_str().is_some_and(|name| nullable.contains(name)))
             }
             ("properties", Value::Object(properties)) => properties.values_mut().for_each(reduce_to_v2),
             ("items" | "additionalProperties", inner) => reduce_to_v2(inner),
@@ -220,38 +359,4 @@ fn custom_definition_name(gvk: &GroupVersionKind) -> String {
 
 pub(super) fn gvk_json(gvk: &GroupVersionKind) -> Value {
     json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind})
-}
-
-/// Adds the `x-kubernetes-*` extensions and the default of a field.
-fn add_extensions(value: &mut Value, facts: &FieldFacts) {
-    let Some(fields) = value.as_object_mut() else { return };
-    let mut set = |name: &str, value: Value| {
-        fields.insert(name.to_owned(), value);
-    };
-    if facts.list_set {
-        set("x-kubernetes-list-type", json!("set"));
-    } else if !facts.list_keys.is_empty() {
-        set("x-kubernetes-list-type", json!("map"));
-        set("x-kubernetes-list-map-keys", json!(facts.list_keys));
-    } else if facts.list_atomic {
-        set("x-kubernetes-list-type", json!("atomic"));
-    }
-    if facts.map_atomic {
-        set("x-kubernetes-map-type", json!("atomic"));
-    }
-    let strategy = match (facts.merge.is_some(), facts.retain_keys) {
-        (true, true) => "merge,retainKeys",
-        (true, false) => "merge",
-        (false, true) => "retainKeys",
-        (false, false) => "",
-    };
-    if !strategy.is_empty() {
-        set("x-kubernetes-patch-strategy", json!(strategy));
-    }
-    if let Some(key) = facts.merge.filter(|key| !key.is_empty()) {
-        set("x-kubernetes-patch-merge-key", json!(key));
-    }
-    if let Some(default) = &facts.default {
-        set("default", default.clone());
-    }
 }

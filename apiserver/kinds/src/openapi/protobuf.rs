@@ -21,7 +21,7 @@ enum Shape {
     Entries(u32, &'static Shape),
     /// A schema or a boolean.
     AdditionalProperties,
-    /// A parameter in the query or in the path.
+    /// A parameter in the body, the path or the query.
     Parameter,
 }
 
@@ -71,13 +71,19 @@ const PATH_PARAMETER_FIELDS: &[(&str, u32, Shape)] = &[
     ("type", 5, Scalar),
     ("uniqueItems", 19, Scalar),
 ];
-const PARAMETERS: Shape = Repeated(&Wrapped(1, &Wrapped(2, &Shape::Parameter)));
+const BODY_PARAMETER: Shape = Shape::Message(|| (6, BODY_PARAMETER_FIELDS));
+const BODY_PARAMETER_FIELDS: &[(&str, u32, Shape)] =
+    &[("name", 2, Scalar), ("in", 3, Scalar), ("required", 4, Scalar), ("schema", 5, SCHEMA)];
+const PARAMETERS: Shape = Repeated(&Shape::Parameter);
 
-const RESPONSE: Shape = Shape::Message(|| (5, &[("description", 1, Scalar)]));
+const RESPONSE: Shape = Shape::Message(|| (5, RESPONSE_FIELDS));
+const RESPONSE_FIELDS: &[(&str, u32, Shape)] =
+    &[("description", 1, Scalar), ("schema", 2, Wrapped(1, &SCHEMA))];
 const OPERATION: Shape = Shape::Message(|| (13, OPERATION_FIELDS));
 const OPERATION_FIELDS: &[(&str, u32, Shape)] = &[
     ("tags", 1, Repeated(&Scalar)),
     ("description", 3, Scalar),
+    ("consumes", 7, Repeated(&Scalar)),
     ("parameters", 8, PARAMETERS),
     ("responses", 9, Entries(1, &Wrapped(1, &RESPONSE))),
 ];
@@ -86,6 +92,8 @@ const PATH_ITEM_FIELDS: &[(&str, u32, Shape)] = &[
     ("put", 3, OPERATION),
     ("post", 4, OPERATION),
     ("delete", 5, OPERATION),
+    ("options", 6, OPERATION),
+    ("head", 7, OPERATION),
     ("patch", 8, OPERATION),
     ("parameters", 9, PARAMETERS),
 ];
@@ -148,7 +156,12 @@ fn write(out: &mut Writer, number: u32, shape: Shape, value: &Value) {
         }),
         Shape::AdditionalProperties if value.is_boolean() => write(out, number, Wrapped(2, &Scalar), value),
         Shape::AdditionalProperties => write(out, number, Wrapped(1, &SCHEMA), value),
-        Shape::Parameter if value["in"] == "path" => write(out, number, Wrapped(4, &PATH_PARAMETER), value),
-        Shape::Parameter => write(out, number, Wrapped(3, &QUERY_PARAMETER), value),
+        Shape::Parameter if value["in"] == "body" => {
+            write(out, number, Wrapped(1, &Wrapped(1, &BODY_PARAMETER)), value)
+        }
+        Shape::Parameter if value["in"] == "path" => {
+            write(out, number, Wrapped(1, &Wrapped(2, &Wrapped(4, &PATH_PARAMETER))), value)
+        }
+        Shape::Parameter => write(out, number, Wrapped(1, &Wrapped(2, &Wrapped(3, &QUERY_PARAMETER))), value),
     }
 }

@@ -21,6 +21,12 @@ pub(crate) struct FieldFacts {
     pub(crate) merge: Option<&'static str>,
     pub(crate) retain_keys: bool,
     pub(crate) default: Option<Value>,
+    /// The allowed values of the field or its items, as JSON.
+    pub(crate) allowed: Option<&'static str>,
+    /// Of a type: its unions as JSON, its required fields, and the fields whose default is their zero value.
+    pub(crate) unions: Option<&'static str>,
+    pub(crate) required: Vec<&'static str>,
+    pub(crate) zero: Vec<&'static str>,
 }
 
 impl Facts {
@@ -60,6 +66,10 @@ impl FieldFacts {
                 Some(("map", kind)) => facts.map_atomic = kind == "atomic",
                 Some(("merge", key)) => facts.merge = Some(key),
                 Some(("default", json)) => facts.default = serde_json::from_str(json).ok(),
+                Some(("enum", json)) => facts.allowed = Some(json),
+                Some(("unions", json)) => facts.unions = Some(json),
+                Some(("required", names)) => facts.required = names.split(',').collect(),
+                Some(("zero", names)) => facts.zero = names.split(',').collect(),
                 Some(_) => {}
             }
         }

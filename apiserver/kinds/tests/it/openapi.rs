@@ -54,4 +54,11 @@ fn documents_have_the_extensions_kubectl_needs() {
     let strategy = &schemas["io.k8s.api.apps.v1.DeploymentSpec"]["properties"]["strategy"];
     assert_eq!(strategy["x-kubernetes-patch-strategy"], "retainKeys");
     assert!(strategy["description"].is_string());
+    assert!(patch["requestBody"]["content"]["application/strategic-merge-patch+json"].is_object());
+    assert_eq!(schemas["io.k8s.api.apps.v1.DeploymentList"]["required"], json!(["items"]));
+    let port = &schemas["io.k8s.api.core.v1.ContainerPort"]["properties"];
+    assert_eq!(
+        (&port["protocol"]["enum"], &port["containerPort"]["default"]),
+        (&json!(["SCTP", "TCP", "UDP"]), &json!(0))
+    );
 }

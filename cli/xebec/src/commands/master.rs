@@ -4,6 +4,7 @@
 
 mod standalone;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -76,6 +77,9 @@ pub(crate) struct MasterArgs {
     nodes: NodeMonitorArgs,
     #[command(flatten)]
     timeouts: TimeoutArgs,
+    /// What `/flagz` reports.
+    #[arg(skip)]
+    pub(crate) published_flags: BTreeMap<String, String>,
 }
 
 /// Audit log flags, named as in kube-apiserver.
@@ -177,6 +181,7 @@ async fn serve(
         &identity,
     )
     .await?;
+    server.publish_flags(args.published_flags.clone());
     server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
     let virtual_ip = VirtualIpHolder::start(config, &server, store.handle())?;
     let mut node = args.standalone.node(config, &store.handle())?;
