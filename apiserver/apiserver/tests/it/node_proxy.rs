@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use std::time::Duration;
 
 use apiserver::{NodeAddress, NodeDialer, NodeStream};
 use async_trait::async_trait;
