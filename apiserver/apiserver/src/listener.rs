@@ -184,11 +184,11 @@ impl Acceptor {
             first.cancel();
             request.extensions_mut().insert(on_authenticated.clone());
             let (chain, peer) = (Arc::clone(&chain), Arc::clone(&peer));
-            async move {
-                Ok::<_, Infallible>(
-                    unread_body::discarding(request, |request| chain.serve(&peer, request)).await,
-                )
-            }
+            // Boxed, or the task of a watch would keep the space of this large future until the watch ends.
+            Box::pin(async move {
+                let response = unread_body::discarding(request, |request| chain.serve(&peer, request)).await;
+                Ok::<_, Infallible>(response)
+            })
         });
         let tasks = &self.chain.server.tasks;
         let mut builder = auto::Builder::new(tasks.clone());
