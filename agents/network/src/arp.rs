@@ -1,14 +1,13 @@
 //! ARP for addresses that move between hosts: gratuitous announcements and probes (RFC 5227), and replies.
 
-use std::io::{self, Read};
+use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, bind, sendto, socket};
-use socket2::{Domain, Protocol, Socket, Type};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use tokio::net::UdpSocket;
 
 /// A MAC address.
 pub type HardwareAddress = [u8; 6];
@@ -65,9 +64,10 @@ impl Announcer {
     }
 }
 
-/// A socket that receives and answers the ARP requests of one link, for addresses that the link does not have.
+/// A socket that receives and replies to the ARP requests of one link, for addresses that the link does not have.
 pub struct Responder {
-    socket: AsyncFd<Socket>,
+    /// A packet socket. The type provides only `recv`, which works for any datagram socket.
+    socket: UdpSocket,
     hardware: HardwareAddress,
 }
 
@@ -78,7 +78,7 @@ impl Responder {
         let protocol = Protocol::from(i32::from(ETHERTYPE_ARP.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
         bind(socket.as_raw_fd(), &address)?;
-        Ok(Responder { socket: AsyncFd::new(socket)?, hardware })
+        Ok(Responder { socket: UdpSocket::from_std(socket.into())?, hardware })
     }
 
     /// Returns the hardware address that the link had when the socket was opened.
@@ -90,8 +90,7 @@ impl Responder {
     pub async fn receive(&self) -> io::Result<Request> {
         loop {
             let mut frame = [0; FRAME_BYTES];
-            let length =
-                self.socket.async_io(Interest::READABLE, |mut socket| socket.read(&mut frame)).await?;
+            let length = self.socket.recv(&mut frame).await?;
             if let Some(request) =
                 Request::parse(&frame).filter(|it| length == FRAME_BYTES && it.from != self.hardware)
             {
@@ -102,14 +101,14 @@ impl Responder {
 
     /// Broadcasts a request for `target` from `sender`.
     pub fn request(&self, sender: Ipv4Addr, target: Ipv4Addr) -> io::Result<()> {
-        self.socket.get_ref().send(&Request { from: self.hardware, sender, target }.frame()).map(drop)
+        SockRef::from(&self.socket).send(&Request { from: self.hardware, sender, target }.frame()).map(drop)
     }
 
     /// Replies that the target of `request` is at this link.
     pub fn reply(&self, request: &Request) -> io::Result<()> {
         let reply =
             frame(request.from, REPLY, (self.hardware, request.target), (request.from, request.sender));
-        self.socket.get_ref().send(&reply).map(drop)
+        SockRef::from(&self.socket).send(&reply).map(drop)
     }
 }
 
