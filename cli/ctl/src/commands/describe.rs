@@ -8,12 +8,13 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::page::Page;
-use crate::api::{JSON, items, text, with_query};
+use crate::api::{JSON, items, remove, text, with_query};
 use crate::error::status;
 use crate::kubeconfig::ConnectionArgs;
+use crate::printers::Report;
 use crate::selection::{Selection, Target};
 use crate::session::Session;
 use crate::terminal;
@@ -26,6 +27,9 @@ pub struct Describe {
     /// Include the events [default: only for a single object].
     #[arg(long, require_equals = true, num_args = 0..=1, default_missing_value = "true")]
     show_events: Option<bool>,
+    /// Print a list of the objects with their events instead. The values of Secrets are left out.
+    #[arg(short, long, value_enum, default_value = "table")]
+    output: Report,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
@@ -41,23 +45,41 @@ impl Describe {
                 &format!("No resources found{}", if self.selection.all_namespaces { "" } else { &scope }),
             );
         }
-        let mut separator = "";
+        let (mut separator, mut described) = ("", Vec::new());
         for target in &targets {
             let objects = session.check(by_name_or_prefix(&session, target).await).unwrap_or_default();
             let shows_events = self.show_events.unwrap_or(targets.len() == 1 && objects.len() == 1);
             for object in objects {
+                let is_secret = target.resource.is("", "secrets");
+                let events =
+                    if shows_events && !is_secret { events(&session, &object).await.ok() } else { None };
+                if matches!(self.output, Report::Json | Report::Yaml) {
+                    let object = if is_secret { without_values(object) } else { object };
+                    described.push(
+                        json!({"object": object, "events": events.map(|mut list| list["items"].take())}),
+                    );
+                    continue;
+                }
                 let mut page = Page::default();
                 builtin::describe(&session, &target.resource, &object, &mut page).await;
-                let has_events = shows_events && !target.resource.is("", "secrets");
-                if has_events && let Ok(events) = events(&session, &object).await {
+                if let Some(events) = events {
                     page.events(items(&events["items"]), jiff::Timestamp::now());
                 }
                 terminal::write(format!("{separator}{}", terminal::highlight(&page.finish())))?;
                 separator = "\n\n";
             }
         }
+        self.output.print(&json!({"items": described}))?;
         Ok(session.exit_code())
     }
+}
+
+/// Keeps only the keys of a Secret's data. `kubectl apply` leaves a copy of the values in an annotation.
+fn without_values(mut secret: Value) -> Value {
+    remove(&mut secret, "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration");
+    let data = secret.get_mut("data").and_then(Value::as_object_mut);
+    data.into_iter().flat_map(|data| data.values_mut()).for_each(|value| *value = Value::Null);
+    secret
 }
 
 /// Returns the object, or if there is none, those whose names start with its name.
@@ -65,7 +87,7 @@ async fn by_name_or_prefix(session: &Session, target: &Target) -> Result<Vec<Val
     match session.api.get(&target.path()).await {
         Err(error) if status(&error)["code"] == 404 => {
             let list = session.api.list(&target.resource.path(&target.namespace, ""), JSON, "").await;
-            let mut objects = target.resource.items(list.unwrap_or_else(|_| serde_json::json!({})));
+            let mut objects = target.resource.items(list.unwrap_or_else(|_| json!({})));
             objects.retain(|object| text(&object["metadata"]["name"]).starts_with(&target.name));
             if objects.is_empty() { Err(error) } else { Ok(objects) }
         }

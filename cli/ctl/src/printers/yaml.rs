@@ -67,12 +67,16 @@ fn scalar(text: &str) -> String {
         || ["- ", "? ", "---", "..."].iter().any(|prefix| text.starts_with(prefix))
         || text.ends_with([':', ' '])
         || text.contains(": ")
-        || text.contains(" #");
+        || text.contains(" #")
+        || matches!(text, "-" | "?");
     let is_date = text.get(..10).is_some_and(|date| date.parse::<jiff::civil::Date>().is_ok());
     let is_base_60 = text.contains(':') && text.chars().all(|it| it.is_ascii_digit() || it == ':');
-    let is_special = matches!(&*text.to_lowercase(), "-" | "?" | "<<" | ".inf" | "-.inf" | "+.inf" | ".nan");
-    if has_syntax || is_date || is_base_60 || is_special || !apimachinery::yaml::is_plain_string(text) {
+    let is_special = matches!(&*text.to_lowercase(), "<<" | ".inf" | "-.inf" | "+.inf" | ".nan");
+    if has_syntax {
         format!("'{}'", text.replace('\'', "''"))
+    } else if is_date || is_base_60 || is_special || !apimachinery::yaml::is_plain_string(text) {
+        // It would be read as another type.
+        Value::from(text).to_string()
     } else {
         text.to_owned()
     }
@@ -95,6 +99,10 @@ mod tests {
                 assert_eq!(apimachinery::yaml::parse(yaml.as_bytes()), Ok(value), "{yaml}");
             }
         }
+        assert_eq!(
+            to_string(&json!(["2", "", "yes", "2024-01-02T03:04:05Z", "*", "a: b", "-", "1.2.3"])),
+            "- \"2\"\n- \"\"\n- \"yes\"\n- \"2024-01-02T03:04:05Z\"\n- '*'\n- 'a: b'\n- '-'\n- 1.2.3\n"
+        );
         assert_eq!(
             to_string(&json!({"a": [{"b": "x\ny\n", "c": []}]})),
             "a:\n- b: |\n    x\n    y\n  c: []\n"

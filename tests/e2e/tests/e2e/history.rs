@@ -44,7 +44,7 @@ fn objects() -> Result<()> {
     kubectl.ok(&["create", "configmap", "a", "--from-literal=k=1"])?;
     // Use a different master, since history is replicated.
     kubectl.at("master-2").ok(&["patch", "configmap", "a", "-p", r#"{"data":{"k":"2"}}"#])?;
-    ensure!(admin.run(&["get", "configmap", "a", "-o", "yaml"])?.ok()?.contains("k: '2'"));
+    ensure!(admin.run(&["get", "configmap", "a", "-o", "yaml"])?.ok()?.contains("k: \"2\""));
     kubectl.at("master-3").ok(&["delete", "configmap", "a"])?;
 
     let changes = admin.changes("cm", "a")?;
@@ -58,14 +58,14 @@ fn objects() -> Result<()> {
 
     let revision = |at: usize| changes[at]["revision"].as_str().context("a revision");
     let (first, second) = (revision(0)?, revision(1)?);
-    ensure!(admin.run(&["get", "configmap", "a", "--at", first, "-o", "yaml"])?.ok()?.contains("k: '1'"));
+    ensure!(admin.run(&["get", "configmap", "a", "--at", first, "-o", "yaml"])?.ok()?.contains("k: \"1\""));
     let time = changes[1]["time"].as_str().context("a time")?;
     ensure!(admin.run(&["get", "cm", "a", "--at", time, "-o", "json"])?.ok()?.contains("\"k\": \"2\""));
     let gone = admin.run(&["get", "configmap", "a"])?;
     ensure!(gone.code == 1 && gone.err.contains("(NotFound): configmaps \"a\" not found"), "{}", gone.err);
 
     let diff = admin.run(&["diff", "configmap", "a", "--from", first, "--to", second])?;
-    ensure!(diff.code == 1 && diff.out.contains("-  k: '1'\n+  k: '2'\n"), "{} {}", diff.code, diff.out);
+    ensure!(diff.code == 1 && diff.out.contains("-  k: \"1\"\n+  k: \"2\"\n"), "{} {}", diff.code, diff.out);
     let same = admin.run(&["diff", "configmap", "a", "--from", second, "--to", second])?;
     ensure!((same.code, same.out.as_str()) == (0, ""), "{} {}", same.code, same.out);
     let deleted = admin.run(&["diff", "configmap", "a", "--from", second])?;
