@@ -2,12 +2,13 @@
 //! while the objects they are bound to exist. The upstream counterpart is `pkg/serviceaccount`.
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
-use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse, ThumbprintHash};
+use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 use crate::authn::lookup::{LookupError, ObjectLookup};
 use crate::user::UserInfo;
@@ -139,8 +140,7 @@ impl TokenSigner {
             Err(_) => (EncodingKey::from_rsa_pem(pem).map_err(KeyError::Unsupported)?, Algorithm::RS256),
         };
         let mut public = Jwk::from_encoding_key(&key, algorithm).map_err(KeyError::Unsupported)?;
-        public.common.key_id =
-            Some(public.thumbprint(ThumbprintHash::SHA256).map_err(KeyError::Unsupported)?);
+        public.common.key_id = key_id(&public.algorithm);
         public.common.public_key_use = Some(PublicKeyUse::Signature);
         let audiences = if audiences.is_empty() { vec![issuer.to_owned()] } else { audiences };
         Ok(Self { key, algorithm, public, issuer: issuer.to_owned(), audiences })
@@ -188,6 +188,41 @@ impl TokenSigner {
     fn algorithm_name(&self) -> &'static str {
         if self.algorithm == Algorithm::ES256 { "ES256" } else { "RS256" }
     }
+}
+
+/// Returns the SHA-256 of the key's SubjectPublicKeyInfo. kube-apiserver looks keys up by this ID, so it accepts the
+/// tokens of an exported cluster.
+fn key_id(key: &AlgorithmParameters) -> Option<String> {
+    const P256: &[u8] = b"\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+    const RSA: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01\x05\x00";
+    const INTEGER: u8 = 0x02;
+    const BIT_STRING: u8 = 0x03;
+    const SEQUENCE: u8 = 0x30;
+    let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
+    let integer = |text: &str| {
+        let bytes = decode(text)?;
+        let sign: &[u8] = if *bytes.first()? >= 0x80 { &[0] } else { &[] };
+        Some(der(INTEGER, &[sign, &bytes]))
+    };
+    let (algorithm, key) = match key {
+        AlgorithmParameters::EllipticCurve(key) => {
+            (P256, [vec![4], decode(&key.x)?, decode(&key.y)?].concat())
+        }
+        AlgorithmParameters::RSA(key) => (RSA, der(SEQUENCE, &[&integer(&key.n)?, &integer(&key.e)?])),
+        _ => return None,
+    };
+    let info = der(SEQUENCE, &[&der(SEQUENCE, &[algorithm]), &der(BIT_STRING, &[&[0], &key])]);
+    Some(URL_SAFE_NO_PAD.encode(Sha256::digest(info)))
+}
+
+/// Encodes one DER value.
+fn der(tag: u8, content: &[&[u8]]) -> Vec<u8> {
+    let content = content.concat();
+    let mut length: Vec<u8> = content.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();
+    if !(1..0x80).contains(&content.len()) {
+        length.insert(0, if length.is_empty() { 0 } else { 0x80 | length.len() as u8 });
+    }
+    [vec![tag], length, content].concat()
 }
 
 /// A verifier of service account tokens.
@@ -286,7 +321,7 @@ impl TokenVerifier {
     }
 
     fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
-        // The key ID is ignored, because the tokens of an imported cluster name the same key by another one.
+        // The key ID is ignored, because the tokens of earlier releases name the same key by another one.
         for (algorithm, key) in &self.keys {
             // The caller checks the audience, and the validity period against the time that it was given.
             let mut validation = Validation::new(*algorithm);

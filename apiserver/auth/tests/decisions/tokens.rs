@@ -8,9 +8,10 @@ use auth::{
     Authenticator, AuthnError, Credentials, ISSUER, LookupError, ObjectLookup, TokenError, TokenSigner,
 };
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 /// Objects by `resource/namespace/name`.
 #[derive(Clone, Default)]
@@ -36,6 +37,18 @@ pub(crate) fn at(seconds: i64) -> Timestamp {
 fn signer() -> TokenSigner {
     let key = rcgen::KeyPair::generate().expect("a P-256 key").serialize_pem();
     TokenSigner::from_pem(key.as_bytes(), ISSUER, Vec::new()).expect("a signer")
+}
+
+#[test]
+fn key_id_is_the_hash_of_the_public_key_as_in_kube_apiserver() {
+    for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_RSA_SHA256] {
+        let key = rcgen::KeyPair::generate_for(algorithm).expect("a key");
+        let signer =
+            TokenSigner::from_pem(key.serialize_pem().as_bytes(), ISSUER, Vec::new()).expect("a signer");
+        let expected =
+            URL_SAFE_NO_PAD.encode(Sha256::digest(rcgen::PublicKeyData::subject_public_key_info(&key)));
+        assert_eq!(signer.jwks().keys[0].common.key_id, Some(expected));
+    }
 }
 
 fn objects() -> Objects {

@@ -291,6 +291,7 @@ fn kube_apiserver_round_trip() -> Result<()> {
     let with_old_token =
         api.with_token(text(&token["status"]["token"])).get("/apis").context("the old cluster's token");
     api.create_config_map("written-by-xebec")?;
+    let token = api.post("/api/v1/namespaces/default/serviceaccounts/robot/token", &json!({"spec": {}}))?;
     let objects = list_all(&api)?;
     masters.stop(0)?;
 
@@ -303,6 +304,7 @@ fn kube_apiserver_round_trip() -> Result<()> {
     ensure!(identical * 10 >= total * 9, "only {identical} of {total} objects are identical");
     new.api.expect_config_maps(&["written-by-xebec".to_owned()])?;
     expect_allocations(&new.api)?;
+    new.api.with_token(text(&token["status"]["token"])).get("/apis").context("a token that Xebec issued")?;
     with_old_token.map(drop)
 }
 
