@@ -152,6 +152,9 @@ impl<E: Env> ReadBarrier<E> {
         match self.state.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => ReadIndexReply::At(log_index(read.index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => ReadIndexReply::NotLeader,
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                ReadIndexReply::NoQuorum("the leader cannot reach a majority of the members".to_owned())
+            }
             Err(error) => ReadIndexReply::NoQuorum(error.to_string()),
         }
     }
