@@ -150,8 +150,8 @@ pub struct ServerConfig {
     pub port: u16,
     /// PEM-encoded serving certificate chain and private key. New connections use the latest value.
     pub certificate_pem: watch::Receiver<String>,
-    /// PEM-encoded CA bundle for verifying client certificates.
-    pub client_ca_pem: String,
+    /// PEM-encoded CA bundle for verifying client certificates. New connections use the latest value.
+    pub client_ca_pem: watch::Receiver<String>,
 }
 
 impl KubeletConfig {

@@ -163,7 +163,7 @@ fn config(dir: &Path, certificates: &Certificates, name: &str) -> KubeletConfig 
     let server = ServerConfig {
         port: 10250,
         certificate_pem: watch::channel([&*certificates.server.0, &certificates.server.1].concat()).1,
-        client_ca_pem: certificates.ca.clone(),
+        client_ca_pem: tokio::sync::watch::channel(certificates.ca.clone()).1,
     };
     let root = dir.join("root");
     let mut config = KubeletConfig::new("worker-1", NODE_IP, root, Containerd::Managed(managed), server);

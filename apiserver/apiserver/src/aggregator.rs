@@ -12,6 +12,7 @@ mod remote;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use apimachinery::{ApiError, GroupResource, GroupVersion};
@@ -35,7 +36,9 @@ pub(crate) struct Aggregator {
     registry: Arc<Registry>,
     client: Arc<WebhookClient>,
     tasks: Tasks,
-    front_proxy: Option<FrontProxy>,
+    front_proxy: RwLock<Option<FrontProxy>>,
+    /// Whether `remotes` still have the previous front-proxy certificate.
+    is_stale: AtomicBool,
     services: ConfigurationCache<Value>,
     remotes: RwLock<BTreeMap<GroupVersion, Arc<Remote>>>,
 }
@@ -48,7 +51,14 @@ impl Aggregator {
         front_proxy: Option<FrontProxy>,
     ) -> Aggregator {
         let services = ConfigurationCache::new(API_SERVICES.0, API_SERVICES.1, Value::clone);
-        Aggregator { registry, client, tasks, front_proxy, services, remotes: RwLock::default() }
+        let (front_proxy, is_stale) = (RwLock::new(front_proxy), AtomicBool::new(false));
+        Aggregator { registry, client, tasks, front_proxy, is_stale, services, remotes: RwLock::default() }
+    }
+
+    /// Replaces the credentials for extension servers from the next sync on.
+    pub(crate) fn set_front_proxy(&self, front_proxy: FrontProxy) {
+        *self.front_proxy.write() = Some(front_proxy);
+        self.is_stale.store(true, Ordering::Release);
     }
 
     /// Returns the extension server that serves a URL path, including its discovery and OpenAPI documents.
@@ -119,7 +129,8 @@ impl Aggregator {
     }
 
     async fn publish_trust(&self) -> Result<(), ApiError> {
-        match &self.front_proxy {
+        let front_proxy = self.front_proxy.read().clone();
+        match &front_proxy {
             Some(front_proxy) => authentication_trust::publish(&self.registry, front_proxy).await,
             None => Ok(()),
         }
@@ -128,6 +139,7 @@ impl Aggregator {
     /// Replaces the table, starting a monitor for each new or changed APIService and stopping the others.
     fn route_to(&self, services: &[Arc<Value>]) {
         let mut remotes = self.remotes.write();
+        let is_stale = self.is_stale.swap(false, Ordering::AcqRel);
         let mut previous = std::mem::take(&mut *remotes);
         for spec in services.iter().map(|service| &service["spec"]).filter(|spec| spec["service"].is_object())
         {
@@ -138,9 +150,9 @@ impl Aggregator {
                 continue;
             }
             let remote = match previous.remove(&version) {
-                Some(remote) if remote.spec == *spec => remote,
+                Some(remote) if remote.spec == *spec && !is_stale => remote,
                 replaced => {
-                    let identity = self.front_proxy.as_ref().map(FrontProxy::client_certificate);
+                    let identity = self.front_proxy.read().as_ref().map(FrontProxy::client_certificate);
                     let remote =
                         Arc::new(Remote::new(version.clone(), spec, identity, self.tasks.stop.child_token()));
                     if let Some(replaced) = replaced {

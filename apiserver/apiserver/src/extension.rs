@@ -9,7 +9,7 @@ use futures::stream::BoxStream;
 
 /// An additional non-resource endpoint. Requests pass through the filter chain and are authorized by path.
 pub struct Extension {
-    /// Full URL path. Only POST is served.
+    /// Full URL path.
     pub path: &'static str,
     /// Handler for the endpoint.
     pub handler: Arc<dyn ExtensionHandler>,
@@ -18,8 +18,13 @@ pub struct Extension {
 /// The handler of an [`Extension`].
 #[async_trait]
 pub trait ExtensionHandler: Send + Sync + 'static {
-    /// Returns the JSON response for a request body. Must not block.
+    /// Returns the JSON response for the body of a POST request. Must not block.
     async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, apimachinery::ApiError>;
+
+    /// Returns the JSON response to a GET request. Must not block.
+    async fn get(&self) -> Result<serde_json::Value, apimachinery::ApiError> {
+        Err(apimachinery::ApiError::method_not_allowed())
+    }
 
     /// Returns the response to a request that accepts only `application/octet-stream`. The request timeout does not
     /// apply to the stream, so the handler must bound what a slow client can hold.

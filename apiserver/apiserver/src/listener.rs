@@ -11,16 +11,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::ClientCertificate;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::ResolvesServerCert;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -60,33 +62,48 @@ pub struct TlsConfig {
 
 /// The handshake configuration, and the verifier that decides afterwards whether a client is trusted.
 pub(crate) struct Tls {
-    config: RwLock<Arc<ServerConfig>>,
+    config: Arc<ServerConfig>,
     clients: Option<Arc<ClientVerifier>>,
+    /// The number of times that the client CAs have been replaced.
+    generation: u64,
 }
 
 impl TlsConfig {
-    /// Builds the rustls configuration. Client certificates are optional.
+    /// Builds the rustls configuration.
     pub(crate) fn into_rustls(self) -> Result<Tls, rustls::Error> {
+        let provider = rustls::crypto::aws_lc_rs::default_provider();
+        let certificate = CertifiedKey::from_der(self.certificates, self.key, &provider)?;
+        Tls::new(Arc::new(SingleCertAndKey::from(certificate)), self.client_authorities, 0)
+    }
+}
+
+impl Tls {
+    /// Client certificates are optional.
+    fn new(
+        resolver: Arc<dyn ResolvesServerCert>,
+        client_authorities: Vec<CertificateDer<'static>>,
+        generation: u64,
+    ) -> Result<Tls, rustls::Error> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?;
-        let clients = (!self.client_authorities.is_empty())
-            .then(|| ClientVerifier::new(self.client_authorities, provider).map(Arc::new))
+        let clients = (!client_authorities.is_empty())
+            .then(|| ClientVerifier::new(client_authorities, provider).map(Arc::new))
             .transpose()?;
         let builder = match &clients {
             Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
             None => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_single_cert(self.certificates, self.key)?;
+        let mut config = builder.with_cert_resolver(resolver);
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Tls { config: RwLock::new(Arc::new(config)), clients })
+        Ok(Tls { config: Arc::new(config), clients, generation })
     }
 }
 
 /// State shared by all listeners.
 pub(crate) struct Acceptor {
     chain: Arc<FilterChain>,
-    tls: Tls,
+    tls: RwLock<Tls>,
     connections: Arc<Connections>,
 }
 
@@ -99,12 +116,29 @@ async fn idle_timeout(got_request: &CancellationToken, timeout: Duration) {
 
 impl Acceptor {
     pub(crate) fn new(chain: Arc<FilterChain>, tls: Tls) -> Arc<Acceptor> {
-        Arc::new(Acceptor { chain, tls, connections: Connections::new(getrlimit(Resource::Nofile).current) })
+        let connections = Connections::new(getrlimit(Resource::Nofile).current);
+        Arc::new(Acceptor { chain, tls: RwLock::new(tls), connections })
     }
 
     /// Selects the serving certificate of new connections with `resolver`.
     pub(crate) fn set_certificate_resolver(&self, resolver: Arc<dyn ResolvesServerCert>) {
-        Arc::make_mut(&mut self.tls.config.write()).cert_resolver = resolver;
+        Arc::make_mut(&mut self.tls.write().config).cert_resolver = resolver;
+    }
+
+    /// Replaces the client CAs, also for further requests on established connections.
+    pub(crate) fn set_client_authorities(
+        &self,
+        authorities: Vec<CertificateDer<'static>>,
+    ) -> Result<(), rustls::Error> {
+        let mut tls = self.tls.write();
+        *tls = Tls::new(Arc::clone(&tls.config.cert_resolver), authorities, tls.generation + 1)?;
+        Ok(())
+    }
+
+    /// Verifies the chain that a client presented. Also returns the generation of the client CAs that were used.
+    fn identify(&self, presented: &[CertificateDer<'_>]) -> (u64, Option<ClientCertificate>) {
+        let (tls, now) = (self.tls.read(), self.chain.server.registry.now());
+        (tls.generation, tls.clients.as_ref().and_then(|clients| clients.identify(presented, now)))
     }
 
     /// Spawns the accept loop, which runs until the server stops. Accept errors, such as file descriptor
@@ -158,7 +192,7 @@ impl Acceptor {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
         let stream = CountedStream::new(stream, Arc::clone(&slot));
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.config.read()));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.read().config));
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
@@ -170,20 +204,25 @@ impl Acceptor {
                 return;
             }
         };
-        let (presented, now) = (stream.get_ref().1.peer_certificates(), self.chain.server.registry.now());
-        let certificate = self.tls.clients.as_ref().and_then(|clients| clients.identify(presented?, now));
+        let presented = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let ((generation, certificate), now) = (self.identify(&presented), self.chain.server.registry.now());
         if let Some(user) = certificate.as_ref().and_then(|certificate| certificate.user(now).ok()) {
             slot.mark_authenticated(&tenant_of(&user));
         }
-        let peer = Arc::new(Peer::Tls { address, certificate });
-        let chain = Arc::clone(&self.chain);
+        let verified = Mutex::new((generation, Arc::new(Peer::Tls { address, certificate })));
+        let acceptor = Arc::clone(&self);
         let got_request = CancellationToken::new();
         let first = got_request.clone();
         let on_authenticated = OnAuthenticated(Arc::new(move |tenant| slot.mark_authenticated(tenant)));
         let service = service_fn(move |mut request: Request<Incoming>| {
             first.cancel();
             request.extensions_mut().insert(on_authenticated.clone());
-            let (chain, peer) = (Arc::clone(&chain), Arc::clone(&peer));
+            let mut verified = verified.lock();
+            if verified.0 != acceptor.tls.read().generation {
+                let (generation, certificate) = acceptor.identify(&presented);
+                *verified = (generation, Arc::new(Peer::Tls { address, certificate }));
+            }
+            let (chain, peer) = (Arc::clone(&acceptor.chain), Arc::clone(&verified.1));
             // Boxed, or the task of a watch would keep the space of this large future until the watch ends.
             Box::pin(async move {
                 let response = unread_body::discarding(request, |request| chain.serve(&peer, request)).await;

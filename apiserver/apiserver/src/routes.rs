@@ -55,8 +55,9 @@ pub(crate) fn router(
 ) -> Router {
     let mut router = Router::new();
     for Extension { path, handler } in extensions {
-        router =
-            router.route(path, post(move |headers: HeaderMap, body: Body| extension(handler, headers, body)));
+        let reader = Arc::clone(&handler);
+        let write = post(move |headers: HeaderMap, body: Body| extension(handler, headers, body));
+        router = router.route(path, write.get(move |headers: HeaderMap| read_extension(reader, headers)));
     }
     router
         .route("/", get(paths))
@@ -108,8 +109,16 @@ async fn extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap, body:
         Ok(body) => handler.handle(&body).await,
         Err(error) => Err(error),
     };
+    extension_response(&headers, reply)
+}
+
+async fn read_extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap) -> Response<Body> {
+    extension_response(&headers, handler.get().await)
+}
+
+fn extension_response(headers: &HeaderMap, reply: Result<Value, ApiError>) -> Response<Body> {
     match reply {
-        Ok(value) => ok_response(&headers, &value),
+        Ok(value) => ok_response(headers, &value),
         Err(error) => response::error(&error, Format::JSON),
     }
 }

@@ -238,6 +238,18 @@ impl ApiServer {
         self.acceptor.set_certificate_resolver(resolver);
     }
 
+    /// Replaces the client CAs and the front-proxy credentials. Requests on established connections are
+    /// authenticated by the new CAs too.
+    pub fn set_trust(
+        &self,
+        client_authorities: Vec<rustls::pki_types::CertificateDer<'static>>,
+        front_proxy: FrontProxy,
+    ) -> Result<(), rustls::Error> {
+        self.acceptor.set_client_authorities(client_authorities)?;
+        self.chain.server.aggregator.set_front_proxy(front_proxy);
+        Ok(())
+    }
+
     /// Returns the bound addresses.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses

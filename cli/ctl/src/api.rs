@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use client::kube::client::Body;
 use client::kube::{Client, Config};
@@ -81,6 +83,15 @@ impl Api {
     /// Returns the URL of the server.
     pub fn server(&self) -> String {
         self.config.cluster_url.to_string().trim_end_matches('/').to_owned()
+    }
+
+    /// Returns the kubeconfig's client certificate in PEM, if it has one.
+    pub fn client_certificate(&self) -> Option<String> {
+        let user = &self.config.auth_info;
+        match &user.client_certificate_data {
+            Some(data) => String::from_utf8(STANDARD.decode(data).ok()?).ok(),
+            None => std::fs::read_to_string(user.client_certificate.as_ref()?).ok(),
+        }
     }
 
     /// Returns a client with the same CA and credentials for another server.

@@ -2,6 +2,7 @@
 //! The upstream counterpart is kubeadm.
 
 pub(crate) mod endpoint;
+pub(crate) mod host_certificates;
 pub(crate) mod join_client;
 pub(crate) mod local_cluster;
 pub(crate) mod local_provisioning;

@@ -90,7 +90,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Member(command) => member::run(&command)?,
         Command::Worker(worker) => worker::run(&worker)?,
         Command::Token(command) => token::run(&command)?,
-        Command::Certs(command) => return certs::run(&command),
+        Command::Certs(command) => return current_thread_runtime()?.block_on(certs::run(&command)),
         Command::Snapshot(command) => snapshot::run(&command)?,
         Command::Import(command) => current_thread_runtime()?.block_on(import::run(&command))?,
         Command::Export(command) => current_thread_runtime()?.block_on(export::run(&command))?,

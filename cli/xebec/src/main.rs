@@ -69,6 +69,9 @@ fn main() -> ExitCode {
         Command::Client(_)
         | Command::Status(_)
         | Command::Member(_)
+        | Command::Token(_)
+        | Command::Certs(_)
+        | Command::SecretsEncrypt(_)
         | Command::Snapshot(_)
         | Command::Export(_) => "info,openraft=error,kube_client=off",
         // Without a quorum, openraft logs about a hundred warnings per second, which would fill the disk. The

@@ -1,8 +1,9 @@
-//! Readiness notification for units with `Type=notify`; see sd_notify(3).
+//! Running as a systemd service: readiness notification for `Type=notify` (sd_notify(3)), and the journal.
 
 use std::ffi::OsStr;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// The environment variable that names systemd's socket.
@@ -14,6 +15,12 @@ pub(crate) fn notify_ready() {
     if let Err(error) = send(&socket, "READY=1") {
         tracing::warn!(%error, ?socket, "failed to notify systemd");
     }
+}
+
+/// Returns whether standard output goes to the journal, where secrets do not belong; see systemd.exec(5).
+pub(crate) fn is_stdout_journal() -> bool {
+    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+    std::fs::metadata("/proc/self/fd/1").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
 }
 
 fn send(socket: &OsStr, message: &str) -> io::Result<usize> {

@@ -35,6 +35,6 @@ mod v3rpc;
 mod version;
 
 pub use context::{Limits, Parts};
-pub use server::{EtcdServer, Listen, ListenError};
+pub use server::{EtcdServer, Listen, ListenError, TlsSource};
 pub use snapshot::{SnapshotBlob, SnapshotFormat, SnapshotSource};
 pub use version::ETCD_VERSION;

@@ -53,6 +53,9 @@ const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between attempts to catch up with the leader after startup.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(100);
 
+/// Returns the TLS configuration for a new connection, so that certificates can be replaced without a restart.
+pub type TlsSource = Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
+
 /// The configuration of one listener.
 #[derive(Clone)]
 pub struct Listen {
@@ -60,7 +63,7 @@ pub struct Listen {
     pub address: SocketAddr,
     /// The TLS configuration, or `None` for plaintext. If it verifies client certificates, their common name
     /// is the user name.
-    pub tls: Option<Arc<ServerConfig>>,
+    pub tls: Option<TlsSource>,
     /// Whether to serve only the health, version and metrics endpoints.
     pub metrics_only: bool,
 }
@@ -96,7 +99,7 @@ impl EtcdServer {
             let failed = |source| ListenError { address, source };
             let listener = TcpListener::bind(address).await.map_err(failed)?;
             addresses.push(listener.local_addr().map_err(failed)?);
-            let endpoint = Endpoint { ctx: ctx.clone(), acceptor: tls.map(TlsAcceptor::from), metrics_only };
+            let endpoint = Endpoint { ctx: ctx.clone(), tls, metrics_only };
             let slots = if metrics_only { &metrics_slots } else { &api_slots };
             tasks.spawn(accept(endpoint, listener, slots.clone(), stop.clone()));
         }
@@ -134,7 +137,7 @@ impl EtcdServer {
 #[derive(Clone)]
 struct Endpoint {
     ctx: Arc<ServerContext>,
-    acceptor: Option<TlsAcceptor>,
+    tls: Option<TlsSource>,
     metrics_only: bool,
 }
 
@@ -183,8 +186,8 @@ async fn connection(endpoint: Endpoint, stream: TcpStream, from: SocketAddr) {
         tracing::debug!(%from, %error, "failed to set TCP_NODELAY");
         return;
     }
-    let Some(acceptor) = &endpoint.acceptor else { return serve(&endpoint, stream, None, from).await };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+    let Some(tls) = &endpoint.tls else { return serve(&endpoint, stream, None, from).await };
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls()).accept(stream)).await {
         Ok(Ok(stream)) => {
             let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
             let user = certificates.first().and_then(|certificate| common_name(certificate));

@@ -28,7 +28,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
-pub use store_etcd::{EtcdServer, Limits, Listen, ListenError};
+pub use store_etcd::{EtcdServer, Limits, Listen, ListenError, TlsSource};
 use store_etcd::{Parts, SnapshotBlob, SnapshotFormat, SnapshotSource};
 use store_raft::backup::{Backups, write_frames};
 

@@ -304,7 +304,7 @@ pub(super) mod tests {
         let server = ServerConfig {
             port: 10250,
             certificate_pem: tokio::sync::watch::channel(String::new()).1,
-            client_ca_pem: String::new(),
+            client_ca_pem: tokio::sync::watch::channel(String::new()).1,
         };
         KubeletConfig::new("n", Ipv4Addr::LOCALHOST, "/root-dir", Containerd::Endpoint("/s".into()), server)
     }

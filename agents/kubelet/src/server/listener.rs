@@ -40,11 +40,12 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Returns the acceptor for the next connection, reloading the serving certificate if it was renewed.
+    /// Returns the acceptor for the next connection, reloading the certificates if they were replaced.
     fn acceptor(&mut self) -> TlsAcceptor {
         // A closed channel means that the certificate is never renewed.
-        if self.config.certificate_pem.has_changed().unwrap_or(false) {
-            self.config.certificate_pem.mark_unchanged();
+        let sources = [&mut self.config.certificate_pem, &mut self.config.client_ca_pem];
+        if sources.iter().any(|source| source.has_changed().unwrap_or(false)) {
+            sources.into_iter().for_each(|source| source.mark_unchanged());
             match tls(&self.config) {
                 Ok(renewed) => self.tls = TlsAcceptor::from(Arc::new(renewed)),
                 Err(error) => tracing::error!(error, "failed to load renewed serving certificate"),
@@ -78,7 +79,7 @@ fn tls(config: &ServerConfig) -> Result<rustls::ServerConfig, String> {
     let key = PrivateKeyDer::from_pem_slice(own.as_bytes())
         .map_err(|error| format!("failed to parse the serving certificate's key: {error}"))?;
     let mut roots = RootCertStore::empty();
-    for ca in certificates(&config.client_ca_pem, "client CA bundle")? {
+    for ca in certificates(&config.client_ca_pem.borrow(), "client CA bundle")? {
         roots.add(ca).map_err(|error| format!("invalid client CA: {error}"))?;
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -208,7 +209,8 @@ mod tests {
             [made.cert.pem(), made.signing_key.serialize_pem()].concat()
         };
         let (renewed, certificate_pem) = watch::channel(pem(&old));
-        let config = ServerConfig { port: 0, certificate_pem, client_ca_pem: old.cert.pem() };
+        let config =
+            ServerConfig { port: 0, certificate_pem, client_ca_pem: watch::channel(old.cert.pem()).1 };
         let mut listener = listen(&config, Ipv4Addr::LOCALHOST).await?;
         assert!(serves(&mut listener, &old.cert.pem()).await?);
         renewed.send_replace("no certificate".to_owned());
@@ -226,7 +228,8 @@ mod tests {
         params.distinguished_name.push(rcgen::DnType::CommonName, "system:kube-apiserver");
         let certificate = params.self_signed(&key)?;
         let (_renewed, certificate_pem) = watch::channel([certificate.pem(), key.serialize_pem()].concat());
-        let config = ServerConfig { port: 0, certificate_pem, client_ca_pem: certificate.pem() };
+        let config =
+            ServerConfig { port: 0, certificate_pem, client_ca_pem: watch::channel(certificate.pem()).1 };
         let mut listener = listen(&config, Ipv4Addr::LOCALHOST).await?;
         listener.handshake_timeout = Duration::from_secs(3600);
         let address = listener.tcp.local_addr()?;

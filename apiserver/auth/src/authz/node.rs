@@ -107,6 +107,8 @@ impl NodeGraph {
         };
         let decided = match &attributes.target {
             Target::Resource(target) => self.authorize_resource(node, attributes.verb, target),
+            // Workers follow a CA rotation by reading the bundle.
+            Target::Path("/xebec/v1/certificates") if attributes.verb == "get" => Some(Ok(())),
             Target::Path(_) => None,
         };
         match decided {

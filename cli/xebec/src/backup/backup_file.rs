@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use store::backup::{Backup, Format, State};
 
@@ -53,21 +54,42 @@ impl BackupFile {
         let newest = location.list().await?.into_iter().rfind(|name| series::parse_name(name).is_some());
         let file = location
             .join(&newest.with_context(|| format!("{location} has no scheduled backup; name a file"))?);
-        writeln!(io::stdout(), "using {file}")?;
+        writeln!(io::stderr(), "using {file}")?;
         BackupFile::read(&file, hash_required).await
     }
 
-    /// Writes the backup and prints a summary.
-    pub(crate) async fn write(&self, file: &Location) -> Result<()> {
+    /// Writes the backup and returns a summary.
+    pub(crate) async fn write(&self, file: &Location) -> Result<String> {
         file.write(stream::iter([Ok(self.bytes.clone())]).boxed()).await?;
-        Ok(writeln!(
-            io::stdout(),
+        Ok(format!(
             "{file}: revision {}, {} keys, {} bytes, sha256 {}",
             self.content.revision(),
             self.content.key_count(),
             self.bytes.len(),
             self.sha256()
-        )?)
+        ))
+    }
+
+    /// Describes the backup, which is kept in `file`, for `--output`.
+    pub(crate) fn to_value(&self, file: &Location) -> Value {
+        json!({
+            "file": file.to_string(),
+            "format": self.format(),
+            "revision": self.content.revision().0,
+            "keys": self.content.key_count(),
+            "leases": self.content.lease_count(),
+            "bytes": self.bytes.len(),
+            "sha256": self.sha256(),
+            "recoveryKey": self.recovery_key(),
+        })
+    }
+
+    /// Returns the name of the file format, as in `--format`.
+    pub(crate) fn format(&self) -> &'static str {
+        match store::backup::Format::detect(&self.bytes) {
+            store::backup::Format::Native => "xebec",
+            store::backup::Format::Etcd => "etcd",
+        }
     }
 
     /// Returns the ID of the recovery key that opens the backup's keys.

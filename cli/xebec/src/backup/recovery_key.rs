@@ -14,24 +14,33 @@ use anyhow::{Context, Result, anyhow, ensure};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::agreement::{self, PrivateKey, UnparsedPublicKey, X25519};
 use aws_lc_rs::hmac;
+use serde_json::{Value, json};
 
-use crate::files;
+use crate::{files, systemd};
 
 /// The store key of the cluster's [`Recipient`].
 pub(crate) const STORE_KEY: &str = "/xebec/recovery-key";
 /// The file in the PKI directory that holds the first recipient of a cluster, until a master has stored it.
 const FILE: &str = "recovery-key.pub";
 const PREFIX: &str = "xebec-recovery-";
+/// Where a service leaves the key. It is in memory, so it is on no disk and in no backup.
+const SERVICE_FILE: &str = "/run/xebec/recovery-key";
 
-/// Gives a new cluster its recovery key, and shows it on standard output rather than in the log.
-pub(crate) fn create(pki: &Path) -> Result<()> {
+/// Gives the new cluster with the PKI directory `pki` its recovery key, which the caller must show.
+pub(crate) fn create(pki: &Path) -> Result<RecoveryKey> {
     let key = RecoveryKey::generate();
     key.recipient().write_initial(pki)?;
-    Ok(writeln!(io::stdout(), "{}", key.announcement())?)
+    Ok(key)
 }
 
 /// The private half, which only the operator has.
 pub(crate) struct RecoveryKey([u8; 32]);
+
+impl fmt::Debug for RecoveryKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("RecoveryKey").field(&self.recipient().id()).finish()
+    }
+}
 
 /// The public half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +68,29 @@ impl RecoveryKey {
             self.recipient().id(),
             hex::encode(self.0)
         )
+    }
+
+    /// Returns the key and its ID for `--output`.
+    pub(crate) fn to_value(&self) -> Value {
+        json!({"id": self.recipient().id(), "key": format!("{PREFIX}{}", hex::encode(self.0))})
+    }
+
+    /// Shows the key on standard output, unless that is systemd's journal.
+    pub(crate) fn show(&self) -> Result<()> {
+        if !systemd::is_stdout_journal() {
+            return Ok(writeln!(io::stdout(), "{}", self.announcement())?);
+        }
+        match files::write_secret(Path::new(SERVICE_FILE), (self.announcement() + "\n").as_bytes()) {
+            Ok(()) => tracing::warn!(
+                path = SERVICE_FILE,
+                "move the recovery key off this host before it reboots; a restore onto new hosts needs it"
+            ),
+            Err(error) => tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to save the recovery key; run `xebec snapshot new-recovery-key`"
+            ),
+        }
+        Ok(())
     }
 
     /// Returns the cipher that this key and the owner of `peer` share. `header` makes it specific to one message.

@@ -2,7 +2,6 @@
 //! import`.
 
 use std::fs;
-use std::io::{self, Write};
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -40,14 +39,14 @@ fn infer_name(dir: &Path) -> Result<String> {
     })
 }
 
-/// Replaces the data of the stopped masters in `dir`, and returns the revision at which the cluster starts. `name`
-/// selects a standalone master, and `bump` overrides [`revision_bump`].
+/// Replaces the data of the stopped masters in `dir`, and returns the revision at which the cluster starts and any
+/// lines for the operator. `name` selects a standalone master, and `bump` overrides [`revision_bump`].
 pub(crate) async fn install(
     mut backup: Backup,
     dir: &Path,
     name: Option<&str>,
     bump: Option<u64>,
-) -> Result<Revision> {
+) -> Result<(Revision, String)> {
     let existing = data_dirs(dir)?;
     for (_, data_dir) in &existing {
         // An unreadable directory may be the reason for the restore.
@@ -59,7 +58,7 @@ pub(crate) async fn install(
         backup.restore(bump.unwrap_or_else(|| revision_bump(backup.revision(), SystemTime::now())))?;
     if ClusterDir::new(dir)?.cluster().exists() {
         restore_local_cluster(&state, dir).await?;
-        return Ok(state.revision());
+        return Ok((state.revision(), String::new()));
     }
     let owner = existing.into_iter().next().map(|(owner, _)| owner);
     if let Some((owner, name)) = owner.as_deref().zip(name) {
@@ -68,8 +67,7 @@ pub(crate) async fn install(
     let name = owner.or(name.map(str::to_owned)).map_or_else(|| infer_name(dir), Ok)?;
     let summary = restore_standalone_master(&state, dir, &name).await?;
     record_owner(dir, &name)?;
-    writeln!(io::stdout(), "{summary}")?;
-    Ok(state.revision())
+    Ok((state.revision(), summary + "\n"))
 }
 
 /// Records whose data the directory now holds, so that no other master starts on it.

@@ -8,8 +8,8 @@ use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
 use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
 use crate::files;
-use crate::pki::cluster_cas::{ClusterCas, MasterNames};
-use crate::pki::join_token;
+use crate::pki::cluster_cas::{ClusterCas, MasterNames, issue_master_certificates};
+use crate::pki::{ca_rotation, join_token};
 
 /// Returns the name and URL of each context of the admin kubeconfig, starting with the default.
 pub(crate) fn urls(cluster: &Cluster) -> Vec<(String, String)> {
@@ -23,6 +23,7 @@ fn endpoint(cluster: &Cluster) -> Endpoint {
 
 /// Writes the certificates, the admin kubeconfig, the join token and each master's configuration.
 pub(crate) fn prepare(cluster_dir: &ClusterDir, cluster: &Cluster, now: OffsetDateTime) -> Result<()> {
+    ca_rotation::resume(&cluster_dir.pki())?;
     let cas = ClusterCas::load_or_create(&cluster_dir.pki(), now)?;
     cas.issue_admin_credentials(&cluster_dir.pki(), &cluster_dir.admin_kubeconfig(), &urls(cluster), now)?;
     for master in &cluster.masters {
@@ -34,7 +35,7 @@ pub(crate) fn prepare(cluster_dir: &ClusterDir, cluster: &Cluster, now: OffsetDa
             tls_sans: endpoint(cluster).names(),
             peer_address: master.peer_ip().into(),
         };
-        cas.issue_master_certificates(&dir, &names, &cluster.networking, now)?;
+        issue_master_certificates(&cluster_dir.pki(), &dir, &names, &cluster.networking, now)?;
         files::write_json(&dir.join("config.json"), &master_config(cluster_dir, cluster, master))?;
     }
     if !cluster_dir.join_token().exists() {

@@ -19,13 +19,15 @@ use serde::{Deserialize, Serialize};
 use store::{ANONYMOUS, Member, MemberId, MemberKind, StoreHandle};
 use time::OffsetDateTime;
 
-use crate::backup::recovery_key;
+use crate::backup::recovery_key::{self, RecoveryKey};
 use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
 use crate::files;
 use crate::networking::{API_PORT, Networking, PEER_PORT, resolve};
+use crate::pki::ca_rotation;
 use crate::pki::cluster_cas::{
-    ADMIN_RENEWAL_INTERVAL, ClusterCas, MasterNames, renew_admin, write_admin_kubeconfig,
+    ADMIN_RENEWAL_INTERVAL, ClusterCas, MasterNames, issue_master_certificates, renew_admin,
+    write_admin_kubeconfig,
 };
 
 /// The interval at which the saved list of masters is compared with the Raft membership.
@@ -377,9 +379,16 @@ fn check_owner(dir: &Path, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Builds a standalone master's configuration and issues its certificates. Also returns messages for the
-/// operator.
-pub(crate) fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(MasterConfig, Vec<String>)> {
+/// What the operator must be shown after [`prepare`].
+#[derive(Debug)]
+pub(crate) struct Notes {
+    pub(crate) messages: Vec<String>,
+    /// The recovery key, if the cluster is new.
+    pub(crate) recovery_key: Option<RecoveryKey>,
+}
+
+/// Builds a standalone master's configuration and issues its certificates.
+pub(crate) fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(MasterConfig, Notes)> {
     let dir = std::path::absolute(&options.dir)?;
     let name = options.name.as_str();
     let shared = shared_dir(&dir);
@@ -441,6 +450,7 @@ pub(crate) fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(Ma
     };
     let config = shared_config.config(name, &dir)?;
     check_owner(&config.dir, name)?;
+    ca_rotation::resume(&shared)?;
     let cas = ClusterCas::load_or_create(&shared, now)?;
     let kubeconfig = admin_kubeconfig(&dir);
     cas.issue_admin_credentials(&shared, &kubeconfig, &shared_config.contexts(&dir)?, now)?;
@@ -451,14 +461,12 @@ pub(crate) fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(Ma
         tls_sans: config.tls_sans.clone(),
         peer_address: config.peer_address()?.ip(),
     };
-    cas.issue_master_certificates(&config.dir, &names, &config.networking, now)?;
-    if !path.exists() {
-        recovery_key::create(&shared)?;
-    }
+    issue_master_certificates(&shared, &config.dir, &names, &config.networking, now)?;
+    let recovery_key = (!path.exists()).then(|| recovery_key::create(&shared)).transpose()?;
     // Written last, so that its presence implies that the other files exist.
     files::write_json(&path, &shared_config)?;
     messages.push(format!("admin kubeconfig written to {}", kubeconfig.display()));
-    Ok((config, messages))
+    Ok((config, Notes { messages, recovery_key }))
 }
 
 #[cfg(test)]

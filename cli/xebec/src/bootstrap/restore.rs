@@ -1,9 +1,7 @@
 //! Replaces masters' data directories with a restored state, for `xebec snapshot restore` and `xebec
 //! recover`.
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -62,17 +60,21 @@ pub(crate) async fn force_new_cluster(
     ))
 }
 
-/// Returns instructions for adding the other masters, given by name and address, back to a recovered cluster.
-pub(crate) fn next_steps(dir: &Path, others: &BTreeMap<String, Ipv4Addr>) -> String {
-    let dir = dir.display();
-    let commands: String = others
-        .iter()
-        .map(|(name, address)| format!("\n  xebec master --name {name} --address {address} --dir {dir}"))
-        .collect();
-    format!(
-        "to add the other masters back, on each old or new host: stop the master, remove {dir}/cluster and \
-         {dir}/master, copy {dir}/cluster from here, and run the following with that host's address:{commands}"
-    )
+/// Returns instructions for adding masters to the recovered cluster in `dir`. `others` are the names that it lost.
+pub(crate) fn next_steps(dir: &Path, others: impl IntoIterator<Item = String>) -> String {
+    let command = format!("xebec token create --master --print-join-command --dir {}", dir.display());
+    let others: Vec<String> = others.into_iter().collect();
+    let mut steps = format!(
+        "to add a master, run this here and the command that it prints on the other host:\n  {command}"
+    );
+    if !others.is_empty() {
+        steps += &format!(
+            "\nbefore {} can join again, stop each, delete `cluster` and `master` in its --dir, and delete its Node if \
+             it has one",
+            others.join(", ")
+        );
+    }
+    steps
 }
 
 /// Replaces the data of all masters of a stopped `xebec up` cluster. The old data directories are renamed.
@@ -141,25 +143,5 @@ pub(crate) async fn restore_standalone_master(
     }
     let summary = force_new_cluster(&data_dir, &master, state).await?;
     drop(lock);
-    Ok(format!("{summary}; start it as before\n{}", next_steps(&dir, &others)))
-}
-
-#[cfg(test)]
-mod tests {
-    use store::MemberId;
-
-    use super::*;
-
-    #[test]
-    fn next_steps_list_a_command_for_each_other_master() {
-        let member = |id: u64| Member {
-            id: MemberId(id),
-            name: format!("master-{id}"),
-            peer_address: format!("10.0.0.{id}:2380"),
-            client_url: String::new(),
-        };
-        let steps = next_steps(Path::new("/x"), &multi_host::addresses([&member(2)]));
-        assert!(steps.contains("copy /x/cluster from here"), "{steps}");
-        assert!(steps.contains("xebec master --name master-2 --address 10.0.0.2 --dir /x"), "{steps}");
-    }
+    Ok(format!("{summary}; start it as before\n{}", next_steps(&dir, others.into_keys())))
 }

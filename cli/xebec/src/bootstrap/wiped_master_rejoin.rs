@@ -11,8 +11,7 @@ use store::{MemberId, Store};
 
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
 use crate::flags::timeouts::TimeoutArgs;
-use crate::pki::peer_tls::{peer_tls, tls_config};
-use crate::pki::x509;
+use crate::pki::{peer_tls, x509};
 
 /// Starts the master's store member. If the master has no data, this waits until another master responds.
 pub(crate) async fn start_member(config: &MasterConfig, timeouts: &TimeoutArgs) -> Result<Store> {
@@ -22,10 +21,10 @@ pub(crate) async fn start_member(config: &MasterConfig, timeouts: &TimeoutArgs) 
     let (dir, pki_dir, configured_id) = (config.dir.clone(), config.pki.clone(), config.member.id);
     let load_tls = move |id: MemberId| {
         if id == configured_id {
-            tls_config(&pki_dir, &x509::read_pair(&dir.join("peer.crt"), &dir.join("peer.key"))?)
+            peer_tls::from_files(&pki_dir.join("peer-ca.crt"), &dir.join("peer.crt"), &dir.join("peer.key"))
         } else {
             // peer.crt names the configured ID, so any other ID needs a new certificate.
-            peer_tls(&pki_dir, id, address.ip())
+            peer_tls::issued(&pki_dir, id, address.ip(), &[dir.join("peer.crt")])
         }
     };
     let builder = timeouts.apply(config.store_builder(&config.data_dir()))?.listen_peers(address);
@@ -44,8 +43,9 @@ fn explain(config: &MasterConfig, error: store::Error) -> Error {
         ),
         store::Error::ClusterIdMismatch { peer } => anyhow!(
             "{name} has no data, and {peer} belongs to a different cluster than {}; if the cluster was \
-             recovered, copy that directory again from the recovered master",
-            config.pki.display()
+             recovered, delete that directory and {}, and join with a token from `xebec token create --master`",
+            config.pki.display(),
+            config.dir.display()
         ),
         store::Error::NameTaken { address, .. } => anyhow!(
             "{name} cannot join: a master named {name} already exists at {address}; if it is permanently gone, \

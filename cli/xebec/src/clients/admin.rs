@@ -64,7 +64,11 @@ impl Masters {
     pub(crate) fn admin(&self) -> Result<Admin> {
         let urls = self.urls.iter().map(|(_, url)| url.clone()).filter(|url| !url.is_empty());
         let Some(api) = &self.remote else { return Admin::new(&self.pki, urls) };
-        let clients = urls.map(|url| Ok((url.parse()?, api.at(&url)?))).collect::<Result<Vec<(Uri, _)>>>()?;
+        // The kubeconfig's server comes first, because a load balancer may be the only way in.
+        let clients = std::iter::once(api.server())
+            .chain(urls)
+            .map(|url| Ok((url.parse()?, api.at(&url)?)))
+            .collect::<Result<Vec<(Uri, _)>>>()?;
         let servers = clients.iter().map(|(server, _)| server.clone()).collect();
         Ok(Admin { credentials: Credentials::Kubeconfig(clients), servers })
     }

@@ -1,138 +1,138 @@
-//! `xebec certs`: checks and renews the certificates on this host. The upstream counterparts are `kubeadm certs
-//! check-expiration` and `kubeadm certs renew`.
+//! `xebec certs`: checks and replaces the certificates and CAs. The upstream counterparts are `kubeadm certs` and
+//! `k3s certificate`.
 
-use std::io::Write;
-use std::path::{Path, PathBuf};
+mod ca_rotation;
+
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use jiff::Timestamp;
+use serde_json::json;
 use time::OffsetDateTime;
 
-use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
-use crate::bootstrap::local_provisioning;
-use crate::bootstrap::multi_host::{self, SharedConfig};
-use crate::clients::admin::Masters;
-use crate::files;
+use crate::bootstrap::host_certificates::{CertificateStatus, HostCertificates};
+use crate::clients::certificates::{Request, call};
+use crate::flags::cluster::ClusterArgs;
+use crate::output::format::OutputArgs;
 use crate::output::table;
-use crate::pki::cluster_cas::{ClusterCas, ETCD_CA, ETCD_CLIENT, ETCD_SERVER};
-use crate::pki::x509::{self, CA_LIFETIME, CertificateAuthority};
+use crate::pki::ca_rotation::Rotation;
+use crate::pki::x509;
 
-const DAY_SECONDS: i64 = 24 * 3600;
-/// The remaining lifetime below which a certificate fails the check.
-const WARNING_DAYS: i64 = 30;
-/// The certificates in the shared directory, each with its CA.
-const SHARED: [(&str, &str); 2] = [("admin", "ca"), (ETCD_CLIENT, ETCD_CA)];
-/// The certificates in a master's own directory, each with its CA.
-const PER_MASTER: [(&str, &str); 4] =
-    [("apiserver", "ca"), ("kubelet-client", "ca"), (ETCD_SERVER, ETCD_CA), ("peer", "peer-ca")];
-
-/// Check or renew the certificates on this host.
+/// Check or replace the certificates and the CAs.
 #[derive(Subcommand, Debug)]
 pub(crate) enum CertsCommand {
     /// List the certificates; fails if one is invalid or expires within 30 days.
-    Check(DirArgs),
-    /// Replace the certificates and keys of the master and the admin, but not the CAs.
     ///
-    /// A running master uses them within a second, except for its peer certificate.
-    Rotate(DirArgs),
+    /// Covers this host, or with a kubeconfig all masters.
+    Check(Common),
+    /// Replace the certificates and keys of the masters and the admin, or with --ca the CAs.
+    ///
+    /// Without --ca, covers this host, or with a kubeconfig all masters. Nothing needs a restart.
+    Rotate(Rotate),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct DirArgs {
-    /// Directory of a master or of an `xebec up` cluster.
-    #[arg(long, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
+pub(crate) struct Common {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
-/// The locations of the certificates under a `--dir`.
-struct Layout {
-    pki: PathBuf,
-    masters: Vec<PathBuf>,
-    kubeconfig: PathBuf,
-    contexts: Vec<(String, String)>,
-}
-
-impl Layout {
-    fn load(dir: &Path) -> Result<Layout> {
-        let (pki, local) = (Masters::load(dir)?.pki, ClusterDir::new(dir)?);
-        if local.cluster().exists() {
-            let cluster = Cluster::read(&local)?;
-            let masters = cluster.masters.iter().map(|master| local.master(&master.name)).collect();
-            let contexts = local_provisioning::urls(&cluster);
-            return Ok(Layout { pki, masters, kubeconfig: local.admin_kubeconfig(), contexts });
-        }
-        let (dir, contexts) = (local.path(), SharedConfig::read(&pki)?.contexts(dir)?);
-        let masters = vec![multi_host::master_dir(dir)];
-        Ok(Layout { pki, masters, kubeconfig: multi_host::admin_kubeconfig(dir), contexts })
-    }
+#[derive(Args, Debug)]
+pub(crate) struct Rotate {
+    /// Replace the CAs on all masters, which must be running. The old CAs stay trusted until --finish.
+    #[arg(long)]
+    ca: bool,
+    /// Your own new cluster CA, followed by its chain [default: generate one].
+    #[arg(long, value_name = "FILE", requires_all = ["ca", "key"], conflicts_with = "finish")]
+    cert: Option<PathBuf>,
+    /// Private key of --cert.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+    /// Stop trusting the old CAs, once every node has renewed its certificates.
+    #[arg(long)]
+    finish: bool,
+    /// With --finish, do not wait for nodes. Those that have not renewed must join again.
+    #[arg(long, requires = "finish")]
+    force: bool,
+    #[command(flatten)]
+    common: Common,
 }
 
 /// Runs `xebec certs`.
-pub(crate) fn run(command: &CertsCommand) -> Result<ExitCode> {
-    let (CertsCommand::Check(args) | CertsCommand::Rotate(args)) = command;
-    let (layout, now) = (Layout::load(&args.dir)?, OffsetDateTime::now_utc());
-    if matches!(command, CertsCommand::Rotate(_)) {
-        rotate(&layout, now)?;
-    }
-    let crt = |dir: &Path, name: &str| dir.join(format!("{name}.crt"));
-    let mut all: Vec<_> = ["ca", "peer-ca", ETCD_CA].map(|ca| (crt(&layout.pki, ca), None)).into();
-    all.extend(SHARED.map(|(name, ca)| (crt(&layout.pki, name), Some(crt(&layout.pki, ca)))));
-    for dir in &layout.masters {
-        all.extend(PER_MASTER.map(|(name, ca)| (crt(dir, name), Some(crt(&layout.pki, ca)))));
-    }
-    let mut rows = vec![["CERTIFICATE", "EXPIRES", "DAYS", "STATUS"].map(str::to_owned)];
-    let mut code = ExitCode::SUCCESS;
-    for (path, ca) in all {
-        let end = files::read_to_string(&path)
-            .and_then(|pem| x509::validity(&pem))
-            .map(|validity| validity.end)
-            .ok();
-        let days = end.map(|end| (end - now.unix_timestamp()).div_euclid(DAY_SECONDS));
-        let problem = match days {
-            None => Some("unreadable"),
-            Some(..0) => Some("expired"),
-            _ if ca.as_ref().is_some_and(|ca| x509::ensure_signed(&path, ca).is_err()) => {
-                Some("not signed by its CA")
-            }
-            Some(..WARNING_DAYS) => Some("expires soon"),
-            Some(_) => None,
-        };
-        let status = match (problem, ca) {
-            (None, _) => "ok".to_owned(),
-            (Some(problem), Some(_)) => format!("{problem}; run `xebec certs rotate`"),
-            (Some(problem), None) => problem.to_owned(),
-        };
-        if problem.is_some() {
-            code = ExitCode::FAILURE;
+pub(crate) async fn run(command: &CertsCommand) -> Result<ExitCode> {
+    let rotate = match command {
+        CertsCommand::Check(common) => return list(common, false).await,
+        CertsCommand::Rotate(rotate) if !rotate.ca && !rotate.finish => {
+            return list(&rotate.common, true).await;
         }
-        let expires = end.and_then(|end| Timestamp::from_second(end).ok()).map(|end| end.to_string());
-        let days = days.map(|days| days.to_string());
-        rows.push([
-            path.display().to_string(),
-            expires.unwrap_or_default(),
-            days.unwrap_or_default(),
-            status,
-        ]);
-    }
-    writeln!(std::io::stdout(), "{}", table::lines(&rows).join("\n"))?;
-    Ok(code)
+        CertsCommand::Rotate(rotate) => rotate,
+    };
+    let masters = rotate.common.cluster.masters().await?;
+    let (id, phase, text) = if rotate.finish {
+        let text =
+            "The old CAs are no longer trusted. Take a backup: earlier ones contain only the old keys.";
+        (ca_rotation::finish(&masters, rotate.force).await?, "finished", text)
+    } else {
+        let own = rotate.cert.as_ref().zip(rotate.key.as_ref()).map(|(cert, key)| x509::read_pair(cert, key));
+        let text = "The new CAs sign, and the old ones are still trusted. Workers renew their certificates by \
+                    themselves.\nCopy admin.kubeconfig from a master again and reissue the kubeconfigs of users. Then \
+                    run:\n\n  xebec certs rotate --finish\n";
+        (ca_rotation::start(&masters, own.transpose()?).await?, "switched", text)
+    };
+    rotate.common.output.print(&json!({"caSha256": id, "phase": phase}), text)?;
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Reissues every certificate with a new key. Those of a master keep their names.
-fn rotate(layout: &Layout, now: OffsetDateTime) -> Result<()> {
-    for dir in &layout.masters {
-        for (name, ca) in PER_MASTER {
-            let file = |extension: &str| layout.pki.join(format!("{ca}.{extension}"));
-            let ca = CertificateAuthority::from_pair(&x509::read_pair(&file("crt"), &file("key"))?)?;
-            let subject = x509::subject(&files::read_to_string(&dir.join(format!("{name}.crt")))?)?;
-            let mut pair = ca.issue(&subject, CA_LIFETIME, now)?;
-            // A joining host knows only the hash of the CA, so the chain must include it.
-            pair.cert += &ca.cert;
-            x509::write_pair(dir, name, &pair)?;
+/// Prints the state of the certificates, after replacing them if `reissue` is set.
+async fn list(common: &Common, reissue: bool) -> Result<ExitCode> {
+    // The name of the master is empty for this host's files.
+    let mut found: Vec<(String, CertificateStatus)> = Vec::new();
+    let mut is_rotating = false;
+    let masters = common.cluster.masters().await?;
+    if let Some(dir) = common.cluster.local_dir() {
+        let (host, now) = (HostCertificates::load(dir)?, OffsetDateTime::now_utc());
+        if reissue {
+            host.reissue(now)?;
+        }
+        found.extend(host.check(now).into_iter().map(|status| (String::new(), status)));
+        is_rotating = Rotation::read(&host.pki)?.is_some();
+    } else {
+        let (admin, request) = (masters.admin()?, if reissue { Request::Reissue } else { Request::Status });
+        for (name, url) in &masters.urls {
+            let report = call(&admin, url, &request).await;
+            let report =
+                report.with_context(|| format!("{name} failed; run this command on its host instead"))?;
+            found.extend(report.certificates.into_iter().map(|status| (name.clone(), status)));
+            is_rotating |= report.rotation.is_some();
         }
     }
-    let cas = ClusterCas::load_or_create(&layout.pki, now)?;
-    cas.issue_admin_credentials(&layout.pki, &layout.kubeconfig, &layout.contexts, now)
+    let mut rows = vec![["CERTIFICATE", "EXPIRES", "DAYS", "STATUS"].map(str::to_owned)];
+    let mut items = Vec::new();
+    for (master, status) in &found {
+        let separator = if master.is_empty() { "" } else { ":" };
+        rows.push([
+            format!("{master}{separator}{}", status.path.display()),
+            status.expires.map(|at| at.to_string()).unwrap_or_default(),
+            status.days.map(|days| days.to_string()).unwrap_or_default(),
+            status.problem.clone().unwrap_or_else(|| "ok".to_owned()),
+        ]);
+        let mut item = serde_json::to_value(status)?;
+        item["master"] = json!(Some(master).filter(|name| !name.is_empty()));
+        items.push(item);
+    }
+    let mut lines = table::lines(&rows);
+    if is_rotating {
+        lines.push("a CA rotation is in progress; end it with `xebec certs rotate --finish`".to_owned());
+    }
+    common
+        .output
+        .print(&json!({"certificates": items, "caRotationInProgress": is_rotating}), &lines.join("\n"))?;
+    Ok(if found.iter().any(|(_, status)| status.problem.is_some()) {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }

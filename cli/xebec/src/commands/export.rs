@@ -13,6 +13,7 @@ use crate::backup::cluster_keys::{ClusterKeys, pki_of};
 use crate::backup::location::Location;
 use crate::backup::source::Source;
 use crate::flags::backup::RecoveryKeyArgs;
+use crate::output::format::OutputArgs;
 use crate::output::migration_report;
 use crate::pki::encryption_keys;
 
@@ -30,6 +31,8 @@ pub(crate) struct Export {
     source: Source,
     #[command(flatten)]
     key: RecoveryKeyArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs `xebec export`.
@@ -55,8 +58,11 @@ pub(crate) async fn run(export: &Export) -> Result<()> {
         .context("nothing was exported: pass --recovery-key-file, or run this on a master with --dir")?;
     let mut converted = migration::export(&plain);
     let state = file.content.with_key_values(std::mem::take(&mut converted.kvs)).restore(REVISION_BUMP)?;
-    BackupFile::parse(state.encode(Format::Etcd).await?, true)?.write(&export.file).await?;
-    write!(io::stdout(), "{}", migration_report::render("exported", &converted))?;
+    let written = BackupFile::parse(state.encode(Format::Etcd).await?, true)?;
+    let text = written.write(&export.file).await? + "\n" + &migration_report::render("exported", &converted);
+    let mut value = migration_report::to_value(&converted);
+    value["snapshot"] = written.to_value(&export.file);
+    export.output.print(&value, &text)?;
     Ok(writeln!(
         io::stderr(),
         "warning: the Secrets in {} are decrypted; protect the file, and delete it after the migration",

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use registry::SystemEnvironment;
 use registry::migration::{self, Layout};
+use serde_json::json;
 use store::KeyValue;
 use time::OffsetDateTime;
 
@@ -18,11 +19,13 @@ use self::encryption_config::EncryptionConfig;
 use crate::backup::backup_file::BackupFile;
 use crate::backup::cluster_keys::{is_cluster_dir, pki_of};
 use crate::backup::location::Location;
+use crate::backup::recovery_key::RecoveryKey;
 use crate::backup::restore::{NewClusterDir, install};
 use crate::bootstrap::multi_host::{self, NewCluster, SetupOptions};
 use crate::bootstrap::preflight;
 use crate::flags::networking::NetworkingArgs;
 use crate::networking::Networking;
+use crate::output::format::OutputArgs;
 use crate::output::migration_report;
 use crate::pki::encryption_keys;
 use crate::settings::DEFAULT_DIR;
@@ -55,6 +58,8 @@ pub(crate) struct Import {
     /// Accept a file with no integrity hash, such as a copy of etcd's `db` file.
     #[arg(long)]
     skip_hash_check: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(flatten, next_help_heading = "Networking (taken from the snapshot if it has them)")]
     networking: NetworkingArgs,
 }
@@ -81,15 +86,13 @@ pub(crate) async fn run(import: &Import) -> Result<()> {
     let mut converted = migration::import(&plain, &SystemEnvironment);
     drop(plain);
 
-    let (networking, created) =
+    let (networking, created, recovery_key) =
         import.prepare(dir, old_cluster::networking(&converted.kvs, &service_cidrs))?;
     let keyring = encryption_keys::load(&pki_of(dir)?)?;
     let mut kvs = std::mem::take(&mut converted.kvs);
     for kv in &mut kvs {
         kv.value = keyring.encrypt_initial(kv)?;
     }
-    let mut out = io::stdout();
-    write!(out, "{}", migration_report::render("imported", &converted))?;
     for cidr in service_cidrs.iter().filter(|cidr| **cidr != networking.service_cidr) {
         writeln!(
             io::stderr(),
@@ -97,16 +100,28 @@ pub(crate) async fn run(import: &Import) -> Result<()> {
             networking.service_cidr
         )?;
     }
-    let Networking { service_cidr, pod_cidr, cluster_domain } = networking;
-    writeln!(out, "Service CIDR {service_cidr}, pod CIDR {pod_cidr}, cluster domain {cluster_domain}")?;
-    install(backup.with_key_values(kvs), dir, import.name.as_deref(), None).await?;
+    let (start, summary) = install(backup.with_key_values(kvs), dir, import.name.as_deref(), None).await?;
     created.into_iter().for_each(NewClusterDir::keep);
-    Ok(())
+    let mut value = migration_report::to_value(&converted);
+    value["networking"] = json!(networking);
+    value["startRevision"] = json!(start.0);
+    value["recoveryKey"] = json!(recovery_key.as_ref().map(RecoveryKey::to_value));
+    let Networking { service_cidr, pod_cidr, cluster_domain } = networking;
+    let text = format!(
+        "{}\nService CIDR {service_cidr}, pod CIDR {pod_cidr}, cluster domain {cluster_domain}\n{summary}{}",
+        migration_report::render("imported", &converted),
+        recovery_key.map(|key| key.announcement()).unwrap_or_default()
+    );
+    import.output.print(&value, text.trim_end())
 }
 
 impl Import {
     /// Creates the cluster's keys and configuration, or checks those that `dir` has against `old`.
-    fn prepare(&self, dir: &Path, old: NetworkingArgs) -> Result<(Networking, Option<NewClusterDir>)> {
+    fn prepare(
+        &self,
+        dir: &Path,
+        old: NetworkingArgs,
+    ) -> Result<(Networking, Option<NewClusterDir>, Option<RecoveryKey>)> {
         let flags = self.networking.clone();
         if let Some((flag, found)) = flags.service_cidr.as_ref().zip(old.service_cidr.as_ref()) {
             ensure!(
@@ -137,7 +152,7 @@ impl Import {
                 networking.pod_cidr,
                 networking.cluster_domain
             );
-            return Ok((existing, None));
+            return Ok((existing, None, None));
         }
         let name = self.name.clone().map_or_else(process::hostname, Ok)?;
         let address = self.address.map_or_else(|| preflight::default_address(None), Ok)?;
@@ -149,7 +164,7 @@ impl Import {
         }
         let new_cluster = Some(NewCluster { masters: vec![first], networking: networking.clone() });
         let options = SetupOptions { name, dir: dir.to_owned(), address: None, new_cluster };
-        multi_host::prepare(&options, OffsetDateTime::now_utc())?;
-        Ok((networking, Some(created)))
+        let (_, notes) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
+        Ok((networking, Some(created), notes.recovery_key))
     }
 }

@@ -27,7 +27,7 @@ use crate::flags::identity::IdentityArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
 use crate::flags::timeouts::TimeoutArgs;
 use crate::master::agents::{self, Agents};
-use crate::master::api_server::start_api_server;
+use crate::master::api_server::{follow_cas, start_api_server};
 use crate::master::api_watchdog::ApiWatchdog;
 use crate::master::audit_log::{AuditLog, Limits};
 use crate::master::backups::Backups;
@@ -208,6 +208,7 @@ async fn serve(
         never = agents.supervise() => match never {},
         never = backups.run() => match never {},
         never = encryption.maintain() => match never {},
+        never = follow_cas(&server, &config.pki) => match never {},
         never = identity.reload() => match never {},
         never = finish_startup(config, args, &store, is_first_start) => match never {},
         never = ColocatedNode::maintain(node.as_mut(), Loopback::new(&server)) => match never {},

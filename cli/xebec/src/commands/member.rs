@@ -4,7 +4,6 @@
 //! [`crate::bootstrap::wiped_master_rejoin`]. On a master, these commands use the peer protocol and authenticate with
 //! the peer CA key from the shared directory. With a kubeconfig, they go through the API server.
 
-use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use crate::bootstrap::multi_host::{SharedConfig, shared_dir};
 use crate::clients::admin::Admin;
 use crate::flags::cluster::ClusterArgs;
 use crate::master::member_endpoint::REMOVE_MEMBER_PATH;
+use crate::output::format::OutputArgs;
 use crate::output::table;
 use crate::pki::peer_tls;
 use crate::process::current_thread_runtime;
@@ -41,9 +41,8 @@ pub(crate) enum MemberCommand {
 pub(crate) struct List {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Output format.
-    #[arg(short, long, value_parser = ["json"])]
-    output: Option<String>,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Permanently remove a master, whether or not it is running.
@@ -53,35 +52,34 @@ pub(crate) struct Remove {
     name: String,
     #[command(flatten)]
     cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs `xebec member`.
 pub(crate) fn run(command: &MemberCommand) -> Result<()> {
-    let output = match command {
+    match command {
         MemberCommand::List(List { cluster, output }) => {
             let rows = current_thread_runtime()?.block_on(rows(cluster))?;
-            if output.is_some() {
-                let member = |[name, address, state]: &[String; 3]| json!({"name": name, "address": address, "state": state});
-                format!("{:#}", json!({"members": rows.iter().map(member).collect::<Value>()}))
-            } else {
-                let header = ["NAME", "ADDRESS", "STATE"].map(str::to_owned);
-                ctl::highlight(&table::lines(&[vec![header], rows].concat()).join("\n"))
-            }
+            let member = |[name, address, state]: &[String; 3]| json!({"name": name, "address": address, "state": state});
+            let value = json!({"members": rows.iter().map(member).collect::<Value>()});
+            let header = ["NAME", "ADDRESS", "STATE"].map(str::to_owned);
+            output.print(&value, &ctl::highlight(&table::lines(&[vec![header], rows].concat()).join("\n")))
         }
-        MemberCommand::Remove(Remove { name, cluster }) => {
+        MemberCommand::Remove(Remove { name, cluster, output }) => {
             current_thread_runtime()?.block_on(async {
                 match standalone_dir(cluster) {
                     Some(dir) => remove(name, dir).await,
                     None => remove_through_api(name, cluster).await,
                 }
             })?;
-            format!(
-                "{name} removed; stop its process. To let it join again, first delete the `master` directory in \
-                 its --dir"
-            )
+            let text = format!(
+                "{name} removed; stop its process. To let it join again with a new token, first delete `cluster` and \
+                 `master` in its --dir"
+            );
+            output.print(&json!({"removed": name}), &text)
         }
-    };
-    Ok(writeln!(std::io::stdout(), "{output}")?)
+    }
 }
 
 /// Fetches the membership from the first master that responds.
@@ -89,7 +87,7 @@ async fn connect(dir: &Path) -> Result<RemoteCluster> {
     let shared = shared_dir(dir);
     let shared_config = SharedConfig::read(&shared)
         .with_context(|| format!("{} is not a master directory", dir.display()))?;
-    let tls = peer_tls::peer_tls(&shared, ANONYMOUS, Ipv4Addr::LOCALHOST.into())?;
+    let tls = peer_tls::issued(&shared, ANONYMOUS, Ipv4Addr::LOCALHOST.into(), &[])?;
     Ok(RemoteCluster::connect(tls, &shared_config.peer_addresses()).await?)
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
+use serde_json::json;
 use store::Member;
 use store::backup::{REVISION_BUMP, RestoredState};
 use store::recovery::{self, Inspection, Plan, Survivor};
@@ -19,6 +20,7 @@ use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
 use crate::files;
+use crate::output::format::{OutputArgs, Structured};
 
 /// Recover a cluster that has permanently lost quorum.
 ///
@@ -52,6 +54,9 @@ pub(crate) struct Recover {
     /// Amount to add to the revision. It must exceed the number of writes that only the lost members had.
     #[arg(long, default_value_t = REVISION_BUMP)]
     bump_revision: u64,
+    /// Print the result in a machine-readable format, and the rest to standard error.
+    #[arg(short = 'o', long)]
+    format: Option<Structured>,
 }
 
 /// Runs `xebec recover`.
@@ -62,7 +67,8 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
 
 impl Recover {
     async fn run(&self) -> Result<()> {
-        let mut out = io::stdout();
+        let mut out: Box<dyn Write> =
+            if self.format.is_some() { Box::new(io::stderr()) } else { Box::new(io::stdout()) };
         let data_dirs = self.data_dirs()?;
         ensure!(
             !data_dirs.is_empty() || !self.from.is_empty(),
@@ -95,16 +101,25 @@ impl Recover {
         for warning in &plan.warnings {
             writeln!(out, "note: {warning}")?;
         }
+        let mut result = json!({
+            "survivors": survivors,
+            "best": best.name(),
+            "reason": plan.reason,
+            "warnings": plan.warnings,
+            "lost": plan.lost.iter().map(display_name).collect::<Vec<_>>(),
+        });
+        let output = OutputArgs { output: self.format };
         if !self.execute {
             let mut lost: Vec<String> =
                 plan.lost.iter().map(|member| format!(" --lost {}", display_name(member))).collect();
             lost.sort_unstable();
-            return Ok(writeln!(
+            writeln!(
                 out,
                 "if the other members are permanently lost, run on the host of {}: xebec recover --execute{} ...",
                 best.name(),
                 lost.concat()
-            )?);
+            )?;
+            return output.print(&result, "");
         }
         self.check_lost(&plan)?;
         ensure!(
@@ -122,9 +137,10 @@ impl Recover {
                 restore::restore_local_cluster(&state, dir).await?;
                 writeln!(out, "recovered all masters at revision {}; start the cluster", state.revision())?;
             }
-            _ => recover_member(&data_dir, chosen, &state).await?,
+            _ => recover_member(&mut out, &data_dir, chosen, &state).await?,
         }
-        Ok(())
+        result["startRevision"] = json!(state.revision().0);
+        output.print(&result, "")
     }
 
     /// Returns the data directories on this host.
@@ -183,7 +199,12 @@ fn write_table(out: &mut impl Write, survivors: &[Survivor]) -> Result<()> {
 }
 
 /// Makes the chosen survivor the only member of a new cluster and prints the next steps.
-async fn recover_member(data_dir: &Path, chosen: Inspection, state: &RestoredState) -> Result<()> {
+async fn recover_member(
+    out: &mut impl Write,
+    data_dir: &Path,
+    chosen: Inspection,
+    state: &RestoredState,
+) -> Result<()> {
     let data_dir = std::path::absolute(data_dir)?;
     ensure!(
         files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).is_err(),
@@ -195,15 +216,10 @@ async fn recover_member(data_dir: &Path, chosen: Inspection, state: &RestoredSta
     let member =
         member.with_context(|| format!("{} is no longer a member of its cluster", survivor.name()))?;
     let summary = force_new_cluster(&data_dir, member, state).await?;
-    let mut out = io::stdout();
     match multi_host::dir_of(&data_dir) {
         Some(dir) => {
             let others = survivor.members.iter().filter(|member| member.id != survivor.member);
-            writeln!(
-                out,
-                "{summary}; start it as before\n{}",
-                next_steps(dir, &multi_host::addresses(others))
-            )?;
+            writeln!(out, "{summary}; start it as before\n{}", next_steps(dir, others.map(display_name)))?;
         }
         None => writeln!(
             out,

@@ -1,17 +1,18 @@
 //! `xebec secrets-encrypt`: shows and changes how Secrets are encrypted at rest. The counterpart is `k3s
 //! secrets-encrypt`.
 
-use std::io::{Write, stdout};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use futures::future::join_all;
 use registry::encryption::{DataKeyId, Policy, RootKeyId};
+use serde_json::json;
 
-use crate::clients::admin::{Admin, Masters};
+use crate::clients::admin::Admin;
 use crate::clients::secrets_encrypt::{Report, Request, call};
+use crate::flags::cluster::ClusterArgs;
+use crate::output::format::OutputArgs;
 use crate::pki::encryption_keys;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,10 +21,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Show or change how Secrets are encrypted at rest.
 #[derive(Args, Debug)]
+#[command(mut_arg("dir", |dir| dir.global(true)))]
 pub(crate) struct SecretsEncrypt {
-    /// Directory of a master or of an `xebec up` cluster.
-    #[arg(long, global = true, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(subcommand)]
     action: Action,
 }
@@ -46,7 +49,7 @@ enum Action {
 
 /// Runs `xebec secrets-encrypt`.
 pub(crate) async fn run(command: &SecretsEncrypt) -> Result<()> {
-    let masters = Masters::load(&command.dir)?;
+    let masters = command.cluster.masters().await?;
     let admin = masters.admin()?;
     let (url, report) = first_report(&admin, &masters.urls, &Request::Status).await?;
     let local_root = *report.root_keys.first().context("the master has no root key")?;
@@ -54,7 +57,7 @@ pub(crate) async fn run(command: &SecretsEncrypt) -> Result<()> {
     let next = |root| DataKeyId { root, generation: current.generation.saturating_add(1) };
     let is_enabled = report.policy.is_some_and(|policy| policy.enabled);
     let policy = match command.action {
-        Action::Status => return print_status(&admin, &report).await,
+        Action::Status => return print_status(&admin, &report, command.output).await,
         Action::Disable => Policy { enabled: false, key: current },
         Action::Enable if is_enabled => Policy { enabled: true, key: current },
         Action::Enable => {
@@ -69,7 +72,7 @@ pub(crate) async fn run(command: &SecretsEncrypt) -> Result<()> {
     };
     call(&admin, &url, &Request::SetPolicy { policy, expected: report.revision }).await?;
     let report = wait_for_reencryption(&admin, &report.masters).await?;
-    print_status(&admin, &report).await
+    print_status(&admin, &report, command.output).await
 }
 
 /// Sends `request` to all masters and returns the URL and the report of the first one that responded.
@@ -112,7 +115,7 @@ async fn distribute_root_key(admin: &Admin, cluster: &Report) -> Result<RootKeyI
     require_on_all(admin, cluster, &request, key.id()).await?;
     let (_, latest) = first_report(admin, &cluster.masters, &Request::Status).await?;
     require_on_all(admin, &latest, &request, key.id()).await?;
-    writeln!(stdout(), "added root key {}; back up `encryption-keys` again", key.id())?;
+    tracing::info!(key = %key.id(), "added a root key; take a new backup");
     Ok(key.id())
 }
 
@@ -134,7 +137,7 @@ async fn wait_for_reencryption(admin: &Admin, masters: &[(String, String)]) -> R
     }
 }
 
-async fn print_status(admin: &Admin, report: &Report) -> Result<()> {
+async fn print_status(admin: &Admin, report: &Report, output: OutputArgs) -> Result<()> {
     let mut lines = match report.policy {
         Some(Policy { enabled: true, key }) => {
             vec!["Encryption Status: Enabled".to_owned(), format!("Active Key: {key} (AES-256-GCM)")]
@@ -146,12 +149,15 @@ async fn print_status(admin: &Admin, report: &Report) -> Result<()> {
     lines.push(format!("Secrets in plaintext: {}", report.usage.plaintext));
     lines.extend(report.usage.encrypted.iter().map(|(key, count)| format!("Secrets under {key}: {count}")));
     let reports = join_all(report.masters.iter().map(|(_, url)| call(admin, url, &Request::Status))).await;
+    let mut masters = Vec::new();
     for ((name, _), report) in report.masters.iter().zip(reports) {
-        let keys = match report {
-            Ok(report) => report.root_keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
-            Err(error) => format!("unknown ({error:#})"),
-        };
+        let keys = report.map(|report| report.root_keys.iter().map(ToString::to_string).collect::<Vec<_>>());
+        let keys = keys.map_err(|error| format!("{error:#}"));
+        masters.push(json!({"name": name, "rootKeys": keys.as_ref().ok(), "error": keys.as_ref().err()}));
+        let keys = keys.map_or_else(|error| format!("unknown ({error})"), |keys| keys.join(", "));
         lines.push(format!("Root keys of {name}: {keys}"));
     }
-    Ok(writeln!(stdout(), "{}", lines.join("\n"))?)
+    let active = report.policy.filter(|policy| policy.enabled).map(|policy| policy.key.to_string());
+    let value = json!({"enabled": active.is_some(), "activeKey": active, "secrets": report.usage, "masters": masters});
+    output.print(&value, &lines.join("\n"))
 }

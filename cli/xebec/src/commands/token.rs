@@ -1,8 +1,5 @@
 //! `xebec token`: manages join tokens. The upstream counterpart is `kubeadm token`.
 
-use std::io::Write;
-use std::path::PathBuf;
-
 use anyhow::{Context, Result, bail, ensure};
 use auth::JoinToken;
 use base64::Engine;
@@ -10,11 +7,15 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
 use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
 
 use crate::bootstrap::master_join::{MASTER_TOKENS_PATH, TokenInfo, TokenRequest};
 use crate::clients::admin::{Admin, Masters};
+use crate::clients::certificates::{Bundle, CERTIFICATES_PATH};
 use crate::files;
+use crate::flags::cluster::ClusterArgs;
 use crate::master::master_tokens;
+use crate::output::format::OutputArgs;
 use crate::output::table;
 use crate::pki::join_token::generate;
 use crate::process::current_thread_runtime;
@@ -33,9 +34,10 @@ pub(crate) enum TokenCommand {
 /// List the join tokens, without their secrets.
 #[derive(Args, Debug)]
 pub(crate) struct List {
-    /// Directory of a master or of an `xebec up` cluster.
-    #[arg(long, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Delete a join token. Hosts that have joined with it are not affected.
@@ -43,17 +45,19 @@ pub(crate) struct List {
 pub(crate) struct Delete {
     /// The token or its ID.
     token: String,
-    /// Directory of a master or of an `xebec up` cluster.
-    #[arg(long, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Create a join token and print it.
 #[derive(Args, Debug)]
 pub(crate) struct Create {
-    /// Directory of a master or of an `xebec up` cluster.
-    #[arg(long, default_value = "/var/lib/xebec")]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
     /// Create a token for one master instead of any number of workers. It hands out the cluster's keys.
     #[arg(long)]
     master: bool,
@@ -73,22 +77,33 @@ fn ttl(text: &str) -> Result<SignedDuration> {
 
 /// Runs `xebec token`.
 pub(crate) fn run(command: &TokenCommand) -> Result<()> {
-    let output = current_thread_runtime()?.block_on(async {
+    let (TokenCommand::Create(Create { cluster, output, .. })
+    | TokenCommand::List(List { cluster, output })
+    | TokenCommand::Delete(Delete { cluster, output, .. })) = command;
+    let (value, text) = current_thread_runtime()?.block_on(async {
+        let masters = cluster.masters().await?;
         match command {
-            TokenCommand::Create(options) => create(options).await,
-            TokenCommand::List(options) => list(&Masters::load(&options.dir)?.admin()?).await,
-            TokenCommand::Delete(options) => {
-                delete(&Masters::load(&options.dir)?.admin()?, &options.token).await
-            }
+            TokenCommand::Create(options) => create(&masters, options).await,
+            TokenCommand::List(_) => list(&masters.admin()?).await,
+            TokenCommand::Delete(options) => delete(&masters.admin()?, &options.token).await,
         }
     })?;
-    Ok(writeln!(std::io::stdout(), "{output}")?)
+    output.print(&value, &text)
 }
 
-async fn create(options: &Create) -> Result<String> {
-    let masters = Masters::load(&options.dir)?;
-    let token = generate(&files::read_to_string(&masters.pki.join("ca.crt"))?)?;
+/// Returns the CA bundle, whose first certificate a token pins.
+async fn ca_bundle(masters: &Masters, admin: &Admin) -> Result<String> {
+    if masters.remote.is_none() {
+        return files::read_to_string(&masters.pki.join("ca.crt"));
+    }
+    let (status, response) = admin.request_any(Method::GET, CERTIFICATES_PATH, None).await?;
+    ensure!(status.is_success(), "failed to read the cluster CA: {}", response["message"]);
+    Ok(serde_json::from_value::<Bundle>(response)?.ca)
+}
+
+async fn create(masters: &Masters, options: &Create) -> Result<(Value, String)> {
     let admin = masters.admin()?;
+    let token = generate(&ca_bundle(masters, &admin).await?)?;
     if options.master {
         let ttl_seconds = options.ttl.unwrap_or(master_tokens::DEFAULT_TTL).as_secs();
         let request =
@@ -102,12 +117,12 @@ async fn create(options: &Create) -> Result<String> {
         };
         admin.store_join_token(&token, expiration).await.context("failed to store the token")?;
     }
-    if !options.print_join_command {
-        return Ok(token);
-    }
-    let urls: Vec<&str> = masters.urls.iter().map(|(_, url)| url.as_str()).collect();
+    let urls: Vec<&str> =
+        masters.urls.iter().map(|(_, url)| url.as_str()).filter(|url| !url.is_empty()).collect();
     let role = if options.master { "master" } else { "worker" };
-    Ok(format!("xebec {role} --server {} --token {token}", urls.join(",")))
+    let command = format!("xebec {role} --server {} --token {token}", urls.join(","));
+    let value = json!({"token": token, "role": role, "joinCommand": command});
+    Ok((value, if options.print_join_command { command } else { token }))
 }
 
 /// Sends a request for master tokens and returns those that existed before it, or `None` from an earlier release.
@@ -121,9 +136,10 @@ async fn call(admin: &Admin, request: &TokenRequest) -> Result<Option<Vec<TokenI
     Ok(Some(serde_json::from_value(response)?))
 }
 
-async fn list(admin: &Admin) -> Result<String> {
-    let now = Timestamp::now();
-    let row = |id: String, role: &str, expiration: Option<Timestamp>, used_by: Option<String>| {
+async fn list(admin: &Admin) -> Result<(Value, String)> {
+    let (now, mut tokens) = (Timestamp::now(), Vec::new());
+    let mut row = |id: String, role: &str, expiration: Option<Timestamp>, used_by: Option<String>| {
+        tokens.push(json!({"id": id, "joins": role, "expires": expiration, "usedBy": used_by}));
         let state = if expiration.is_some_and(|at| at <= now) { "expired" } else { "valid" };
         let state = used_by.map_or_else(|| state.to_owned(), |master| format!("used by {master}"));
         [id, role.to_owned(), expiration.map_or_else(|| "never".to_owned(), |at| format!("{at:.0}")), state]
@@ -140,10 +156,10 @@ async fn list(admin: &Admin) -> Result<String> {
         let expiration = field("expiration").and_then(|at| at.parse().ok());
         rows.push(row(field("token-id").unwrap_or_default(), "workers", expiration, None));
     }
-    Ok(table::lines(&rows).join("\n"))
+    Ok((json!({"tokens": tokens}), table::lines(&rows).join("\n")))
 }
 
-async fn delete(admin: &Admin, token: &str) -> Result<String> {
+async fn delete(admin: &Admin, token: &str) -> Result<(Value, String)> {
     let id = match token.parse::<JoinToken>() {
         Ok(token) => token.token.id,
         Err(_) => token.split('.').next().unwrap_or_default().to_owned(),
@@ -157,7 +173,7 @@ async fn delete(admin: &Admin, token: &str) -> Result<String> {
         ensure!(status != StatusCode::NOT_FOUND, not_found());
         ensure!(status.is_success(), "failed to delete the token: {}", response["message"]);
     }
-    Ok(format!("token {id} deleted"))
+    Ok((json!({"deleted": id}), format!("token {id} deleted")))
 }
 
 #[cfg(test)]

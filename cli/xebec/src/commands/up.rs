@@ -151,7 +151,7 @@ fn load_or_create_cluster(up: &Up, cluster_dir: &ClusterDir, progress: &Progress
             .try_for_each(|master| store::allow_bootstrap(&cluster_dir.master(&master.name)))?;
         match up.recovery_public_key {
             Some(recipient) => recipient.write_initial(&cluster_dir.pki())?,
-            None => recovery_key::create(&cluster_dir.pki())?,
+            None => recovery_key::create(&cluster_dir.pki())?.show()?,
         }
         files::write_json(&cluster_dir.cluster(), &cluster)?;
         progress.report(format!("new cluster {} in {}", cluster.id, cluster_dir.path().display()));

@@ -193,8 +193,9 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     let ip = args.node_ip.map_or_else(|| detect_node_ip(&args.server), Ok)?;
     let (response, certificates) =
         load_or_join(&args.dir, &args.server, || args.join_token(), &name, ip).await?;
+    let ca = watch::Sender::new(response.ca.clone());
     let tls = |pem: &str| ClientTls {
-        trust: Trust::Ca(response.ca.clone()),
+        trust: Trust::Ca(ca.borrow().clone()),
         identity: Some((pem.to_owned(), pem.to_owned())),
     };
     let config = ConnectConfig {
@@ -220,7 +221,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     client::metrics::extend(store::register_process_metrics);
     // The kubelet and the proxy share informers, so the node receives each pod event once.
     let informers = Arc::new(Informers::new(connection.client()));
-    let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert)?;
+    let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert, ca.subscribe())?;
     kubelet_config.link_subnet = match args.always_overlay {
         true => Some(Subnet::new(ip, 32)?),
         // If no link has the address, the kubelet fails to listen on it and reports that.
@@ -242,7 +243,13 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     let proxy = proxy::run(proxy_config, informers.clone(), stop.clone());
     components.spawn(async move { kubelet.await.context("kubelet failed") });
     components.spawn(async move { proxy.await.context("proxy failed") });
-    let rotator = CertificateRotator { dir: &args.dir, name: &name, client: connection.client() };
+    let rotator = CertificateRotator {
+        dir: &args.dir,
+        name: &name,
+        client: connection.client(),
+        ca: ca.subscribe(),
+        is_colocated: args.colocated,
+    };
     let client_rotation =
         rotator.rotate(Purpose::Client, certificates.client, |pem| Ok(connection.set_tls(&tls(pem))?));
     let serving_rotation = rotator.rotate(Purpose::Serving, certificates.serving, |pem| {
@@ -257,7 +264,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         exited = components.join_next() => exited,
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),
-        () = discover_masters(&args.dir, &args.server, response.clone(), &connection) => None,
+        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca) => None,
     };
     stop.cancel();
     let mut outcome = first.transpose()?.unwrap_or(Ok(()));
@@ -277,7 +284,8 @@ async fn tear_down(args: &WorkerArgs) -> Result<()> {
     // Teardown does not depend on the node IP.
     let ip = args.node_ip.unwrap_or(Ipv4Addr::UNSPECIFIED);
     let serving_cert = watch::channel(certificates.serving).1;
-    kubelet::teardown(&kubelet_config(args, &name, ip, &response, serving_cert)?).await?;
+    let ca = watch::channel(response.ca.clone()).1;
+    kubelet::teardown(&kubelet_config(args, &name, ip, &response, serving_cert, ca)?).await?;
     proxy::teardown(DNS_LISTEN).await?;
     Ok(())
 }
@@ -292,6 +300,7 @@ fn kubelet_config(
     ip: Ipv4Addr,
     response: &JoinResponse,
     certificate_pem: watch::Receiver<String>,
+    client_ca_pem: watch::Receiver<String>,
 ) -> Result<KubeletConfig> {
     let components = args.switches.apply(response.components.clone());
     // Network plugins install themselves into the conventional directories.
@@ -308,7 +317,7 @@ fn kubelet_config(
             Containerd::Managed(managed)
         }
     };
-    let server = ServerConfig { port: 10250, certificate_pem, client_ca_pem: response.ca.clone() };
+    let server = ServerConfig { port: 10250, certificate_pem, client_ca_pem };
     // containerd receives these paths and would resolve relative ones against its own working directory.
     let (root_dir, logs) = (std::path::absolute(&args.dir)?, std::path::absolute(&args.pod_logs_dir)?);
     let mut config = KubeletConfig::new(name, ip, root_dir, containerd, server);

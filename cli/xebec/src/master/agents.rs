@@ -25,11 +25,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::bootstrap::multi_host;
-use crate::files;
 use crate::master::join_endpoint::master_names;
 use crate::master::loopback::Loopback;
 use crate::master::{events, readiness};
 use crate::networking::API_PORT;
+use crate::pki::cluster_cas::api_bundle;
 use gateway::Gateway;
 use metrics::ControllerMetrics;
 pub(crate) use protocol::Settings;
@@ -71,8 +71,9 @@ impl Agents {
             Some(_) => endpoints(members.status().members.iter().map(|(member, _)| member)),
             None => Vec::new(),
         };
-        let ca_pem = files::read_to_string(&config.pki.join("ca.crt"))?;
-        let is_ready = move |master| readiness::is_ready(master, ca_pem.clone());
+        let ca_bundle = Arc::new(api_bundle(&config.pki)?);
+        let trusted = ca_bundle.clone();
+        let is_ready = move |master| readiness::is_ready(master, trusted.current());
         tasks.spawn(kubernetes_service::probe_masters(masters, is_ready, found));
 
         let view = watch::Sender::new(View::default());
@@ -81,8 +82,16 @@ impl Agents {
         let (report, reports) = watch::channel(String::new());
         server.add_metrics(Arc::new(ControllerMetrics { view: view.clone(), reports }));
         let (gateway, runtime) = (Gateway::new(server, view.subscribe(), report), Handle::current());
-        let supervisor =
-            Supervisor { settings, store, gateway, runtime, view, strikes: Strikes::default(), child: None };
+        let supervisor = Supervisor {
+            settings,
+            ca_bundle,
+            store,
+            gateway,
+            runtime,
+            view,
+            strikes: Strikes::default(),
+            child: None,
+        };
         Ok(Agents { tasks, supervisor })
     }
 

@@ -1,5 +1,7 @@
 //! Configures a master's API server. The upstream counterpart is `cmd/kube-apiserver/app`.
 
+use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,25 +10,29 @@ use apiserver::{ApiServer, ApiServerConfig, AuditSink, Extension, TlsConfig};
 use auth::TokenSigner;
 use network::Subnet;
 use registry::{ServiceRanges, SystemEnvironment};
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use store::Store;
+use time::OffsetDateTime;
 
 use crate::bootstrap::join_client::JOIN_PATH;
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
 use crate::bootstrap::master_join::MASTER_TOKENS_PATH;
+use crate::clients::certificates::CERTIFICATES_PATH;
 use crate::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
 use crate::components::Component;
 use crate::files;
 use crate::flags::identity::Identity;
 use crate::master::backups::Backups;
+use crate::master::certificates_endpoint::CertificatesHandler;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
 use crate::master::master_tokens::MasterTokens;
 use crate::master::member_endpoint::{REMOVE_MEMBER_PATH, RemoveMemberHandler};
 use crate::master::secrets_encryption::SecretsEncryption;
-use crate::pki::dynamic_certificate::DynamicCertificate;
-use crate::pki::{front_proxy, x509};
+use crate::pki::front_proxy;
+use crate::pki::reloading::RELOAD_INTERVAL;
+use crate::pki::x509::{self, certificates};
 
 /// The time that in-flight requests are given to finish after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(2);
@@ -41,17 +47,12 @@ pub(crate) async fn start_api_server(
     identity: &Identity,
 ) -> Result<ApiServer> {
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
-    let api_ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
     let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
-    let kubelet_client = DynamicCertificate::load(
-        &config.dir.join("kubelet-client.crt"),
-        &config.dir.join("kubelet-client.key"),
-    )?;
     let audiences = vec![auth::ISSUER.to_owned()];
     let services: Subnet = config.networking.service_cidr.parse()?;
     let master_tokens = Arc::new(MasterTokens::new(config, store.client()));
-    let join = Arc::new(JoinHandler::new(config, store.handle(), master_tokens.clone())?);
+    let join = Arc::new(JoinHandler::new(config, store.handle(), master_tokens.clone()));
     let mut token_authenticators = identity.token_authenticators.clone();
     token_authenticators.insert(0, master_tokens.clone());
     let [snapshot, recovery_key, backup_status] = backups.extensions();
@@ -78,14 +79,18 @@ pub(crate) async fn start_api_server(
                 handler: Arc::new(RemoveMemberHandler { store: store.handle(), client: store.client() }),
             },
             Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
+            Extension {
+                path: CERTIFICATES_PATH,
+                handler: Arc::new(CertificatesHandler::new(config, store.handle())?),
+            },
             Extension { path: JOIN_PATH, handler: join },
             Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },
             snapshot,
             recovery_key,
             backup_status,
         ],
-        nodes: Some(Arc::new(KubeletDialer::new(kubelet_client, &ca)?)),
-        front_proxy: Some(front_proxy::issue(&api_ca, time::OffsetDateTime::now_utc())?),
+        nodes: Some(Arc::new(KubeletDialer::new(config)?)),
+        front_proxy: Some(front_proxy::issue(&config.pki, OffsetDateTime::now_utc())?),
         audit,
         drain: DRAIN,
     })
@@ -94,9 +99,20 @@ pub(crate) async fn start_api_server(
     Ok(started)
 }
 
-/// Parses a PEM certificate bundle.
-pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes())
-        .collect::<Result<_, _>>()
-        .context("invalid PEM certificate")
+/// Passes the CAs in `pki` to the API server whenever they change. Never returns.
+pub(crate) async fn follow_cas(server: &ApiServer, pki: &Path) -> Infallible {
+    let apply = |bundle: &str| -> Result<()> {
+        let front_proxy = front_proxy::issue(pki, OffsetDateTime::now_utc())?;
+        Ok(server.set_trust(x509::issuing_cas(certificates(bundle)?), front_proxy)?)
+    };
+    let read = || files::read_to_string(&pki.join("ca.crt")).ok();
+    let mut seen = read();
+    loop {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        let Some(bundle) = read().filter(|bundle| Some(bundle) != seen.as_ref()) else { continue };
+        if let Err(error) = apply(&bundle) {
+            tracing::warn!(error = format!("{error:#}"), "invalid CA bundle; keeping the previous one");
+        }
+        seen = Some(bundle);
+    }
 }

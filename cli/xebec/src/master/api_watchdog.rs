@@ -19,7 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::bootstrap::master_config::MasterConfig;
-use crate::files;
+use crate::pki::cluster_cas::api_bundle;
+use crate::pki::reloading::Reloading;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without a response after which leadership is transferred. It is also the minimum time between two
@@ -35,11 +36,11 @@ pub(crate) struct ApiWatchdog(JoinSet<()>);
 impl ApiWatchdog {
     /// Starts the watchdog on `runtime`, which must not be the API server's.
     pub(crate) fn start(config: &MasterConfig, store: Client, runtime: &Handle) -> Result<ApiWatchdog> {
-        let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
+        let ca = api_bundle(&config.pki)?;
         // A response at any address will do, so that a routing problem is not mistaken for a frozen server.
         let listeners = config.api_addresses.iter().map(|address| format!("https://{address}"));
         let urls = listeners.chain([config.member.client_url.clone()]).collect();
-        let master = LocalMaster { store, tls: ClientTls { trust: Trust::Ca(ca), identity: None }, urls };
+        let master = LocalMaster { store, ca, urls };
         let mut task = JoinSet::new();
         task.spawn_on(watch(master), runtime);
         Ok(ApiWatchdog(task))
@@ -85,14 +86,15 @@ async fn watch(master: impl Master) {
 
 struct LocalMaster {
     store: Client,
-    tls: ClientTls,
+    ca: Reloading<String>,
     urls: BTreeSet<String>,
 }
 
 impl LocalMaster {
     async fn probe(&self, url: &str, path: &str) -> Option<StatusCode> {
         let request = get(&url.parse().ok()?, path).ok()?;
-        request_once(&self.tls, None, request, RESPONSE_BYTES_MAX).await.ok().map(|(status, _)| status)
+        let tls = ClientTls { trust: Trust::Ca(self.ca.current()), identity: None };
+        request_once(&tls, None, request, RESPONSE_BYTES_MAX).await.ok().map(|(status, _)| status)
     }
 }
 

@@ -10,9 +10,8 @@ use store::Store;
 use store::etcd::{self, EtcdServer, Limits, Listen};
 
 use crate::bootstrap::master_config::MasterConfig;
-use crate::files;
 use crate::pki::cluster_cas::{ETCD_CA, ETCD_SERVER};
-use crate::pki::dynamic_certificate::DynamicCertificate;
+use crate::pki::dynamic_certificate::etcd_tls;
 use crate::pki::x509;
 
 /// etcd's standard client port.
@@ -23,9 +22,7 @@ pub(crate) async fn start(config: &MasterConfig, store: &Store) -> Result<EtcdSe
     let ca = config.pki.join(format!("{ETCD_CA}.crt"));
     let file = |extension: &str| config.dir.join(format!("{ETCD_SERVER}.{extension}"));
     x509::ensure_signed(&file("crt"), &ca)?;
-    let (server, ca) = (x509::read_pair(&file("crt"), &file("key"))?, files::read_to_string(&ca)?);
-    let tls = etcd::server_tls(server.cert.as_bytes(), server.key.as_bytes(), Some(ca.as_bytes()))?;
-    let tls = DynamicCertificate::load(&file("crt"), &file("key"))?.serve_with(tls);
+    let tls = etcd_tls(&file("crt"), &file("key"), Some(&ca))?;
     let listen = |address: &SocketAddr| Listen {
         address: SocketAddr::new(address.ip(), ETCD_PORT),
         tls: Some(tls.clone()),

@@ -16,14 +16,13 @@ use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::master_join::{MasterJoin, MasterJoinRequest, MasterJoinResponse};
 use crate::bootstrap::worker_join::{JoinRequest, JoinResponse};
 use crate::master::master_tokens::MasterTokens;
-use crate::pki::x509::{self, CertificateAuthority, Subject};
+use crate::pki::x509::{CertificateAuthority, Subject};
 
 /// The time to wait for a quorum. It is shorter than the worker's timeout, so that the worker sees the reason.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The join endpoint on a master. Requests have already been authenticated and authorized by the API server.
 pub(crate) struct JoinHandler {
-    ca: CertificateAuthority,
     store: StoreHandle,
     config: MasterConfig,
     master_tokens: Arc<MasterTokens>,
@@ -35,14 +34,8 @@ impl JoinHandler {
         config: &MasterConfig,
         store: StoreHandle,
         master_tokens: Arc<MasterTokens>,
-    ) -> Result<JoinHandler> {
-        let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
-        Ok(JoinHandler {
-            ca: CertificateAuthority::from_pair(&ca)?,
-            store,
-            config: config.clone(),
-            master_tokens,
-        })
+    ) -> JoinHandler {
+        JoinHandler { store, config: config.clone(), master_tokens }
     }
 
     async fn response(&self, body: &[u8]) -> Result<JoinResponse, ApiError> {
@@ -61,11 +54,12 @@ impl JoinHandler {
             return Err(ApiError::new(409, StatusReason::AlreadyExists, message));
         }
         let now = time::OffsetDateTime::now_utc();
-        let certificate = self
-            .ca
+        // The CA may have been rotated since the last request.
+        let ca = CertificateAuthority::load(&self.config.pki, "ca").map_err(internal)?;
+        let certificate = ca
             .sign_request(&request.certificate_request, &node_subject(&request.node_name), now)
             .map_err(|error| bad(format!("{error:#}")))?;
-        node_response(&self.config, &self.store, &self.ca, certificate).map_err(internal)
+        node_response(&self.config, &self.store, &ca, certificate).map_err(internal)
     }
 
     /// Describes the cluster to a joining master, and includes the keys if the request uses up its token.

@@ -4,35 +4,52 @@
 use std::io;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use apiserver::{NodeAddress, NodeDialer, NodeStream};
 use async_trait::async_trait;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::pki::dynamic_certificate::DynamicCertificate;
+use crate::bootstrap::master_config::MasterConfig;
+use crate::pki::reloading::Reloading;
+use crate::pki::x509;
 
 /// A TLS dialer for kubelet connections (logs, exec and port-forward).
 pub(crate) struct KubeletDialer {
-    tls: TlsConnector,
+    tls: Reloading<TlsConnector>,
 }
 
 impl KubeletDialer {
-    /// Creates a dialer from the master's kubelet client certificate and the PEM-encoded cluster CA.
-    pub(crate) fn new(certificate: Arc<DynamicCertificate>, ca: &str) -> Result<KubeletDialer> {
-        let mut roots = RootCertStore::empty();
-        for cert in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-            roots.add(cert.context("invalid PEM in the CA certificate")?)?;
-        }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_cert_resolver(certificate);
-        Ok(KubeletDialer { tls: TlsConnector::from(Arc::new(config)) })
+    /// Creates a dialer with the master's kubelet client certificate.
+    pub(crate) fn new(config: &MasterConfig) -> Result<KubeletDialer> {
+        KubeletDialer::trusting(config, usize::MAX)
+    }
+
+    /// Creates a dialer that accepts only kubelets with a certificate from the CA that currently signs.
+    pub(crate) fn for_signing_ca(config: &MasterConfig) -> Result<KubeletDialer> {
+        KubeletDialer::trusting(config, 1)
+    }
+
+    /// Trusts the first `count` CAs of the bundle.
+    fn trusting(config: &MasterConfig, count: usize) -> Result<KubeletDialer> {
+        let own = |extension: &str| config.dir.join(format!("kubelet-client.{extension}"));
+        let tls = Reloading::load(vec![config.pki.join("ca.crt"), own("crt"), own("key")], move |pem| {
+            let mut roots = RootCertStore::empty();
+            x509::certificates(&pem[0])?.into_iter().take(count).try_for_each(|ca| roots.add(ca))?;
+            let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+            let config = ClientConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()?
+                .with_root_certificates(roots)
+                .with_client_auth_cert(
+                    x509::certificates(&pem[1])?,
+                    PrivateKeyDer::from_pem_slice(pem[2].as_bytes())?,
+                )?;
+            Ok(TlsConnector::from(Arc::new(config)))
+        })?;
+        Ok(KubeletDialer { tls })
     }
 }
 
@@ -42,6 +59,6 @@ impl NodeDialer for KubeletDialer {
         let name = ServerName::try_from(address.node.clone()).map_err(io::Error::other)?;
         let tcp = TcpStream::connect((address.host.as_str(), address.port)).await?;
         tcp.set_nodelay(true)?;
-        Ok(Box::new(self.tls.connect(name, tcp).await?))
+        Ok(Box::new(self.tls.current().connect(name, tcp).await?))
     }
 }

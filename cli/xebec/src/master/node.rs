@@ -19,7 +19,7 @@ use crate::bootstrap::worker_join;
 use crate::flags::node::NodeArgs;
 use crate::master::join_endpoint::{node_response, node_subject};
 use crate::master::loopback::Loopback;
-use crate::pki::x509::{self, CA_LIFETIME, CertificateAuthority};
+use crate::pki::x509::{CA_LIFETIME, CertificateAuthority};
 use crate::supervisor::child_process::{Process, ProcessEvent, Supervisor};
 
 /// The key of the label and the default taint, as in kubeadm.
@@ -47,8 +47,7 @@ impl ColocatedNode {
     ) -> Result<ColocatedNode> {
         let name = config.member.name.clone();
         worker_join::ensure_same_name(dir, &name)?;
-        let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
-        let ca = CertificateAuthority::from_pair(&ca)?;
+        let ca = CertificateAuthority::load(&config.pki, "ca")?;
         // No token or CSR yields a certificate for a master's name, so this one must not need renewal.
         let pair = ca.issue(&node_subject(&name), CA_LIFETIME, OffsetDateTime::now_utc())?;
         worker_join::save(dir, &node_response(config, store, &ca, pair.cert.clone())?, &pair)?;

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use anyhow::Result;
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -14,6 +14,33 @@ pub(crate) enum Output {
     Wide,
     Json,
     Yaml,
+}
+
+/// The `--output` flag of a command that prints one result.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct OutputArgs {
+    /// Print the result in a machine-readable format.
+    #[arg(short, long, global = true)]
+    pub(crate) output: Option<Structured>,
+}
+
+/// A machine-readable format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Structured {
+    Json,
+    Yaml,
+}
+
+impl OutputArgs {
+    /// Prints `value` in the requested format, or else `text`.
+    pub(crate) fn print(self, value: &Value, text: &str) -> Result<()> {
+        match self.output {
+            Some(Structured::Json) => print_value(value, Output::Json),
+            Some(Structured::Yaml) => print_value(value, Output::Yaml),
+            None if text.is_empty() => Ok(()),
+            None => Ok(writeln!(std::io::stdout(), "{text}")?),
+        }
+    }
 }
 
 /// Prints a value as JSON or YAML.

@@ -1,6 +1,7 @@
 //! The report of `xebec import` and `xebec export`.
 
 use registry::migration::Converted;
+use serde_json::{Value, json};
 
 use crate::output::table;
 
@@ -15,5 +16,10 @@ pub(crate) fn render(verb: &str, converted: &Converted) -> String {
     }
     let (objects, skipped) = (converted.objects.values(), converted.skipped.values().map(Vec::len));
     lines.push(format!("{verb} {} objects, skipped {}", objects.sum::<usize>(), skipped.sum::<usize>()));
-    lines.join("\n") + "\n"
+    lines.join("\n")
+}
+
+/// Returns the same for `--output`.
+pub(crate) fn to_value(converted: &Converted) -> Value {
+    json!({"objects": converted.objects, "skipped": converted.skipped})
 }

@@ -11,10 +11,11 @@ use time::OffsetDateTime;
 
 use crate::files;
 use crate::networking::Networking;
+use crate::pki::reloading::Reloading;
 use crate::pki::x509::{
     self, CA_LIFETIME, CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject, is_due,
 };
-use crate::pki::{encryption_keys, kubeconfig};
+use crate::pki::{ca_rotation, encryption_keys, kubeconfig};
 
 /// The interval at which callers should run [`renew_admin`].
 pub(crate) const ADMIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
@@ -26,13 +27,14 @@ pub(crate) const ETCD_CA: &str = "etcd-ca";
 pub(crate) const ETCD_CLIENT: &str = "etcd-client";
 /// The base name of a master's etcd server certificate, in the master's own directory.
 pub(crate) const ETCD_SERVER: &str = "etcd";
+/// The certificates in a master's own directory, each with its CA.
+pub(crate) const PER_MASTER: [(&str, &str); 4] =
+    [("apiserver", "ca"), ("kubelet-client", "ca"), (ETCD_SERVER, ETCD_CA), ("peer", "peer-ca")];
 
-/// The cluster's CAs. Every master holds their keys, so any master can admit workers.
+/// The CAs that sign the admin's certificates. Every master holds their keys, so any master can admit workers.
 pub(crate) struct ClusterCas {
     /// Signs the certificates of API servers, users and nodes.
     pub(crate) ca: CertificateAuthority,
-    /// Signs the peer certificates of store members.
-    peer_ca: CertificateAuthority,
     /// Signs the server and client certificates of the etcd API.
     etcd_ca: CertificateAuthority,
 }
@@ -61,10 +63,10 @@ impl ClusterCas {
             encryption_keys::add(pki, encryption_keys::generate())?;
         }
         let ca = CertificateAuthority::load_or_create(pki, "ca", "xebec-ca", now)?;
-        let peer_ca = CertificateAuthority::load_or_create(pki, "peer-ca", "xebec-peer-ca", now)?;
+        CertificateAuthority::load_or_create(pki, "peer-ca", "xebec-peer-ca", now)?;
         let etcd_ca = CertificateAuthority::load_or_create(pki, ETCD_CA, "xebec-etcd-ca", now)?;
         x509::load_or_create_token_key(&pki.join("service-account.key"))?;
-        Ok(ClusterCas { ca, peer_ca, etcd_ca })
+        Ok(ClusterCas { ca, etcd_ca })
     }
 
     /// Issues new admin certificates and writes the admin kubeconfig. `masters` holds (name, URL) pairs.
@@ -87,37 +89,53 @@ impl ClusterCas {
         x509::write_pair(pki, ETCD_CLIENT, &self.etcd_ca.issue(&operator, LEAF_LIFETIME, now)?)?;
         write_admin_kubeconfig(pki, kubeconfig, masters)
     }
+}
 
-    /// Issues a master's certificates and writes them to `dir`.
-    ///
-    /// They have the same lifetime as the CAs. Every master holds the CA keys, so a shorter lifetime would
-    /// add no security and would only break long-running masters.
-    pub(crate) fn issue_master_certificates(
-        &self,
-        dir: &Path,
-        master: &MasterNames<'_>,
-        networking: &Networking,
-        now: OffsetDateTime,
-    ) -> Result<()> {
-        let mut serving = self.ca.issue(&serving(master, networking)?, CA_LIFETIME, now)?;
-        // Append the CA to the chain, because a joining worker only knows its hash.
-        serving.cert += &self.ca.cert;
-        x509::write_pair(dir, "apiserver", &serving)?;
-        // This identity is in no group: a Node controls the address that is dialed and could point it at the
-        // API server itself.
-        let kubelet_client =
-            Subject { common_name: "system:kube-apiserver".to_owned(), ..Subject::default() };
-        x509::write_pair(dir, "kubelet-client", &self.ca.issue(&kubelet_client, CA_LIFETIME, now)?)?;
-        let etcd = Subject {
-            common_name: master.name.to_owned(),
-            dns_names: vec!["localhost".to_owned(), master.name.to_owned()],
-            addresses: master.addresses.clone(),
-            ..Subject::default()
-        };
-        x509::write_pair(dir, ETCD_SERVER, &self.etcd_ca.issue(&etcd, CA_LIFETIME, now)?)?;
-        let peer = peer(master.member, master.peer_address);
-        x509::write_pair(dir, "peer", &self.peer_ca.issue(&peer, CA_LIFETIME, now)?)
+/// Issues a master's certificates and writes them to `dir`.
+pub(crate) fn issue_master_certificates(
+    pki: &Path,
+    dir: &Path,
+    master: &MasterNames<'_>,
+    networking: &Networking,
+    now: OffsetDateTime,
+) -> Result<()> {
+    // This identity is in no group: a Node controls the address that is dialed and could point it at the
+    // API server itself.
+    let kubelet_client = Subject { common_name: "system:kube-apiserver".to_owned(), ..Subject::default() };
+    let etcd = Subject {
+        common_name: master.name.to_owned(),
+        dns_names: vec!["localhost".to_owned(), master.name.to_owned()],
+        addresses: master.addresses.clone(),
+        ..Subject::default()
+    };
+    let subjects =
+        [serving(master, networking)?, kubelet_client, etcd, peer(master.member, master.peer_address)];
+    for ((name, ca), subject) in PER_MASTER.into_iter().zip(subjects) {
+        x509::write_pair(dir, name, &issue_for_master(pki, ca, &subject, now)?)?;
     }
+    Ok(())
+}
+
+/// Issues a certificate for a master from the CA with the base name `ca`.
+///
+/// It has the same lifetime as the CAs. Every master holds the CA keys, so a shorter lifetime would add no security
+/// and would only break long-running masters.
+pub(crate) fn issue_for_master(
+    pki: &Path,
+    ca: &str,
+    subject: &Subject,
+    now: OffsetDateTime,
+) -> Result<CertKeyPair> {
+    let issuer = CertificateAuthority::load(pki, ca)?;
+    let mut pair = issuer.issue(subject, CA_LIFETIME, now)?;
+    // A joining host knows only the hash of a CA, so the chain must include it.
+    pair.cert += &(ca_rotation::chain(pki, ca)? + &issuer.cert);
+    Ok(pair)
+}
+
+/// Returns the bundle of trusted API CAs, which changes during a CA rotation.
+pub(crate) fn api_bundle(pki: &Path) -> Result<Reloading<String>> {
+    Reloading::load(vec![pki.join("ca.crt")], |pem| x509::validity(&pem[0]).map(|_| pem[0].clone()))
 }
 
 /// Writes the admin kubeconfig with the existing admin certificate. `masters` holds (name, URL) pairs.
@@ -153,8 +171,7 @@ pub(crate) fn issue_peer_certificate(
     address: IpAddr,
     now: OffsetDateTime,
 ) -> Result<CertKeyPair> {
-    let ca = x509::read_pair(&pki.join("peer-ca.crt"), &pki.join("peer-ca.key"))?;
-    CertificateAuthority::from_pair(&ca)?.issue(&peer(member, address), CA_LIFETIME, now)
+    issue_for_master(pki, "peer-ca", &peer(member, address), now)
 }
 
 fn peer(member: MemberId, address: IpAddr) -> Subject {

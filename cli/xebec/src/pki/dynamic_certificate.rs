@@ -1,121 +1,57 @@
-//! Certificates that are reloaded when their files change. The upstream counterpart is
+//! Server certificates that are reloaded when their files change. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/server/dynamiccertificates`.
 
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::{Context, Result};
-use rustls::client::{ResolvesClientCert, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{ServerConfig, SignatureScheme};
+use store::etcd::{self, TlsSource};
 
-use crate::pki::x509::{self, CertKeyPair};
+use crate::pki::reloading::Reloading;
+use crate::pki::x509;
 
-/// The minimum time between two reads of the files.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+type DynamicCertificate = Reloading<Arc<CertifiedKey>>;
 
-/// A certificate and key in files, which handshakes reread.
-pub(crate) struct DynamicCertificate {
-    certificate: PathBuf,
-    key: PathBuf,
-    state: Mutex<State>,
-}
-
-struct State {
-    read_at: Instant,
-    /// The last contents of the files, which may be invalid.
-    files: CertKeyPair,
-    current: Arc<CertifiedKey>,
-}
-
-fn parse(pair: &CertKeyPair) -> Result<Arc<CertifiedKey>> {
-    let chain = CertificateDer::pem_slice_iter(pair.cert.as_bytes()).collect::<Result<_, _>>()?;
-    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes())?;
+fn parse(certificate: &str, key: &str) -> Result<Arc<CertifiedKey>> {
+    let (chain, key) = (x509::certificates(certificate)?, PrivateKeyDer::from_pem_slice(key.as_bytes())?);
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &rustls::crypto::aws_lc_rs::default_provider())?))
 }
 
-impl DynamicCertificate {
-    /// Loads the files, which must be valid now.
-    pub(crate) fn load(certificate: &Path, key: &Path) -> Result<Arc<DynamicCertificate>> {
-        let files = x509::read_pair(certificate, key)?;
-        let current = parse(&files).with_context(|| {
-            format!("{} is not a valid certificate for {}", certificate.display(), key.display())
-        })?;
-        let state = Mutex::new(State { read_at: Instant::now(), files, current });
-        Ok(Arc::new(DynamicCertificate { certificate: certificate.to_owned(), key: key.to_owned(), state }))
-    }
-
-    /// Returns `config` with this certificate in place of its own.
-    pub(crate) fn serve_with(self: Arc<Self>, mut config: Arc<ServerConfig>) -> Arc<ServerConfig> {
-        Arc::make_mut(&mut config).cert_resolver = self;
-        config
-    }
-
-    /// Returns the latest valid pair. The files are replaced one after the other, so they may not match briefly.
-    fn current(&self, now: Instant) -> Arc<CertifiedKey> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.saturating_duration_since(state.read_at) >= RELOAD_INTERVAL {
-            state.read_at = now;
-            let changed =
-                x509::read_pair(&self.certificate, &self.key).ok().filter(|files| *files != state.files);
-            if let Some(files) = changed {
-                let path = self.certificate.display();
-                match parse(&files) {
-                    Ok(renewed) => {
-                        tracing::info!(%path, "reloaded certificate");
-                        state.current = renewed;
-                    }
-                    Err(error) => {
-                        tracing::warn!(%path, %error, "invalid certificate or key; keeping the previous one")
-                    }
-                }
-                state.files = files;
-            }
-        }
-        state.current.clone()
-    }
+fn load(certificate: &Path, key: &Path) -> Result<DynamicCertificate> {
+    Reloading::load(vec![certificate.to_owned(), key.to_owned()], |pem| parse(&pem[0], &pem[1])).with_context(
+        || format!("{} is not a valid certificate for {}", certificate.display(), key.display()),
+    )
 }
 
-impl std::fmt::Debug for DynamicCertificate {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("DynamicCertificate").field(&self.certificate).finish()
-    }
-}
-
-impl ResolvesServerCert for DynamicCertificate {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.current(Instant::now()))
-    }
-}
-
-impl ResolvesClientCert for DynamicCertificate {
-    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current(Instant::now()))
-    }
-
-    fn has_certs(&self) -> bool {
-        true
-    }
+/// Returns the TLS configuration of an etcd listener. It requires client certificates if `client_ca` is set.
+pub(crate) fn etcd_tls(certificate: &Path, key: &Path, client_ca: Option<&Path>) -> Result<TlsSource> {
+    let paths = [certificate, key].into_iter().chain(client_ca).map(Path::to_owned).collect();
+    let config = Reloading::load(paths, |pem| {
+        Ok(etcd::server_tls(pem[0].as_bytes(), pem[1].as_bytes(), pem.get(2).map(String::as_bytes))?)
+    })?;
+    Ok(Arc::new(move || config.current()))
 }
 
 /// The API server's certificates: the cluster's own, and the operator's for clients that request their names.
 #[derive(Debug)]
 pub(crate) struct ServingCertificates {
-    own: Arc<DynamicCertificate>,
-    named: Vec<Arc<DynamicCertificate>>,
+    own: DynamicCertificate,
+    named: Vec<DynamicCertificate>,
 }
 
 impl ServingCertificates {
     /// Loads the certificate in a master's directory, and the `CERT,KEY` pairs of `--tls-sni-cert-key`.
     pub(crate) fn load(dir: &Path, named: &[String]) -> Result<Arc<ServingCertificates>> {
-        let own = DynamicCertificate::load(&dir.join("apiserver.crt"), &dir.join("apiserver.key"))?;
+        let own = load(&dir.join("apiserver.crt"), &dir.join("apiserver.key"))?;
         let named = named.iter().map(|pair| {
             let (certificate, key) = pair.split_once(',').context("expected CERT,KEY")?;
-            DynamicCertificate::load(Path::new(certificate), Path::new(key))
+            load(Path::new(certificate), Path::new(key))
         });
         let named = named.collect::<Result<_>>().context("invalid --tls-sni-cert-key")?;
         Ok(Arc::new(ServingCertificates { own, named }))
@@ -129,9 +65,9 @@ impl ServingCertificates {
         };
         self.named
             .iter()
-            .map(|named| named.current(now))
+            .map(|named| named.current_at(now))
             .find(has_name)
-            .unwrap_or_else(|| self.own.current(now))
+            .unwrap_or_else(|| self.own.current_at(now))
     }
 }
 
@@ -147,7 +83,8 @@ mod tests {
 
     use super::*;
     use crate::files;
-    use crate::pki::x509::{CertificateAuthority, LEAF_LIFETIME, Subject};
+    use crate::pki::reloading::RELOAD_INTERVAL;
+    use crate::pki::x509::{CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject};
 
     #[test]
     fn certificate_is_selected_by_name_and_reloaded_once_both_files_match() -> Result<()> {
@@ -171,7 +108,7 @@ mod tests {
             now += RELOAD_INTERVAL;
             assert_eq!(
                 certificates.select(name, now).cert,
-                parse(expected).expect("a valid pair").cert,
+                parse(&expected.cert, &expected.key).expect("a valid pair").cert,
                 "{name:?}"
             );
         };

@@ -37,8 +37,15 @@ pub(crate) fn load_from<'a>(text: impl Fn(&str) -> Option<&'a str>) -> Result<Ke
 fn keyring(mut roots: Vec<RootKey>, peer_ca_key: &str) -> Result<Keyring> {
     let initial = roots.first().map(RootKey::id);
     let peer_ca = PrivateKeyDer::from_pem_slice(peer_ca_key.as_bytes()).context("not a PEM private key")?;
-    roots.push(RootKey::derived_from(peer_ca.secret_der()));
+    let derived = RootKey::derived_from(peer_ca.secret_der());
+    roots.retain(|root| root.id() != derived.id());
+    roots.push(derived);
     Ok(Keyring { roots, initial })
+}
+
+/// Saves the key that is derived from the peer CA's, before that CA is replaced.
+pub(crate) fn keep_derived(pki: &Path) -> Result<()> {
+    load(pki)?.roots.pop().map_or(Ok(()), |derived| add(pki, derived))
 }
 
 /// Durably appends `key` to the file unless it is there already.

@@ -2,12 +2,13 @@
 //! `pkg/kubelet/certificate`.
 //!
 //! Joining issues one certificate for both purposes. Each is then renewed near the end of its lifetime
-//! through a CertificateSigningRequest (CSR) made with the node's own credentials.
+//! through a CertificateSigningRequest (CSR) made with the node's own credentials. Both are also renewed when
+//! another CA starts to sign.
 
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use client::k8s_openapi::ByteString;
 use client::k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -15,6 +16,7 @@ use client::kube::api::PostParams;
 use client::kube::{Api, Client};
 use client::metrics::{Gauge, Metric};
 use time::OffsetDateTime;
+use tokio::sync::watch;
 
 use crate::files;
 use crate::pki::x509::{self, CertKeyPair, Subject, is_due};
@@ -22,6 +24,8 @@ use crate::pki::x509::{self, CertKeyPair, Subject, is_due};
 /// The interval between expiry checks. Polling is more robust against clock changes and suspend than one long
 /// timer.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// The first delay after a failed renewal. It doubles up to [`CHECK_INTERVAL`].
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The time to wait for a CSR to be signed, as in the upstream kubelet.
 const SIGNING_WAIT: Duration = Duration::from_secs(900);
 const SIGNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,11 +112,15 @@ pub(crate) struct CertificateRotator<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) name: &'a str,
     pub(crate) client: Client,
+    /// The trusted CAs, starting with the one that signs.
+    pub(crate) ca: watch::Receiver<String>,
+    /// Whether the node belongs to a master, which replaces the files itself.
+    pub(crate) is_colocated: bool,
 }
 
 impl CertificateRotator<'_> {
-    /// Renews a certificate before each expiry and passes the new one to `install`. Returns only on a fatal
-    /// error.
+    /// Renews a certificate before each expiry and passes the new one to `install`, which is also called when the
+    /// CAs change. Returns only on a fatal error.
     pub(crate) async fn rotate(
         &self,
         purpose: Purpose,
@@ -127,8 +135,14 @@ impl CertificateRotator<'_> {
             Purpose::Serving => &SERVING_METRICS,
         };
         let failures = metrics.failures.with([]);
+        let (mut ca, mut retry_delay) = (self.ca.clone(), RETRY_DELAY);
         loop {
             let now = OffsetDateTime::now_utc().unix_timestamp();
+            let is_fresh = |pem: &str| {
+                self.is_from_signer(pem)
+                    && x509::validity(pem).is_ok_and(|validity| !is_due(&validity, percent, now))
+            };
+            let mut delay = CHECK_INTERVAL;
             match x509::validity(&pem) {
                 Err(error) => return error,
                 Ok(validity) if validity.end <= now => {
@@ -136,30 +150,63 @@ impl CertificateRotator<'_> {
                         "the node certificate has expired; delete the Node and restart the worker with a join token"
                     );
                 }
-                Ok(validity) if is_due(&validity, percent, now) => {
-                    match self.renew(purpose, &install).await {
-                        Ok(renewed) => pem = renewed,
-                        Err(error) => {
-                            let error = format!("{error:#}");
-                            failures.inc();
-                            tracing::warn!(error, ?purpose, "failed to renew node certificate; will retry");
-                        }
+                Ok(_) if is_fresh(&pem) => retry_delay = RETRY_DELAY,
+                Ok(_) => match self.renew(purpose, is_fresh, &install).await {
+                    Ok(renewed) => pem = renewed,
+                    Err(error) => {
+                        let error = format!("{error:#}");
+                        failures.inc();
+                        tracing::warn!(error, ?purpose, "failed to renew node certificate; will retry");
+                        (delay, retry_delay) = (retry_delay, (retry_delay * 2).min(CHECK_INTERVAL));
                     }
-                }
-                Ok(_) => {}
+                },
             }
             let expiry = x509::validity(&pem).map_or(0, |validity| validity.end);
             let _scrape_hook = client::metrics::before_scrape(move || {
                 metrics.ttl.with([]).set((expiry - OffsetDateTime::now_utc().unix_timestamp()) as f64);
             });
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                Ok(()) = ca.changed() => {
+                    if let Err(error) = install(&pem) {
+                        return error;
+                    }
+                }
+            }
         }
     }
 
-    async fn renew(&self, purpose: Purpose, install: impl Fn(&str) -> Result<()>) -> Result<String> {
+    fn is_from_signer(&self, pem: &str) -> bool {
+        x509::is_issued_by(pem, &self.ca.borrow())
+    }
+
+    async fn renew(
+        &self,
+        purpose: Purpose,
+        is_fresh: impl Fn(&str) -> bool,
+        install: impl Fn(&str) -> Result<()>,
+    ) -> Result<String> {
+        // The end of a CA rotation takes the serving certificate as proof that both have been renewed.
+        if matches!(purpose, Purpose::Serving) {
+            let deadline = tokio::time::Instant::now() + SIGNING_WAIT;
+            while !self.is_from_signer(&NodeCertificates::read(self.dir)?.client) {
+                ensure!(
+                    tokio::time::Instant::now() < deadline,
+                    "the client certificate must be renewed first"
+                );
+                tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
+            }
+        }
+        let path = self.dir.join(purpose.file());
+        if let Some(replaced) = files::read_to_string(&path).ok().filter(|saved| is_fresh(saved)) {
+            install(&replaced)?;
+            return Ok(replaced);
+        }
+        ensure!(!self.is_colocated, "this node's master has not reissued {} yet", path.display());
         let pem = self.request(purpose).await?.pem();
+        ensure!(self.is_from_signer(&pem), "the masters have not all switched to the new CA yet");
         install(&pem)?;
-        files::write_secret(&self.dir.join(purpose.file()), pem.as_bytes())?;
+        files::write_secret(&path, pem.as_bytes())?;
         tracing::info!(?purpose, "renewed node certificate");
         Ok(pem)
     }

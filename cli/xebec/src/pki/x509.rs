@@ -8,16 +8,20 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, DnValue,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, SanType,
 };
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use time::{Duration, OffsetDateTime};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::GeneralName;
+use x509_parser::der_parser::asn1_rs::Tag;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 use crate::files;
@@ -30,7 +34,7 @@ pub(crate) const LEAF_LIFETIME: Duration = Duration::days(365);
 const BACKDATE: Duration = Duration::minutes(5);
 
 /// A certificate chain and its private key, PEM-encoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CertKeyPair {
     pub(crate) cert: String,
     pub(crate) key: String,
@@ -76,29 +80,41 @@ impl CertificateAuthority {
             cert_path.display()
         );
         if !cert_path.exists() {
-            let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-            let mut params = CertificateParams::default();
-            params.distinguished_name = distinguished_name(common_name, None);
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.key_usages = vec![
-                KeyUsagePurpose::KeyCertSign,
-                KeyUsagePurpose::CrlSign,
-                KeyUsagePurpose::DigitalSignature,
-            ];
-            params.not_before = now - BACKDATE;
-            params.not_after = now + CA_LIFETIME;
-            let cert = params.self_signed(&key)?;
-            files::write_secret(&key_path, key.serialize_pem().as_bytes())?;
-            files::write(&cert_path, cert.pem().as_bytes())?;
+            write_pair(dir, name, &generate_ca(common_name, now)?)?;
         }
-        let pair = read_pair(&cert_path, &key_path)?;
-        CertificateAuthority::from_pair(&pair).with_context(|| format!("invalid CA {}", cert_path.display()))
+        CertificateAuthority::load(dir, name)
     }
 
-    /// Creates a CA from an existing certificate and key.
+    /// Loads `NAME.crt` and `NAME.key` from `dir`.
+    pub(crate) fn load(dir: &Path, name: &str) -> Result<CertificateAuthority> {
+        let path = dir.join(format!("{name}.crt"));
+        let pair = read_pair(&path, &path.with_extension("key"))?;
+        CertificateAuthority::from_pair(&pair).with_context(|| format!("invalid CA {}", path.display()))
+    }
+
+    /// Creates a CA from a bundle and the key of its first certificate.
     pub(crate) fn from_pair(pair: &CertKeyPair) -> Result<CertificateAuthority> {
-        let issuer = Issuer::from_ca_cert_pem(&pair.cert, KeyPair::from_pem(&pair.key)?)?;
-        Ok(CertificateAuthority { cert: pair.cert.clone(), issuer })
+        let key = KeyPair::from_pem(&pair.key)?;
+        let matches =
+            with_first(&pair.cert, |ca| *ca.public_key().subject_public_key.data == *key.der_bytes())?;
+        ensure!(matches, "the key does not belong to the first certificate");
+        Ok(CertificateAuthority {
+            cert: pair.cert.clone(),
+            issuer: Issuer::from_ca_cert_pem(&pair.cert, key)?,
+        })
+    }
+
+    /// Issues a CA certificate with the name and key of `other`. With it in their chain, the certificates that
+    /// `other` issues are valid for clients that trust only this CA.
+    pub(crate) fn cross_sign(&self, other: &CertKeyPair, now: OffsetDateTime) -> Result<String> {
+        let mut params = ca_params(now);
+        params.not_after = OffsetDateTime::from_unix_timestamp(validity(&other.cert)?.end)?;
+        params.use_authority_key_identifier_extension = true;
+        params.distinguished_name = with_first(&other.cert, subject_name)??;
+        if let Some(id) = with_first(&other.cert, subject_key_id)? {
+            params.key_identifier_method = KeyIdMethod::PreSpecified(id);
+        }
+        Ok(params.signed_by(&KeyPair::from_pem(&other.key)?, &self.issuer)?.pem())
     }
 
     /// Generates a key and issues a certificate for both server and client authentication.
@@ -150,6 +166,81 @@ impl CertificateAuthority {
     }
 }
 
+fn ca_params(now: OffsetDateTime) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages =
+        vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
+    params.not_before = now - BACKDATE;
+    params.not_after = now + CA_LIFETIME;
+    params
+}
+
+/// Generates a self-signed CA.
+pub(crate) fn generate_ca(common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair> {
+    let (key, mut params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, ca_params(now));
+    params.distinguished_name = distinguished_name(common_name, None);
+    Ok(CertKeyPair { cert: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
+}
+
+/// Parses a PEM certificate bundle.
+pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_slice_iter(pem.as_bytes())
+        .collect::<Result<_, _>>()
+        .context("invalid PEM certificate")
+}
+
+/// Applies `read` to the first certificate in `pem`.
+pub(crate) fn with_first<T>(pem: &str, read: impl FnOnce(&X509Certificate<'_>) -> T) -> Result<T> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).context("invalid PEM certificate")?;
+    let (_, certificate) = X509Certificate::from_der(&der).context("failed to parse the certificate")?;
+    Ok(read(&certificate))
+}
+
+/// Returns the SHA-256 of the first certificate in `pem`, as in a join token.
+pub(crate) fn fingerprint(pem: &str) -> Result<String> {
+    Ok(hex::encode(Sha256::digest(certificates(pem)?.first().context("no PEM certificate")?)))
+}
+
+/// Returns whether the first certificate in `pem` names the first one in `ca` as its issuer. The signature is not
+/// verified.
+pub(crate) fn is_issued_by(pem: &str, ca: &str) -> bool {
+    let issuer = with_first(pem, |leaf| {
+        let id = leaf.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::AuthorityKeyIdentifier(id) => Some(id.key_identifier.as_ref()?.0.to_vec()),
+            _ => None,
+        });
+        (leaf.issuer().as_raw().to_vec(), id)
+    });
+    let ca = with_first(ca, |ca| (ca.subject().as_raw().to_vec(), subject_key_id(ca)));
+    issuer.ok().zip(ca.ok()).is_some_and(|((issuer, issuer_id), (name, id))| {
+        issuer == name && issuer_id.zip(id).is_none_or(|(issuer_id, id)| issuer_id == id)
+    })
+}
+
+fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+    certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+        _ => None,
+    })
+}
+
+/// Copies a subject with its string types, because issuer names are compared byte by byte.
+fn subject_name(certificate: &X509Certificate<'_>) -> Result<DistinguishedName> {
+    let mut name = DistinguishedName::new();
+    for attribute in certificate.subject().iter_attributes() {
+        let oid: Vec<u64> = attribute.attr_type().iter().context("unsupported subject attribute")?.collect();
+        let text = attribute.as_str().context("unsupported subject attribute")?;
+        let value = match attribute.attr_value().tag() {
+            Tag::PrintableString => DnValue::PrintableString(text.try_into()?),
+            Tag::Ia5String => DnValue::Ia5String(text.try_into()?),
+            _ => DnValue::Utf8String(text.to_owned()),
+        };
+        name.push(DnType::from_oid(&oid), value);
+    }
+    Ok(name)
+}
+
 fn allow(params: &mut CertificateParams, usage: &str) -> Result<()> {
     match usage {
         "digital signature" => params.key_usages.push(KeyUsagePurpose::DigitalSignature),
@@ -169,10 +260,7 @@ pub(crate) fn certificate_request(subject: &Subject) -> Result<(String, String)>
 
 /// Returns a certificate's validity period in Unix seconds.
 pub(crate) fn validity(pem: &str) -> Result<Range<i64>> {
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).context("invalid PEM certificate")?;
-    let (_, certificate) = X509Certificate::from_der(&der).context("failed to parse the certificate")?;
-    let validity = certificate.validity();
-    Ok(validity.not_before.timestamp()..validity.not_after.timestamp())
+    with_first(pem, |it| it.validity().not_before.timestamp()..it.validity().not_after.timestamp())
 }
 
 /// Returns the subject and subject alternative names of the first certificate in `pem`.

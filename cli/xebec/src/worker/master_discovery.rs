@@ -1,4 +1,4 @@
-//! Keeps a worker's list of masters up to date from the `kubernetes` Endpoints.
+//! Keeps a worker's list of masters up to date from the `kubernetes` Endpoints, and its CA bundle from the masters.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,14 +7,19 @@ use anyhow::{Context, Result};
 use client::k8s_openapi::api::core::v1::Endpoints;
 use client::kube::Api;
 use client::transport::Connection;
-use http::Uri;
+use http::{Request, Uri};
+use tokio::sync::watch;
 
 use crate::bootstrap::worker_join::JoinResponse;
+use crate::clients::certificates::{Bundle, CERTIFICATES_PATH};
 use crate::files;
 use crate::networking::API_PORT;
+use crate::pki::x509;
 
-/// The interval between refreshes of the list of masters.
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval between refreshes of the CA bundle.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The number of those intervals between refreshes of the list of masters.
+const DISCOVERY_ROUNDS: u64 = 6;
 /// The maximum number of master URLs to remember.
 const KNOWN_MASTERS_MAX: usize = 16;
 
@@ -30,30 +35,56 @@ pub(crate) fn servers(configured: &[Uri], response: &JoinResponse) -> Result<Vec
     Ok(servers)
 }
 
-/// Periodically discovers new masters and saves them for the next start, since the masters that the worker
-/// joined with may all be replaced over time. Never returns.
+/// Periodically discovers new masters and CAs and saves them for the next start, since those that the worker joined
+/// with may all be replaced over time. Never returns.
 pub(crate) async fn discover_masters(
     dir: &Path,
     configured: &[Uri],
     mut response: JoinResponse,
     connection: &Connection,
+    ca: &watch::Sender<String>,
 ) {
-    let endpoints: Api<Endpoints> = Api::namespaced(connection.client(), "default");
-    loop {
-        tokio::time::sleep(DISCOVERY_INTERVAL).await;
-        let found = endpoints.get("kubernetes").await.ok().and_then(|found| found.subsets);
-        let live = found.into_iter().flatten().flat_map(|subset| subset.addresses.unwrap_or_default());
-        let live = live.map(|address| format!("https://{}:{API_PORT}", address.ip));
-        let Some(known) = merge_masters(live, &response.servers) else { continue };
-        response.servers = known;
-        let saved = servers(configured, &response).and_then(|servers| {
+    for round in 1_u64.. {
+        tokio::time::sleep(INTERVAL).await;
+        let bundle = ca_bundle(connection).await.filter(|bundle| *bundle != response.ca);
+        let masters = match round.is_multiple_of(DISCOVERY_ROUNDS) {
+            true => merge_masters(live_masters(connection).await.into_iter(), &response.servers),
+            false => None,
+        };
+        if bundle.is_none() && masters.is_none() {
+            continue;
+        }
+        let mut updated = response.clone();
+        (updated.ca, updated.servers) = (bundle.unwrap_or(updated.ca), masters.unwrap_or(updated.servers));
+        let saved = servers(configured, &updated).and_then(|servers| {
             connection.set_servers(servers);
-            files::write_json(&dir.join("cluster.json"), &response)
+            files::write_json(&dir.join("cluster.json"), &updated)
         });
         if let Err(error) = saved {
-            tracing::warn!(error = format!("{error:#}"), "failed to save the list of masters");
+            tracing::warn!(error = format!("{error:#}"), "failed to save the list of masters and CAs");
+            continue;
         }
+        if updated.ca != response.ca {
+            tracing::info!("CA bundle updated");
+            ca.send_replace(updated.ca.clone());
+        }
+        response = updated;
     }
+}
+
+/// Fetches the CA bundle. The ConfigMap `kube-root-ca.crt` has it too, but the right to edit ConfigMaps must not
+/// decide whom a kubelet trusts. A master of an earlier release does not serve the bundle.
+async fn ca_bundle(connection: &Connection) -> Option<String> {
+    let request = Request::get(CERTIFICATES_PATH).body(Vec::new()).ok()?;
+    let Bundle { ca } = connection.client().request::<Bundle>(request).await.ok()?;
+    x509::validity(&ca).is_ok().then_some(ca)
+}
+
+async fn live_masters(connection: &Connection) -> Vec<String> {
+    let endpoints: Api<Endpoints> = Api::namespaced(connection.client(), "default");
+    let found = endpoints.get("kubernetes").await.ok().and_then(|found| found.subsets);
+    let live = found.into_iter().flatten().flat_map(|subset| subset.addresses.unwrap_or_default());
+    live.map(|address| format!("https://{}:{API_PORT}", address.ip)).collect()
 }
 
 /// Prepends newly seen masters to the known ones, which are kept even while they are down. Returns `None` if

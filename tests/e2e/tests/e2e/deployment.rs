@@ -1,5 +1,7 @@
 //! Follows `docs/guide/multi-host.md`, with a network namespace and a hostname for each host.
 
+mod ca_rotation;
+
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixDatagram;
@@ -23,6 +25,7 @@ use crate::fixtures::pod;
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "deployment::three_hosts_three_commands", run: three_hosts_three_commands },
     Scenario { name: "deployment::sole_master_changes", run: sole_master_changes },
+    Scenario { name: "deployment::dns_names_and_ca_rotation", run: ca_rotation::dns_names_and_ca_rotation },
     Scenario { name: "deployment::local_cluster_has_a_virtual_ip", run: local_cluster_has_a_virtual_ip },
 ];
 
@@ -30,6 +33,7 @@ const BRIDGE: &str = "xdep";
 /// Reserved for documentation by RFC 5737.
 const NETWORK: &str = "198.51.100";
 const VIP: &str = "198.51.100.100";
+const SERVICE_RECOVERY_KEY: &str = "/run/xebec/recovery-key";
 const READY: Duration = Duration::from_secs(20);
 const FAILOVER_MAX: Duration = Duration::from_secs(2);
 const STALE_ADDRESS_MAX: Duration = Duration::from_secs(3);
@@ -85,6 +89,12 @@ impl Machine {
 
     /// Starts a master and waits until it reports to systemd that it is ready.
     fn start(&mut self, line: &str) -> Result<()> {
+        let systemd = self.spawn(line)?;
+        self.wait_ready(&systemd).context(line.to_owned())
+    }
+
+    /// Starts a master or a worker, and returns the socket to which it reports.
+    fn spawn(&mut self, line: &str) -> Result<UnixDatagram> {
         let _ = fs::remove_file(self.path("notify"));
         let systemd = UnixDatagram::bind(self.path("notify"))?;
         systemd.set_read_timeout(Some(scaled_timeout(READY)))?;
@@ -92,8 +102,12 @@ impl Machine {
         let mut command = self.shell(line);
         command.env("NOTIFY_SOCKET", self.path("notify")).stdin(Stdio::null());
         self.master = Some(ChildGuard(command.stdout(log.try_clone()?).stderr(log).spawn()?));
+        Ok(systemd)
+    }
+
+    fn wait_ready(&self, systemd: &UnixDatagram) -> Result<()> {
         let mut message = [0; 64];
-        let length = systemd.recv(&mut message).with_context(|| format!("{line}: {}", self.log()))?;
+        let length = systemd.recv(&mut message).with_context(|| self.log())?;
         ensure!(&message[..length] == b"READY=1");
         Ok(())
     }
@@ -298,10 +312,10 @@ fn mistakes_do_not_use_up_the_token(master: &Machine, host: &Machine, join: &str
 }
 
 /// Writes an intermediate CA, followed by its root, as the cluster CA.
-fn write_own_ca(dir: &Path) -> Result<()> {
+fn write_own_ca(dir: &Path, generation: &str) -> Result<()> {
     let params = |name: &str| {
         let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
+        params.distinguished_name.push(DnType::CommonName, format!("{generation} {name}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params
     };
@@ -318,8 +332,12 @@ fn write_own_ca(dir: &Path) -> Result<()> {
 fn sole_master_changes() -> Result<()> {
     let _bridge = Bridge::new(BRIDGE, NETWORK)?;
     let mut host = Machine::new("a", 1, "new-cluster: true\n")?;
-    write_own_ca(&host.path("lib/cluster"))?;
-    host.start("xebec master")?;
+    write_own_ca(&host.path("lib/cluster"), "first")?;
+    host.start("env JOURNAL_STREAM=$(stat -c %d:%i log) xebec master")?;
+    let key = fs::read_to_string(SERVICE_RECOVERY_KEY)?;
+    fs::remove_file(SERVICE_RECOVERY_KEY)?;
+    let _ = fs::remove_dir("/run/xebec");
+    ensure!(key.contains("xebec-recovery-"), "{key}");
     let kubectl = Kubectl::new("1.36", &host.path("lib/admin.kubeconfig"))?;
     eventually("the master serves", READY, || kubectl.create_config_map("kept"))?;
 
@@ -334,11 +352,22 @@ fn sole_master_changes() -> Result<()> {
         kubectl.ok(&["get", "configmap", "kept"])
     })?;
     host.run("xebec certs check")?.ok()?;
+    // The next CA is the operator's too, from another root. A copy of the kubeconfig keeps working.
+    fs::copy(host.path("lib/admin.kubeconfig"), host.path("earlier"))?;
+    write_own_ca(&host.path("next"), "second")?;
+    host.run("xebec certs rotate --ca --cert next/ca.crt --key next/ca.key")?.ok()?;
+    Kubectl::new("1.36", &host.path("earlier"))?.ok(&["get", "configmap", "kept"])?;
+    host.run("xebec certs rotate --finish")?.ok()?;
+    ensure!(fs::read(host.path("lib/cluster/ca.key"))? == fs::read(host.path("next/ca.key"))?);
     fs::copy(host.path("lib/master/peer.crt"), host.path("lib/master/etcd.crt"))?;
     let check = host.run("xebec certs check")?;
     ensure!(check.code == 1 && check.out.contains("not signed by its CA"), "{check:?}");
 
     host.kill()?;
+    ensure!(
+        !host.log().contains("xebec-recovery-") && !host.log().contains("xebec1."),
+        "the journal has a secret"
+    );
     for (change, number) in [("del", 1), ("add", 2), ("add", 3)] {
         host.run(&format!("ip address {change} {NETWORK}.{number}/24 dev eth0"))?.ok()?;
     }

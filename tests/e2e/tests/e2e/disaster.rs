@@ -129,6 +129,18 @@ fn lose_and_restore(masters: &mut Masters) -> Result<()> {
             api.get(NODE_LEASE)?["metadata"]["resourceVersion"].as_str().unwrap_or_default().parse()?;
         ensure!(renewed > start, "{}", masters.log(WORKER));
         Ok(())
+    })?;
+
+    for host in [1, 2] {
+        let create = ["token", "create", "--master", "--print-join-command", "--kubeconfig", &kubeconfig];
+        let command = eventually("a token is created", TIMEOUT, || masters.run(WORKER, &create)?.ok())?;
+        masters.start(host, &command.split_whitespace().skip(2).collect::<Vec<_>>())?;
+    }
+    eventually("all three masters vote", TIMEOUT, || masters.run(0, &["status", "--dir", &first])?.ok())?;
+    masters.kill(0);
+    eventually("the added masters serve without the restored one", TIMEOUT, || {
+        ensure!(masters.api(2)?.get(SECRET)? == secret, "the Secret changed");
+        Ok(())
     })
 }
 

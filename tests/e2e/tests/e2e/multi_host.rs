@@ -206,6 +206,13 @@ fn three_masters_and_a_worker() -> Result<()> {
     Ok(())
 }
 
+/// Starts a master with the join command that master-1 prints.
+fn join_by_token(dir: &Path, name: &str, host: &Host) -> Result<ChildGuard> {
+    let first = dir.join("master-1").display().to_string();
+    let command = xebec(&["token", "create", "--master", "--print-join-command", "--dir", &first])?.ok()?;
+    master(dir, name, host, &command.split_whitespace().skip(2).collect::<Vec<_>>())
+}
+
 /// Recovers the cluster from its one remaining master. Two masters then join, one under its old name and one
 /// under a new name; the latter is removed again.
 fn recover_from_two_lost_hosts(dir: &Path, hosts: &[Host], kubectl: &Kubectl) -> Result<Vec<ChildGuard>> {
@@ -214,18 +221,14 @@ fn recover_from_two_lost_hosts(dir: &Path, hosts: &[Host], kubectl: &Kubectl) ->
     let planned = xebec(&["recover", "--plan", "--dir", &first])?.ok()?;
     ensure!(planned.contains(&lost.join(" ")), "{planned}");
     let output = xebec(&[&["recover", "--execute", "--dir", &first], &lost[..]].concat())?.ok()?;
-    let next = format!("xebec master --name master-2 --address {}", hosts[1].address());
-    ensure!(output.contains(&next), "{output}");
+    ensure!(output.contains("xebec token create --master") && output.contains("master-2"), "{output}");
     fs::remove_dir_all(dir.join("master-2"))?;
     let joining = [("master-2", &hosts[1]), ("master-4", &hosts[2])];
-    for (name, _) in joining {
-        copy_dir(&dir.join("master-1/cluster"), &dir.join(name).join("cluster"))?;
-    }
 
     let mut running = vec![master(dir, "master-1", &hosts[0], &[])?];
     eventually("the recovered cluster serves", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
     for (name, host) in joining {
-        running.push(master(dir, name, host, &["--address", host.address()])?);
+        running.push(join_by_token(dir, name, host)?);
         eventually(&format!("{name} has joined"), READY, || {
             let own = Kubectl::new("1.36", &dir.join(name).join("admin.kubeconfig"))?;
             own.at(name).ok(&["get", "configmap", "kept"])
@@ -282,13 +285,11 @@ fn restore_backup(
     ensure!(rejected.contains("master-2 is still running"), "{rejected}");
     drop(other_runs);
     let output = xebec(&["snapshot", "restore", &file, "--dir", &first])?.ok()?;
-    let next = format!("xebec master --name master-2 --address {}", hosts[1].address());
-    ensure!(output.contains(&next), "{output}");
+    ensure!(output.contains("xebec token create --master") && output.contains("master-2"), "{output}");
     fs::remove_dir_all(dir.join("master-2"))?;
-    copy_dir(&dir.join("master-1/cluster"), &dir.join("master-2/cluster"))?;
     let mut running = vec![master(dir, "master-1", &hosts[0], &[])?];
     eventually("the restored data is served", READY, || kubectl.ok(&["get", "configmap", "kept"]))?;
-    running.push(master(dir, "master-2", &hosts[1], &["--address", hosts[1].address()])?);
+    running.push(join_by_token(dir, "master-2", &hosts[1])?);
     eventually("master-2 has joined", READY, || {
         let own = Kubectl::new("1.36", &dir.join("master-2/admin.kubeconfig"))?;
         own.at("master-2").ok(&["get", "configmap", "kept"])

@@ -11,8 +11,6 @@ use clap::Args;
 use http::Uri;
 use http::uri::Authority;
 use jiff::Timestamp;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use store::{MemberKind, Store, StoreHandle};
 use time::OffsetDateTime;
 
@@ -28,8 +26,8 @@ use crate::flags::node::NodeArgs;
 use crate::master::master_tokens::{DEFAULT_TTL, MasterTokens};
 use crate::master::node::ColocatedNode;
 use crate::networking::{API_PORT, Networking, resolve};
-use crate::pki::join_token;
-use crate::{files, process};
+use crate::pki::{ca_rotation, join_token, x509};
+use crate::{files, process, systemd};
 
 /// The IDs of the flags that do not apply to a master of `xebec up`.
 pub(super) const FLAGS: [&str; 19] = [
@@ -142,8 +140,9 @@ impl StandaloneArgs {
         } else if !self.server.is_empty() {
             process::current_thread_runtime()?.block_on(self.join(&mut options))?;
         }
-        let (mut config, messages) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
-        messages.iter().for_each(|line| tracing::info!("{line}"));
+        let (mut config, notes) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
+        notes.messages.iter().for_each(|line| tracing::info!("{line}"));
+        notes.recovery_key.map(|key| key.show()).transpose()?;
         if self.bind_address.contains(&Ipv4Addr::UNSPECIFIED) {
             config.api_addresses = vec![(Ipv4Addr::UNSPECIFIED, API_PORT).into()];
         } else {
@@ -223,9 +222,10 @@ impl StandaloneArgs {
         let shared = multi_host::shared_dir(dir);
         let mut cluster = SharedConfig::read(&shared)?;
         self.networking.ensure_matches(&cluster.networking)?;
+        let known_cas = ca_rotation::chain(&shared, "ca")? + &files::read_to_string(&shared.join("ca.crt"))?;
         // The file may have been deleted after the join.
         if let Ok(Some(token)) = self.token()
-            && token.check_ca(&CertificateDer::from_pem_file(shared.join("ca.crt"))?).is_err()
+            && x509::certificates(&known_cas)?.iter().all(|ca| token.check_ca(ca).is_err())
         {
             bail!(
                 "{} belongs to another cluster than --token; delete it to join, or omit --token",
@@ -334,6 +334,10 @@ impl StandaloneArgs {
             );
         }
         if !is_first_start || voters >= MASTERS_RECOMMENDED {
+            return Ok(());
+        }
+        if systemd::is_stdout_journal() {
+            tracing::info!("to add a master, run `xebec token create --master --print-join-command`");
             return Ok(());
         }
         let token = join_token::generate(&files::read_to_string(&config.pki.join("ca.crt"))?)?;

@@ -1,12 +1,12 @@
 //! `xebec snapshot ls`: lists the backups in a directory.
 
-use std::io::{self, Write};
-
 use anyhow::Result;
 use clap::Args;
+use serde_json::json;
 
 use crate::backup::backup_file::BackupFile;
 use crate::backup::location::Location;
+use crate::output::format::OutputArgs;
 use crate::settings::default_dir;
 
 /// List the backups in a directory.
@@ -15,24 +15,31 @@ pub(crate) struct Ls {
     /// Directory or s3://BUCKET/PREFIX [default: the scheduled backups on this host].
     #[arg(value_name = "DIR")]
     backups: Option<Location>,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 impl Ls {
     pub(super) async fn run(&self) -> Result<()> {
-        let mut out = io::stdout();
+        let (mut backups, mut lines) = (Vec::new(), Vec::new());
         let dir = self.backups.clone().unwrap_or_else(|| Location::Local(default_dir().join("backups")));
         for name in dir.list().await? {
-            match BackupFile::read(&dir.join(&name), false).await {
-                Ok(BackupFile { bytes, content, .. }) => writeln!(
-                    out,
-                    "{name}  revision {}  {} keys  {} bytes",
-                    content.revision(),
-                    content.key_count(),
-                    bytes.len()
-                )?,
-                Err(error) => writeln!(out, "{name}  damaged: {error:#}")?,
+            let location = dir.join(&name);
+            match BackupFile::read(&location, false).await {
+                Ok(file) => {
+                    let (revision, keys) = (file.content.revision(), file.content.key_count());
+                    lines.push(format!(
+                        "{name}  revision {revision}  {keys} keys  {} bytes",
+                        file.bytes.len()
+                    ));
+                    backups.push(file.to_value(&location));
+                }
+                Err(error) => {
+                    lines.push(format!("{name}  damaged: {error:#}"));
+                    backups.push(json!({"file": location.to_string(), "error": format!("{error:#}")}));
+                }
             }
         }
-        Ok(())
+        self.output.print(&json!({"backups": backups}), &lines.join("\n"))
     }
 }

@@ -1,26 +1,27 @@
 //! `xebec snapshot new-recovery-key`: replaces the key that backups are encrypted to.
 
-use std::io::{self, Write};
-
 use anyhow::{Context, Result};
 use clap::Args;
 
 use crate::backup::recovery_key::RecoveryKey;
 use crate::backup::source::Source;
 use crate::clients::backups;
+use crate::output::format::OutputArgs;
 
 /// Replace the recovery key of a running cluster. Earlier backups still need the old key.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct NewRecoveryKey {
     #[command(flatten)]
     source: Source,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 impl NewRecoveryKey {
     pub(super) async fn run(&self) -> Result<()> {
         let (api, key) = (self.source.api()?, RecoveryKey::generate());
         // Shown first, so that no backup is ever encrypted to a key that was not.
-        writeln!(io::stdout(), "{}", key.announcement())?;
+        self.output.print(&key.to_value(), &key.announcement())?;
         let stored = backups::set_recipient(&api, key.recipient()).await;
         stored
             .context("the cluster did not confirm the new key; keep the old one, and run this command again")

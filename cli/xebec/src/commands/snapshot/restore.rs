@@ -1,6 +1,5 @@
 //! `xebec snapshot restore`: creates a new cluster from a backup.
 
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -8,6 +7,7 @@ use apimachinery::GroupResource;
 use clap::Args;
 use registry::keys;
 use registry::migration::Layout;
+use serde_json::json;
 use store::Revision;
 use store::backup::{self, Backup, REVISION_BUMP, State};
 use time::OffsetDateTime;
@@ -23,6 +23,7 @@ use crate::files;
 use crate::flags::backup::RecoveryKeyArgs;
 use crate::flags::point_in_time::{self, PointInTime};
 use crate::master::master_tokens;
+use crate::output::format::OutputArgs;
 use crate::pki::encryption_keys;
 use crate::settings::default_dir;
 
@@ -52,6 +53,8 @@ pub(crate) struct Restore {
     /// Accept a file with no integrity hash, such as a copy of etcd's `db` file.
     #[arg(long)]
     skip_hash_check: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(flatten)]
     member: StoreArgs,
 }
@@ -93,7 +96,7 @@ impl Restore {
             None => (file.content.revision(), file.content),
         };
         let (name, count) = (&self.file, backup.key_count());
-        let start = match (layout, &self.dir, &self.member.data_dir) {
+        let (start, summary) = match (layout, &self.dir, &self.member.data_dir) {
             (Some(Layout::Xebec), dir, None) => {
                 self.restore_cluster(backup, &dir.clone().unwrap_or_else(default_dir), keys, key_id).await?
             }
@@ -114,13 +117,13 @@ impl Restore {
             _ => {
                 let state = backup.restore(self.bump_revision.unwrap_or(REVISION_BUMP))?;
                 self.member.restore(&state).await?;
-                state.revision()
+                (state.revision(), String::new())
             }
         };
-        Ok(writeln!(
-            io::stdout(),
-            "restored {count} keys of revision {revision}; the cluster starts at revision {start}"
-        )?)
+        self.output.print(
+            &json!({"keys": count, "revision": revision.0, "startRevision": start.0, "summary": summary.trim_end()}),
+            &format!("{summary}restored {count} keys of revision {revision}; the cluster starts at revision {start}"),
+        )
     }
 
     async fn restore_cluster(
@@ -129,7 +132,7 @@ impl Restore {
         dir: &Path,
         keys: Option<ClusterKeys>,
         key_id: Option<String>,
-    ) -> Result<Revision> {
+    ) -> Result<(Revision, String)> {
         // A master token works once, and may have been used since the backup.
         backup.retain(|kv| !kv.key.starts_with(master_tokens::PREFIX.as_bytes()));
         let mut created = None;
@@ -173,8 +176,8 @@ impl Restore {
         })?;
         missing.into_iter().try_for_each(|root| encryption_keys::add(&pki, root))?;
         let name = Some(self.member.name.as_str()).filter(|name| *name != "default");
-        let start = install(backup, dir, name, self.bump_revision).await?;
+        let installed = install(backup, dir, name, self.bump_revision).await?;
         created.into_iter().for_each(NewClusterDir::keep);
-        Ok(start)
+        Ok(installed)
     }
 }

@@ -14,6 +14,7 @@ use crate::backup::series::Series;
 use crate::backup::source::{self, Source};
 use crate::clients::store_gateway;
 use crate::flags::store_endpoint::CredentialArgs;
+use crate::output::format::OutputArgs;
 
 /// Save and verify a backup of a cluster (running, or stopped on this host) or of a store.
 #[derive(Args, Clone, Debug)]
@@ -39,6 +40,8 @@ pub(crate) struct Save {
     /// Number of backups to keep with --every; older ones are deleted.
     #[arg(long, default_value_t = 24)]
     keep: usize,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -52,7 +55,7 @@ enum Format {
 impl Save {
     pub(super) async fn run(&self) -> Result<()> {
         let Some(seconds) = self.every else {
-            return self.take().await?.write(&self.file).await;
+            return self.write(&self.take().await?, &self.file).await;
         };
         ensure!(seconds > 0 && self.keep > 0, "--every and --keep must be at least 1");
         let series = Series { dir: self.file.clone(), cluster: String::new(), keep: self.keep };
@@ -73,8 +76,13 @@ impl Save {
         let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         let extension = if self.format() == Format::Etcd { "db" } else { "snapshot" };
         let name = series.name(time, backup.content.revision(), extension);
-        backup.write(&series.dir.join(&name)).await?;
+        self.write(&backup, &series.dir.join(&name)).await?;
         series.prune(&name).await
+    }
+
+    async fn write(&self, backup: &BackupFile, file: &Location) -> Result<()> {
+        let summary = backup.write(file).await?;
+        self.output.print(&backup.to_value(file), &summary)
     }
 
     fn format(&self) -> Format {

@@ -4,20 +4,19 @@
 //! Flags that mean the same as in etcd have the same names, so an existing unit file needs few changes.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use clap::{ArgAction, Args, ValueEnum};
-use rustls::ServerConfig;
 use store::backup::RestoredState;
-use store::etcd::{self, EtcdServer, Limits, Listen};
+use store::etcd::{self, EtcdServer, Limits, Listen, TlsSource};
 use store::{Bootstrap, Builder, Cluster, Exit, PeerTls, Store};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::store::etcd_flags::{self, CompactionMode, IgnoredFlags, Url};
 use crate::flags::timeouts::TimeoutArgs;
-use crate::pki::dynamic_certificate::DynamicCertificate;
+use crate::pki::dynamic_certificate::etcd_tls;
+use crate::pki::peer_tls;
 use crate::{process, systemd};
 
 /// Flags of a store member. They are named after etcd's and read the same environment variables.
@@ -230,30 +229,29 @@ impl StoreArgs {
     }
 
     fn peer_tls(&self) -> Result<PeerTls> {
-        let ca = read_tls_file(self.peer_trusted_ca_file.as_deref(), "--peer-trusted-ca-file")?;
-        let certificate = read_tls_file(self.peer_cert_file.as_deref(), "--peer-cert-file")?;
-        let key = read_tls_file(self.peer_key_file.as_deref(), "--peer-key-file")?;
-        Ok(PeerTls::from_pem(&ca, &certificate, &key)?)
+        peer_tls::from_files(
+            tls_file(self.peer_trusted_ca_file.as_deref(), "--peer-trusted-ca-file")?,
+            tls_file(self.peer_cert_file.as_deref(), "--peer-cert-file")?,
+            tls_file(self.peer_key_file.as_deref(), "--peer-key-file")?,
+        )
     }
 
-    fn client_tls(&self) -> Result<Arc<ServerConfig>> {
-        let certificate = read_tls_file(self.cert_file.as_deref(), "--cert-file")?;
-        let key = read_tls_file(self.key_file.as_deref(), "--key-file")?;
+    fn client_tls(&self) -> Result<TlsSource> {
+        let certificate = tls_file(self.cert_file.as_deref(), "--cert-file")?;
+        let key = tls_file(self.key_file.as_deref(), "--key-file")?;
         // As in etcd, setting a client CA implies --client-cert-auth.
         let verify_clients = self.client_cert_auth || self.trusted_ca_file.is_some();
-        let ca = verify_clients.then(|| read_tls_file(self.trusted_ca_file.as_deref(), "--trusted-ca-file"));
-        let config = etcd::server_tls(&certificate, &key, ca.transpose()?.as_deref())
-            .context("failed to load --cert-file, --key-file or --trusted-ca-file")?;
-        Ok(match (&self.cert_file, &self.key_file) {
-            (Some(certificate), Some(key)) => DynamicCertificate::load(certificate, key)?.serve_with(config),
-            _ => config,
-        })
+        let ca = verify_clients.then(|| tls_file(self.trusted_ca_file.as_deref(), "--trusted-ca-file"));
+        etcd_tls(certificate, key, ca.transpose()?)
+            .context("failed to load --cert-file, --key-file or --trusted-ca-file")
     }
 }
 
-fn read_tls_file(path: Option<&Path>, flag: &str) -> Result<Vec<u8>> {
+/// Returns the value of `flag`, which must name a readable file.
+fn tls_file<'a>(path: Option<&'a Path>, flag: &str) -> Result<&'a Path> {
     let path = path.with_context(|| format!("{flag} is required for an https URL"))?;
-    std::fs::read(path).with_context(|| format!("failed to read {} ({flag})", path.display()))
+    std::fs::File::open(path).with_context(|| format!("failed to read {} ({flag})", path.display()))?;
+    Ok(path)
 }
 
 /// Runs `xebec store` without a subcommand.

@@ -35,7 +35,7 @@ use crate::files;
 use crate::master::runtimes::AGENTS_PRIORITY;
 use crate::networking::{API_PORT, NODE_CIDR_PREFIX};
 use crate::pki::csr_signer::CsrSigner;
-use crate::pki::x509::{self, CertificateAuthority};
+use crate::pki::x509::CertificateAuthority;
 use crate::process::current_thread_runtime;
 
 /// The address space that the allocator may reserve without using it.
@@ -125,8 +125,7 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
         has_scheduler,
     };
     let mut all = controllers::all(&informers, controllers_config);
-    let ca = x509::read_pair(&config.pki.join("ca.crt"), &config.pki.join("ca.key"))?;
-    let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
+    let signer = Arc::new(CsrSigner(CertificateAuthority::load(&config.pki, "ca")?));
     all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
     all.push(Arc::new(KubernetesServiceController::new(&informers, ready, API_PORT)));
     let components = &config.components;

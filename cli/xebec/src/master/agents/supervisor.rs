@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use super::gateway::Gateway;
 use super::protocol::{SETTINGS_VARIABLE, Settings, View};
+use crate::pki::reloading::Reloading;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of consecutive checks without a heartbeat after which the process is killed: 15 s. Counting checks
@@ -32,6 +33,8 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The supervisor of one master's controller process.
 pub(super) struct Supervisor {
     pub(super) settings: Settings,
+    /// The process reads the CA once, so it is restarted when this changes.
+    pub(super) ca_bundle: Arc<Reloading<String>>,
     pub(super) store: StoreHandle,
     pub(super) gateway: Arc<Gateway>,
     /// The runtime that serves the process's requests.
@@ -48,13 +51,14 @@ impl Supervisor {
         let mut delay = BACKOFF_MIN;
         loop {
             let started = Instant::now();
-            let reason = self.run_once().await.unwrap_or_else(|error| format!("{error:#}"));
-            if started.elapsed() >= BACKOFF_RESET {
-                delay = BACKOFF_MIN;
+            if let Some(reason) = self.run_once().await.unwrap_or_else(|error| Some(format!("{error:#}"))) {
+                if started.elapsed() >= BACKOFF_RESET {
+                    delay = BACKOFF_MIN;
+                }
+                tracing::error!(reason, restart_in = ?delay, "controller process stopped");
+                tokio::time::sleep(delay).await;
+                delay = (delay * 2).min(BACKOFF_MAX);
             }
-            tracing::error!(reason, restart_in = ?delay, "controller process stopped");
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(BACKOFF_MAX);
             // The next process must list what this one had proposed. Without a quorum it will not act anyway.
             let _ = self.store.barrier(Consistency::Linearizable, BARRIER_TIMEOUT).await;
         }
@@ -67,8 +71,9 @@ impl Supervisor {
         }
     }
 
-    /// Runs one process and returns why it stopped.
-    async fn run_once(&mut self) -> Result<String> {
+    /// Runs one process and returns why it failed, or `None` if it was stopped to load another CA.
+    async fn run_once(&mut self) -> Result<Option<String>> {
+        let ca_bundle = self.ca_bundle.current();
         let journal = File::from(memfd_create(c"journal", MFdFlags::MFD_CLOEXEC)?);
         let (ours, theirs) = UnixStream::pair()?;
         let _connection = self.gateway.clone().serve(ours, &self.runtime)?;
@@ -102,6 +107,10 @@ impl Supervisor {
             if silent_checks > SILENT_CHECKS_MAX {
                 break format!("sent no heartbeat for {:?}", CHECK_INTERVAL * SILENT_CHECKS_MAX);
             }
+            if self.ca_bundle.current() != ca_bundle {
+                self.kill().await;
+                return Ok(None);
+            }
             publish_set_aside(&self.view, &self.strikes);
         };
         self.kill().await;
@@ -111,7 +120,7 @@ impl Supervisor {
             tracing::warn!(controller, key, set_aside, "controller process stopped during a sync");
             publish_set_aside(&self.view, &self.strikes);
         }
-        Ok(reason)
+        Ok(Some(reason))
     }
 }
 

@@ -77,7 +77,7 @@ impl Connection {
                 PeerAuth::Member(tls) if to != ANONYMOUS => (tls, server_name(to)),
                 PeerAuth::Member(tls) | PeerAuth::Ca(tls) => (tls, host_name(address)?),
             };
-            let secured = TlsConnector::from(tls.client).connect(name, stream).await;
+            let secured = TlsConnector::from(tls.configs().client.clone()).connect(name, stream).await;
             secured
                 .map(|stream| Box::new(stream) as Box<dyn PeerStream>)
                 .map_err(|error| format!("{address}: TLS handshake failed: {}", tls_failure(&error)))

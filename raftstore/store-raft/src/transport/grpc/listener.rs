@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use h2::RecvStream;
 use h2::server::{Builder, SendResponse};
 use http::{HeaderMap, HeaderValue, Request, Response, header};
 use parking_lot::Mutex;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use store_api::MemberId;
 use store_env::{PeerCallError, PeerMethod};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -27,7 +29,7 @@ use crate::transport::grpc::connection::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, HANDSHAKE_TIMEOUT, STREAM_WINDOW_BYTES, keepalive_failure,
 };
 use crate::transport::grpc::message::{Call, PATH, Reply, framed, method, received};
-use crate::transport::grpc::tls::{PeerAuth, member_of};
+use crate::transport::grpc::tls::{PeerAuth, PeerTls, TlsConfigs, member_of};
 
 /// Connection limit, far above what a cluster needs. A further connection displaces a handshake, or is closed.
 const CONNECTIONS_MAX: usize = 256;
@@ -35,6 +37,8 @@ const CONNECTIONS_MAX: usize = 256;
 const CALLS_MAX: u32 = 4096;
 /// Maximum size of the request headers, in bytes.
 const HEAD_BYTES_MAX: u32 = 16 * 1024;
+/// The interval at which a connection checks whether the peer CA has been replaced.
+const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A running peer listener. Dropping it stops the listener without waiting.
 #[derive(Debug)]
@@ -151,10 +155,11 @@ async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr, displaced: on
             drop(displaced);
             return serve_calls(net, None, from, stream).await;
         }
-        PeerAuth::Member(tls) => (tls.server.clone(), true),
-        PeerAuth::Ca(tls) => (tls.server.clone(), false),
+        PeerAuth::Member(tls) => (tls.clone(), true),
+        PeerAuth::Ca(tls) => (tls.clone(), false),
     };
-    let handshake = TlsAcceptor::from(tls).accept(stream);
+    let configs = tls.configs();
+    let handshake = TlsAcceptor::from(configs.server.clone()).accept(stream);
     let handshake = tokio::select! {
         handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => handshake,
         _ = displaced => return,
@@ -167,15 +172,34 @@ async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr, displaced: on
         }
         Err(_) => return,
     };
-    if !named {
-        return serve_calls(net, None, from, stream).await;
-    }
-    let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let Some(member) = certificates.first().and_then(member_of) else {
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    let member = chain.first().filter(|_| named).and_then(member_of);
+    if named && member.is_none() {
         tracing::warn!(%from, "rejected peer connection: certificate has no member name");
         return;
-    };
-    serve_calls(net, Some(member), from, stream).await;
+    }
+    tokio::select! {
+        () = serve_calls(net, member, from, stream) => {}
+        () = distrusted(&tls, configs, &chain) => {
+            tracing::info!(%from, "closing peer connection: its CA is no longer trusted");
+        }
+    }
+}
+
+/// Completes when a configuration that replaces `verified` rejects the issuer of `chain`.
+async fn distrusted(tls: &PeerTls, mut verified: Arc<TlsConfigs>, chain: &[CertificateDer<'_>]) {
+    let Some((leaf, intermediates)) = chain.split_first() else { return };
+    // Expiry does not end an established connection.
+    let accepted_at = UnixTime::now();
+    loop {
+        tokio::time::sleep(TRUST_CHECK_INTERVAL).await;
+        let previous = std::mem::replace(&mut verified, tls.configs());
+        if !Arc::ptr_eq(&previous, &verified)
+            && verified.verifier.verify_client_cert(leaf, intermediates, accepted_at).is_err()
+        {
+            return;
+        }
+    }
 }
 
 /// Serves a connection. If its certificate identified `member`, only calls from that member are accepted.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use store_api::MemberId;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -21,10 +22,16 @@ pub fn peer_name(id: MemberId) -> String {
 /// The client and server TLS configuration for peer connections.
 #[derive(Clone)]
 pub struct PeerTls {
-    pub(crate) client: Arc<ClientConfig>,
-    pub(crate) server: Arc<ServerConfig>,
+    current: Arc<dyn Fn() -> Arc<TlsConfigs> + Send + Sync>,
     /// Whether the certificate contains a [`peer_name`].
     names_member: bool,
+}
+
+/// The configuration that is in effect at one time.
+pub(crate) struct TlsConfigs {
+    pub(crate) client: Arc<ClientConfig>,
+    pub(crate) server: Arc<ServerConfig>,
+    pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// The way peers authenticate each other.
@@ -96,7 +103,7 @@ impl PeerTls {
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| unusable(&error))?
-            .with_client_cert_verifier(verifier)
+            .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain.clone(), key()?)
             .map_err(|error| unusable(&error))?;
         let mut client = ClientConfig::builder_with_provider(provider)
@@ -107,7 +114,19 @@ impl PeerTls {
             .map_err(|error| unusable(&error))?;
         server.alpn_protocols = vec![b"h2".to_vec()];
         client.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(PeerTls { client: Arc::new(client), server: Arc::new(server), names_member })
+        let configs = Arc::new(TlsConfigs { client: Arc::new(client), server: Arc::new(server), verifier });
+        Ok(PeerTls { current: Arc::new(move || configs.clone()), names_member })
+    }
+
+    /// Returns a configuration that calls `current` for each handshake, so that the certificate and the CA can be
+    /// replaced without a restart. An accepted connection is closed within seconds once its CA is no longer trusted.
+    pub fn dynamic(current: impl Fn() -> PeerTls + Send + Sync + 'static) -> PeerTls {
+        let names_member = current().names_member;
+        PeerTls { current: Arc::new(move || current().configs()), names_member }
+    }
+
+    pub(crate) fn configs(&self) -> Arc<TlsConfigs> {
+        (self.current)()
     }
 }
 
