@@ -63,6 +63,9 @@ pub enum PeerCallError {
 /// The transport between members.
 pub trait PeerNet: Clone + Debug + Send + Sync + 'static {
     /// Sends a request to `to` and waits up to `timeout` for the response.
+    ///
+    /// A [`PeerMethod::Forward`] or [`PeerMethod::Membership`] request must not be delivered twice unless the
+    /// call times out, because the caller treats a rejection as final. Any other request may be.
     fn call(
         &self,
         to: &Member,

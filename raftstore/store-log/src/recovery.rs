@@ -12,9 +12,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use store_api::LogIndex;
 use store_env::{Disk, DiskFile, Env, OpenMode};
+use store_probes::Mutant;
 
 use crate::entry_index::{EntryIndex, Location};
-use crate::extent::ExtentFile;
+use crate::extent::{Extent, ExtentFile};
 use crate::frame::{
     BadHeader, Body, FORMAT, FRAME_BYTES, HEADER_BYTES, Header, Meta, UnverifiedHead, body, parse_head,
 };
@@ -59,7 +60,8 @@ pub(crate) async fn replay<E: Env>(
     let disk = env.disk();
     with_path(dir, disk.create_dir_all(dir).await)?;
     let extent = ExtentFile::open(disk, dir).await?;
-    let reached = extent.read().await?;
+    let reached =
+        if Mutant::LostSegmentIgnored.is_active() { Extent::default() } else { extent.read().await? };
     // A killed process may have left directory entries that were never synced. Make them durable before
     // relying on them.
     let parent = dir.parent().unwrap_or(Path::new(""));
@@ -110,18 +112,17 @@ pub(crate) async fn replay<E: Env>(
             Some(before) => before.check_followed_by(&segment.header())?,
             None => replay.begin(&segment.header()),
         }
-        before = Some(replay.read(&segment, at + 1 == count).await?);
+        let is_newest = at + 1 == count;
+        if is_newest {
+            settle(&segment).await?;
+        }
+        before = Some(replay.read(&segment, is_newest).await?);
         segments.insert(generation, segment);
     }
     let position = before.as_ref().map_or(HEADER_BYTES, |end| end.offset);
     let oldest = segments.first_key_value().map(|(_, segment)| segment.clone());
     if let Some(oldest) = oldest {
         replay.check_complete(&oldest.path, oldest.generation)?;
-    }
-    // A killed process may also have left frames that were never synced. The next frame or segment header
-    // declares them durable, and a power loss during that write could keep it but not them.
-    if let Some((_, newest)) = segments.last_key_value() {
-        with_path(&newest.path, newest.file.sync_data().await)?;
     }
     let is_short = replay.next_sequence <= reached.sequence;
     let torn_end = before.filter(|end| end.torn || is_short);
@@ -137,6 +138,20 @@ pub(crate) async fn replay<E: Env>(
         torn_tail: torn_end.map(|end| TornTail { file: end.path, offset: end.offset }),
         extent,
     })
+}
+
+/// Ensures that whatever is read from the newest segment is durable, because the next frame or segment header
+/// declares it so.
+async fn settle<F: DiskFile>(segment: &Segment<F>) -> Result<(), DiskFailure> {
+    // A killed process may have left frames that were never synced.
+    if !Mutant::RecoverySkipsFsync.is_active() {
+        with_path(&segment.path, segment.file.sync_data().await)?;
+    }
+    // After a failed fsync, Linux keeps the unwritten pages in its cache and marks them clean.
+    if !Mutant::RecoveryTrustsPageCache.is_active() {
+        segment.file.drop_page_cache().await;
+    }
+    Ok(())
 }
 
 /// Keeps up to the configured number of spares that have the configured size, and removes the rest.

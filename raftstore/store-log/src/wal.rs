@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use store_api::LogIndex;
 use store_api::metrics::HistogramSnapshot;
 use store_env::{BootInstant, DiskFile, Env};
+use store_probes::{Mutant, Probe};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::entry_index::{Location, Lookup, OnDisk};
@@ -55,8 +56,9 @@ impl<E: Env> Log<E> {
         );
         let mut found = replay(env, dir, &config).await?;
         let torn = found.torn_tail.is_some();
-        found.meta.must_catch_up |= torn;
+        found.meta.must_catch_up |= torn && !Mutant::TornMemberVotes.is_active();
         if let Some(tail) = &found.torn_tail {
+            Probe::TornTail.hit();
             tracing::warn!(file = %tail.file.display(), offset = tail.offset, "truncated torn tail of WAL");
         }
         if found.segments.is_empty() {
@@ -182,6 +184,7 @@ impl<E: Env> Log<E> {
     /// Durably removes the entries after `after`, or all entries if it is `None`.
     pub async fn truncate_after(&self, after: Option<LogIndex>) -> Result<(), WriteError> {
         self.durably(|view, done| {
+            Probe::LogTruncated.hit();
             view.entries.truncate_after(after);
             Job::Truncate { after, done }
         })

@@ -14,6 +14,7 @@ use bytes::BytesMut;
 use openraft_rt::{AsyncRuntime, Instant};
 use store_api::LogIndex;
 use store_env::{Disk, DiskFile, Env};
+use store_probes::{Mutant, Probe};
 use tokio::sync::{mpsc, watch};
 
 use crate::extent::{Extent, ExtentFile};
@@ -276,6 +277,9 @@ impl<E: Env> Writer<E> {
         let end = end.next_multiple_of(PAGE_BYTES).min(segment.length);
         self.batch.bytes.resize((end - self.at.position) as usize, 0);
         let bytes = self.batch.bytes.split().freeze();
+        if Mutant::AckBeforeFsync.is_active() {
+            self.batch.done.drain(..).for_each(|done| done(Ok(())));
+        }
         let started = InstantOf::<E>::now();
         self.shared.syncs.begin(self.shared.env.now());
         with_path(&segment.path, segment.file.write_at_and_sync(self.at.position, bytes).await)?;
@@ -430,6 +434,7 @@ impl<E: Env> Writer<E> {
                 .then_some(self.at.next_spare);
             self.at.next_spare += 1;
             shared.view().segments.remove(&oldest.generation);
+            Probe::SegmentRetired.hit();
             if let Some(path) = retire(&shared.env, &shared.dir, &oldest.path, number).await? {
                 self.at.spares.push_back(PreallocatedSegment { path, length: oldest.length });
             }

@@ -7,6 +7,7 @@ use store_api::{
     Command, CommandOutcome, KeyValue, LogIndex, Op, Revision, Setting, StoreLeaseId, Term, Txn, TxnResult,
     WriteError,
 };
+use store_probes::{Mutant, Probe};
 
 use crate::archive::Archive;
 use crate::fields::Fields;
@@ -205,7 +206,10 @@ impl Entry<'_> {
         let provenance = self.interner.intern(written);
         let mut applier = Applier { state: &mut *self.state, provenance, effect: Effect::default() };
         let outcome = match fence {
-            Some(carried) if carried != self.term => Err(WriteError::Fenced { carried, current: self.term }),
+            Some(carried) if carried != self.term && !Mutant::FenceIgnored.is_active() => {
+                Probe::WriteFenced.hit();
+                Err(WriteError::Fenced { carried, current: self.term })
+            }
             _ => applier.execute(command),
         };
         let effect = applier.effect;

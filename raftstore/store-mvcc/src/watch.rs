@@ -16,7 +16,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use store_api::watch::WatchSource;
-use store_api::{Event, Key, KeyRange, Revision, Watch, WatchError, WatchItem, WatchRequest};
+use store_api::{Event, EventKind, Key, KeyRange, Revision, Watch, WatchError, WatchItem, WatchRequest};
+use store_probes::{Mutant, Probe};
 use tokio::sync::Notify;
 
 use crate::history::HistoryError;
@@ -324,6 +325,10 @@ impl Watcher {
         if let Some(reason) = &ring.stopped {
             return Err(WatchError::Stopped(reason.clone()));
         }
+        if Mutant::EarlyBookmark.is_active() && ring.progress > self.reported {
+            self.reported = ring.progress;
+            return Ok(RingPosition::Item(WatchItem::Progress(self.reported)));
+        }
         if self.cursor < ring.floor {
             return Ok(RingPosition::Behind);
         }
@@ -345,11 +350,21 @@ impl Watcher {
     async fn take_from_history(&mut self) -> Result<Option<WatchItem>, WatchError> {
         let view = self.reader.view();
         let (requested, compacted) = (self.cursor.next(), view.compacted());
+        Probe::WatchFromHistory.hit();
         if requested < compacted {
+            Probe::WatchCompacted.hit();
             return Err(WatchError::Compacted { requested, compacted });
         }
         let Some((revision, record)) = self.next_relevant(&view) else { return Ok(None) };
         match view.events(revision, &record, &self.group.range).await {
+            Ok(events)
+                if Mutant::CompactionDropsDelete.is_active()
+                    && revision == compacted
+                    && events.iter().all(|event| event.kind == EventKind::Delete) =>
+            {
+                self.cursor = revision;
+                Ok(None)
+            }
             Ok(events) => Ok(Some(self.deliver(revision, events))),
             Err(HistoryError::Gone(compacted)) => Err(WatchError::Compacted { requested, compacted }),
             Err(error) => Err(WatchError::Stopped(error.to_string())),

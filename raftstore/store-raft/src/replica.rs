@@ -9,6 +9,7 @@ use store_api::{ChangeError, Member, MemberId, Operations, StoreHandle, StoreLea
 use store_env::{Env, PeerNet};
 use store_log::LogState;
 use store_mvcc::{History, MemoryHistory};
+use store_probes::Mutant;
 
 use crate::backup::Backups;
 use crate::components::{Components, FailureCounters};
@@ -70,6 +71,7 @@ impl<E: Env> Replica<E> {
         if let Some(profile) = profile {
             config.timings = config.timings.with_election(profile.election_millis);
         }
+        config.timeout_override.take_if(|_| Mutant::TimeoutOverrideIgnored.is_active());
         let cluster_timeout = config.timings.election_max;
         if let Some(timeouts) = config.timeout_override {
             tracing::info!(
@@ -169,6 +171,11 @@ impl<E: Env> Replica<E> {
     /// Returns a handle for taking backups.
     pub fn backups(&self) -> Arc<dyn Backups> {
         Arc::new(LocalStore { components: self.components.clone() })
+    }
+
+    /// Returns whether this member withholds its vote because its log may lack entries that it acknowledged.
+    pub fn is_catching_up(&self) -> bool {
+        self.components.votes.stage() != Stage::Done || self.components.votes.must_catch_up()
     }
 
     /// Waits until the replica stops and returns the reason.
@@ -311,6 +318,7 @@ where
 fn bootstrap_stage(config: &ReplicaConfig, is_empty: bool, log: &LogState) -> Stage {
     match log.last {
         _ if !config.bootstrap || config.initial_members.len() == 1 => Stage::Done,
+        None if Mutant::EmptyMemberVotes.is_active() => Stage::Done,
         None if is_empty => Stage::Empty,
         Some(last) if last.term.0 == 0 => Stage::Initialized,
         _ => Stage::Done,
@@ -339,7 +347,7 @@ fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {
         snapshot_max_chunk_size: config.snapshots.chunk_bytes as u64,
         // A follower's log becomes shorter when it truncates a torn tail. Without this, the leader would
         // never send it the lost entries again.
-        allow_log_reversion: Some(true),
+        allow_log_reversion: Some(!Mutant::NoLogReversion.is_active()),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
         // A leader that can send but not receive pauses its heartbeats, so that the others can elect a

@@ -11,13 +11,14 @@ use serde_json::Value;
 const ALLOWED: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
     ("store-api", &[]),
+    ("store-probes", &[]),
     ("store-env", &["store-api"]),
-    ("store-log", &["store-api", "store-env"]),
-    ("store-mvcc", &["store-api"]),
+    ("store-log", &["store-api", "store-probes", "store-env"]),
+    ("store-mvcc", &["store-api", "store-probes"]),
     ("store-sled", &["store-api", "store-mvcc"]),
     ("store-backup", &["store-api", "store-mvcc"]),
     ("store-etcd", &["store-api"]),
-    ("store-raft", &["store-api", "store-env", "store-log", "store-mvcc"]),
+    ("store-raft", &["store-api", "store-probes", "store-env", "store-log", "store-mvcc"]),
     (
         "store",
         &["store-api", "store-env", "store-mvcc", "store-sled", "store-backup", "store-etcd", "store-raft"],
@@ -42,7 +43,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Checks and merges manifests with the schemas of the built-in kinds.
     ("ctl", &["apimachinery", "kinds", "client"]),
     ("checker", &[]),
-    ("sim", &["store-api", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
+    ("sim", &["store-api", "store-probes", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
     (
         "fuzz",
         &[

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use store_api::{Member, MemberId, Term};
 use store_env::{BootInstant, Env, PeerMethod};
+use store_probes::Probe;
 
 use crate::encoding::raft_types::RaftLogId;
 use crate::encoding::raft_values::PositionWire;
@@ -66,7 +67,10 @@ impl Voting {
         match &self.floor {
             _ if !self.must_catch_up => Ok(()),
             Some(floor) if last >= floor.as_ref() => Ok(()),
-            _ => Err("its log may be incomplete and it has not caught up"),
+            _ => {
+                Probe::VoteWithheld.hit();
+                Err("its log may be incomplete and it has not caught up")
+            }
         }
     }
 }

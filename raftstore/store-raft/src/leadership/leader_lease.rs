@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use store_api::{MemberId, Term};
 use store_env::BootInstant;
+use store_probes::Mutant;
 
 /// Determines whether this member holds the leader lease.
 #[derive(Debug)]
@@ -187,7 +188,7 @@ impl LeaseTracker {
                 .filter_map(|id| if *id == self.me { Some(now) } else { leading.acks.get(id).copied() })
                 .collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
-            times.get(set.len() / 2).copied()
+            times.get(if Mutant::LeaseWithoutQuorum.is_active() { 1 } else { set.len() / 2 }).copied()
         };
         let times: Option<Vec<BootInstant>> = self.voters.iter().map(of_set).collect();
         times?.into_iter().min()

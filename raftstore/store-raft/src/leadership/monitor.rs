@@ -9,6 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState};
 use store_api::MemberId;
 use store_env::{BootInstant, Env};
+use store_probes::Mutant;
 use tokio::sync::watch;
 
 use crate::encoding::raft_types::StoredMembership;
@@ -54,6 +55,9 @@ pub(crate) async fn run<E: Env>(
             if let Some((holder, _)) = lease.filter(|(holder, _)| leader != Some(*holder)) {
                 leader = Some(holder);
                 leadership.leader_changes.fetch_add(1, Ordering::Relaxed);
+            }
+            if Mutant::LapseResetsDeadlines.is_active() {
+                std::mem::take(&mut *state.storage.progress.deadlines.lock());
             }
             last = lease;
             leadership.lease_changes.send_modify(|count| *count += 1);

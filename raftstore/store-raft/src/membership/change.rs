@@ -10,6 +10,7 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{AsyncRuntime, ChangeMembers};
 use store_api::{ChangeError, MemberId};
 use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
+use store_probes::Probe;
 
 use crate::deadline::{Deadline, RETRY_DELAY};
 use crate::encoding::raft_types::{Config, Peer, RaftLogId};
@@ -124,7 +125,10 @@ impl<E: Env> MembershipChanger<E> {
         let ended = Deadline::<E>::after(self.state.config.timings.scaled(FINISH_TIMEOUT))
             .limit(self.state.raft.change_membership(no_change, false));
         match ended.await {
-            Some(Ok(_)) => tracing::info!("completed an interrupted membership change"),
+            Some(Ok(_)) => {
+                Probe::JointConfigCompleted.hit();
+                tracing::info!("completed an interrupted membership change");
+            }
             Some(Err(error)) => {
                 tracing::debug!(%error, "failed to complete an interrupted membership change")
             }

@@ -8,6 +8,7 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{AsyncRuntime, ReadPolicy};
 use store_api::{Consistency, LogIndex, ReadError, Revision};
 use store_env::{Env, PeerMethod, PeerNet};
+use store_probes::Mutant;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::deadline::{Deadline, RETRY_DELAY};
@@ -112,6 +113,9 @@ impl<E: Env> ReadBarrier<E> {
                 _ => return,
             }
             let found = self.read_index().await;
+            if Mutant::ReusedReadIndex.is_active() {
+                waiting.extend(std::iter::from_fn(|| requests.try_recv().ok()));
+            }
             for reader in waiting.drain(..) {
                 // Sending fails if the reader has timed out.
                 reader.send(found.clone()).ok();
@@ -149,6 +153,9 @@ impl<E: Env> ReadBarrier<E> {
 
     /// Returns the read index if this member is the leader.
     pub(crate) async fn read_index_as_leader(&self) -> ReadIndexReply {
+        if Mutant::ReadIndexWithoutQuorum.is_active() && self.state.is_leader() {
+            return ReadIndexReply::At(self.state.committed());
+        }
         match self.state.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => ReadIndexReply::At(log_index(read.index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => ReadIndexReply::NotLeader,

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use store_api::{LogIndex, Revision, Term};
 use store_env::{Disk, DiskFile, Env, OpenMode};
 use store_mvcc::{Archive, HistoryError, Mvcc, SnapshotReader, SnapshotWriter, View};
+use store_probes::Probe;
 
 use crate::encoding::codec;
 use crate::encoding::raft_types::{RaftLogId, SnapshotMeta, StoredMembership};
@@ -176,7 +177,8 @@ impl<E: Env> SnapshotStore<E> {
         Ok(store)
     }
 
-    /// Loads the latest valid snapshot. Corrupt files are renamed to `*.damaged` for later inspection.
+    /// Loads the latest valid snapshot. Corrupt files are renamed to `*.damaged` for later inspection. An
+    /// I/O error is returned instead, because it may be transient.
     pub(crate) async fn newest(
         &self,
         archive: &Arc<Archive>,
@@ -194,8 +196,13 @@ impl<E: Env> SnapshotStore<E> {
                     let meta = restored.meta();
                     return Ok(Some((SnapshotFile { path, sum, meta }, restored)));
                 }
+                // The file may be intact, and the only one that covers the purged log.
+                Err(error) if error.raw_os_error().is_some() => {
+                    return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+                }
                 Err(error) => {
                     tracing::error!(file = %path.display(), %error, "moving unreadable snapshot aside");
+                    Probe::SnapshotSetAside.hit();
                     archive.reset();
                     self.env.disk().rename(&path, &path.with_extension("damaged")).await?;
                     self.env.disk().sync_dir(&self.dir).await?;

@@ -13,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use store_api::{LogIndex, Revision, Term, WriteError, WrittenAt};
 use store_env::Env;
 use store_mvcc::{Archive, Effect, LeaseChange, Mvcc, Pin, StoreLease, View, WatchHub, Written};
+use store_probes::{Mutant, Probe};
 
 use crate::encoding::envelope::{BATCHED_LEVEL, Envelope, PROPOSAL_TARGET, STAMPED_LEVEL};
 use crate::encoding::raft_types::{
@@ -170,6 +171,7 @@ impl<E: Env> StateMachine<E> {
         }
         let done = match entry.payload {
             EntryPayload::Blank => self.mvcc().entry(at, term, |_| Vec::new()),
+            _ if self.is_skipped_by_mutant(&entry) => self.mvcc().entry(at, term, |_| Vec::new()),
             EntryPayload::Membership(membership) => {
                 self.extra.membership = StoredMembership::new(Some(entry.log_id), membership);
                 self.mvcc().entry(at, term, |_| Vec::new())
@@ -183,6 +185,16 @@ impl<E: Env> StateMachine<E> {
             self.extra.term_start = TermStart { term, revision };
         }
         Ok(done)
+    }
+
+    fn is_skipped_by_mutant(&self, entry: &Entry) -> bool {
+        let is_loaded = |file: SnapshotFile| file.meta.last_log_id == applied_log_id(self.mvcc().applied());
+        match entry.payload {
+            EntryPayload::Membership(_) => {
+                Mutant::SnapshotLosesMembership.is_active() && entry.log_id.index > 0
+            }
+            _ => Mutant::IndexAheadOfState.is_active() && self.latest_snapshot.get().is_some_and(is_loaded),
+        }
     }
 
     fn apply_proposal(
@@ -210,6 +222,9 @@ impl<E: Env> StateMachine<E> {
         Ok(self.mvcc.lock().entry(at, term, |entry| {
             entry.prefetch(envelopes.iter().map(|envelope| &envelope.command));
             let caches_response = envelopes.len() <= CACHED_PROPOSALS_MAX;
+            if !caches_response {
+                Probe::LargeBatch.hit();
+            }
             envelopes
                 .iter()
                 .map(|envelope| {
@@ -273,9 +288,12 @@ fn apply_envelope(
     let _entered = span.enter();
     let mut effect = Effect::default();
     let result = match window.seen(id) {
-        Some(seen) => ApplyResult::Seen(seen),
-        None if window.is_expired(at, envelope.not_after) => ApplyResult::Expired,
-        None => {
+        Some(seen) if !Mutant::NoDeduplication.is_active() => {
+            Probe::ProposalDeduplicated.hit();
+            ApplyResult::Seen(seen)
+        }
+        _ if window.is_expired(at, envelope.not_after) => ApplyResult::Expired,
+        _ => {
             // Record the author only together with a timestamp: an older release could not read a snapshot
             // that contains authors.
             let written = written_at.map(|at| Written { at, author: Some(&envelope.author) });
@@ -366,6 +384,7 @@ impl<E: Env> RaftStateMachine<Config<E>> for StateMachine<E> {
         self.record_state_hash();
         self.context.hub.reset();
         if fresh {
+            Probe::SnapshotInstalled.hit();
             tracing::info!(applied = applied.0, bytes = file.sum.bytes, "installed snapshot from the leader");
         }
         self.latest_snapshot.offer(file);
@@ -402,6 +421,7 @@ impl<E: Env> RaftSnapshotBuilder<Config<E>> for Builder<E> {
             last_membership: self.extra.membership.clone(),
         };
         let file = self.write(&meta).await?;
+        Probe::SnapshotBuilt.hit();
         self.latest_snapshot.offer(file.clone());
         Ok(Snapshot { meta, snapshot: SnapshotData { file, received_state: None } })
     }

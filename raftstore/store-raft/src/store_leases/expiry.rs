@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use store_api::{Command, StoreLeaseId, Term, WriteError};
 use store_env::{BootInstant, Env};
+use store_probes::{Mutant, Probe};
 
 use crate::deadline::Deadline;
 use crate::leadership::status::Leadership;
@@ -25,11 +26,13 @@ pub(crate) async fn run<E: Env>(leadership: &Leadership<E>, proposer: &Proposer<
     let mut pause = CHECK_INTERVAL;
     while state.sleep_or_stop(pause).await.is_continue() {
         let now = state.env.now();
-        pause = match leadership.serving_term(now) {
+        let mutated =
+            Mutant::FollowerRevokesLeases.is_active().then(|| state.storage.progress.term_start().term);
+        pause = match leadership.serving_term(now).or(mutated) {
             Some(term) => {
                 let mut expired = find_expired(state, term, now);
                 let has_backlog = expired.len() > BATCH_MAX;
-                expired.truncate(BATCH_MAX);
+                expired.truncate(if Mutant::SerialExpiry.is_active() { 1 } else { BATCH_MAX });
                 let revoked = revoke(state, proposer, term, expired, now).await;
                 if has_backlog && revoked { Duration::ZERO } else { CHECK_INTERVAL }
             }
@@ -68,6 +71,7 @@ async fn revoke<E: Env>(
         if progress.deadlines.lock().left(term, id, now) != Some(Duration::ZERO) {
             return true;
         }
+        Probe::LeaseExpired.hit();
         match proposer.propose_as_leader(term, Command::LeaseRevoke { id }, "lease-expire").await {
             Ok(_) | Err(WriteError::LeaseNotFound(_)) => true,
             Err(error) => {

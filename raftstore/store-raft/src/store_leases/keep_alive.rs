@@ -9,6 +9,7 @@ use openraft::AsyncRuntime;
 use store_api::{LeaseTtl, StoreLeaseId, Term, WriteError};
 use store_env::{Env, PeerMethod, PeerNet};
 use store_mvcc::StoreLease;
+use store_probes::Probe;
 
 use crate::deadline::{Deadline, RETRY_DELAY};
 use crate::encoding::rpc::{self, Forward, KeepAliveReply, LeaseTtlReply, ReadIndexReply};
@@ -76,6 +77,7 @@ impl<E: Env> LeaseKeeper<E> {
             Lookup::NotLeader => return KeepAliveReply::NotLeader,
         };
         if self.state.storage.progress.deadlines.lock().renew(term, &lease, self.state.env.now()) {
+            Probe::LeaseRenewed.hit();
             KeepAliveReply::Alive(lease.ttl_seconds)
         } else {
             // The caller retries, and so waits for a pending revocation to finish, as it would with etcd.

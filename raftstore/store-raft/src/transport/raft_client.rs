@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use store_api::{LogIndex, Member, MemberId, Term};
 use store_env::{BootInstant, DiskFile, Env, PeerCallError, PeerMethod, PeerNet};
+use store_probes::{Mutant, Probe};
 use tokio::sync::watch;
 
 use crate::config::ReplicaConfig;
@@ -203,8 +204,12 @@ impl<E: Env> RaftClient<E> {
                 // The request or reply was lost. Resending is safe, because the receiver knows what it has
                 // installed or is installing.
                 Err(PeerCallError::Timeout) if is_last && self.context.env.now() < deadline => continue,
+                Err(PeerCallError::Timeout) if Mutant::SnapshotTransferRestarts.is_active() => {
+                    SnapshotReply::Next(0)
+                }
                 // Keep to this snapshot: openraft's next attempt may pick a newer one, which starts over.
                 Err(PeerCallError::Timeout) if timeouts < CHUNK_TIMEOUTS_MAX => {
+                    Probe::SnapshotChunkResent.hit();
                     timeouts += 1;
                     continue;
                 }
@@ -330,10 +335,12 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
             committed: rpc.leader_commit.as_ref().map(PositionWire::of),
             lease_left_ms: self.context.tracker.lock().remaining(sent).as_millis() as u64,
         };
-        let (reply, promised) = self
-            .send_append(append, timeout)
-            .await
-            .map_err(|error| self.failed(error, RPCTypes::AppendEntries, timeout))?;
+        let (reply, promised) = match self.send_append(append, timeout).await {
+            Err(_) if Mutant::SubQuorumCommit.is_active() && !rpc.entries.is_empty() => {
+                return Ok(AppendEntriesResponse::Success);
+            }
+            replied => replied.map_err(|error| self.failed(error, RPCTypes::AppendEntries, timeout))?,
+        };
         if !matches!(reply, AppendReply::HigherVote(_)) {
             // Backdate the acknowledgment if it does not cover a whole lease.
             let uncovered = self.context.config.timings.lease().saturating_sub(promised / 2);

@@ -7,6 +7,7 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
 use store_api::MemberId;
 use store_env::{Env, PeerCallError};
+use store_probes::Mutant;
 use tokio::sync::Mutex;
 
 use crate::encoding::raft_types::Snapshot;
@@ -74,7 +75,8 @@ async fn store_chunk<E: Env>(
     }
     let snapshots = &state.storage.snapshots;
     let disk_failed = |error: std::io::Error| refused(format!("failed to store snapshot: {error}"));
-    let mut transfer = match current.take_if(|transfer| transfer.is(from, &chunk)) {
+    let restarts = Mutant::SnapshotTransferRestarts.is_active() && chunk.offset == 0;
+    let mut transfer = match current.take_if(|transfer| transfer.is(from, &chunk) && !restarts) {
         Some(transfer) => transfer,
         None if is_installed(state, &chunk) => return Ok(SnapshotReply::Installed(chunk.vote)),
         None if chunk.offset > 0 => return Ok(SnapshotReply::Next(0)),

@@ -13,6 +13,7 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::OneshotResponder;
 use store_api::WrittenAt;
 use store_env::Env;
+use store_probes::Probe;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::deadline::Deadline;
@@ -76,6 +77,7 @@ impl<E: Env> Batcher<E> {
     /// Appends a proposal to the log and waits until it is applied. Succeeds only on the leader.
     pub(crate) async fn submit(&self, proposal: Proposal) -> ForwardReply {
         if let Some(reason) = self.quota.check(&proposal) {
+            Probe::NoSpace.hit();
             return ForwardReply::NoSpace(reason);
         }
         let (sender, reply) = oneshot::channel();

@@ -11,6 +11,7 @@ use futures::future::{Either, select};
 use openraft::AsyncRuntime;
 use store_api::{Command, CommandOutcome, LogIndex, MemberId, Op, Term, Txn, WriteContext, WriteError};
 use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
+use store_probes::Mutant;
 use tracing::Instrument;
 
 use crate::deadline::{Deadline, RETRY_DELAY};
@@ -131,6 +132,7 @@ impl<E: Env> Proposer<E> {
                 }
             };
             match attempt {
+                Attempt::Rejected(_) if Mutant::RejectionAfterUnknown.is_active() => return attempt,
                 // The earlier copy may itself have used up the space, so wait for its result.
                 Attempt::Rejected(_) if maybe_appended.is_some() => delay = self.forward_timeout(),
                 Attempt::Outcome(_) | Attempt::Rejected(_) | Attempt::Expired => break attempt,
@@ -161,6 +163,9 @@ impl<E: Env> Proposer<E> {
         let author =
             store_api::Author { user: "system:store".into(), verb: verb.into(), ..Default::default() };
         let context = WriteContext { author, fence: Some(term) };
+        if Mutant::FollowerRevokesLeases.is_active() {
+            return Box::pin(self.propose(command, context, self.forward_timeout())).await;
+        }
         let deadline = Deadline::<E>::after(self.forward_timeout());
         let envelope = self.envelope(command, context)?;
         let proposal = self.encode(&envelope)?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use store_api::{Command, Op, Txn};
 use store_env::Env;
+use store_probes::Mutant;
 
 use crate::encoding::envelope::Envelope;
 use crate::encoding::raft_types::Proposal;
@@ -27,7 +28,12 @@ impl<E: Env> Quota<E> {
     /// Returns the reason to reject `proposal`, if any. Commands that free space are always accepted.
     pub(crate) fn check(&self, proposal: &Proposal) -> Option<String> {
         let quota = self.state.config.quota_bytes;
-        let stored = self.state.storage.reader.used_bytes();
+        let reader = &self.state.storage.reader;
+        let stored = if Mutant::CompactionFreesNothing.is_active() {
+            reader.stored_bytes()
+        } else {
+            reader.used_bytes()
+        };
         let alarm = self.alarm.lock().clone();
         if stored < quota && alarm.is_none() {
             return None;
