@@ -14,6 +14,8 @@ FOCUS ?=
 # Targets of `make fuzz`, and the time for each; empty means all.
 TARGETS ?=
 FUZZ_SECONDS ?= 300
+# Mutants of `make mutants`; empty means all.
+MUTANTS ?=
 RUNS ?= 5
 # `make nightly` starts no further part after this time.
 NIGHTLY_MINUTES ?= 360
@@ -25,7 +27,7 @@ BENCHMARK_FLAGS ?=
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build package lint check test nightly acceptance conformance fuzz api-diff bench-etcd bench-upstream registry audit
+.PHONY: up down build package lint check test nightly acceptance conformance fuzz mutants api-diff bench-etcd bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -80,6 +82,11 @@ conformance: build
 fuzz:
 	@.ci/packages fuzz
 	tests/e2e/scripts/fuzz $(CARGO_TARGET_DIR) $(FUZZ_SECONDS) $(TARGETS)
+
+# Checks that the simulator catches each deliberate bug in the store. SEED repeats a run.
+mutants:
+	@.ci/packages build
+	cargo run --locked --profile mutants -p sim --features mutants --bin mutants -- $(or $(SEED),$$(date +%s)000) $(MUTANTS)
 
 # Compares responses with those of a real kube-apiserver. SEED repeats a run; reports go to target/api-diff/.
 api-diff: build

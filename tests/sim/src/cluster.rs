@@ -1,50 +1,96 @@
-//! The simulated cluster: starts, kills and calls members.
+//! The simulated cluster: starts, kills and calls members, and restarts those that stop after an I/O error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checker::Finding;
 use parking_lot::{Mutex, MutexGuard};
-use store_api::{MemberId, Operations, StoreHandle};
+use store_api::{
+    Command, CommandOutcome, MemberId, MemberRole, Operations, StoreHandle, WriteContext, WriteError,
+};
 use store_raft::{Replica, ReplicaConfig};
 
-use crate::env::{Crash, SimEnv, SimRuntime, Tag, World};
+use crate::coverage::Event;
+use crate::env::{Crash, SimEnv, SimRuntime, Tag, World, record};
+use crate::parameters::Parameters;
+use crate::recorder::Recorder;
+use crate::rules;
+
+/// The timeout of a client request.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1200);
+/// Time allowed for the cluster to recover after fault injection ends.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Additional time allowed for each chunk of a snapshot. Chunks are tiny here, and each lost one costs a timeout.
+const CHUNK_ALLOWANCE: Duration = Duration::from_millis(100);
+/// Delay between two attempts of a [`Retry`].
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay before a member that stopped after an I/O error is restarted.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
+/// The incarnation number that marks a member as shutting down.
+const SHUTTING_DOWN: u64 = 0;
 
 /// A shared handle on the members of a run.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     world: World,
-    configure: Arc<dyn Fn(ReplicaConfig) -> ReplicaConfig + Send + Sync>,
+    pub(crate) parameters: Parameters,
+    pub(crate) recorder: Recorder,
     shared: Arc<Mutex<Shared>>,
 }
 
-/// Time allowed for the cluster to converge after fault injection ends.
-pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The incarnation number that marks a member as shutting down.
-const SHUTTING_DOWN: u64 = 0;
+/// A change to the configuration of all members.
+pub(crate) type Reconfigure = fn(ReplicaConfig) -> ReplicaConfig;
 
 #[derive(Default)]
 struct Shared {
     /// All members, running or not.
     members: BTreeSet<MemberId>,
     replicas: BTreeMap<MemberId, Arc<Replica<SimEnv>>>,
-    /// The incarnation number of each running member.
-    up: BTreeMap<MemberId, u64>,
+    /// The incarnation of each running member.
+    up: BTreeMap<MemberId, Incarnation>,
     starts: u64,
-    failures: Vec<String>,
+    reconfigure: Option<Reconfigure>,
+    failures: Vec<Failure>,
     /// The member that was made to diverge, which is excluded from state comparison.
     diverged: Option<MemberId>,
+    /// The member whose disk is being damaged.
+    damaged: Option<MemberId>,
+}
+
+/// One run of a member's process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Incarnation {
+    number: u64,
+    /// The number of I/O errors that its disk had returned before it started.
+    earlier_errors: u64,
+}
+
+/// A member that stopped or failed to start without an I/O error. It is a violation unless it is taken.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    member: MemberId,
+    pub(crate) reason: String,
+    pub(crate) kind: FailureKind,
+}
+
+/// The way in which a member failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    Stopped,
+    /// It did not start, and reported that its data directory is damaged.
+    ReportedDamage,
+    /// It did not start for another reason.
+    FailedToStart,
 }
 
 impl Cluster {
-    /// Creates a cluster with no running members. `configure` adapts the default configuration to this run.
-    pub(crate) fn new(
-        world: World,
-        configure: impl Fn(ReplicaConfig) -> ReplicaConfig + Send + Sync + 'static,
-    ) -> Cluster {
+    /// Creates a cluster with no running members.
+    pub(crate) fn new(world: World, parameters: Parameters) -> Cluster {
         let shared = Shared { members: world.members().into_iter().collect(), ..Shared::default() };
-        Cluster { world, configure: Arc::new(configure), shared: Arc::new(Mutex::new(shared)) }
+        let recorder = Recorder::new(world.clone());
+        Cluster { world, parameters, recorder, shared: Arc::new(Mutex::new(shared)) }
     }
 
     pub(crate) fn world(&self) -> &World {
@@ -56,6 +102,18 @@ impl Cluster {
         self.shared().members.iter().copied().collect()
     }
 
+    /// Returns all members that are not among `ids`.
+    pub(crate) fn others(&self, ids: &[MemberId]) -> Vec<MemberId> {
+        self.members().into_iter().filter(|id| !ids.contains(id)).collect()
+    }
+
+    /// Returns the member that leads in the highest term, if any.
+    pub(crate) fn leader(&self) -> Option<MemberId> {
+        let statuses = self.members().into_iter().filter_map(|id| Some(self.handle(id)?.status()));
+        let leaders = statuses.filter(|status| status.role == MemberRole::Leader);
+        leaders.max_by_key(|status| status.term).map(|status| status.id)
+    }
+
     /// Starts a new member on an empty disk. It waits to be added to the membership.
     pub(crate) fn admit(&self, id: MemberId) {
         self.shared().members.insert(id);
@@ -65,41 +123,66 @@ impl Cluster {
     /// Kills a member permanently.
     pub(crate) fn dismiss(&self, id: MemberId) {
         self.shared().members.remove(&id);
+        self.shared().damaged.take_if(|damaged| *damaged == id);
         self.kill(id, Crash::Power);
     }
 
     /// Starts a member if it is down. Clients can reach it once it has recovered from its disk.
     pub(crate) fn start(&self, id: MemberId) {
-        let incarnation = {
+        let (incarnation, reconfigure) = {
             let mut shared = self.shared();
             if !shared.members.contains(&id) || shared.up.contains_key(&id) {
                 return;
             }
             shared.starts += 1;
-            let incarnation = shared.starts;
+            let incarnation =
+                Incarnation { number: shared.starts, earlier_errors: self.world.disk(id).errors() };
             shared.up.insert(id, incarnation);
-            incarnation
+            (incarnation, shared.reconfigure.unwrap_or(|config| config))
         };
         let first = self.world.members();
         let members = first.iter().map(|id| self.world.member(*id)).collect();
         let config = ReplicaConfig::new("simulated", self.world.member(id), members);
-        let config = (self.configure)(ReplicaConfig { bootstrap: first.contains(&id), ..config });
+        let config = ReplicaConfig { bootstrap: first.contains(&id), ..config };
+        let config = reconfigure(self.parameters.apply(config, self.world.now()));
         let cluster = self.clone();
         let history = Arc::new(self.world.history(id));
         self.world.start(id, move |env| async move {
-            let reason = match Replica::start_with_history(env, config, history).await {
-                Err(error) => format!("member {id} failed to start: {error}"),
+            let (kind, reason) = match Replica::start_with_history(env, config, history).await {
+                Err(error) => (
+                    if error.is_damage() { FailureKind::ReportedDamage } else { FailureKind::FailedToStart },
+                    format!("member {id} failed to start: {error}"),
+                ),
                 Ok(replica) => {
                     let replica = Arc::new(replica);
                     cluster.shared().replicas.insert(id, replica.clone());
-                    let reason = replica.stopped().await;
-                    format!("member {id} stopped: {reason}")
+                    (FailureKind::Stopped, format!("member {id} stopped: {}", replica.stopped().await))
                 }
             };
-            let mut shared = cluster.shared();
-            if shared.up.get(&id) == Some(&incarnation) {
-                shared.failures.push(reason);
-                shared.replicas.remove(&id);
+            cluster.supervise(incarnation, Failure { member: id, reason, kind });
+        });
+    }
+
+    /// Restarts a member that failed after an I/O error, as its supervisor would. Records any other failure.
+    fn supervise(&self, incarnation: Incarnation, failure: Failure) {
+        let id = failure.member;
+        let is_current = move |cluster: &Cluster| cluster.shared().up.get(&id) == Some(&incarnation);
+        if !is_current(self) {
+            return;
+        }
+        record(format_args!("{}", failure.reason));
+        self.shared().replicas.remove(&id);
+        if failure.kind == FailureKind::ReportedDamage
+            || self.world.disk(id).errors() == incarnation.earlier_errors
+        {
+            return self.shared().failures.push(failure);
+        }
+        Event::StopAfterIoError.hit();
+        let cluster = self.clone();
+        self.world.spawn(async move {
+            cluster.sleep(RESTART_DELAY).await;
+            if is_current(&cluster) {
+                cluster.restart(id);
             }
         });
     }
@@ -114,17 +197,38 @@ impl Cluster {
         drop(replica);
     }
 
+    /// Like [`Cluster::kill`], but within the limits that [`Cluster::set_damaged`] describes.
+    pub(crate) fn crash(&self, id: MemberId, crash_kind: Crash) {
+        match self.damaged() {
+            None => self.kill(id, crash_kind),
+            Some(damaged) if damaged != id => self.kill(id, Crash::Process),
+            Some(_) => {}
+        }
+    }
+
+    /// Kills a member's process and starts it again.
+    pub(crate) fn restart(&self, id: MemberId) {
+        self.kill(id, Crash::Process);
+        self.start(id);
+    }
+
+    /// Restarts all members, with `reconfigure` applied from now on.
+    pub(crate) fn restart_all(&self, reconfigure: Option<Reconfigure>) {
+        self.shared().reconfigure = reconfigure;
+        self.members().into_iter().for_each(|id| self.restart(id));
+    }
+
     /// Shuts a member down gracefully if it is running. Clients lose access immediately.
     pub(crate) async fn shut_down(&self, id: MemberId) {
         let replica = {
             let mut shared = self.shared();
             let Some(replica) = shared.replicas.remove(&id) else { return };
             // Keep the member marked as running, so that it is not restarted during the shutdown.
-            shared.up.insert(id, SHUTTING_DOWN);
+            shared.up.entry(id).and_modify(|incarnation| incarnation.number = SHUTTING_DOWN);
             replica
         };
         SimRuntime::spawn_as(Tag::member(id), async move { replica.shutdown().await }).await.ok();
-        if self.shared().up.get(&id) == Some(&SHUTTING_DOWN) {
+        if self.shared().up.get(&id).is_some_and(|incarnation| incarnation.number == SHUTTING_DOWN) {
             self.kill(id, Crash::Process);
         }
     }
@@ -141,21 +245,57 @@ impl Cluster {
         self.replica(id).map(|replica| replica.handle())
     }
 
-    /// Returns the members that accept client requests.
+    /// Returns the members that accept client requests and are not paused.
     pub(crate) fn ready(&self) -> Vec<MemberId> {
-        self.shared().replicas.keys().copied().collect()
+        self.shared().replicas.keys().copied().filter(|id| !self.world.is_paused(*id)).collect()
     }
 
-    /// Returns the reasons for unexpected stops, and all task panics.
-    pub(crate) fn failures(&self) -> Vec<String> {
-        [self.shared().failures.clone(), self.world.panics()].concat()
+    /// Returns whether a member is running and may vote.
+    pub(crate) fn is_caught_up(&self, id: MemberId) -> bool {
+        self.replica(id).is_some_and(|replica| !replica.is_catching_up())
     }
 
-    /// Removes and returns the failure of a member that was expected to stop.
-    pub(crate) fn take_failure(&self, id: MemberId) -> Option<String> {
-        let (mut shared, subject) = (self.shared(), format!("member {id} "));
-        let at = shared.failures.iter().position(|reason| reason.starts_with(&subject))?;
+    /// Returns whether every member is caught up and has seen no I/O error since it started.
+    pub(crate) fn is_intact(&self) -> bool {
+        let errors_at_start = |id| self.shared().up.get(&id).map(|incarnation| incarnation.earlier_errors);
+        let is_intact =
+            |id| self.is_caught_up(id) && errors_at_start(id) == Some(self.world.disk(id).errors());
+        self.members().into_iter().all(is_intact)
+    }
+
+    /// Returns the violations among unexpected stops, failed starts and task panics.
+    pub(crate) fn failures(&self) -> Option<Finding> {
+        let reasons: Vec<String> =
+            self.shared().failures.iter().map(|failure| failure.reason.clone()).collect();
+        let all = [reasons, self.world.panics()].concat();
+        Some(rules::violation(rules::KEEPS_RUNNING, all.first()?, all.join("\n")))
+    }
+
+    /// Removes and returns the failure of a member that was expected to fail.
+    pub(crate) fn take_failure(&self, id: MemberId) -> Option<Failure> {
+        let mut shared = self.shared();
+        let at = shared.failures.iter().position(|failure| failure.member == id)?;
         Some(shared.failures.remove(at))
+    }
+
+    /// Returns a violation of `rule`, with the status of all members as its detail.
+    pub(crate) fn violation(&self, rule: &str, what: impl Into<String>) -> Finding {
+        let describe = |id: MemberId| {
+            let Some(status) = self.handle(id).map(|store| store.status()) else {
+                return format!("member {id} is down");
+            };
+            let members: Vec<_> = status.members.iter().map(|(member, kind)| (member.id.0, kind)).collect();
+            format!(
+                "member {id}: {:?} in term {}, last entry {}, applied {}, revision {}, caught up: {}, members {members:?}",
+                status.role,
+                status.term,
+                status.last_log,
+                status.applied,
+                status.revision,
+                self.is_caught_up(id)
+            )
+        };
+        rules::violation(rule, what, self.members().into_iter().map(describe).collect::<Vec<_>>().join("\n"))
     }
 
     /// Excludes a member from state comparison.
@@ -165,6 +305,22 @@ impl Cluster {
 
     pub(crate) fn is_diverged(&self, id: MemberId) -> bool {
         self.shared().diverged == Some(id)
+    }
+
+    /// Names the member whose disk is being damaged, until it has started again or was dismissed.
+    ///
+    /// In the meantime, no other member may get a torn tail from a power loss or an I/O error: it would wait for
+    /// a response from every voter, so the cluster would need `xebec recover`. The damaged member does not crash,
+    /// because the loss of its very last write could not be detected.
+    pub(crate) fn set_damaged(&self, id: Option<MemberId>) {
+        self.shared().damaged = id;
+        if id.is_some() {
+            self.members().into_iter().for_each(|id| self.world.disk(id).set_error_rate(0));
+        }
+    }
+
+    pub(crate) fn damaged(&self) -> Option<MemberId> {
+        self.shared().damaged
     }
 
     /// Runs `work` as a task of member `id`, like a request handler. Returns `None` if the member is down or
@@ -192,8 +348,40 @@ impl Cluster {
         SimRuntime::spawn_as(Tag::member(id), work(operations)).await.ok()
     }
 
+    /// Proposes a command through member `id`.
+    pub(crate) async fn propose(
+        &self,
+        id: MemberId,
+        command: Command,
+    ) -> Option<Result<CommandOutcome, WriteError>> {
+        self.on(
+            id,
+            |store| async move { store.propose(command, WriteContext::default(), REQUEST_TIMEOUT).await },
+        )
+        .await
+    }
+
     pub(crate) async fn sleep(&self, duration: Duration) {
         self.world.sleep(duration).await;
+    }
+
+    /// Returns a retry loop that lasts for `timeout`.
+    pub(crate) fn retry(&self, timeout: Duration) -> Retry<'_> {
+        Retry { cluster: self, until: self.world.now() + timeout, allows_snapshot: false, is_first: true }
+    }
+
+    /// Returns a retry loop that lasts until the cluster must have recovered from all faults.
+    pub(crate) fn recovery(&self) -> Retry<'_> {
+        let until = self.world.now().max(self.parameters.faults_end) + RECOVERY_TIMEOUT;
+        Retry { cluster: self, until, allows_snapshot: true, is_first: true }
+    }
+
+    /// Returns the time allowed for transferring the largest snapshot.
+    fn snapshot_allowance(&self) -> Duration {
+        let files = self.members().into_iter().flat_map(|id| self.world.disk(id).files());
+        let snapshots = files.filter(|(path, _)| path.extension().is_some_and(|end| end == "snapshot"));
+        let bytes = snapshots.map(|(_, content)| content.len()).max().unwrap_or(0);
+        CHUNK_ALLOWANCE * (bytes / self.parameters.chunk_bytes) as u32
     }
 
     fn replica(&self, id: MemberId) -> Option<Arc<Replica<SimEnv>>> {
@@ -202,5 +390,28 @@ impl Cluster {
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
         self.shared.lock()
+    }
+}
+
+/// Paces the attempts of a loop with a deadline.
+pub(crate) struct Retry<'a> {
+    cluster: &'a Cluster,
+    until: Duration,
+    /// Whether the deadline is yet to be extended for a snapshot transfer.
+    allows_snapshot: bool,
+    is_first: bool,
+}
+
+impl Retry<'_> {
+    /// Waits until the next attempt is due. Returns `false` once the deadline has passed.
+    pub(crate) async fn attempt(&mut self) -> bool {
+        if !std::mem::take(&mut self.is_first) {
+            self.cluster.sleep(RETRY_DELAY).await;
+        }
+        let now = self.cluster.world.now();
+        if now > self.until && std::mem::take(&mut self.allows_snapshot) {
+            self.until += self.cluster.snapshot_allowance();
+        }
+        now <= self.until
     }
 }

@@ -8,11 +8,12 @@
 //! - A message in flight belongs to the network and survives a crash of its sender.
 //!
 //! # Limitations
-//! Computation takes no virtual time; only disk and network operations do. Members' clocks differ in offset,
-//! but not in rate.
+//! Computation takes no virtual time; only disk and network operations do. A member is paused only where its
+//! tasks await, and each clock keeps one rate for the whole run.
 //!
 //! Start with [`world`], the entry point for scenarios.
 
+mod clock;
 pub mod disk;
 pub mod executor;
 pub mod history;
@@ -24,6 +25,7 @@ mod trace;
 mod watch;
 pub mod world;
 
+pub(crate) use disk::Image;
 pub use disk::{DiskConfig, Durability, SimDisk};
 pub use executor::{Stalled, record};
 pub use history::SimHistory;

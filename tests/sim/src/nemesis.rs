@@ -1,288 +1,314 @@
-//! The fault injector (a nemesis, in Jepsen's terms): crashes of one or all members, partitions, lossy links,
-//! stalled and full disks, and wall clock jumps.
+//! The fault injector (a nemesis, in Jepsen's terms). Each fault of the [`schedule`](crate::schedule) is a task
+//! that injects it, waits, and removes it again.
+
+mod damage;
 
 use std::time::Duration;
 
-use store_api::{MemberId, MemberRole};
+use checker::{Fault, Finding};
+use futures::future::join_all;
+use store_api::MemberId;
 
 use crate::cluster::Cluster;
-use crate::env::{Crash, DiskConfig, NetConfig, SimRng, record};
+use crate::coverage::Event;
+use crate::env::{Crash, DiskConfig, NetConfig, SimRng, World, record};
+use crate::operator::SharedOperator;
+use crate::schedule::{FaultKind, ScheduledFault};
+use crate::workload;
 
-/// Counts of the faults injected in a run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Faults {
-    /// Crashes of a single member.
-    pub crashes: u64,
-    /// Simultaneous crashes of several or all members.
-    pub mass_crashes: u64,
-    /// Leadership transfers and graceful restarts.
-    pub handovers: u64,
-    /// Network partitions.
-    pub partitions: u64,
-    /// Periods of lossy links or stalled or full disks, and wall clock jumps.
-    pub degradations: u64,
-    /// Corrupted or full history databases.
-    pub history_faults: u64,
-    /// Member replacements and temporary learners.
-    pub changes: u64,
-    /// Members quarantined after diverging from the majority.
-    pub quarantines: u64,
+/// The interval and maximum number of polls with which a crash waits for a disk operation.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+const POLLS_MAX: u64 = 5_000;
+
+/// Injects the faults of `schedule`, and returns once all have been removed. Fails if the operator could not
+/// complete a change.
+pub(crate) async fn run(
+    cluster: &Cluster,
+    operator: &SharedOperator,
+    schedule: Vec<ScheduledFault>,
+) -> Result<(), Finding> {
+    let world = cluster.world();
+    let (normal_net, normal_disk) = (world.net().config(), world.disk(MemberId(1)).config());
+    let tasks = schedule.into_iter().map(|fault| {
+        let injector = Injector {
+            cluster: cluster.clone(),
+            world: world.clone(),
+            operator: operator.clone(),
+            rng: fault.rng.clone(),
+            normal_net: normal_net.clone(),
+            normal_disk: normal_disk.clone(),
+            victims: Vec::new(),
+        };
+        world.spawn(injector.run(fault))
+    });
+    join_all(tasks).await.into_iter().flatten().collect()
 }
 
-/// Number of 200 µs polls for which a crash waits for an unsynced directory operation.
-const UNSYNCED_POLLS_MAX: u64 = 5_000;
-
-/// Injects faults until `until`, then heals the network.
-pub(crate) async fn run(cluster: Cluster, until: Duration) -> Faults {
-    let rng = cluster.world().rng("nemesis");
-    let normal_net = cluster.world().net().config();
-    let normal_disk = cluster.world().disk(MemberId(1)).config();
-    let mut nemesis = Nemesis { cluster, rng, normal_net, normal_disk, faults: Faults::default() };
-    while nemesis.cluster.world().now() < until {
-        // Alternate between bursts of faults and time to recover.
-        let (min, max) = if nemesis.rng.chance(1, 3) { (20, 400) } else { (500, 4000) };
-        let quiet = nemesis.rng.duration(Duration::from_millis(min), Duration::from_millis(max));
-        nemesis.cluster.sleep(quiet).await;
-        nemesis.inject_fault();
-    }
-    nemesis.heal();
-    nemesis.faults
-}
-
-struct Nemesis {
+/// The state of one fault.
+struct Injector {
     cluster: Cluster,
+    world: World,
+    operator: SharedOperator,
     rng: SimRng,
     normal_net: NetConfig,
     normal_disk: DiskConfig,
-    faults: Faults,
+    /// The members chosen so far, for the history.
+    victims: Vec<MemberId>,
 }
 
-impl Nemesis {
-    fn inject_fault(&mut self) {
-        match self.rng.below(100) {
-            // Only a full-cluster crash exposes data that no disk had synced.
-            0..25 => self.crash_all(),
-            25..42 => self.crash_one(),
-            42..46 => self.crash_most(),
-            46..50 => self.crash_twice(),
-            50..54 => self.restart(),
-            54..62 => self.transfer(),
-            62..77 => self.cut(),
-            77..84 => self.degrade_links(),
-            84..89 => self.stall_disks(),
-            89..96 => self.damage_history(),
-            96..97 => self.jump_clock(),
-            97..98 => self.fill_history(),
-            _ => self.fill_disk(),
-        }
+impl Injector {
+    async fn run(mut self, fault: ScheduledFault) -> Result<(), Finding> {
+        self.world.sleep_until(fault.at).await;
+        record(format_args!("{fault}"));
+        let from = self.cluster.recorder.now();
+        let result = self.inject(fault.kind).await;
+        self.cluster.recorder.history().faults.push(Fault {
+            nemesis: format!("{:?}", fault.kind),
+            description: fault.to_string(),
+            from,
+            until: self.cluster.recorder.now(),
+            members: self.victims.iter().map(|id| id.0).collect(),
+            ..Fault::default()
+        });
+        result
     }
 
-    fn members(&self) -> Vec<MemberId> {
-        self.cluster.members()
+    async fn inject(&mut self, kind: FaultKind) -> Result<(), Finding> {
+        match kind {
+            FaultKind::CrashAll => self.crash(Event::MassCrash, self.cluster.members(), 300).await,
+            FaultKind::CrashMost => {
+                let spared = self.choose();
+                self.crash(Event::MassCrash, self.cluster.others(&[spared]), 1000).await;
+            }
+            FaultKind::CrashOne => {
+                // Sometimes stay down long enough to need a snapshot.
+                let (victim, down_max) = (self.choose(), self.rng.one_of(&[800, 800, 5000]));
+                self.crash(Event::Crash, vec![victim], down_max).await;
+            }
+            FaultKind::CrashTwice => self.crash_twice().await,
+            FaultKind::Restart => self.restart().await,
+            FaultKind::Transfer => {
+                Event::Transfer.hit();
+                let from = self.victim();
+                self.cluster.transfer(from, self.rng.one_of(&self.cluster.members()));
+            }
+            FaultKind::Pause => self.pause().await,
+            FaultKind::Partition => self.partition().await,
+            FaultKind::LossyLinks => self.degrade_links().await,
+            FaultKind::ClockJump => {
+                Event::ClockJump.hit();
+                let victim = self.victim();
+                self.world.jump_wall_clock(victim, self.rng.below(2 * 86_400).cast_signed() - 86_400);
+            }
+            FaultKind::StalledDisk => self.stall_disk().await,
+            FaultKind::FullDisk => self.fill_disk().await,
+            FaultKind::IoErrors => self.fail_disk().await,
+            FaultKind::DamagedHistory => {
+                let victim = self.victim();
+                if self.world.history(victim).damage() {
+                    Event::HistoryFault.hit();
+                }
+            }
+            FaultKind::FullHistory => self.fill_history().await,
+            FaultKind::BitFlip | FaultKind::MisdirectedWrite | FaultKind::DamageWhileStopped => {
+                return self.damage(kind).await;
+            }
+            FaultKind::WriteBurst => workload::burst(&self.cluster).await,
+            FaultKind::MembershipChange => return self.change_membership().await,
+        }
+        Ok(())
     }
 
     /// Picks a random member, with a bias toward the leader.
+    fn choose(&mut self) -> MemberId {
+        let any = self.rng.one_of(&self.cluster.members());
+        if self.rng.chance(1, 2) { self.cluster.leader().unwrap_or(any) } else { any }
+    }
+
+    /// Picks a member and records it as affected.
     fn victim(&mut self) -> MemberId {
-        let leads = |id: &MemberId| {
-            self.cluster.handle(*id).is_some_and(|store| store.status().role == MemberRole::Leader)
-        };
-        let leaders: Vec<MemberId> = self.members().into_iter().filter(leads).collect();
-        let from = if self.rng.chance(1, 2) && !leaders.is_empty() { leaders } else { self.members() };
-        from[self.rng.below(from.len() as u64) as usize]
+        let victim = self.choose();
+        self.victims.push(victim);
+        victim
     }
 
-    fn crash_kind(&mut self) -> Crash {
-        if self.rng.chance(4, 5) { Crash::Power } else { Crash::Process }
+    /// Draws a duration in milliseconds that ends with the fault injection phase at the latest.
+    fn duration(&mut self, min: u64, max: u64) -> Duration {
+        self.rng.millis(min, max).min(self.cluster.parameters.faults_end.saturating_sub(self.world.now()))
     }
 
-    fn crash(&mut self, id: MemberId, crash_kind: Crash, down_max: Duration) {
-        self.cluster.kill(id, crash_kind);
-        let down = self.rng.duration(Duration::from_millis(20), down_max);
-        let cluster = self.cluster.clone();
-        self.cluster.world().spawn(async move {
-            cluster.sleep(down).await;
+    /// Keeps the fault in place for a random number of milliseconds.
+    async fn hold(&mut self, min: u64, max: u64) {
+        let duration = self.duration(min, max);
+        self.world.sleep(duration).await;
+    }
+
+    /// Crashes `victims` at once, as a shared power supply would, and restarts each within `down_max` ms.
+    async fn crash(&mut self, event: Event, victims: Vec<MemberId>, down_max: u64) {
+        event.hit();
+        let crash_kind = if self.rng.chance(4, 5) { Crash::Power } else { Crash::Process };
+        let downtimes: Vec<_> = victims.iter().map(|id| (*id, self.duration(20, down_max))).collect();
+        self.victims = victims;
+        let cluster = &self.cluster;
+        join_all(downtimes.into_iter().map(|(id, downtime)| async move {
+            cluster.crash(id, crash_kind);
+            cluster.sleep(downtime).await;
             cluster.start(id);
-        });
+        }))
+        .await;
     }
 
-    fn crash_one(&mut self) {
-        self.faults.crashes += 1;
-        let victim = self.victim();
-        // Sometimes stay down long enough to need a snapshot.
-        let down_max = if self.rng.chance(1, 3) { 5000 } else { 800 };
-        let crash_kind = self.crash_kind();
-        self.crash(victim, crash_kind, Duration::from_millis(down_max));
-    }
-
-    /// Kills every process while it has an unsynced directory operation, and cuts the power soon after the
-    /// restart. This checks that recovery syncs whatever it relies on.
-    fn crash_twice(&mut self) {
-        self.faults.mass_crashes += 1;
-        let second_run = self.rng.duration(Duration::from_millis(1), Duration::from_millis(700));
-        for id in self.members() {
-            let cluster = self.cluster.clone();
-            self.cluster.world().spawn(async move {
-                let disk = cluster.world().disk(id);
-                for _ in 0..UNSYNCED_POLLS_MAX {
-                    if disk.unsynced_names() > 0 {
-                        break;
-                    }
-                    cluster.sleep(Duration::from_micros(200)).await;
-                }
-                cluster.kill(id, Crash::Process);
-                cluster.start(id);
+    /// Kills every process while it has an unsynced write or directory operation, and cuts the power during or
+    /// soon after its recovery. This checks that recovery syncs whatever it relies on.
+    async fn crash_twice(&mut self) {
+        Event::CrashInRecovery.hit();
+        self.victims = self.cluster.members();
+        let (targets_writes, second_run) = (self.rng.chance(1, 2), self.duration(1, 700));
+        let cluster = &self.cluster;
+        join_all(self.victims.iter().copied().map(|id| async move {
+            let disk = cluster.world().disk(id);
+            let writes = disk.writes();
+            poll(cluster, || if targets_writes { disk.writes() > writes } else { disk.unsynced_names() > 0 })
+                .await;
+            cluster.crash(id, Crash::Process);
+            cluster.start(id);
+            if targets_writes {
+                let writes = disk.writes();
+                poll(cluster, || disk.writes() > writes).await;
+            } else {
                 cluster.sleep(second_run).await;
-                cluster.kill(id, Crash::Power);
-                cluster.start(id);
-            });
-        }
+            }
+            cluster.crash(id, Crash::Power);
+            cluster.start(id);
+        }))
+        .await;
     }
 
     /// Restarts a member gracefully, as in an upgrade.
-    fn restart(&mut self) {
-        self.faults.handovers += 1;
+    async fn restart(&mut self) {
+        Event::Restart.hit();
         let victim = self.victim();
-        let down = self.rng.duration(Duration::from_millis(1), Duration::from_millis(500));
-        let cluster = self.cluster.clone();
-        self.cluster.world().spawn(async move {
-            cluster.shut_down(victim).await;
-            cluster.sleep(down).await;
-            cluster.start(victim);
-        });
+        self.cluster.shut_down(victim).await;
+        self.hold(1, 500).await;
+        self.cluster.start(victim);
     }
 
-    fn transfer(&mut self) {
-        self.faults.handovers += 1;
-        let from = self.victim();
-        let to = self.members()[self.rng.below(self.members().len() as u64) as usize];
-        self.cluster.transfer(from, to);
-    }
-
-    fn crash_all(&mut self) {
-        self.faults.mass_crashes += 1;
-        // Simulate a shared power supply.
-        let crash_kind = self.crash_kind();
-        for id in self.members() {
-            self.crash(id, crash_kind, Duration::from_millis(300));
+    async fn pause(&mut self) {
+        Event::Pause.hit();
+        let victim = self.victim();
+        self.world.pause(victim);
+        // A frozen machine drops what it receives, so after the pause it does not know what it has missed.
+        let is_frozen = self.rng.chance(1, 2);
+        let others = self.cluster.others(&[victim]);
+        if is_frozen {
+            self.hold(0, 10).await;
+            self.world.net().partition(&[victim], &others);
+        }
+        let max = self.rng.one_of(&[400, 2000, 5000]);
+        self.hold(20, max).await;
+        self.world.resume(victim);
+        if is_frozen {
+            self.hold(0, 300).await;
+            others.into_iter().for_each(|other| self.world.net().reconnect(victim, other));
         }
     }
 
-    fn crash_most(&mut self) {
-        self.faults.mass_crashes += 1;
-        let spared = self.victim();
-        let crash_kind = self.crash_kind();
-        for id in self.members() {
-            if id != spared {
-                self.crash(id, crash_kind, Duration::from_millis(1000));
+    async fn partition(&mut self) {
+        Event::Partition.hit();
+        let members = self.cluster.members();
+        let mut minority = vec![self.victim()];
+        if members.len() >= 5 && self.rng.chance(2, 3) {
+            minority.push(self.rng.one_of(&self.cluster.others(&minority)));
+            self.victims.clone_from(&minority);
+        }
+        let (net, majority) = (self.world.net().clone(), self.cluster.others(&minority));
+        let links: Vec<_> =
+            minority.iter().flat_map(|inside| majority.iter().map(|outside| (*inside, *outside))).collect();
+        match self.rng.below(6) {
+            0 => links.into_iter().for_each(|(inside, outside)| net.cut_one_way(inside, outside)),
+            1 => links.into_iter().for_each(|(inside, outside)| net.cut_one_way(outside, inside)),
+            // One member still reaches both sides.
+            2 => net.partition(&minority, majority.get(1..).unwrap_or_default()),
+            // A ring: each member reaches only its neighbors, and so a different majority.
+            3 if members.len() >= 5 => {
+                members.iter().zip(members.iter().cycle().skip(2)).for_each(|(a, b)| net.cut(*a, *b));
             }
+            _ => net.partition(&minority, &majority),
         }
+        self.hold(50, 2500).await;
+        net.heal();
     }
 
-    fn cut(&mut self) {
-        self.faults.partitions += 1;
-        let victim = self.victim();
-        let others: Vec<MemberId> = self.members().into_iter().filter(|id| *id != victim).collect();
-        let net = self.cluster.world().net().clone();
-        match self.rng.below(4) {
-            0 => others.iter().for_each(|other| net.cut_one_way(victim, *other)),
-            1 => others.iter().for_each(|other| net.cut_one_way(*other, victim)),
-            2 => net.cut(victim, others[0]),
-            _ => net.partition(&[victim], &others),
-        }
-        self.heal_later();
-    }
-
-    /// Heals the network after a delay, so that the run keeps making progress.
-    fn heal_later(&mut self) {
-        let fault_length = self.rng.duration(Duration::from_millis(50), Duration::from_millis(2500));
-        let (cluster, normal_net) = (self.cluster.clone(), self.normal_net.clone());
-        self.cluster.world().spawn(async move {
-            cluster.sleep(fault_length).await;
-            cluster.world().net().heal();
-            cluster.world().net().set_config(normal_net);
-        });
-    }
-
-    fn degrade_links(&mut self) {
-        self.faults.degradations += 1;
-        record(format_args!("links are degraded"));
-        let bad = NetConfig {
+    async fn degrade_links(&mut self) {
+        Event::LossyLinks.hit();
+        self.world.net().set_config(NetConfig {
             delay: (Duration::from_micros(500), Duration::from_millis(30)),
             late_one_in: 5,
             late_max: Duration::from_millis(400),
-            lost_one_in: 4 + self.rng.below(20),
-        };
-        self.cluster.world().net().set_config(bad);
-        self.heal_later();
+            lost_one_in: self.rng.one_of(&[4, 10, 25, 200]),
+            duplicated_one_in: self.rng.one_of(&[3, 10, 200]),
+        });
+        self.hold(50, 2500).await;
+        self.world.net().set_config(self.normal_net.clone());
     }
 
-    fn stall_disks(&mut self) {
-        self.faults.degradations += 1;
+    async fn stall_disk(&mut self) {
+        Event::StalledDisk.hit();
         let victim = self.victim();
-        record(format_args!("disk {victim} stalls"));
-        let disk = self.cluster.world().disk(victim);
-        let normal = self.normal_disk.clone();
-        let mut stalling = normal.clone();
-        stalling.stall_one_in = 3;
-        stalling.stall_max = Duration::from_millis(700);
-        disk.set_config(stalling);
+        let (disk, stall_max) = (self.world.disk(victim), Duration::from_millis(700));
+        disk.set_config(DiskConfig { stall_one_in: 3, stall_max, ..self.normal_disk.clone() });
         // Sometimes stall long enough to trigger a leadership transfer.
         let (min, max) = if self.rng.chance(1, 4) { (7000, 12_000) } else { (200, 2000) };
-        let fault_length = self.rng.duration(Duration::from_millis(min), Duration::from_millis(max));
-        let cluster = self.cluster.clone();
-        self.cluster.world().spawn(async move {
-            cluster.sleep(fault_length).await;
-            disk.set_config(normal);
-        });
-    }
-
-    /// Steps a member's wall clock by up to one day.
-    fn jump_clock(&mut self) {
-        self.faults.degradations += 1;
-        let victim = self.victim();
-        let seconds = self.rng.below(2 * 86_400).cast_signed() - 86_400;
-        self.cluster.world().jump_wall_clock(victim, seconds);
-    }
-
-    fn damage_history(&mut self) {
-        let victim = self.victim();
-        self.faults.history_faults += u64::from(self.cluster.world().history(victim).damage());
-    }
-
-    fn fill_history(&mut self) {
-        self.faults.history_faults += 1;
-        let victim = self.victim();
-        let history = self.cluster.world().history(victim);
-        history.set_full(true);
-        let fault_length = self.rng.duration(Duration::from_millis(200), Duration::from_millis(4000));
-        let cluster = self.cluster.clone();
-        self.cluster.world().spawn(async move {
-            cluster.sleep(fault_length).await;
-            history.set_full(false);
-        });
+        self.hold(min, max).await;
+        disk.set_config(self.normal_disk.clone());
     }
 
     /// Fills the disk of a running member. Others are skipped, because failing to start on a full disk is
     /// correct.
-    fn fill_disk(&mut self) {
+    async fn fill_disk(&mut self) {
         let victim = self.victim();
-        if self.cluster.handle(victim).is_none() {
-            return;
+        if self.cluster.handle(victim).is_some() {
+            Event::FullDisk.hit();
+            self.world.disk(victim).set_full(true);
+            self.hold(500, 4000).await;
+            self.world.disk(victim).set_full(false);
         }
-        self.faults.degradations += 1;
-        let disk = self.cluster.world().disk(victim);
-        disk.set_full(true);
-        let fault_length = self.rng.duration(Duration::from_millis(500), Duration::from_millis(4000));
-        let cluster = self.cluster.clone();
-        self.cluster.world().spawn(async move {
-            cluster.sleep(fault_length).await;
-            disk.set_full(false);
-        });
     }
 
-    fn heal(&mut self) {
-        let net = self.cluster.world().net();
-        net.heal();
-        net.set_config(self.normal_net.clone());
+    /// Makes a disk return I/O errors. The member may stop, but must recover once they end.
+    async fn fail_disk(&mut self) {
+        if self.cluster.damaged().is_none() {
+            let victim = self.victim();
+            self.world.disk(victim).set_error_rate(self.rng.one_of(&[3, 20, 100]));
+            self.hold(20, 2000).await;
+            self.world.disk(victim).set_error_rate(0);
+        }
+    }
+
+    async fn fill_history(&mut self) {
+        Event::HistoryFault.hit();
+        let victim = self.victim();
+        self.world.history(victim).set_full(true);
+        self.hold(200, 4000).await;
+        self.world.history(victim).set_full(false);
+    }
+
+    async fn change_membership(&mut self) -> Result<(), Finding> {
+        let Ok(mut operator) = self.operator.clone().try_lock_owned() else { return Ok(()) };
+        if self.rng.chance(2, 3) {
+            operator.replace(self.victim()).await
+        } else {
+            operator.add_temporary_learner().await
+        }
+    }
+}
+
+/// Waits for a moment at which `condition` holds, for up to a second.
+async fn poll(cluster: &Cluster, condition: impl Fn() -> bool) {
+    for _ in 0..POLLS_MAX {
+        if condition() {
+            return;
+        }
+        cluster.sleep(POLL_INTERVAL).await;
     }
 }

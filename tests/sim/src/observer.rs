@@ -1,12 +1,13 @@
-//! Samples the members' state hashes and leader lease claims throughout a run.
+//! Samples the members' state hashes, roles and leader lease claims throughout a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use checker::{LeaseClaim, ReplicaSample};
-use store_api::{MemberId, StoreHandle};
+use store_api::{MemberId, MemberRole, StoreHandle};
 
 use crate::cluster::Cluster;
+use crate::coverage::Event;
 use crate::recorder::Recorder;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
@@ -14,18 +15,18 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 const HASH_EVERY: u64 = 8;
 
 /// Samples all members until the run ends.
-pub(crate) async fn observe(cluster: Cluster, recorder: Recorder) {
+pub(crate) async fn observe(cluster: Cluster) {
+    let recorder = &cluster.recorder;
     let mut claims: BTreeMap<MemberId, LeaseClaim> = BTreeMap::new();
     for tick in 0_u64.. {
         for id in cluster.members() {
             let store = cluster.handle(id);
             let claim = store.as_ref().and_then(|store| claim(id, store, recorder.now()));
-            record_claim(&recorder, &mut claims, id, claim);
+            record_claim(recorder, &mut claims, id, claim);
             if let Some(store) = store
                 && tick.is_multiple_of(HASH_EVERY)
-                && !cluster.is_diverged(id)
             {
-                recorder.history().replicas.push(sample(id, &store));
+                sample(&cluster, id, &store);
             }
         }
         cluster.sleep(SAMPLE_INTERVAL).await;
@@ -63,13 +64,23 @@ fn record_claim(
     }
 }
 
-/// Samples a member's applied index, revision and state hash atomically.
-pub(crate) fn sample(id: MemberId, store: &StoreHandle) -> ReplicaSample {
-    let status = store.status();
-    ReplicaSample {
-        member: id.0,
-        applied: status.applied.0,
-        revision: status.revision.0,
-        hash: status.state_hash,
+/// Samples a member's role, applied index, revision and state hash atomically.
+fn sample(cluster: &Cluster, id: MemberId, store: &StoreHandle) {
+    let (status, now) = (store.status(), cluster.recorder.now());
+    let (member, term) = (id.0, status.term.0);
+    let mut history = cluster.recorder.history();
+    if !cluster.is_diverged(id) {
+        let (applied, revision) = (status.applied.0, status.revision.0);
+        history.replicas.push(ReplicaSample { member, applied, revision, hash: status.state_hash });
+    }
+    if status.role != MemberRole::Leader {
+        return;
+    }
+    match history.leaderships.iter_mut().rfind(|known| (known.member, known.term) == (member, term)) {
+        Some(known) => known.until = now,
+        None => {
+            Event::Election.hit();
+            history.leaderships.push(LeaseClaim { member, term, from: now, until: now });
+        }
     }
 }

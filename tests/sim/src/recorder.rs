@@ -1,23 +1,74 @@
 //! Records client operations, watch events and member samples in the checker's format.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use checker::{Action, History, KeyChange, KeyHistoryLog, Kv, Operation, Outcome, WatchEvent, WatchItem};
+use checker::{
+    Action, Finding, History, KeyChange, KeyHistoryLog, Kv, Operation, Outcome, WatchEvent, WatchItem,
+};
+use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use store_api::{Event, EventKind, KeyHistory, KeyValue};
 
-use crate::env::World;
+use crate::env::{JoinHandle, World};
 
 /// A shared handle on the history of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Recorder {
     world: World,
     history: Arc<Mutex<History>>,
+    last_client: Arc<AtomicU64>,
+    /// The clients that outlast the fault injection phase.
+    lingering: Arc<Mutex<Vec<JoinHandle<()>>>>,
+    recovered: Arc<Mutex<Option<u64>>>,
 }
 
 impl Recorder {
     pub(crate) fn new(world: World) -> Recorder {
-        Recorder { world, history: Arc::default() }
+        Recorder {
+            world,
+            history: Arc::default(),
+            last_client: Arc::default(),
+            lingering: Arc::default(),
+            recovered: Arc::default(),
+        }
+    }
+
+    /// Returns an unused client ID.
+    pub(crate) fn new_client(&self) -> u64 {
+        self.last_client.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Registers a client that may have something to record after the fault injection phase.
+    pub(crate) fn add_client(&self, task: JoinHandle<()>) {
+        self.lingering.lock().push(task);
+    }
+
+    /// Waits for the clients of [`Recorder::add_client`].
+    pub(crate) async fn join_clients(&self) {
+        let tasks = std::mem::take(&mut *self.lingering.lock());
+        join_all(tasks).await;
+    }
+
+    /// Records that the cluster has recovered from all faults so far.
+    pub(crate) fn mark_recovered(&self) {
+        let now = *self.recovered.lock().insert(self.now());
+        for fault in &mut self.history().faults {
+            fault.recovered.get_or_insert(now);
+        }
+    }
+
+    /// Returns the time of the last [`Recorder::mark_recovered`].
+    pub(crate) fn recovered(&self) -> Option<u64> {
+        *self.recovered.lock()
+    }
+
+    /// Records a violation after which the run can continue. Only the first of each rule is kept.
+    pub(crate) fn report(&self, violation: Finding) {
+        let findings = &mut self.history().findings;
+        if findings.iter().all(|finding| finding.rule != violation.rule) {
+            findings.push(violation);
+        }
     }
 
     /// Returns the timestamp used in the history: virtual nanoseconds since the start.
@@ -30,9 +81,12 @@ impl Recorder {
     }
 
     /// Records an operation that was invoked at `called` and returns now, or never if its outcome is unknown.
-    pub(crate) fn operation(&self, client: u64, called: u64, action: Action, outcome: Outcome) {
+    /// Returns its position in the history.
+    pub(crate) fn operation(&self, client: u64, called: u64, action: Action, outcome: Outcome) -> usize {
         let returned = (outcome != Outcome::Open).then(|| self.now());
-        self.history().operations.push(Operation { client, called, returned, action, outcome });
+        let operations = &mut self.history().operations;
+        operations.push(Operation { client, called, returned, action, outcome });
+        operations.len() - 1
     }
 }
 

@@ -3,20 +3,11 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use checker::{History, Outcome, Verdict, WatchItem};
+use checker::{Finding, History, Outcome, Verdict};
 
+use crate::coverage::Coverage;
 use crate::env::Run;
-use crate::nemesis::Faults;
-
-/// The observations from which a run's verdict is computed.
-pub(crate) struct Observations {
-    pub(crate) history: History,
-    pub(crate) faults: Faults,
-    /// The reason why the members did not converge, if they did not.
-    pub(crate) convergence_error: Option<String>,
-    /// The reasons for unexpected stops and failed starts.
-    pub(crate) failures: Vec<String>,
-}
+use crate::rules;
 
 /// The result of one seed.
 #[derive(Clone, Debug)]
@@ -25,105 +16,80 @@ pub struct SeedReport {
     pub seed: u64,
     /// Whether the store upheld its guarantees.
     pub verdict: Verdict,
+    /// The verdict on each rule.
+    pub findings: Vec<Finding>,
     /// The hash of all events; identical in every run of the seed.
     pub trace_hash: u64,
     /// The number of events hashed.
     pub trace_events: u64,
     /// The virtual duration of the run.
     pub simulated: Duration,
-    /// The faults injected.
-    pub faults: Faults,
+    /// What the run exercised.
+    pub coverage: Coverage,
     /// The recorded history.
     pub history: History,
     /// The most recent events, if requested.
     pub trace_lines: Vec<String>,
 }
 
-pub(crate) fn evaluate(seed: u64, run: Run<Observations>) -> SeedReport {
-    let (verdict, faults, history) = match run.outcome {
-        Err(stalled) => (
-            Verdict::violation("the run did not finish", stalled.to_string()),
-            Faults::default(),
-            History::default(),
-        ),
-        Ok(Observations { history, faults, convergence_error, failures }) => {
-            // The disks never fail in this scenario, so a member that stops on its own is a bug.
-            let failed = || match failures.as_slice() {
-                [] => Verdict::Pass,
-                [first, ..] => Verdict::violation(first.clone(), failures.join("\n")),
-            };
-            let unconverged = || match convergence_error {
-                None => Verdict::Pass,
-                Some(reason) => Verdict::violation("the members did not converge", reason),
-            };
-            (checker::check(&history).and(failed).and(unconverged), faults, history)
+impl SeedReport {
+    /// Checks the history of a run that has just ended on this thread.
+    pub(crate) fn of(seed: u64, run: Run<History>) -> SeedReport {
+        let history = run.outcome.unwrap_or_else(|stalled| unfinished(stalled.to_string()));
+        let findings = checker::findings(&history);
+        SeedReport {
+            seed,
+            verdict: Verdict::of(&findings),
+            findings,
+            trace_hash: run.trace_hash,
+            trace_events: run.events,
+            simulated: run.time,
+            coverage: Coverage::of_this_thread(),
+            history,
+            trace_lines: run.trace_lines,
         }
-    };
-    SeedReport {
-        seed,
-        verdict,
-        trace_hash: run.trace_hash,
-        trace_events: run.events,
-        simulated: run.time,
-        faults,
-        history,
-        trace_lines: run.trace_lines,
+    }
+
+    /// Returns the report of a run that panicked.
+    pub(crate) fn panicked(seed: u64, reason: &str) -> SeedReport {
+        let outcome = Ok(unfinished(format!("the run panicked: {reason}")));
+        SeedReport::of(
+            seed,
+            Run { outcome, trace_hash: 0, events: 0, time: Duration::ZERO, trace_lines: Vec::new() },
+        )
+    }
+
+    /// Returns the finding that decided a verdict other than a pass.
+    pub fn failure(&self) -> Option<&Finding> {
+        self.findings.iter().find(|finding| !self.verdict.is_pass() && finding.verdict == self.verdict)
     }
 }
 
-impl SeedReport {
-    /// Returns the report of a run that panicked.
-    pub(crate) fn panicked(seed: u64, reason: String) -> SeedReport {
-        SeedReport {
-            seed,
-            verdict: Verdict::violation("the run panicked", reason),
-            trace_hash: 0,
-            trace_events: 0,
-            simulated: Duration::ZERO,
-            faults: Faults::default(),
-            history: History::default(),
-            trace_lines: Vec::new(),
-        }
+fn unfinished(reason: String) -> History {
+    History { findings: vec![rules::violation(rules::FINISHES, reason, "")], ..History::default() }
+}
+
+/// Returns a verdict in one line, without its counterexample.
+pub(crate) fn headline(verdict: &Verdict) -> &str {
+    match verdict {
+        Verdict::Pass => "pass",
+        Verdict::Violation { what, .. } => what,
+        Verdict::Unknown { why } => why,
     }
 }
 
 impl Display for SeedReport {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let SeedReport { seed, verdict, trace_hash, simulated, faults, history, .. } = self;
-        let verdict = match verdict {
-            Verdict::Pass => "pass",
-            Verdict::Violation { .. } => "VIOLATION",
-            Verdict::Unknown { .. } => "unknown",
-        };
+        let SeedReport { seed, verdict, trace_hash, simulated, history, .. } = self;
         let open = history.operations.iter().filter(|operation| operation.outcome == Outcome::Open).count();
-        let rejections =
-            history.operations.iter().filter(|operation| operation.outcome == Outcome::Refused).count();
-        let delivered = history
-            .watches
-            .iter()
-            .flat_map(|watch| &watch.items)
-            .filter(|item| matches!(item, WatchItem::Events { .. }))
-            .count();
-        let Faults {
-            crashes,
-            mass_crashes,
-            handovers,
-            partitions,
-            degradations,
-            history_faults,
-            changes,
-            quarantines,
-        } = faults;
         write!(
             f,
-            "seed {seed}: {verdict}; {:.1} s simulated, {} operations ({open} indeterminate, {rejections} rejected), \
-             {delivered} revisions watched, {} leader lease periods, {crashes} crashes, \
-             {mass_crashes} mass crashes, {handovers} handovers, {partitions} partitions, \
-             {degradations} degradations, {history_faults} history faults, {changes} membership changes, \
-             {quarantines} quarantines; trace {trace_hash:016x}",
+            "seed {seed}: {}; {:.1} s simulated, {} faults, {} operations ({open} indeterminate); trace {trace_hash:016x}",
+            verdict.name(),
             simulated.as_secs_f64(),
+            history.faults.len(),
             history.operations.len(),
-            history.lease_claims.len(),
-        )
+        )?;
+        self.failure().map_or(Ok(()), |failure| write!(f, "\n  {}: {}", failure.rule, headline(verdict)))
     }
 }

@@ -13,12 +13,22 @@ use crate::env::{SimRng, SimRuntime};
 use crate::recorder;
 use crate::workload::{KEYS, key_range};
 
+/// Returns the revision up to which a watcher has recorded the whole keyspace. Later ones must not be compacted.
+pub(crate) fn recorded(watchers: &[Watcher]) -> Revision {
+    watchers
+        .iter()
+        .filter(|watcher| watcher.records_everything())
+        .map(Watcher::cursor)
+        .max()
+        .unwrap_or_default()
+}
+
 /// The policy for restarting a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestartPolicy {
     /// Resume from the last delivered revision, missing nothing.
     Resume,
-    /// Restart at a random past, current or future revision.
+    /// Restart at a random past, compacted, current or future revision.
     Random,
     /// Like `Resume`, but switch members frequently, so that the watcher never falls far behind.
     Fast,
@@ -39,6 +49,8 @@ struct Seen {
     logs: Vec<WatchLog>,
     /// The revision up to which all events have been delivered.
     cursor: u64,
+    /// The number of the current attempt. The watch of an earlier one may still exist on a paused member.
+    attempt: u64,
 }
 
 impl Watcher {
@@ -69,7 +81,7 @@ impl Watcher {
         Revision(self.seen().cursor)
     }
 
-    pub(crate) fn records_everything(&self) -> bool {
+    fn records_everything(&self) -> bool {
         self.span == Span::all() && self.policy == RestartPolicy::Resume
     }
 
@@ -97,12 +109,13 @@ impl Watcher {
                 rng.next();
                 let (min, max) = if self.is_fast() { (20, 120) } else { (1000, 10_000) };
                 let watch_duration = rng.duration(Duration::from_millis(min), Duration::from_millis(max));
-                let until = cluster.world().now() + watch_duration;
-                let world = cluster.world().clone();
-                let left = move || until.saturating_sub(world.now());
-                cluster
-                    .on(member, |store| async move { watcher.watch(store, left, &mut own_rng).await })
-                    .await;
+                let (attempt, may_be_slow) =
+                    (self.seen().attempt, cluster.world().now() < cluster.parameters.faults_end);
+                let watch = cluster.on(member, |store| async move {
+                    watcher.watch(store, attempt, may_be_slow, &mut own_rng).await
+                });
+                SimRuntime::timeout(watch_duration, watch).await.ok();
+                self.seen().attempt += 1;
             }
             let pause_max = if self.is_fast() { 20 } else { 200 };
             let pause = rng.duration(Duration::from_millis(1), Duration::from_millis(pause_max));
@@ -111,18 +124,23 @@ impl Watcher {
     }
 
     /// Runs one watch, as a task of the member that serves it.
-    async fn watch(&self, store: StoreHandle, left: impl Fn() -> Duration, rng: &mut SimRng) {
+    async fn watch(&self, store: StoreHandle, attempt: u64, may_be_slow: bool, rng: &mut SimRng) {
+        let is_abandoned = || self.seen().attempt != attempt;
+        if is_abandoned() {
+            return;
+        }
         let request = self.begin(&store, rng);
         let mut watch = match store.watch(request) {
             Ok(watch) => watch,
             Err(error) => return self.end(&error),
         };
         // Vary the read rate and the poll timeout, to cover slow consumers and canceled reads.
-        let is_slow = !self.is_fast() && rng.chance(1, 3);
+        let is_slow = may_be_slow && !self.is_fast() && rng.chance(1, 3);
         let slow = if is_slow { Duration::from_millis(rng.below(300)) } else { Duration::ZERO };
         let poll_timeout = Duration::from_millis(1 + rng.below(if self.is_fast() { 20 } else { 500 }));
-        while !left().is_zero() {
+        loop {
             match SimRuntime::timeout(poll_timeout, watch.next()).await {
+                _ if is_abandoned() => return,
                 Ok(Ok(item)) => self.take(&item),
                 Ok(Err(error)) => return self.end(&error),
                 Err(_) => {}
@@ -136,10 +154,11 @@ impl Watcher {
     fn begin(&self, store: &StoreHandle, rng: &mut SimRng) -> WatchRequest {
         let mut seen = self.seen();
         let now = store.revision().0;
-        let start = match (self.policy, rng.below(3)) {
+        let start = match (self.policy, rng.below(4)) {
             (RestartPolicy::Resume | RestartPolicy::Fast, _) => Some(seen.cursor + 1),
             (RestartPolicy::Random, 0) => None,
             (RestartPolicy::Random, 1) => Some(now + rng.below(4)),
+            (RestartPolicy::Random, 2) => Some(store.status().compacted.0.max(1)),
             (RestartPolicy::Random, _) => Some(now.saturating_sub(rng.below(50)).max(1)),
         };
         let first = start.unwrap_or(now + 1);

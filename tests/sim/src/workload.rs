@@ -6,42 +6,55 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checker::{Action, Condition, Kv, Outcome, Span, Write};
+use futures::future::join_all;
 use store_api::{
-    Author, Command, CommandOutcome, Compare, CompareTarget, Consistency, KeyRange, MemberId, Op, OpResult,
-    Range, RangeResult, ReadError, Revision, StoreHandle, StoreLeaseId, Txn, TxnResult, WriteContext,
+    Author, Command, Compare, CompareTarget, Consistency, KeyRange, MemberId, Op, OpResult, Range,
+    RangeResult, ReadError, Revision, StoreHandle, StoreLeaseId, Term, Txn, TxnResult, WriteContext,
     WriteError,
 };
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, REQUEST_TIMEOUT};
+use crate::coverage::Event;
 use crate::env::SimRng;
-use crate::recorder::{self, Recorder};
+use crate::{recorder, rules};
 
-/// The timeout of a client request.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The number of writers in a burst.
+const BURST_WRITERS: u64 = 64;
 
 /// The keys: few enough to cause contention, and under two prefixes so that a prefix watch excludes some.
 pub(crate) const KEYS: [&str; 7] = ["a/1", "a/2", "a/3", "a/33", "b/1", "b/2", "c"];
 
 /// A read-write client.
 pub(crate) struct Client {
-    pub(crate) id: u64,
-    pub(crate) cluster: Cluster,
-    pub(crate) recorder: Recorder,
-    pub(crate) rng: SimRng,
+    id: u64,
+    cluster: Cluster,
+    rng: SimRng,
+    keys: Vec<String>,
     /// The last observed state of each key, which compare-and-swaps are conditioned on.
     known: BTreeMap<String, Option<Kv>>,
+    /// The last observed term of the leader lease, which fenced writes carry.
+    term: Option<Term>,
     writes: u64,
 }
 
 impl Client {
-    pub(crate) fn new(id: u64, cluster: Cluster, recorder: Recorder) -> Client {
-        let rng = cluster.world().rng(&format!("client {id}"));
-        Client { id, cluster, recorder, rng, known: BTreeMap::new(), writes: 0 }
+    /// Creates a client of the contended [`KEYS`].
+    pub(crate) fn new(cluster: &Cluster) -> Client {
+        Client::with_keys(cluster, KEYS.map(str::to_owned).into())
     }
 
-    /// Issues random operations until `until`.
-    pub(crate) async fn run(mut self, until: Duration) {
-        while self.cluster.world().now() < until {
+    pub(crate) fn with_keys(cluster: &Cluster, keys: Vec<String>) -> Client {
+        Client::with_id(cluster.recorder.new_client(), cluster, keys)
+    }
+
+    fn with_id(id: u64, cluster: &Cluster, keys: Vec<String>) -> Client {
+        let rng = cluster.world().rng(&format!("client {id}"));
+        Client { id, cluster: cluster.clone(), rng, keys, known: BTreeMap::new(), term: None, writes: 0 }
+    }
+
+    /// Issues random operations until fault injection ends.
+    pub(crate) async fn run(mut self) {
+        while self.cluster.world().now() < self.cluster.parameters.faults_end {
             let pause = self.rng.duration(Duration::ZERO, Duration::from_millis(30));
             self.cluster.sleep(pause).await;
             match self.rng.below(100) {
@@ -64,7 +77,7 @@ impl Client {
     }
 
     fn key(&mut self) -> String {
-        KEYS[self.rng.below(KEYS.len() as u64) as usize].to_owned()
+        self.keys[self.rng.below(self.keys.len() as u64) as usize].clone()
     }
 
     async fn put(&mut self) {
@@ -74,8 +87,20 @@ impl Client {
 
     /// Writes through `member` and returns whether the write was acknowledged.
     pub(crate) async fn put_on(&mut self, member: MemberId) -> bool {
-        let write = Write { key: self.key(), value: Some(self.value()) };
-        self.write_on(member, vec![], vec![write]).await
+        self.set_on(member, Some(0)).await
+    }
+
+    /// Like [`Client::put_on`], with a value that is padded to `value_bytes`. `None` deletes the key.
+    pub(crate) async fn set_on(&mut self, member: MemberId, value_bytes: Option<usize>) -> bool {
+        let value = value_bytes.map(|width| format!("{:width$}", self.value()));
+        let write = Write { key: self.key(), value };
+        self.write_on(member, vec![], vec![write], None).await
+    }
+
+    /// Makes a linearizable read through `member` and returns whether it succeeded.
+    pub(crate) async fn read_on(&mut self, member: MemberId) -> bool {
+        let span = Span::key(&self.key());
+        self.read_at(member, span, Consistency::Linearizable, None).await
     }
 
     async fn delete(&mut self) {
@@ -95,7 +120,7 @@ impl Client {
         let first = self.key();
         let conditions = if self.rng.chance(1, 2) { vec![self.unchanged(&first)] } else { vec![] };
         let mut writes = Vec::new();
-        for key in KEYS.map(str::to_owned) {
+        for key in self.keys.clone() {
             if key == first || self.rng.chance(1, 3) {
                 let value = if self.rng.chance(1, 4) { None } else { Some(self.value()) };
                 writes.push(Write { key, value });
@@ -115,13 +140,22 @@ impl Client {
     }
 
     async fn write(&mut self, conditions: Vec<Condition>, writes: Vec<Write>) {
-        if let Some(&member) = self.rng.pick(&self.cluster.ready()) {
-            self.write_on(member, conditions, writes).await;
+        let Some(&member) = self.rng.pick(&self.cluster.ready()) else { return };
+        let is_fenced = self.rng.chance(1, 5);
+        if is_fenced && self.rng.chance(1, 2) {
+            self.term =
+                self.cluster.handle(member).and_then(|store| store.leader_lease()).map(|lease| lease.term);
         }
+        self.write_on(member, conditions, writes, self.term.filter(|_| is_fenced)).await;
     }
 
-    async fn write_on(&mut self, member: MemberId, conditions: Vec<Condition>, writes: Vec<Write>) -> bool {
-        let fenced = self.rng.chance(1, 5);
+    async fn write_on(
+        &mut self,
+        member: MemberId,
+        conditions: Vec<Condition>,
+        writes: Vec<Write>,
+        fence: Option<Term>,
+    ) -> bool {
         let txn = Txn {
             compare: conditions.iter().map(compare).collect(),
             success: writes.iter().map(op).collect(),
@@ -137,16 +171,16 @@ impl Client {
             request_id: format!("{}.{}", self.id, self.writes),
             ..Author::default()
         };
-        let called = self.recorder.now();
+        let called = self.cluster.recorder.now();
         let result = self
             .cluster
             .on(member, move |store| async move {
-                let fence = if fenced { store.leader_lease().map(|lease| lease.term) } else { None };
                 store.txn(txn, WriteContext { author, fence }, REQUEST_TIMEOUT).await
             })
             .await;
         let outcome = match &result {
             Some(Ok(TxnResult { succeeded, revision, results })) => {
+                self.check_fence(fence, called);
                 self.learn(*succeeded, called, &conditions, results);
                 Outcome::Txn {
                     succeeded: *succeeded,
@@ -159,8 +193,20 @@ impl Client {
         };
         let action = Action::Txn { conditions, writes };
         let acknowledged = matches!(outcome, Outcome::Txn { .. });
-        self.recorder.operation(self.id, called, action, outcome);
+        self.cluster.recorder.operation(self.id, called, action, outcome);
         acknowledged
+    }
+
+    /// Checks an acknowledged write: no later term may have had the leader lease before it was invoked.
+    fn check_fence(&self, fence: Option<Term>, called: u64) {
+        let Some(Term(fence)) = fence else { return };
+        let recorder = &self.cluster.recorder;
+        let current =
+            recorder.history().lease_claims.iter().rfind(|claim| claim.from < called).map(|claim| claim.term);
+        if let Some(current) = current.filter(|current| *current > fence) {
+            let what = format!("a write fenced to term {fence} was accepted in term {current}");
+            recorder.report(rules::violation(rules::FENCES, what, format!("client {} at {called}", self.id)));
+        }
     }
 
     fn failed(&self, error: &WriteError) -> Outcome {
@@ -209,14 +255,14 @@ impl Client {
     ) {
         let kvs: Vec<Kv> = read.kvs.iter().map(|kv| recorder::kv(kv)).collect();
         if at.is_none() {
-            for key in KEYS.iter().filter(|key| span.contains(key)) {
-                let found = kvs.iter().find(|kv| kv.key == **key).cloned();
-                self.known.insert((*key).to_owned(), found);
+            for key in self.keys.iter().filter(|key| span.contains(key)) {
+                let found = kvs.iter().find(|kv| kv.key == *key).cloned();
+                self.known.insert(key.clone(), found);
             }
         }
         let revision = at.unwrap_or(read.revision).0;
         let action = Action::Read { span, at: at.map(|at| at.0), linearizable };
-        self.recorder.operation(self.id, called, action, Outcome::Read { revision, kvs });
+        self.cluster.recorder.operation(self.id, called, action, Outcome::Read { revision, kvs });
     }
 
     fn span(&mut self) -> Span {
@@ -230,7 +276,9 @@ impl Client {
     async fn read(&mut self, linearizable: bool) {
         let consistency = if linearizable { Consistency::Linearizable } else { Consistency::Local };
         let span = self.span();
-        self.read_at(span, consistency, None).await;
+        if let Some(&member) = self.rng.pick(&self.cluster.ready()) {
+            self.read_at(member, span, consistency, None).await;
+        }
     }
 
     /// Reads at a historical revision, as a paginated list does.
@@ -240,7 +288,7 @@ impl Client {
         let now = store.revision().0;
         let at = Revision(now.saturating_sub(self.rng.below(30)).max(1));
         let span = self.span();
-        self.read_at(span, Consistency::NotOlderThan(at), Some(at)).await;
+        self.read_at(member, span, Consistency::NotOlderThan(at), Some(at)).await;
     }
 
     /// Reads the history of a key from a random member.
@@ -250,15 +298,20 @@ impl Client {
         let requested = Bytes::from(key.clone());
         let reply = self.cluster.on(member, move |store| async move { store.key_history(&requested, 0) });
         if let Some(Ok(key_history)) = reply.await {
-            self.recorder.history().key_histories.push(recorder::key_history(key, &key_history));
+            self.cluster.recorder.history().key_histories.push(recorder::key_history(key, &key_history));
         }
     }
 
-    async fn read_at(&mut self, span: Span, consistency: Consistency, revision: Option<Revision>) {
-        let Some(&member) = self.rng.pick(&self.cluster.ready()) else { return };
+    async fn read_at(
+        &mut self,
+        member: MemberId,
+        span: Span,
+        consistency: Consistency,
+        revision: Option<Revision>,
+    ) -> bool {
         let range = Range { revision, ..Range::now(key_range(&span)) };
         let in_transaction = self.rng.chance(1, 4);
-        let called = self.recorder.now();
+        let called = self.cluster.recorder.now();
         let result = self.cluster.on(member, move |store| async move {
             if in_transaction {
                 return read_in_transaction(&store, range, consistency).await;
@@ -269,6 +322,7 @@ impl Client {
             Some(Ok(read)) => {
                 let linearizable = consistency == Consistency::Linearizable;
                 self.record_read(called, span, revision, linearizable, &read);
+                true
             }
             // A failed read provides no information.
             None
@@ -278,7 +332,7 @@ impl Client {
                 | ReadError::Stopped(_)
                 | ReadError::Compacted { .. }
                 | ReadError::FutureRevision { .. },
-            )) => {}
+            )) => false,
         }
     }
 }
@@ -297,20 +351,45 @@ async fn read_in_transaction(
     }
 }
 
-/// Periodically compacts to a random revision at or below `seen()`.
-pub(crate) async fn compact(cluster: Cluster, seen: impl Fn() -> Revision, until: Duration) {
+/// Runs 64 writers at once, so that entries hold large batches. Each shares its key with one other, which keeps
+/// the search for a linearization tractable.
+pub(crate) async fn burst(cluster: &Cluster) {
+    Event::WriteBurst.hit();
+    let writers = (0..BURST_WRITERS).map(|number| {
+        let mut client = Client::with_keys(cluster, vec![format!("w/{}", number / 2)]);
+        cluster.world().spawn(async move {
+            client.put().await;
+            client.compare_and_set().await;
+            client.put().await;
+        })
+    });
+    join_all(writers).await;
+}
+
+/// Sends linearizable reads to all members without waiting for the responses. The other clients are often blocked
+/// when a read is most likely to be stale, and they avoid paused members.
+pub(crate) async fn read_everywhere(cluster: Cluster) {
+    let (world, mut rng) = (cluster.world(), cluster.world().rng("reader"));
+    let id = cluster.recorder.new_client();
+    while world.now() < cluster.parameters.faults_end {
+        cluster.sleep(rng.millis(1, 200)).await;
+        let member = rng.one_of(&cluster.members());
+        let mut client = Client::with_id(id, &cluster, vec![rng.one_of(&KEYS).to_owned()]);
+        cluster.recorder.add_client(world.spawn(async move {
+            client.read_on(member).await;
+        }));
+    }
+}
+
+/// Periodically compacts to a random revision at or below `recorded()`.
+pub(crate) async fn compact(cluster: Cluster, recorded: impl Fn() -> Revision) {
     let mut rng = cluster.world().rng("compactor");
-    while cluster.world().now() < until {
-        let pause = rng.duration(Duration::from_millis(200), Duration::from_millis(1500));
-        cluster.sleep(pause).await;
-        let revision = Revision(seen().0.saturating_sub(rng.below(40)));
-        let Some(&member) = rng.pick(&cluster.ready()) else { continue };
-        let reply = cluster.on(member, move |store| async move {
-            store.propose(Command::Compact { revision }, WriteContext::default(), REQUEST_TIMEOUT).await
-        });
-        // Failures are ignored; only the effect on reads and watches is checked.
-        if let Some(Ok(CommandOutcome::Compacted(revision))) = reply.await {
-            crate::env::record(format_args!("compacted to {revision}"));
+    while cluster.world().now() < cluster.parameters.faults_end {
+        cluster.sleep(rng.millis(200, 1500)).await;
+        let revision = Revision(recorded().0.saturating_sub(rng.below(40)));
+        if let Some(&member) = rng.pick(&cluster.ready()) {
+            // Failures are ignored; only the effect on reads and watches is checked.
+            cluster.propose(member, Command::Compact { revision }).await;
         }
     }
 }

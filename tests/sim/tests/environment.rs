@@ -217,3 +217,59 @@ fn unsynced_directory_entries_may_be_lost() {
     let survivors = (0..20).filter(|seed| survives(*seed, false)).count();
     assert!((1..20).contains(&survivors), "{survivors}");
 }
+
+#[test]
+fn paused_member_runs_nothing_until_it_is_resumed() {
+    let woken = world(1, |world| async move {
+        let clock = world.clone();
+        let task = world.start(ONE, |_| async move {
+            SimRuntime::sleep(millis(10)).await;
+            clock.now()
+        });
+        world.sleep(millis(1)).await;
+        world.pause(ONE);
+        world.sleep(millis(99)).await;
+        world.resume(ONE);
+        task.await
+    });
+    assert_eq!(woken, Ok(millis(100)));
+}
+
+#[test]
+fn timers_follow_each_members_own_clock() {
+    let scenario = |world: World| async move {
+        let mut slept = std::collections::BTreeSet::new();
+        for id in world.members() {
+            let started = world.now();
+            let measured = world.start(id, |env: SimEnv| async move {
+                let before = env.now();
+                SimRuntime::sleep(millis(990)).await;
+                env.now().since(before)
+            });
+            assert_eq!(measured.await.map(|measured| measured.as_millis()), Ok(990));
+            slept.insert((world.now() - started + Duration::from_micros(1)).as_millis());
+        }
+        slept
+    };
+    let slept = run(WorldConfig { members: 20, drift_ppm: 100_000, ..WorldConfig::new(1) }, scenario).outcome;
+    assert_eq!(slept, Ok([900, 990, 1100].into()));
+}
+
+#[test]
+fn data_of_a_failed_fsync_may_exist_only_in_the_page_cache() {
+    let is_lost = |seed| {
+        world(seed, |world| async move {
+            let disk = world.disk(ONE);
+            let file = disk.open(Path::new("file"), OpenMode::CreateNew).await?;
+            file.write_at(0, Bytes::from_static(b"data")).await?;
+            disk.set_error_rate(1);
+            assert!(file.sync_data().await.is_err());
+            disk.set_error_rate(0);
+            file.sync_data().await?;
+            assert_eq!(file.read_at(0, 4).await?, "data");
+            file.drop_page_cache().await;
+            file.read_at(0, 4).await.map(|data| data.is_empty())
+        })
+    };
+    assert!((0..20).any(|seed| is_lost(seed).expect("the disk works")));
+}

@@ -3,19 +3,30 @@
 use std::io::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use sim::{Mutant, SeedOptions, SimOptions, Verdict};
+use sim::{Coverage, DiskMutant, SeedOptions, SimOptions, Verdict};
 
 /// Returns options with a shorter run than `xebec sim`'s default, because these tests run on every change.
 fn options() -> SeedOptions {
     SeedOptions { fault_duration: Duration::from_secs(6), ..SeedOptions::default() }
 }
 
-#[test]
-fn first_twenty_seeds_pass() {
+fn run(options: &SimOptions) -> (Verdict, String) {
     let mut out = Vec::new();
-    let options = SimOptions { seed: options(), ..SimOptions::default() };
-    let verdict = sim::run(&options, &mut out).expect("writing to a Vec succeeds");
-    assert_eq!(verdict, Verdict::Pass, "{}", String::from_utf8_lossy(&out));
+    let summary = sim::run(options, &mut out).expect("writing to a Vec succeeds");
+    (summary.verdict, String::from_utf8_lossy(&out).into_owned())
+}
+
+#[test]
+fn first_twenty_seeds_pass_and_reach_the_main_paths() {
+    let mut coverage = Coverage::default();
+    for seed in 1..=20 {
+        let report = sim::run_seed(seed, &options());
+        assert_eq!(report.verdict, Verdict::Pass, "{report}");
+        coverage.add(&report.coverage);
+    }
+    for counter in ["pauses", "I/O errors", "member replacements", "quarantines", "store lease expirations"] {
+        assert!(coverage.get(counter) > 0, "no {counter}:\n{coverage}");
+    }
 }
 
 /// A failure here is a defect in the store, not a flaky test: the message has the command that replays it.
@@ -24,53 +35,43 @@ fn fresh_seeds_pass() {
     let first_seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set").as_secs();
     // Write to the stream itself, because the test harness hides what a passing test prints.
     writeln!(std::io::stderr(), "fresh simulator seeds start at {first_seed}").expect("stderr is open");
-    let mut out = Vec::new();
     let options = SimOptions { first_seed, seeds: 4, seed: options(), ..SimOptions::default() };
-    let verdict = sim::run(&options, &mut out).expect("writing to a Vec succeeds");
-    assert_eq!(verdict, Verdict::Pass, "{}", String::from_utf8_lossy(&out));
+    let (verdict, out) = run(&options);
+    assert_eq!(verdict, Verdict::Pass, "{out}");
 }
 
 #[test]
 fn seeds_are_deterministic() {
-    // Seed 6 includes membership changes by the simulated operator.
-    for (seed, has_operator) in [(4, false), (6, true)] {
+    for seed in [4, 6] {
         let (report, same) = sim::replay(seed, &options());
         assert!(report.trace_events > 10_000, "{report}");
-        assert_eq!(report.faults.changes > 0, has_operator, "{report}");
         assert!(same, "{report}");
     }
 }
 
 #[test]
-fn seeds_cover_divergence_and_auto_compaction() {
-    let options = SeedOptions { trace_lines_max: 200_000, ..options() };
-    let mut missing = vec![" was quarantined by the initial check", " was auto-compacted"];
-    for seed in 201..=230 {
-        let report = sim::run_seed(seed, &options);
-        assert_eq!(report.verdict, Verdict::Pass, "{report}");
-        missing.retain(|what| !report.trace_lines.iter().any(|line| line.ends_with(*what)));
-        if missing.is_empty() {
-            return;
-        }
+fn crash_states_recover_only_if_fsync_works() {
+    for (mutant, expected) in [(None, "pass"), (Some(DiskMutant::AcknowledgeBeforeSync), "violation")] {
+        let seed = SeedOptions { mutant, ..options() };
+        let (verdict, out) = run(&SimOptions { crash_states: Some(1), seed, ..SimOptions::default() });
+        assert_eq!(verdict.name(), expected, "{out}");
     }
-    panic!("events not seen in 30 seeds: {missing:?}");
 }
 
 #[track_caller]
-fn check_caught_within_ten_seeds(mutant: Mutant) {
-    let mut out = Vec::new();
+fn check_caught_within_ten_seeds(mutant: DiskMutant) {
     let seed = SeedOptions { mutant: Some(mutant), ..options() };
     let options = SimOptions { seeds: 10, seed, ..SimOptions::default() };
-    let verdict = sim::run(&options, &mut out).expect("writing to a Vec succeeds");
-    assert_eq!(verdict, Verdict::Pass, "{}", String::from_utf8_lossy(&out));
+    let (verdict, out) = run(&options);
+    assert_eq!(verdict, Verdict::Pass, "{out}");
 }
 
 #[test]
 fn disks_acknowledging_before_fsync_are_caught() {
-    check_caught_within_ten_seeds(Mutant::AcknowledgeBeforeSync);
+    check_caught_within_ten_seeds(DiskMutant::AcknowledgeBeforeSync);
 }
 
 #[test]
 fn wiped_members_voting_under_old_ids_are_caught() {
-    check_caught_within_ten_seeds(Mutant::WipeOnPowerLoss);
+    check_caught_within_ten_seeds(DiskMutant::WipeOnPowerLoss);
 }

@@ -1,6 +1,7 @@
 //! A simulated disk: in-memory files with virtual latency, fault injection and loss of unsynced data on a
 //! crash.
 
+mod crash_states;
 mod state;
 
 use std::io;
@@ -14,10 +15,15 @@ use parking_lot::{Mutex, MutexGuard};
 use store_api::MemberId;
 use store_env::{Disk, DiskFile, OpenMode};
 
+pub(crate) use self::crash_states::Image;
 use self::state::{DiskState, InodeId};
 use super::executor::{Executor, record};
 use super::random::SimRng;
 use super::runtime::SimRuntime;
+use crate::coverage::Event;
+
+/// The error number of an I/O error.
+const EIO: i32 = 5;
 
 /// The latency and durability of a disk.
 #[derive(Clone, Debug)]
@@ -34,8 +40,7 @@ pub struct DiskConfig {
     pub durability: Durability,
 }
 
-/// The durability guarantee of an fsync. The faulty variants implement the mutants, so the store itself needs
-/// no test switch.
+/// The durability guarantee of an fsync. The faulty variants implement the disk mutants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// Everything written before an fsync survives a crash.
@@ -80,6 +85,38 @@ struct Controlled {
     epoch: u64,
     failing: bool,
     full: bool,
+    /// One in this many operations fails with EIO; 0 disables that.
+    error_one_in: u64,
+    /// The number of operations that have failed with EIO.
+    errors: u64,
+    /// Whether one of the next writes will go to the wrong place.
+    misdirects: bool,
+    /// The number of writes so far.
+    writes: u64,
+    /// The state after each modification, if that is being recorded.
+    journal: Option<Vec<DiskState>>,
+}
+
+impl Controlled {
+    /// Fails if this operation is chosen for an I/O error.
+    fn inject_error(&mut self) -> io::Result<()> {
+        if self.error_one_in == 0 || !self.rng.chance(1, self.error_one_in) {
+            return Ok(());
+        }
+        self.errors += 1;
+        Event::IoError.hit();
+        record(format_args!("an operation fails with EIO"));
+        Err(io::Error::from_raw_os_error(EIO))
+    }
+
+    /// Modifies the files, and adds the result to the journal.
+    fn modify<T>(&mut self, work: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+        let result = work(&mut self.files)?;
+        if let Some(journal) = &mut self.journal {
+            journal.push(self.files.clone());
+        }
+        Ok(result)
+    }
 }
 
 /// An open file of a [`SimDisk`].
@@ -94,8 +131,19 @@ pub struct SimFile {
 
 impl SimDisk {
     pub(crate) fn new(member: MemberId, config: DiskConfig, rng: SimRng) -> SimDisk {
-        let state =
-            Controlled { files: DiskState::default(), config, rng, epoch: 0, failing: false, full: false };
+        let state = Controlled {
+            files: DiskState::default(),
+            config,
+            rng,
+            epoch: 0,
+            failing: false,
+            full: false,
+            error_one_in: 0,
+            errors: 0,
+            misdirects: false,
+            writes: 0,
+            journal: None,
+        };
         SimDisk { shared: Arc::new(SharedDisk { member, state: Mutex::new(state) }) }
     }
 
@@ -128,6 +176,23 @@ impl SimDisk {
         self.state().failing = failing;
     }
 
+    /// Makes one in `one_in` operations fail with EIO, or none if it is 0. As on Linux, the data of a failed
+    /// fsync stays readable in the page cache, but no later fsync writes it.
+    pub fn set_error_rate(&self, one_in: u64) {
+        record(format_args!("disk {} error rate: {one_in}", self.shared.member));
+        self.state().error_one_in = one_in;
+    }
+
+    /// Returns the number of operations that have failed because of [`SimDisk::set_error_rate`].
+    pub fn errors(&self) -> u64 {
+        self.state().errors
+    }
+
+    /// Sets whether one of the next writes lands in a random place of a random file instead of its own.
+    pub fn set_misdirecting(&self, misdirects: bool) {
+        self.state().misdirects = misdirects;
+    }
+
     /// Sets whether the disk is full, which prevents files from growing.
     pub fn set_full(&self, full: bool) {
         record(format_args!("disk {} full: {full}", self.shared.member));
@@ -150,10 +215,46 @@ impl SimDisk {
         self.state().files.damage(path, offset, mask)
     }
 
-    /// Replaces the contents of a file, as a misdirected write would.
+    /// Replaces the contents of a file.
     pub fn replace(&self, path: &Path, content: Bytes) -> io::Result<()> {
         record(format_args!("disk {} replaces {}", self.shared.member, path.display()));
         self.state().files.replace(path, content)
+    }
+
+    /// Deletes a file, as an operator might.
+    pub fn delete(&self, path: &Path) -> io::Result<()> {
+        record(format_args!("disk {} loses {}", self.shared.member, path.display()));
+        self.state().files.delete(path)
+    }
+
+    /// Returns the number of writes so far, so that a crash can be timed to hit the next.
+    pub fn writes(&self) -> u64 {
+        self.state().writes
+    }
+
+    /// Returns the offset of the last write to a file.
+    pub fn last_write_offset(&self, path: &Path) -> Option<u64> {
+        self.state().files.last_write_offset(path)
+    }
+
+    /// Starts recording the state after each modification.
+    pub(crate) fn start_journal(&self) {
+        self.state().journal = Some(Vec::new());
+    }
+
+    /// Returns the number of recorded states, each of which is a crash point.
+    pub(crate) fn crash_points(&self) -> usize {
+        self.state().journal.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Returns what a crash at `point` can leave on the disk.
+    pub(crate) fn crash_states(&self, point: usize) -> Vec<Image> {
+        self.state().journal.as_ref().map(|journal| journal[point].crash_states()).unwrap_or_default()
+    }
+
+    /// Replaces the disk's contents.
+    pub(crate) fn load(&self, image: &Image) {
+        self.state().files = DiskState::of(image);
     }
 
     /// Returns the number of unsynced directory operations, so that a crash can be timed to hit them.
@@ -197,8 +298,10 @@ impl SimDisk {
         state.rng.duration(min, max)
     }
 
-    async fn access(&self) {
+    /// Waits for the latency of one operation, which may then fail.
+    async fn access(&self) -> io::Result<()> {
         SimRuntime::sleep(self.access_time()).await;
+        self.state().inject_error()
     }
 
     fn check_writable(&self) -> io::Result<()> {
@@ -207,12 +310,12 @@ impl SimDisk {
 
     async fn change<T>(&self, work: impl FnOnce(&mut DiskState) -> io::Result<T> + Send) -> io::Result<T> {
         let epoch = self.state().epoch;
-        self.access().await;
+        self.access().await?;
         let mut state = self.state();
         if state.failing || state.epoch != epoch {
             return Err(io::Error::other("injected disk failure"));
         }
-        work(&mut state.files)
+        state.modify(work)
     }
 }
 
@@ -220,11 +323,11 @@ impl Disk for SimDisk {
     type File = SimFile;
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<SimFile> {
-        self.access().await;
+        self.access().await?;
         let (inode, epoch, created) = {
             let mut state = self.state();
             let epoch = state.epoch;
-            let (inode, created) = state.files.open(path, mode)?;
+            let (inode, created) = state.modify(|files| files.open(path, mode))?;
             (inode, epoch, created)
         };
         if created {
@@ -235,7 +338,7 @@ impl Disk for SimDisk {
     }
 
     async fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.access().await;
+        self.access().await?;
         self.state().files.list(dir)
     }
 
@@ -260,7 +363,7 @@ impl Disk for SimDisk {
     }
 
     async fn free_bytes(&self) -> io::Result<u64> {
-        self.access().await;
+        self.access().await?;
         Ok(if self.state().full { 0 } else { u64::MAX })
     }
 
@@ -304,7 +407,7 @@ impl SimFile {
 
 impl DiskFile for SimFile {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        self.disk.access().await;
+        self.disk.access().await?;
         self.check_open()?;
         self.disk.state().files.read(self.inode, offset, len)
     }
@@ -314,8 +417,19 @@ impl DiskFile for SimFile {
         self.check_space(offset + data.len() as u64)?;
         self.trace("writes", offset, data.len());
         // Apply the write immediately, because the caller may be killed before it completes.
-        self.disk.state().files.write(self.inode, offset, data)?;
-        self.disk.access().await;
+        {
+            let state = &mut *self.disk.state();
+            state.writes += 1;
+            if state.misdirects && state.rng.chance(1, 8) {
+                state.misdirects = false;
+                Event::MisdirectedWrite.hit();
+                let (path, at) = state.files.misdirect(self.inode, offset, &data, &mut state.rng)?;
+                record(format_args!("the write lands in {} at {at}", path.display()));
+            } else {
+                state.modify(|files| files.write(self.inode, offset, data))?;
+            }
+        }
+        self.disk.access().await?;
         self.check_writable()
     }
 
@@ -330,10 +444,16 @@ impl DiskFile for SimFile {
         SimRuntime::sleep(self.disk.sync_time()).await;
         self.check_writable()?;
         {
-            let mut state = self.disk.state();
+            let state = &mut *self.disk.state();
+            if let Err(error) = state.inject_error() {
+                state.files.fail_sync(self.inode, &mut state.rng)?;
+                return Err(error);
+            }
             let durability = state.config.durability;
             match durability {
-                Durability::Durable | Durability::WipedOnPowerLoss => state.files.sync(self.inode, up_to)?,
+                Durability::Durable | Durability::WipedOnPowerLoss => {
+                    state.modify(|files| files.sync(self.inode, up_to))?
+                }
                 Durability::AcknowledgesEarly(delay) => {
                     let due = now() + delay.as_nanos() as u64;
                     state.files.sync_later(self.inode, up_to, now(), due)?;
@@ -347,15 +467,19 @@ impl DiskFile for SimFile {
     async fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_writable()?;
         self.check_space(len)?;
-        self.disk.state().files.set_len(self.inode, len)?;
-        self.disk.access().await;
+        self.disk.state().modify(|files| files.set_len(self.inode, len))?;
+        self.disk.access().await?;
         self.check_writable()
     }
 
     async fn size(&self) -> io::Result<u64> {
-        self.disk.access().await;
+        self.disk.access().await?;
         self.check_open()?;
         self.disk.state().files.size(self.inode)
+    }
+
+    async fn drop_page_cache(&self) {
+        self.disk.state().files.drop_page_cache(self.inode);
     }
 }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use super::clock::ClockRate;
 use super::random::SimRng;
 use super::tag::Tag;
 use super::trace::Trace;
@@ -44,11 +45,14 @@ thread_local! {
 
 pub(crate) struct Executor {
     seed: u64,
+    drift_ppm: u64,
     now: Cell<u64>,
     tag: Cell<Tag>,
     next_id: Cell<u64>,
     tasks: RefCell<BTreeMap<u64, Task>>,
     ready: Arc<Ready>,
+    /// The paused owners, each with its tasks that were woken during the pause.
+    paused: RefCell<BTreeMap<Tag, Vec<u64>>>,
     timers: RefCell<BTreeMap<(u64, u64), Waker>>,
     rngs: RefCell<BTreeMap<Tag, SimRng>>,
     order: RefCell<SimRng>,
@@ -100,14 +104,16 @@ pub(crate) struct Finished {
 }
 
 impl Executor {
-    pub(crate) fn new(seed: u64, trace_lines_max: usize) -> Executor {
+    pub(crate) fn new(seed: u64, drift_ppm: u64, trace_lines_max: usize) -> Executor {
         Executor {
             seed,
+            drift_ppm,
             now: Cell::new(0),
             tag: Cell::new(Tag::OUTSIDE),
             next_id: Cell::new(ROOT + 1),
             tasks: RefCell::default(),
             ready: Arc::default(),
+            paused: RefCell::default(),
             timers: RefCell::default(),
             rngs: RefCell::default(),
             order: RefCell::new(SimRng::new(seed, 0x6f72_6465_7200)),
@@ -189,6 +195,9 @@ impl Executor {
         let (tag, mut future, waker) = {
             let mut tasks = self.tasks.borrow_mut();
             let Some(task) = tasks.get_mut(&id) else { return };
+            if let Some(woken) = self.paused.borrow_mut().get_mut(&task.tag) {
+                return woken.push(id);
+            }
             let Some(future) = task.future.take() else { return };
             task.woken.queued.store(false, Ordering::Relaxed);
             (task.tag, future, task.waker.clone())
@@ -252,7 +261,26 @@ impl Executor {
 
     /// Drops all tasks of `tag`. Their join handles resolve to an error.
     pub(crate) fn kill(&self, tag: Tag) {
+        self.paused.borrow_mut().remove(&tag);
         self.drop_tasks(|of| of == tag);
+    }
+
+    /// Stops polling the tasks of `tag`. Their timers keep running.
+    pub(crate) fn pause(&self, tag: Tag) {
+        self.paused.borrow_mut().entry(tag).or_default();
+    }
+
+    pub(crate) fn resume(&self, tag: Tag) {
+        self.ready.queue().extend(self.paused.borrow_mut().remove(&tag).unwrap_or_default());
+    }
+
+    pub(crate) fn is_paused(&self, tag: Tag) -> bool {
+        self.paused.borrow().contains_key(&tag)
+    }
+
+    /// Returns the rate of the clocks of `tag`.
+    pub(crate) fn clock(&self, tag: Tag) -> ClockRate {
+        ClockRate::draw(self.seed, tag, self.drift_ppm)
     }
 
     fn drop_tasks(&self, which: impl Fn(Tag) -> bool) {

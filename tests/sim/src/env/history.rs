@@ -69,6 +69,11 @@ impl SimHistory {
         corrupted.is_some()
     }
 
+    /// Removes all blocks.
+    pub fn wipe(&self) {
+        self.lock().blocks.clear();
+    }
+
     /// Sets whether the disk is full.
     pub fn set_full(&self, full: bool) {
         record(format_args!("history {} full: {full}", self.member));

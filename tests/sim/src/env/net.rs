@@ -1,4 +1,4 @@
-//! The simulated peer network: delay, loss, reordering, and one-way or two-way partitions.
+//! The simulated peer network: delay, loss, reordering, duplication, and one-way or two-way partitions.
 //!
 //! A message in flight belongs to the network. It survives a crash of its sender, and is delivered to
 //! whichever incarnation of the target is running when it arrives.
@@ -20,6 +20,10 @@ use super::executor::{Executor, record};
 use super::random::SimRng;
 use super::runtime::SimRuntime;
 use super::tag::Tag;
+use crate::coverage::Event;
+
+/// Maximum time by which a duplicate follows the original.
+const DUPLICATE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The latency and loss rate of links that are not cut.
 #[derive(Clone, Debug)]
@@ -32,6 +36,8 @@ pub struct NetConfig {
     pub late_max: Duration,
     /// One in this many messages is lost; 0 disables loss.
     pub lost_one_in: u64,
+    /// One in this many requests is delivered twice; 0 disables duplication.
+    pub duplicated_one_in: u64,
 }
 
 impl Default for NetConfig {
@@ -41,6 +47,7 @@ impl Default for NetConfig {
             late_one_in: 100,
             late_max: Duration::from_millis(60),
             lost_one_in: 200,
+            duplicated_one_in: 0,
         }
     }
 }
@@ -137,13 +144,22 @@ impl SimNet {
     /// Draws the latency of a message, or `None` if it is lost.
     fn draw_latency(&self) -> Option<Duration> {
         let mut core = self.core();
-        let NetConfig { delay, late_one_in, late_max, lost_one_in } = core.config.clone();
+        let NetConfig { delay, late_one_in, late_max, lost_one_in, .. } = core.config.clone();
         if lost_one_in > 0 && core.rng.chance(1, lost_one_in) {
             return None;
         }
         let late = late_one_in > 0 && core.rng.chance(1, late_one_in);
         let (min, max) = delay;
         Some(core.rng.duration(min, if late { late_max } else { max }))
+    }
+
+    /// Draws the delay of a request's duplicate, or `None` if there is none.
+    fn draw_duplicate(&self) -> Option<Duration> {
+        let Core { config, rng, .. } = &mut *self.core();
+        (config.duplicated_one_in > 0 && rng.chance(1, config.duplicated_one_in)).then(|| {
+            let max = rng.one_of(&[config.delay.1, config.late_max, DUPLICATE_DELAY_MAX]);
+            rng.duration(Duration::ZERO, max)
+        })
     }
 
     /// Simulates the transit of one message. Returns `None` if it is not delivered.
@@ -207,7 +223,20 @@ impl PeerNet for SimPeers {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, PeerCallError> {
-        let (reply_to, reply) = oneshot::channel();
+        let (mut reply_to, reply) = oneshot::channel();
+        if let Some(delay) = self.net.draw_duplicate() {
+            Event::Duplicate.hit();
+            let unheard = || oneshot::channel().0;
+            let copy = self.net.clone().round_trip(self.member, to.id, method, body.clone(), unheard());
+            SimRuntime::spawn_as(Tag::NETWORK, async move {
+                SimRuntime::sleep(delay).await;
+                copy.await;
+            });
+            // As `PeerNet::call` requires, these calls time out if they are duplicated.
+            if matches!(method, PeerMethod::Forward | PeerMethod::Membership) {
+                reply_to = unheard();
+            }
+        }
         let trip = self.net.clone().round_trip(self.member, to.id, method, body, reply_to);
         SimRuntime::spawn_as(Tag::NETWORK, trip);
         let wait = async {

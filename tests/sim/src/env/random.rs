@@ -21,6 +21,12 @@ impl SimRng {
         rng
     }
 
+    /// Returns the generator for the stream called `name` of `seed`.
+    pub fn named(seed: u64, name: &str) -> SimRng {
+        let mix = |hash: u64, byte| hash.wrapping_mul(0x0100_0000_01b3) ^ u64::from(byte);
+        SimRng::new(seed, name.bytes().fold(0x5ce0, mix))
+    }
+
     /// Returns a uniformly distributed number.
     // Deliberately not an `Iterator`: the sequence is infinite and adapters would hide draws.
     #[allow(clippy::should_implement_trait)]
@@ -45,6 +51,16 @@ impl SimRng {
     pub fn duration(&mut self, min: Duration, max: Duration) -> Duration {
         let span = max.saturating_sub(min).as_nanos() as u64;
         min + Duration::from_nanos(self.below(span + 1))
+    }
+
+    /// Returns a duration between `min` and `max` milliseconds.
+    pub fn millis(&mut self, min: u64, max: u64) -> Duration {
+        self.duration(Duration::from_millis(min), Duration::from_millis(max))
+    }
+
+    /// Returns one of `choices`, which must not be empty.
+    pub fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
     }
 
     /// Returns a random element, or `None` if `items` is empty.

@@ -87,7 +87,9 @@ impl AsyncRuntime for SimRuntime {
     }
 
     fn sleep_until(deadline: SimInstant) -> Sleep {
-        Sleep { due: deadline.0.saturating_sub(INSTANT_BASE), timer: None }
+        let executor = Executor::current();
+        let due = executor.clock(executor.tag()).time_of(deadline.0.saturating_sub(INSTANT_BASE));
+        Sleep { due, timer: None }
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {
@@ -116,7 +118,7 @@ impl AsyncRuntime for SimRuntime {
     where
         F: Future<Output = T>,
     {
-        let executor = Rc::new(Executor::new(0, 0));
+        let executor = Rc::new(Executor::new(0, 0, 0));
         let _installed = Installed::new(executor.clone());
         executor.run_root(future, u64::MAX).expect("invariant: the future completes")
     }
@@ -130,8 +132,8 @@ impl AsyncRuntime for SimRuntime {
     }
 }
 
-/// A point in virtual time, in nanoseconds. It starts far from zero, because openraft subtracts durations
-/// from instants.
+/// A reading of the clock of the current task's owner, in nanoseconds. It starts far from zero, because
+/// openraft subtracts durations from instants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SimInstant(u64);
 
@@ -143,7 +145,8 @@ fn nanoseconds(duration: Duration) -> u64 {
 
 impl Instant for SimInstant {
     fn now() -> SimInstant {
-        SimInstant(INSTANT_BASE + Executor::current().now())
+        let executor = Executor::current();
+        SimInstant(INSTANT_BASE + executor.clock(executor.tag()).reading_at(executor.now()))
     }
 }
 

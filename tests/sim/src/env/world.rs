@@ -33,6 +33,8 @@ pub struct WorldConfig {
     pub disk: DiskConfig,
     /// The initial configuration of the network.
     pub net: NetConfig,
+    /// The largest deviation of a member's clock rate from virtual time, in parts per million.
+    pub drift_ppm: u64,
     /// The virtual time after which the scenario is aborted.
     pub time_max: Duration,
     /// Number of most recent events kept as text. Does not affect the trace hash.
@@ -47,6 +49,7 @@ impl WorldConfig {
             members: 3,
             disk: DiskConfig::default(),
             net: NetConfig::default(),
+            drift_ppm: 0,
             time_max: Duration::from_secs(600),
             trace_lines_max: 0,
         }
@@ -101,7 +104,7 @@ where
     S: FnOnce(World) -> F,
     F: Future,
 {
-    let executor = Executor::new(config.seed, config.trace_lines_max);
+    let executor = Executor::new(config.seed, config.drift_ppm, config.trace_lines_max);
     let time_max = config.time_max;
     let (outcome, Finished { now, trace }) = executor.run(time_max, || scenario(World::new(config)));
     let (trace_hash, events, trace_lines) = trace.finish();
@@ -215,6 +218,23 @@ impl World {
         }
     }
 
+    /// Pauses member `id`, like SIGSTOP: its clocks keep running, and requests to it wait.
+    pub fn pause(&self, id: MemberId) {
+        record(format_args!("pause member {id}"));
+        Executor::current().pause(Tag::member(id));
+    }
+
+    /// Ends a pause. So does a kill.
+    pub fn resume(&self, id: MemberId) {
+        record(format_args!("resume member {id}"));
+        Executor::current().resume(Tag::member(id));
+    }
+
+    /// Returns whether member `id` is paused.
+    pub fn is_paused(&self, id: MemberId) -> bool {
+        Executor::current().is_paused(Tag::member(id))
+    }
+
     /// Spawns a client task, which is unaffected by kills.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
@@ -246,10 +266,7 @@ impl World {
 
     /// Returns the random number generator named `stream`. The same name and seed give the same sequence.
     pub fn rng(&self, stream: &str) -> SimRng {
-        let stream = stream
-            .bytes()
-            .fold(0x5ce0, |hash: u64, byte| hash.wrapping_mul(0x0100_0000_01b3) ^ u64::from(byte));
-        SimRng::new(self.shared.config.seed, stream)
+        SimRng::named(self.shared.config.seed, stream)
     }
 }
 
@@ -279,8 +296,10 @@ impl Env for SimEnv {
     }
 
     fn now(&self) -> BootInstant {
+        let executor = Executor::current();
+        let reading = executor.clock(Tag::member(self.member)).reading_at(executor.now());
         // Give each machine a different, large uptime.
-        BootInstant(Executor::current().now()).plus(Duration::from_secs(1000 * self.member.0))
+        BootInstant(reading).plus(Duration::from_secs(1000 * self.member.0))
     }
 
     fn wall_clock(&self) -> SystemTime {

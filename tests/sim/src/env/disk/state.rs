@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use store_env::OpenMode;
 
+use super::crash_states::{Image, Sector, surviving_sets};
 use crate::env::random::SimRng;
 
 pub(super) type InodeId = u64;
@@ -17,7 +18,7 @@ pub(super) type InodeId = u64;
 const SECTOR_BYTES: u64 = 512;
 
 /// The files of a disk.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct DiskState {
     inodes: BTreeMap<InodeId, Inode>,
     next_inode: InodeId,
@@ -29,15 +30,16 @@ pub(super) struct DiskState {
     dirs: BTreeSet<PathBuf>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Inode {
     now: Vec<u8>,
     durable: Vec<u8>,
     /// Unsynced changes, in order.
     changes: Vec<Change>,
+    last_write_offset: Option<u64>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Change {
     number: u64,
     /// The time at which the change becomes durable, if an fsync acknowledged it early.
@@ -45,7 +47,7 @@ struct Change {
     kind: ChangeKind,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum ChangeKind {
     Write { offset: u64, data: Bytes },
     SetLen(u64),
@@ -148,7 +150,46 @@ impl DiskState {
     }
 
     pub(super) fn write(&mut self, inode: InodeId, offset: u64, data: Bytes) -> io::Result<()> {
+        self.inode_mut(inode)?.last_write_offset = Some(offset);
         self.change(inode, ChangeKind::Write { offset, data })
+    }
+
+    pub(super) fn last_write_offset(&self, path: &Path) -> Option<u64> {
+        self.inodes.get(self.names.get(path)?)?.last_write_offset
+    }
+
+    /// Performs a write whose data lands at a random sector of a random file, and returns where.
+    pub(super) fn misdirect(
+        &mut self,
+        inode: InodeId,
+        offset: u64,
+        data: &[u8],
+        rng: &mut SimRng,
+    ) -> io::Result<(PathBuf, u64)> {
+        self.set_len(inode, self.size(inode)?.max(offset + data.len() as u64))?;
+        let mut files = self.names.iter().map(|(path, inode)| (path.clone(), *inode));
+        let (path, target) =
+            files.nth(rng.below(self.names.len() as u64) as usize).ok_or(io::ErrorKind::NotFound)?;
+        let target = self.inode_mut(target)?;
+        let at = rng.below((target.now.len() as u64).div_ceil(SECTOR_BYTES)) * SECTOR_BYTES;
+        for bytes in [&mut target.now, &mut target.durable] {
+            bytes.iter_mut().skip(at as usize).zip(data).for_each(|(byte, new)| *byte = *new);
+        }
+        Ok((path, at))
+    }
+
+    /// Performs an fsync that fails: only a random part of the changes reaches the disk, but all stay cached.
+    pub(super) fn fail_sync(&mut self, inode: InodeId, rng: &mut SimRng) -> io::Result<()> {
+        self.inode_mut(inode)?.persist_some(rng, &mut Lost::default());
+        Ok(())
+    }
+
+    /// Discards cached data that is neither durable nor waiting to be written.
+    pub(super) fn drop_page_cache(&mut self, inode: InodeId) {
+        if let Some(Inode { now, durable, changes, .. }) = self.inodes.get_mut(&inode) {
+            now.clone_from(durable);
+            changes.iter().for_each(|change| change.kind.apply(now));
+        }
     }
 
     pub(super) fn set_len(&mut self, inode: InodeId, len: u64) -> io::Result<()> {
@@ -195,9 +236,51 @@ impl DiskState {
     /// Replaces both the current and the durable contents of a file.
     pub(super) fn replace(&mut self, path: &Path, content: Bytes) -> io::Result<()> {
         let inode = *self.names.get(path).ok_or(io::ErrorKind::NotFound)?;
-        let content = Vec::from(content);
-        *self.inode_mut(inode)? = Inode { now: content.clone(), durable: content, changes: Vec::new() };
+        *self.inode_mut(inode)? = Inode::of(&content);
         Ok(())
+    }
+
+    /// Removes a file durably.
+    pub(super) fn delete(&mut self, path: &Path) -> io::Result<()> {
+        self.remove(path)?;
+        self.sync_dir(parent_dir(path))
+    }
+
+    /// Returns a disk on which all of `image` is durable.
+    pub(super) fn of(image: &Image) -> DiskState {
+        let mut disk = DiskState::default();
+        for (path, content) in &image.0 {
+            disk.create_dir_all(parent_dir(path));
+            disk.inodes.insert(disk.next_inode, Inode::of(content));
+            disk.names.insert(path.clone(), disk.next_inode);
+            disk.next_inode += 1;
+        }
+        disk.durable_names.clone_from(&disk.names);
+        disk
+    }
+
+    /// Returns what a crash can leave: any prefix of the unsynced directory operations, combined with each of
+    /// the [`surviving_sets`] of unsynced sectors.
+    pub(super) fn crash_states(&self) -> Vec<Image> {
+        let sectors: Vec<Sector> =
+            self.inodes.iter().flat_map(|(id, inode)| inode.unsynced_sectors(*id)).collect();
+        let mut images = Vec::new();
+        for surviving in surviving_sets(&sectors) {
+            let content = |id: &InodeId| {
+                let inode = &self.inodes[id];
+                let mut bytes = inode.durable.clone();
+                for Sector { change, number, .. } in surviving.iter().filter(|sector| sector.inode == *id) {
+                    inode.changes[*change].kind.apply_sectors(&mut bytes, |at| at == *number);
+                }
+                bytes
+            };
+            for kept in 0..=self.name_changes.len() {
+                let mut names = self.durable_names.clone();
+                self.name_changes[..kept].iter().for_each(|change| change.apply(&mut names));
+                images.push(Image(names.into_iter().map(|(path, id)| (path, content(&id))).collect()));
+            }
+        }
+        images
     }
 
     pub(super) fn unsynced_names(&self) -> usize {
@@ -227,7 +310,8 @@ impl DiskState {
         self.inodes.retain(|inode, _| live.contains(inode));
         for inode in self.inodes.values_mut() {
             inode.make_durable(|change| change.due.is_some_and(|due| due <= now));
-            inode.crash(rng, &mut lost);
+            inode.persist_some(rng, &mut lost);
+            inode.now.clone_from(&inode.durable);
         }
         lost
     }
@@ -274,6 +358,26 @@ enum CrashEffect {
 }
 
 impl Inode {
+    fn of(content: &[u8]) -> Inode {
+        Inode { now: content.to_vec(), durable: content.to_vec(), ..Inode::default() }
+    }
+
+    /// Returns the sectors of the unsynced changes, except for those that write what is already there.
+    fn unsynced_sectors(&self, inode: InodeId) -> Vec<Sector> {
+        let (mut sectors, mut before) = (Vec::new(), self.durable.clone());
+        for (change, Change { kind, .. }) in self.changes.iter().enumerate() {
+            for number in 0..kind.sectors() {
+                let mut after = before.clone();
+                kind.apply_sectors(&mut after, |at| at == number);
+                if after != before {
+                    sectors.push(Sector { inode, change, number });
+                    before = after;
+                }
+            }
+        }
+        sectors
+    }
+
     fn make_durable(&mut self, which: impl Fn(&Change) -> bool) {
         let count = self.changes.iter().take_while(|change| which(change)).count();
         for change in self.changes.drain(..count) {
@@ -281,7 +385,8 @@ impl Inode {
         }
     }
 
-    fn crash(&mut self, rng: &mut SimRng, lost: &mut Lost) {
+    /// Makes a random part of the unsynced changes durable, and forgets the rest.
+    fn persist_some(&mut self, rng: &mut SimRng, lost: &mut Lost) {
         if !self.changes.is_empty() {
             let count = self.changes.len() as u64;
             let effect = match rng.below(6) {
@@ -310,7 +415,6 @@ impl Inode {
                 }
             }
         }
-        self.now.clone_from(&self.durable);
     }
 }
 

@@ -1,0 +1,160 @@
+//! The liveness phase, as in TigerBeetle's simulator. Healing everything would hide a store that needs more than a
+//! quorum, so this phase keeps one adverse condition in place. Under it, a quorum must serve within a bound, and
+//! store leases must last while they are renewed and expire when they are not.
+
+use std::time::Duration;
+
+use checker::{Fault, Finding};
+use futures::future::{Either, join_all, select};
+use store_api::{Command, MemberId};
+use store_raft::{ReplicaConfig, TimeoutOverride};
+
+use crate::cluster::Cluster;
+use crate::coverage::Event;
+use crate::env::{Crash, NetConfig, SimRng, record};
+use crate::leases::Lease;
+use crate::rules;
+use crate::watchers::{self, Watcher};
+use crate::workload::Client;
+
+/// Time within which a quorum must serve.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of store leases. More expire at once than could be revoked one per check.
+const LEASES: u64 = 20;
+/// A pause that is longer than the leader lease but causes no election, and the time between two.
+const LAPSE: Duration = Duration::from_millis(180);
+const LAPSE_INTERVAL: Duration = Duration::from_millis(400);
+/// The one-way latency between distant members, and an election timeout that suits it.
+const DISTANT_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(125));
+const DISTANT_ELECTION_MILLIS: u32 = 1500;
+/// A quota that the compacted store fits in, and a value that exceeds it.
+const QUOTA_BYTES: u64 = 16 << 10;
+const LARGE_VALUE_BYTES: usize = 20 << 10;
+
+/// Runs the phase on a cluster that has converged. Members may be left down.
+pub(crate) async fn run(cluster: &Cluster, watchers: &[Watcher]) -> Result<(), Finding> {
+    let (net, mut rng) = (cluster.world().net(), cluster.world().rng("liveness"));
+    let normal = net.config();
+    // No bound on time holds while any message may be lost.
+    let reliable = NetConfig { lost_one_in: 0, duplicated_one_in: 0, ..normal.clone() };
+    net.set_config(reliable.clone());
+    let all = cluster.members();
+    match rng.below(8) {
+        0 => {
+            Event::LiveWithLapses.hit();
+            let checks = Box::pin(check(cluster, &all, "the leader is paused repeatedly"));
+            if let Either::Left((checked, _)) = select(checks, Box::pin(cause_lapses(cluster))).await {
+                checked?;
+            }
+        }
+        1 => {
+            Event::LiveAtDistance.hit();
+            net.set_config(NetConfig { delay: DISTANT_DELAY, late_one_in: 0, ..reliable });
+            cluster.restart_all(Some(|config| {
+                let timeouts = TimeoutOverride::from_millis(Some(DISTANT_ELECTION_MILLIS), None);
+                ReplicaConfig {
+                    timeout_override: timeouts.expect("invariant: the timeout is valid"),
+                    ..config
+                }
+            }));
+            check(cluster, &all, "round trips take up to 250 ms").await?;
+        }
+        2 => {
+            Event::LiveAfterQuota.hit();
+            cluster.restart_all(Some(|config| ReplicaConfig { quota_bytes: QUOTA_BYTES, ..config }));
+            exceed_and_free_quota(cluster, watchers, rng.one_of(&all)).await?;
+            cluster.restart_all(None);
+            check(cluster, &all, "all members have restarted").await?;
+        }
+        _ => {
+            Event::LiveWithoutMinority.hit();
+            let quorum = lose_minority(cluster, &mut rng);
+            check(cluster, &quorum, "a minority is lost").await?;
+        }
+    }
+    all.into_iter().for_each(|id| cluster.world().resume(id));
+    net.heal();
+    net.set_config(normal);
+    Ok(())
+}
+
+/// Kills, pauses or isolates as many members as the cluster tolerates, and returns the others.
+fn lose_minority(cluster: &Cluster, rng: &mut SimRng) -> Vec<MemberId> {
+    let (world, mut lost) = (cluster.world(), Vec::new());
+    lost.extend(cluster.leader().filter(|_| rng.chance(1, 2)));
+    while lost.len() < (cluster.members().len() - 1) / 2 {
+        lost.push(rng.one_of(&cluster.others(&lost)));
+    }
+    for id in lost.iter().copied() {
+        let others = cluster.others(&[id]);
+        match rng.below(5) {
+            0 => cluster.kill(id, Crash::Power),
+            1 => world.pause(id),
+            2 => others.into_iter().for_each(|other| world.net().cut_one_way(id, other)),
+            3 => others.into_iter().for_each(|other| world.net().cut_one_way(other, id)),
+            _ => world.net().partition(&[id], &others),
+        }
+    }
+    cluster.others(&lost)
+}
+
+/// Makes the leader lease lapse again and again within one term. Never returns.
+async fn cause_lapses(cluster: &Cluster) {
+    loop {
+        cluster.sleep(LAPSE_INTERVAL).await;
+        if let Some(leader) = cluster.leader() {
+            cluster.world().pause(leader);
+            cluster.sleep(LAPSE).await;
+            cluster.world().resume(leader);
+        }
+    }
+}
+
+/// Checks that each member of `quorum` serves, and records the lifetimes of store leases.
+async fn check(cluster: &Cluster, quorum: &[MemberId], condition: &str) -> Result<(), Finding> {
+    record(format_args!("liveness phase: {condition}"));
+    let (from, mut client) = (cluster.recorder.now(), Client::new(cluster));
+    let mut retry = cluster.retry(PROGRESS_TIMEOUT);
+    for id in quorum {
+        while !(client.put_on(*id).await && client.read_on(*id).await) {
+            if !retry.attempt().await {
+                let what = format!("member {id} does not serve within {PROGRESS_TIMEOUT:?} when {condition}");
+                return Err(cluster.violation(rules::MAKES_PROGRESS, what));
+            }
+        }
+    }
+    let (nemesis, description, until) = ("Liveness".to_owned(), condition.to_owned(), cluster.recorder.now());
+    cluster.recorder.history().faults.push(Fault { nemesis, description, from, until, ..Fault::default() });
+    cluster.recorder.mark_recovered();
+    join_all((0..LEASES).map(|number| async move {
+        if let Some(mut lease) = Lease::grant(cluster, quorum.to_vec()).await {
+            lease.keep_alive(if number == 0 { Duration::from_secs(2) } else { Duration::ZERO }).await;
+            lease.await_expiry().await;
+        }
+    }))
+    .await;
+    Ok(())
+}
+
+/// Fills the store with one value, deletes and compacts it, and checks that writes are accepted again.
+async fn exceed_and_free_quota(
+    cluster: &Cluster,
+    watchers: &[Watcher],
+    member: MemberId,
+) -> Result<(), Finding> {
+    let mut client = Client::with_keys(cluster, vec!["large".to_owned()]);
+    for (step, value_bytes) in [("fill", Some(LARGE_VALUE_BYTES)), ("delete", None), ("write again", Some(0))]
+    {
+        let mut retry = cluster.retry(PROGRESS_TIMEOUT);
+        while !client.set_on(member, value_bytes).await {
+            if !retry.attempt().await {
+                return Err(
+                    cluster.violation(rules::FREES_QUOTA, format!("failed to {step} despite compaction"))
+                );
+            }
+            let revision = watchers::recorded(watchers);
+            cluster.propose(member, Command::Compact { revision }).await;
+        }
+    }
+    Ok(())
+}

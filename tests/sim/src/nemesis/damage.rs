@@ -1,0 +1,191 @@
+//! Silent damage to one member's files. The member must never act on damaged data. It either starts and catches
+//! up, or reports the damage, after which the operator replaces it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use checker::Finding;
+use store_api::MemberId;
+
+use super::Injector;
+use crate::cluster::FailureKind;
+use crate::coverage::Event;
+use crate::env::Crash;
+use crate::rules;
+use crate::schedule::FaultKind;
+use crate::workload::Client;
+
+/// The time for which damage waits for the cluster to recover from earlier faults.
+const INTACT_WAIT: Duration = Duration::from_secs(1);
+/// The size of the part of a write in which a bit flip hits the first WAL frame.
+const FRAME_HEAD_BYTES: u64 = 24;
+
+/// What happens to the files of a stopped member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Damage {
+    FlipAnywhere,
+    /// A bit flip in the last write to the WAL, which looks like a torn tail although it was acknowledged.
+    FlipInLastWrite,
+    TruncateFile,
+    DeleteFile,
+    DeleteNewestSegment,
+    DeleteLog,
+    Wipe,
+}
+
+const DAMAGES: [Damage; 10] = [
+    Damage::FlipAnywhere,
+    Damage::FlipInLastWrite,
+    Damage::FlipInLastWrite,
+    Damage::FlipInLastWrite,
+    Damage::TruncateFile,
+    Damage::DeleteFile,
+    Damage::DeleteNewestSegment,
+    Damage::DeleteLog,
+    Damage::Wipe,
+    Damage::Wipe,
+];
+
+impl Injector {
+    /// Damages a member, restarts it, and replaces it if necessary.
+    pub(super) async fn damage(&mut self, kind: FaultKind) -> Result<(), Finding> {
+        let cluster = self.cluster.clone();
+        let Ok(mut operator) = self.operator.clone().try_lock_owned() else { return Ok(()) };
+        let mut retry = cluster.retry(INTACT_WAIT);
+        while retry.attempt().await && !cluster.is_intact() {}
+        if !cluster.is_intact() {
+            return Ok(());
+        }
+        let victim = self.rng.one_of(&cluster.members());
+        self.victims.push(victim);
+        cluster.set_damaged(Some(victim));
+        let (mut damage, mut absent) = (None, Vec::new());
+        match kind {
+            FaultKind::BitFlip => {
+                self.apply(victim, Damage::FlipAnywhere);
+                self.hold(0, 3000).await;
+            }
+            FaultKind::MisdirectedWrite => {
+                self.world.disk(victim).set_misdirecting(true);
+                self.hold(100, 3000).await;
+                self.world.disk(victim).set_misdirecting(false);
+                cluster.shut_down(victim).await;
+            }
+            _ => {
+                Event::DamageWhileStopped.hit();
+                absent = self.stop_after_write(victim).await;
+                let chosen = *damage.insert(self.rng.one_of(&DAMAGES));
+                self.apply(victim, chosen);
+            }
+        }
+        // It may have stopped because it read the damage.
+        while cluster.take_failure(victim).is_some() {}
+        let has_started = self.try_start(victim).await;
+        if !absent.is_empty() {
+            self.hold(1000, 2500).await;
+            absent.into_iter().for_each(|id| cluster.start(id));
+        }
+        if !has_started? {
+            Event::DamageRejected.hit();
+            let replaced = operator.replace(victim).await;
+            // Other faults may have restarted it.
+            while cluster.take_failure(victim).is_some() {}
+            return replaced;
+        }
+        Event::DamageTolerated.hit();
+        match damage {
+            // A wiped master rejoins under a new ID.
+            Some(Damage::Wipe) => {
+                self.hold(0, 2000).await;
+                return operator.replace(victim).await;
+            }
+            Some(lost @ (Damage::DeleteNewestSegment | Damage::DeleteLog)) => {
+                let what = format!("member {victim} started after {lost:?}");
+                cluster.recorder.report(rules::violation(rules::DETECTS_LOST_LOG, what, ""));
+            }
+            _ => {}
+        }
+        cluster.set_damaged(None);
+        Ok(())
+    }
+
+    /// Kills `victim` just after it has acknowledged a write. In the worst case, only a bare quorum has that write,
+    /// and its other members are killed too, so that the rest can elect a leader only with the victim's vote.
+    /// Returns those members.
+    async fn stop_after_write(&mut self, victim: MemberId) -> Vec<MemberId> {
+        let cluster = self.cluster.clone();
+        let leader = cluster.leader().unwrap_or(victim);
+        let mut quorum = vec![victim];
+        let is_worst_case = self.rng.chance(2, 3);
+        if is_worst_case {
+            quorum.extend(Some(leader).filter(|leader| *leader != victim));
+            while quorum.len() <= cluster.members().len() / 2 {
+                quorum.push(self.rng.one_of(&cluster.others(&quorum)));
+            }
+            self.world.net().partition(&quorum, &cluster.others(&quorum));
+        }
+        Client::new(&cluster).put_on(if is_worst_case { leader } else { victim }).await;
+        quorum.iter().for_each(|id| cluster.kill(*id, Crash::Process));
+        if is_worst_case {
+            self.world.net().heal();
+        }
+        quorum.split_off(1)
+    }
+
+    /// Restarts the damaged member and returns whether it runs, as opposed to reporting the damage.
+    async fn try_start(&self, victim: MemberId) -> Result<bool, Finding> {
+        let cluster = &self.cluster;
+        cluster.restart(victim);
+        let mut retry = cluster.recovery();
+        while retry.attempt().await {
+            match cluster.take_failure(victim) {
+                Some(failure) if failure.kind == FailureKind::ReportedDamage => return Ok(false),
+                Some(failure) => return Err(cluster.violation(rules::KEEPS_RUNNING, failure.reason)),
+                None if cluster.handle(victim).is_some() => return Ok(true),
+                None => {}
+            }
+        }
+        Err(cluster.violation(rules::CONVERGES, format!("damaged member {victim} neither starts nor fails")))
+    }
+
+    fn apply(&mut self, victim: MemberId, damage: Damage) {
+        let disk = self.world.disk(victim);
+        let files = disk.files();
+        let is_segment = |(path, _): &&(PathBuf, Bytes)| path.extension().is_some_and(|end| end == "seg");
+        let (Some((path, content)), Some((newest, _))) =
+            (self.rng.pick(&files), files.iter().rfind(is_segment))
+        else {
+            // Only a disk mutant leaves a member without a WAL.
+            return;
+        };
+        let mask = 1 << self.rng.below(8);
+        let damaged = match damage {
+            Damage::FlipAnywhere => {
+                Event::BitFlip.hit();
+                let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+                disk.damage(path, self.rng.below(used as u64), mask)
+            }
+            Damage::FlipInLastWrite => {
+                Event::BitFlip.hit();
+                let start = disk.last_write_offset(newest).unwrap_or(0);
+                disk.damage(newest, start + self.rng.below(FRAME_HEAD_BYTES), mask)
+            }
+            Damage::TruncateFile => {
+                disk.replace(path, content.slice(..self.rng.below(content.len() as u64) as usize))
+            }
+            Damage::DeleteFile => disk.delete(path),
+            Damage::DeleteNewestSegment => disk.delete(newest),
+            Damage::DeleteLog => files
+                .iter()
+                .filter(|(path, _)| path.starts_with("log"))
+                .try_for_each(|(path, _)| disk.delete(path)),
+            Damage::Wipe => {
+                disk.wipe();
+                self.world.history(victim).wipe();
+                Ok(())
+            }
+        };
+        damaged.expect("invariant: the files were just listed");
+    }
+}
