@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use client::k8s_openapi::api::core::v1::ObjectReference;
 use client::kube::Resource;
+use client::path_segment;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -67,11 +68,11 @@ impl Target {
         let root = if self.api_version.contains('/') { "apis" } else { "api" };
         let mut path = format!("/{root}/{}", self.api_version);
         if !self.namespace.is_empty() {
-            path += &format!("/namespaces/{}", self.namespace);
+            path += &format!("/namespaces/{}", path_segment(&self.namespace));
         }
         path += &format!("/{}", self.plural);
         if !self.name.is_empty() {
-            path += &format!("/{}", self.name);
+            path += &format!("/{}", path_segment(&self.name));
         }
         path
     }
@@ -289,4 +290,17 @@ pub enum ActionError {
         /// The error message.
         message: String,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_cannot_add_a_query_or_a_subresource() {
+        let path = |name: &str| Target::new("v1", "pods", "ns", name).path();
+        assert_eq!(path("system:a-b.c"), "/api/v1/namespaces/ns/pods/system:a-b.c");
+        assert_eq!(path("?watch=true"), "/api/v1/namespaces/ns/pods/%3Fwatch%3Dtrue");
+        assert_eq!(path("a/proxy/%2F#"), "/api/v1/namespaces/ns/pods/a%2Fproxy%2F%252F%23");
+    }
 }

@@ -9,8 +9,7 @@ use crate::framework::action::Target;
 
 /// Returns the URL path of the target's Scale.
 pub(super) fn path(target: &Target) -> String {
-    let Target { api_version, plural, namespace, name } = target;
-    format!("/apis/{api_version}/namespaces/{namespace}/{plural}/{name}/scale")
+    format!("{}/scale", target.path())
 }
 
 /// Describes a target by its Scale. A missing selector selects no pods.

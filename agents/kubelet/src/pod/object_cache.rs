@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use client::kube::{self, Api, Client};
+use client::path_segment;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -86,7 +87,7 @@ where
         }
     }
     let api: Api<K> = Api::namespaced(client.clone(), namespace);
-    let found = match api.get_opt(name).await {
+    let found = match api.get_opt(&path_segment(name)).await {
         Ok(found) => found.map(Arc::new),
         Err(error) => {
             let known = cache.lock().get(&key).cloned();
@@ -159,5 +160,17 @@ mod tests {
         code.store(403, Ordering::Relaxed);
         let rejected = sources.config_map("ns", "known", true).await;
         assert!(matches!(rejected, Err(FetchError::Api { .. })), "{rejected:?}");
+    }
+
+    #[tokio::test]
+    async fn name_cannot_turn_a_read_into_a_watch() {
+        let service = tower::service_fn(|request: Request<Body>| {
+            let object = json!({ "metadata": { "name": request.uri().to_string() } });
+            async move { Response::builder().body(Full::new(Bytes::from(object.to_string()))) }
+        });
+        let sources = ObjectCache::new(Client::new(service, "default"));
+        let requested =
+            sources.secret("ns", "?watch=1", true).await.map(|secret| secret.metadata.name.clone());
+        assert_eq!(requested, Ok(Some("/api/v1/namespaces/ns/secrets/%3Fwatch%3D1".to_owned())));
     }
 }

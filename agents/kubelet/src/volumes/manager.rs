@@ -15,6 +15,7 @@ use client::k8s_openapi::api::core::v1::{
     VolumeProjection,
 };
 use client::kube::{self, Api, Client};
+use client::path_segment;
 use client::volume_claims::claim_name;
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -202,12 +203,12 @@ impl VolumeManager {
             other => other.to_string(),
         };
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
-        let claim = claims.get(&claim_name).await.map_err(|error| {
+        let claim = claims.get(&path_segment(&claim_name)).await.map_err(|error| {
             processing(format!("failed to fetch PVC from API server: {}", error_message(error)))
         })?;
         let name = claim::bound_to(&claim, pod, volume).map_err(processing)?;
         let persistent: Api<PersistentVolume> = Api::all(self.client.clone());
-        let found = persistent.get(&name).await.map_err(|error| {
+        let found = persistent.get(&path_segment(&name)).await.map_err(|error| {
             format!("failed to fetch PV {name} from API server: {}", error_message(error))
         })?;
         Ok((name, claim::backing(&found, &claim)?))
