@@ -10,7 +10,7 @@ use apimachinery::ApiError;
 use bytes::Bytes;
 use jiff::Timestamp;
 use kinds::Kind;
-use store_api::{EventKind, KeyHistory, KeyRange, Range, ReadError, Revision, TimeError};
+use store_api::{EventKind, KeyHistory, KeyRange, Range, ReadError, Revision, StoreHandle, TimeError};
 
 use crate::codec::StoredObject;
 use crate::options::ReadAt;
@@ -36,6 +36,38 @@ impl AsOf {
             let reason = "must be a revision or a time in RFC 3339, such as 2026-01-02T15:04:05Z";
             ApiError::bad_request(format!("asOf: Invalid value: {text:?}: {reason}"))
         })
+    }
+}
+
+/// Ends a watch within one namespace before it shows an object of a later namespace of the same name. A watch is
+/// authorized only when it starts, and can last longer than its namespace.
+pub(crate) struct NamespaceGuard {
+    store: StoreHandle,
+    key: Bytes,
+    since: Revision,
+}
+
+impl NamespaceGuard {
+    /// Creates the guard of a watch that starts after `since`. A watch across namespaces has none.
+    pub(crate) fn new(store: &StoreHandle, namespace: &str, since: Revision) -> Option<NamespaceGuard> {
+        let guard =
+            || NamespaceGuard { store: store.clone(), key: keys::namespace_key(namespace).into(), since };
+        (!namespace.is_empty()).then(guard)
+    }
+
+    /// Fails with 410 if the namespace was deleted between the start of the watch and `revision`.
+    pub(crate) fn check(&self, revision: Revision) -> Result<(), ApiError> {
+        let failed = |error| store_errors::read_error(&error);
+        let current = self.store.range_local(&Range::now(KeyRange::key(self.key.clone()))).map_err(failed)?;
+        if current.kvs.first().is_some_and(|kv| kv.create_revision <= self.since) {
+            return Ok(());
+        }
+        let changes = self.store.key_history(&self.key, 0).map_err(failed)?.versions;
+        let mut deletions = changes.iter().filter(|change| change.kind == EventKind::Delete);
+        match deletions.find(|change| self.since < change.revision && change.revision < revision) {
+            Some(deletion) => Err(ApiError::expired_watch(self.since.0, deletion.revision.0)),
+            None => Ok(()),
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use store_api::{KeyRange, Range, ReadError, Revision, WatchRequest};
 
 use crate::codec::StoredObject;
 use crate::continue_token::{ContinueToken, list_expiry};
+use crate::history::NamespaceGuard;
 use crate::keys;
 use crate::options::{ListOptions, ReadAt, WatchFrom, WatchOptions};
 use crate::registry::{READ_TIMEOUT, Registry, key_of, namespace_of};
@@ -216,6 +217,7 @@ impl Registry {
             initial,
             is_initial_selected,
             revision,
+            namespace: NamespaceGuard::new(&self.store, namespace_of(kind, namespace), revision),
             initial_bookmark: options.initial_bookmark,
             bookmarks: options.bookmarks,
             timeout: options.timeout.unwrap_or_else(|| self.default_watch_timeout()),

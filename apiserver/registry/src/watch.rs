@@ -17,6 +17,7 @@ use store_api::{Event, EventKind, Key, KeyRange, KeyValue, Revision, Watch, Watc
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::codec::StoredObject;
+use crate::history::NamespaceGuard;
 use crate::selection::{Selection, YIELD_INTERVAL};
 use crate::selector_index::{SelectedChange, SelectorIndex, Step, Subscription};
 use crate::store_errors;
@@ -53,6 +54,7 @@ pub struct ApiWatch {
     source: Result<Source, Option<ApiError>>,
     index: Option<Arc<SelectorIndex>>,
     selection: Arc<Selection>,
+    namespace: Option<NamespaceGuard>,
     /// Initial objects that have not been sent yet.
     initial: std::vec::IntoIter<Arc<KeyValue>>,
     is_initial_selected: bool,
@@ -96,6 +98,7 @@ pub(crate) struct WatchStart {
     pub(crate) is_initial_selected: bool,
     /// Revision after which the watch starts.
     pub(crate) revision: Revision,
+    pub(crate) namespace: Option<NamespaceGuard>,
     pub(crate) initial_bookmark: bool,
     pub(crate) bookmarks: Option<Duration>,
     pub(crate) timeout: Duration,
@@ -117,6 +120,7 @@ impl ApiWatch {
             source: Ok(Source::Store(source)),
             index,
             selection: Arc::new(selection),
+            namespace: start.namespace,
             is_initial_selected: start.is_initial_selected,
             initial: start.initial.into_iter(),
             initial_bookmark: start.initial_bookmark.then_some(start.revision),
@@ -135,6 +139,7 @@ impl ApiWatch {
             source: Err(Some(error)),
             index: None,
             selection: Arc::new(selection),
+            namespace: None,
             is_initial_selected: false,
             initial: Vec::new().into_iter(),
             initial_bookmark: None,
@@ -261,6 +266,12 @@ impl ApiWatch {
                 revision
             }
         };
+        // The first event of every object that is created later is `ADDED`.
+        if let Some(namespace) = &self.namespace
+            && self.pending.iter().any(|event| matches!(event, WatchEvent::Added(_)))
+        {
+            namespace.check(revision).inspect_err(|_| self.pending.clear())?;
+        }
         self.progress = self.progress.max(revision);
         Ok(())
     }
@@ -357,6 +368,7 @@ mod tests {
             initial: Vec::new(),
             is_initial_selected: false,
             revision: Revision(1),
+            namespace: None,
             initial_bookmark: false,
             bookmarks: Some(EVERY),
             timeout: Duration::from_secs(60),

@@ -233,3 +233,23 @@ async fn change_feed_shows_only_what_the_user_may_list_with_history() {
         assert!(changes.all(|change| change["namespace"] == "one"), "{role}: {feed}");
     }
 }
+
+#[tokio::test]
+async fn open_watch_does_not_reach_a_later_namespace_of_the_same_name() {
+    const NAMESPACE: &str = "/api/v1/namespaces/one";
+    let (api, _) = with_history().await;
+    let mut watches = Vec::new();
+    for selector in ["", "&labelSelector=a%3Db"] {
+        watches.push(api.watch(&format!("{CONFIG_MAPS}?watch=true{selector}")).await);
+    }
+    let mut across = api.watch("/api/v1/configmaps?watch=true&labelSelector=a%3Db").await;
+    let mut namespace = api.delete(NAMESPACE).await.expect(200);
+    namespace["spec"]["finalizers"] = json!([]);
+    api.put(&format!("{NAMESPACE}/finalize"), &namespace).await.expect(200);
+    api.post("/api/v1/namespaces", &json!({"metadata": {"name": "one"}})).await.expect(201);
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "new", "labels": {"a": "b"}}})).await.expect(201);
+    for mut watch in watches {
+        assert_eq!(watch.next().await.expect("an event")["object"]["code"], 410);
+    }
+    assert_eq!(across.next().await.expect("an event")["object"]["metadata"]["name"], "new");
+}
