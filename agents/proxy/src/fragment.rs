@@ -28,6 +28,8 @@ pub struct Fragment {
     pub(crate) chains: Vec<(ChainName, Chain)>,
     pub(crate) affinity_sets: Vec<(ChainName, u32)>,
     pub(crate) elements: Vec<(Element, Verdict)>,
+    /// The elements for `externalIPs`, which their author chooses freely. They yield to all other elements.
+    pub(crate) external_ip_elements: Vec<(Element, Verdict)>,
 }
 
 impl Fragment {

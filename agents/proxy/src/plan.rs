@@ -1,7 +1,8 @@
 //! Computes the desired ruleset for Services, host ports and egress SNAT as a pure function of the API
 //! objects.
 //!
-//! Each object contributes one [`Fragment`], so a change to one Service replans only that Service.
+//! Each object contributes one [`Fragment`], so a change to one Service replans only that Service, and those
+//! with which it shares a budget.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::ruleset::{
     Action, ChainName, Element, Frontend, Hook, MARK_CHAIN, Map, Match, Protocol, REJECT_CHAIN, Rule,
     Ruleset, Verdict,
 };
-use crate::service_rules::plan_service;
+use crate::service_rules::{RuleBudgets, plan_service};
 
 /// The label that associates an EndpointSlice with its Service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -28,13 +29,15 @@ pub fn plan<'a>(
     pods: impl IntoIterator<Item = &'a Pod>,
     context: &NodeContext,
 ) -> Ruleset {
+    let services: BTreeMap<_, _> =
+        services.into_iter().map(|service| (ObjectKey::of(service), service)).collect();
+    let mut budgets = RuleBudgets::default();
     let services: BTreeMap<ObjectKey, Fragment> = services
         .into_iter()
-        .map(|service| {
-            let key = ObjectKey::of(service);
+        .map(|(key, service)| {
             let own: Vec<&EndpointSlice> =
                 slices.iter().copied().filter(|slice| service_of(slice).as_ref() == Some(&key)).collect();
-            let fragment = plan_service(service, &own, context);
+            let fragment = plan_service(service, &own, context, &mut budgets);
             (key, fragment)
         })
         .collect();
@@ -49,7 +52,8 @@ pub(crate) fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     Some(ObjectKey::new(slice.metadata.namespace.clone().unwrap_or_default(), name.clone()))
 }
 
-/// Merges the fragments: the base first, then Services, then pods, each ordered by namespace and name.
+/// Merges the fragments: the base first, then Services, then pods, then `externalIPs`, each ordered by namespace
+/// and name.
 pub(crate) fn assemble(
     base: &Fragment,
     services: &BTreeMap<ObjectKey, Fragment>,
@@ -63,25 +67,26 @@ pub(crate) fn assemble(
         for (name, seconds) in &fragment.affinity_sets {
             ruleset.affinity_sets.entry(name.clone()).or_insert(*seconds);
         }
-        for (element, verdict) in &fragment.elements {
-            // One object must not reject a frontend that another object already serves.
-            let taken = match element {
-                Element::Refused(frontend) => {
-                    ruleset.elements.get(&Element::Service(*frontend)).is_some_and(|owner| {
-                        !fragment
-                            .elements
-                            .iter()
-                            .any(|(e, v)| *e == Element::Service(*frontend) && v == owner)
-                    })
-                }
-                _ => false,
-            };
-            if !taken {
-                ruleset.elements.entry(*element).or_insert_with(|| verdict.clone());
-            }
-        }
+        add_elements(&mut ruleset, &fragment.elements);
+    }
+    for fragment in services.values() {
+        add_elements(&mut ruleset, &fragment.external_ip_elements);
     }
     ruleset
+}
+
+/// Adds those elements of one object whose frontends no other object has taken.
+fn add_elements(ruleset: &mut Ruleset, elements: &[(Element, Verdict)]) {
+    let is_free = |element: &Element| match element {
+        Element::Service(frontend) | Element::Refused(frontend) => {
+            !ruleset.elements.contains_key(&Element::Service(*frontend))
+        }
+        Element::ClusterIp(_) => true,
+    };
+    let free: Vec<_> = elements.iter().filter(|(element, _)| is_free(element)).collect();
+    for (element, verdict) in free {
+        ruleset.elements.entry(*element).or_insert_with(|| verdict.clone());
+    }
 }
 
 /// Returns the base chains and the rules for the cluster DNS address, which works without a Service.

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use client::k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use client::load_balancer::{ON_NODES, has_reason};
+use client::service_limits::{CONTROL_PLANE_PORTS, NARROW_MAX, WIDE_RULES_MAX};
 use network::Subnet;
 
 use crate::fragment::{Fragment, NodeContext, single};
@@ -17,6 +18,46 @@ use crate::ruleset::{
 /// Services with this label are handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const AFFINITY_SECONDS: u32 = 10_800;
+/// The number of rules that an endpoint with session affinity counts for. The kernel looks up sets linearly.
+const AFFINITY_RULES: usize = 8;
+
+/// The rules that the wide Services of each namespace have taken so far.
+#[derive(Debug, Default)]
+pub(crate) struct RuleBudgets(BTreeMap<String, usize>);
+
+impl RuleBudgets {
+    /// Takes `rules` from the budget of `namespace` if they fit.
+    fn take(&mut self, namespace: &str, rules: usize) -> bool {
+        let taken = self.0.entry(namespace.to_owned()).or_default();
+        let fits = *taken + rules <= WIDE_RULES_MAX;
+        if fits {
+            *taken += rules;
+        }
+        fits
+    }
+}
+
+/// Returns whether the rules of `service` count toward its namespace's budget.
+pub(crate) fn is_wide(service: &Service) -> bool {
+    let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_ref()).map_or(0, Vec::len);
+    ports.max(address_count(service)) > NARROW_MAX
+}
+
+/// Returns the number of external addresses and source ranges, for each of which every port needs a rule.
+fn address_count(service: &Service) -> usize {
+    let lists = service.spec.iter().flat_map(|spec| [&spec.external_ips, &spec.load_balancer_source_ranges]);
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let ingress = balancer.and_then(|balancer| balancer.ingress.as_ref());
+    lists.flatten().map(Vec::len).sum::<usize>() + ingress.map_or(0, Vec::len)
+}
+
+/// The field from which an external frontend has its address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    ExternalIp,
+    LoadBalancer,
+    NodePort,
+}
 
 /// One backend of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,14 +73,23 @@ struct Endpoint {
     for_zone: Option<bool>,
 }
 
-/// Returns the rules for `service` and its EndpointSlices.
-pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], context: &NodeContext) -> Fragment {
+/// Returns the rules for `service` and its EndpointSlices. The ports that exceed `budgets` get none.
+pub(crate) fn plan_service(
+    service: &Service,
+    slices: &[&EndpointSlice],
+    context: &NodeContext,
+    budgets: &mut RuleBudgets,
+) -> Fragment {
     let mut fragment = Fragment::default();
     let Some(spec) = &service.spec else { return fragment };
     let elsewhere = context.config.replaced.services
         || service.metadata.labels.as_ref().is_some_and(|l| l.contains_key(OTHER_PROXY_LABEL));
     let Some(cluster_ip) = cluster_ip(spec).filter(|_| !elsewhere) else { return fragment };
     fragment.elements.push((Element::ClusterIp(cluster_ip), Verdict::Goto(REJECT_CHAIN.into())));
+    let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
+    let endpoint_rules =
+        if spec.session_affinity.as_deref() == Some("ClientIP") { AFFINITY_RULES } else { 1 };
+    let slices = slices_by_port(slices);
     for port in spec.ports.iter().flatten() {
         let (Some(protocol), Ok(number)) =
             (Protocol::parse(port.protocol.as_deref()), u16::try_from(port.port))
@@ -47,11 +97,20 @@ pub(crate) fn plan_service(service: &Service, slices: &[&EndpointSlice], context
             continue;
         };
         let name = format!(
-            "{}/{}/{protocol}/{number}",
-            service.metadata.namespace.as_deref().unwrap_or_default(),
+            "{namespace}/{}/{protocol}/{number}",
             service.metadata.name.as_deref().unwrap_or_default(),
         );
-        let endpoints = endpoints(slices, port, protocol, context);
+        let serving = slices.get(&(port.name.as_deref().unwrap_or_default(), protocol));
+        let endpoints = endpoints(serving.map(Vec::as_slice).unwrap_or_default(), context);
+        let rules = 1 + address_count(service) + endpoints.len() * endpoint_rules;
+        if is_wide(service) && !budgets.take(namespace, rules) {
+            tracing::warn!(
+                port = name,
+                limit = WIDE_RULES_MAX,
+                "namespace has too many Service rules; skipping this and later ports of the Service"
+            );
+            break;
+        }
         ServicePortPlan { service, spec, context, cluster_ip, port, protocol, number, name: &name }
             .plan(&endpoints, &mut fragment);
     }
@@ -121,8 +180,9 @@ impl ServicePortPlan<'_> {
             return;
         }
         if cluster.is_empty() {
-            for (frontend, _) in external {
-                fragment.elements.push((Element::Refused(frontend), Verdict::Goto(REJECT_CHAIN.into())));
+            for (frontend, origin) in external {
+                elements_of(fragment, origin)
+                    .push((Element::Refused(frontend), Verdict::Goto(REJECT_CHAIN.into())));
             }
             return;
         }
@@ -143,27 +203,31 @@ impl ServicePortPlan<'_> {
         fragment.chain(&outside_chain, rules);
         let firewall_chain: ChainName = format!("firewall/{}", self.name).into();
         let ranges = self.source_ranges();
-        if !ranges.is_empty() && external.iter().any(|(_, balanced)| *balanced) {
+        if !ranges.is_empty() && external.iter().any(|(_, origin)| *origin == Origin::LoadBalancer) {
             let mut rules: Vec<Rule> =
                 ranges.iter().map(|range| go(vec![Match::Source(*range)], &outside_chain)).collect();
             rules.push(Rule { matches: Vec::new(), action: Action::Drop });
             fragment.chain(&firewall_chain, rules);
         }
-        for (frontend, balanced) in external {
-            let chain = if balanced && !ranges.is_empty() { &firewall_chain } else { &outside_chain };
-            fragment.elements.push((Element::Service(frontend), Verdict::Goto(chain.clone())));
+        for (frontend, origin) in external {
+            let is_filtered = origin == Origin::LoadBalancer && !ranges.is_empty();
+            let chain = if is_filtered { &firewall_chain } else { &outside_chain };
+            let elements = elements_of(fragment, origin);
+            elements.push((Element::Service(frontend), Verdict::Goto(chain.clone())));
             if external_local && !uses_local {
-                fragment.elements.push((Element::Refused(frontend), Verdict::Drop));
+                elements.push((Element::Refused(frontend), Verdict::Drop));
             }
         }
     }
 
-    /// Returns the external frontends, each with whether it is a load balancer IP.
-    fn external_frontends(&self) -> Vec<(Frontend, bool)> {
+    /// Returns the external frontends.
+    fn external_frontends(&self) -> Vec<(Frontend, Origin)> {
         let at = |address, port| Frontend { address, protocol: self.protocol, port };
-        let addresses = self.spec.external_ips.iter().flatten().filter_map(|text| text.parse().ok());
-        let mut found: Vec<(Frontend, bool)> =
-            addresses.map(|address| (at(address, self.number), false)).collect();
+        let is_reserved = self.protocol == Protocol::Tcp && CONTROL_PLANE_PORTS.contains(&self.number);
+        let addresses = self.spec.external_ips.iter().filter(|_| !is_reserved).flatten();
+        let addresses = addresses.filter_map(|text| text.parse().ok());
+        let mut found: Vec<(Frontend, Origin)> =
+            addresses.map(|address| (at(address, self.number), Origin::ExternalIp)).collect();
         let ingress = self
             .service
             .status
@@ -182,15 +246,15 @@ impl ServicePortPlan<'_> {
             if let Some(address) = ingress.ip.as_deref().and_then(|text| text.parse().ok())
                 && short_cut
                 && is_approved
-                && !found.contains(&(at(address, self.number), false))
+                && !found.contains(&(at(address, self.number), Origin::ExternalIp))
             {
-                found.push((at(address, self.number), true));
+                found.push((at(address, self.number), Origin::LoadBalancer));
             }
         }
         found.retain(|(frontend, _)| !self.context.config.is_cluster_address(frontend.address));
         let node_port = self.port.node_port.and_then(|port| u16::try_from(port).ok());
         if let Some(port) = node_port.filter(|port| *port != 0) {
-            found.push((at(self.context.config.node_ip, port), false));
+            found.push((at(self.context.config.node_ip, port), Origin::NodePort));
         }
         found
     }
@@ -258,6 +322,10 @@ impl ServicePortPlan<'_> {
     }
 }
 
+fn elements_of(fragment: &mut Fragment, origin: Origin) -> &mut Vec<(Element, Verdict)> {
+    if origin == Origin::ExternalIp { &mut fragment.external_ip_elements } else { &mut fragment.elements }
+}
+
 fn go(matches: Vec<Match>, chain: &ChainName) -> Rule {
     Rule { matches, action: Action::Goto(chain.clone()) }
 }
@@ -289,24 +357,32 @@ fn nearest(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     endpoints
 }
 
+/// Slices with their number for one port.
+type PortSlices<'a> = Vec<(&'a EndpointSlice, u16)>;
+
+/// Groups the IPv4 slices by the names and protocols of their ports.
+fn slices_by_port<'a>(slices: &[&'a EndpointSlice]) -> BTreeMap<(&'a str, Protocol), PortSlices<'a>> {
+    let mut found: BTreeMap<_, PortSlices<'a>> = BTreeMap::new();
+    for &slice in slices.iter().filter(|slice| slice.address_type == "IPv4") {
+        for port in slice.ports.iter().flatten() {
+            let number = port.port.and_then(|number| u16::try_from(number).ok());
+            if let (Some(protocol), Some(number)) = (Protocol::parse(port.protocol.as_deref()), number) {
+                found
+                    .entry((port.name.as_deref().unwrap_or_default(), protocol))
+                    .or_default()
+                    .push((slice, number));
+            }
+        }
+    }
+    found
+}
+
 /// Returns the endpoints of a Service port, sorted by address and port. An endpoint that appears in several
 /// slices counts once, and is ready if any of them reports it ready.
-fn endpoints(
-    slices: &[&EndpointSlice],
-    port: &ServicePort,
-    protocol: Protocol,
-    context: &NodeContext,
-) -> Vec<Endpoint> {
+fn endpoints(slices: &[(&EndpointSlice, u16)], context: &NodeContext) -> Vec<Endpoint> {
     let node_name = context.config.node_name.as_str();
-    let port_name = port.name.as_deref().unwrap_or_default();
     let mut found: BTreeMap<(Ipv4Addr, u16), Endpoint> = BTreeMap::new();
-    for slice in slices.iter().filter(|slice| slice.address_type == "IPv4") {
-        let fitting = slice.ports.iter().flatten().find(|candidate| {
-            candidate.name.as_deref().unwrap_or_default() == port_name
-                && Protocol::parse(candidate.protocol.as_deref()) == Some(protocol)
-        });
-        let number = fitting.and_then(|port| port.port).and_then(|port| u16::try_from(port).ok());
-        let Some(number) = number else { continue };
+    for &(slice, number) in slices {
         for endpoint in slice.endpoints.iter().flatten() {
             let Some(address) = endpoint.addresses.first().and_then(|text| text.parse().ok()) else {
                 continue;

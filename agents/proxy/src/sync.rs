@@ -30,7 +30,7 @@ use crate::metrics;
 use crate::nft::Table;
 use crate::plan::{Fragment, NodeContext, assemble, base, service_of};
 use crate::ruleset::{Ruleset, diff};
-use crate::service_rules::plan_service;
+use crate::service_rules::{RuleBudgets, is_wide, plan_service};
 
 /// Minimum interval between syncs (kube-proxy's `minSyncPeriod`), which coalesces the endpoint changes of a
 /// rollout.
@@ -131,6 +131,8 @@ struct Syncer {
     table: Table,
     dirty: Arc<Dirty>,
     service_fragments: BTreeMap<ObjectKey, Fragment>,
+    /// The Services that count toward their namespace's rule budget.
+    wide_services: BTreeSet<ObjectKey>,
     pod_fragments: BTreeMap<ObjectKey, Fragment>,
     /// The planned state, which is published once its rules are in the kernel.
     balanced: Balanced,
@@ -158,6 +160,7 @@ impl Syncer {
             table,
             dirty: Arc::default(),
             service_fragments: BTreeMap::new(),
+            wide_services: BTreeSet::new(),
             pod_fragments: BTreeMap::new(),
             balanced: Balanced::default(),
             published: watch::Sender::default(),
@@ -272,6 +275,8 @@ impl Syncer {
             let services = self.services.list();
             dirty.services.extend(services.iter().map(|service| ObjectKey::of(service.as_ref())));
         }
+        self.mark_budget_sharers(&mut dirty.services);
+        let mut budgets = RuleBudgets::default();
         let mut slices: BTreeMap<ObjectKey, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
         if !dirty.services.is_empty() {
             for slice in self.slices.list() {
@@ -292,7 +297,7 @@ impl Syncer {
             self.dns.update(|zone| zone.set(&key, Some(records)));
             let balanced = BalancedService::of(&service, &own, &self.config.node_name);
             self.balanced.services.extend(balanced.map(|balanced| (key.clone(), balanced)));
-            self.service_fragments.insert(key, plan_service(&service, &own, context));
+            self.service_fragments.insert(key, plan_service(&service, &own, context, &mut budgets));
         }
         for key in dirty.pods {
             match self.pods.get(&key) {
@@ -300,6 +305,21 @@ impl Syncer {
                 None => self.pod_fragments.remove(&key),
             };
         }
+    }
+
+    /// Adds the Services that share a rule budget with a dirty one, so that the budget is divided again.
+    fn mark_budget_sharers(&mut self, dirty: &mut BTreeSet<ObjectKey>) {
+        let mut namespaces = BTreeSet::new();
+        for key in dirty.iter() {
+            let was_wide = self.wide_services.remove(key);
+            if self.services.get(key).is_some_and(|service| is_wide(&service)) {
+                self.wide_services.insert(key.clone());
+            } else if !was_wide {
+                continue;
+            }
+            namespaces.insert(key.namespace.clone());
+        }
+        dirty.extend(self.wide_services.iter().filter(|key| namespaces.contains(&key.namespace)).cloned());
     }
 
     async fn node_context(&self) -> NodeContext {

@@ -309,3 +309,58 @@ fn external_addresses_cannot_capture_cluster_ips_or_pod_ips() {
         check(&plan([], &[], [&pod], &context()), at(victim, 80), &[]);
     }
 }
+
+#[test]
+fn external_ips_cannot_capture_the_control_plane() {
+    let master = Ipv4Addr::new(10, 77, 0, 2);
+    for (port, wanted) in [(2380, &[][..]), (6443, &[]), (10250, &[]), (443, &["10.244.1.2:8080"])] {
+        let thief = service(json!({ "externalIPs": [master], "ports": [{ "name": "http", "port": port }] }));
+        let rules = ruleset(thief, &[("10.244.1.2", "n1", json!({}))]);
+        check(&rules, at(master, port), wanted);
+        check(&rules, at(VIP, port), &["10.244.1.2:8080"]);
+    }
+}
+
+fn named(namespace: &str, name: &str, spec: Value) -> Service {
+    let object = json!({ "metadata": { "namespace": namespace, "name": name }, "spec": spec });
+    serde_json::from_value(object).expect("a Service")
+}
+
+#[test]
+fn external_ips_yield_to_node_ports() {
+    let slices = [("a", "10.244.1.2"), ("b", "10.244.1.3")].map(|(namespace, address)| {
+        let metadata = json!({ "namespace": namespace, "labels": { "kubernetes.io/service-name": "s" } });
+        let slice = json!({
+            "metadata": metadata, "addressType": "IPv4",
+            "ports": [{ "port": 80 }], "endpoints": [{ "addresses": [address] }],
+        });
+        serde_json::from_value::<EndpointSlice>(slice).expect("an EndpointSlice")
+    });
+    let thief = json!({ "clusterIP": VIP, "externalIPs": [NODE], "ports": [{ "port": 30080 }] });
+    let victim = json!({ "clusterIP": "10.96.1.2", "ports": [{ "port": 80, "nodePort": 30080 }] });
+    let rules = plan(&[named("a", "s", thief), named("b", "s", victim)], &slices.each_ref(), [], &context());
+    check(&rules, at(NODE, 30080), &["10.244.1.3:80"]);
+}
+
+#[test]
+fn wide_services_of_a_namespace_share_a_rule_budget() {
+    let spec = |number: u8, ports: u16, addresses: u8| {
+        let ports: Value = (1..=ports).map(|port| json!({ "port": port })).collect();
+        let addresses: Value = (0..addresses).map(|n| format!("198.18.{number}.{n}")).collect();
+        json!({ "clusterIP": format!("10.96.1.{number}"), "ports": ports, "externalIPs": addresses })
+    };
+    let services = [
+        named("a", "first", spec(1, 1000, 250)),
+        named("a", "second", spec(2, 1000, 250)),
+        named("a", "small", spec(3, 16, 16)),
+        named("b", "wide", spec(4, 100, 20)),
+    ];
+    let rules = plan(&services, &[], [], &context());
+    assert!(rules.elements.len() < 70_000, "{}", rules.elements.len());
+    for (number, port, is_served) in
+        [(1, 1, true), (1, 1000, false), (2, 1, false), (3, 16, true), (4, 100, true)]
+    {
+        let frontend = at(Ipv4Addr::new(10, 96, 1, number), port);
+        assert_eq!(!destinations(&rules, frontend).is_empty(), is_served, "{frontend:?}");
+    }
+}

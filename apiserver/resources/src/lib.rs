@@ -29,6 +29,7 @@ pub mod pod;
 pub mod qos;
 pub mod quantity;
 pub mod quota;
+pub mod service_limits;
 pub mod view;
 pub mod zero_values;
 

@@ -8,6 +8,9 @@ use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::service_rules::cluster_ip;
 
+/// The number of ports of a headless Service that get SRV records, of which there is one for each endpoint.
+const HEADLESS_PORTS_MAX: usize = 256;
+
 /// The target of an SRV record: an endpoint hostname, or `None` for the Service itself, and a port.
 pub(super) type PortTarget = (Option<String>, u16);
 
@@ -89,7 +92,7 @@ fn add_endpoints(records: &mut ServiceRecords, slices: &[&EndpointSlice], with_p
                     known.push(address);
                     records.reverse.push((address, Some(host.clone())));
                 }
-                for port in slice.ports.iter().flatten().filter(|_| with_ports) {
+                for port in slice.ports.iter().filter(|_| with_ports).flatten().take(HEADLESS_PORTS_MAX) {
                     if let Some(number) = port.port.and_then(|port| u16::try_from(port).ok()) {
                         let name = port.name.as_deref().unwrap_or_default();
                         let protocol = port.protocol.as_deref().unwrap_or("TCP").to_lowercase();

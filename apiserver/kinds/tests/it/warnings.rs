@@ -138,3 +138,18 @@ fn overlapping_paths_in_a_volume_produce_a_warning() {
         &[r#"volume "v" (ConfigMap "c"): overlapping paths: "x" with "x""#],
     );
 }
+
+#[test]
+fn parts_of_a_service_that_the_proxy_ignores_produce_warnings() {
+    let warnings = |ports: &[u16], addresses: u8| {
+        let ports: Value = ports.iter().map(|port| json!({"port": port})).collect();
+        let addresses: Value = (0..addresses).map(|n| format!("192.0.2.{n}")).collect();
+        let kind = kind("", "v1", "Service");
+        let service = with_metadata(kind, json!({"spec": {"ports": ports, "externalIPs": addresses}}));
+        kind.warnings(&service, None).join("\n")
+    };
+    assert!(warnings(&[80, 6443], 1).contains("ignored for port 6443"));
+    assert_eq!(warnings(&[80, 6443], 0), "");
+    let many = Vec::from_iter(1..=1000);
+    assert!(warnings(&many, 100).contains("not served") && !warnings(&many, 10).contains("not served"));
+}

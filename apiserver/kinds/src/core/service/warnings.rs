@@ -1,5 +1,7 @@
 //! Warnings for Services. The upstream counterpart is `pkg/api/service/warnings.go`.
 
+use resources::service_limits::{CONTROL_PLANE_PORTS, WIDE_RULES_MAX};
+
 use crate::core::address::non_canonical_warning;
 use crate::field_ref::FieldRef;
 
@@ -47,5 +49,28 @@ pub(super) fn service_warnings(service: &FieldRef<'_>) -> Vec<String> {
         .filter(|(applies, _)| *applies)
         .map(|(_, warning)| warning.to_owned())
         .chain(addresses)
+        .chain(if is_headless || is_alias { Vec::new() } else { proxy_warnings(&spec) })
         .collect()
+}
+
+/// Warns about the parts of a Service that the nodes' proxies ignore.
+fn proxy_warnings(spec: &FieldRef<'_>) -> Vec<String> {
+    let (ports, external_ips) = (spec.get("ports"), spec.get("externalIPs"));
+    let mut warnings = Vec::new();
+    for port in ports.items().iter().filter(|_| !external_ips.is_empty()) {
+        let is_reserved = |number: &i64| CONTROL_PLANE_PORTS.map(i64::from).contains(number);
+        if let Some(number) = port.get("port").int().filter(is_reserved)
+            && port.get("protocol").text() == "TCP"
+        {
+            warnings
+                .push(format!("spec.externalIPs is ignored for port {number}, which the control plane uses"));
+        }
+    }
+    if ports.len() * (1 + external_ips.len() + spec.get("loadBalancerSourceRanges").len()) > WIDE_RULES_MAX {
+        warnings.push(format!(
+            "spec.ports: some ports are not served, because the Service needs more than {WIDE_RULES_MAX} proxy \
+             rules; use fewer ports, externalIPs or loadBalancerSourceRanges"
+        ));
+    }
+    warnings
 }
