@@ -15,6 +15,7 @@ mod probe;
 mod resize;
 pub(crate) mod scheduling;
 mod security_context;
+mod size;
 mod status;
 mod update;
 pub(crate) mod validation;

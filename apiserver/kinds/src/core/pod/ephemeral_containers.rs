@@ -4,6 +4,7 @@ use apimachinery::{FieldError, FieldErrors, Path};
 use serde_json::Value;
 
 use crate::core::pod::annotations::is_mirror_pod;
+use crate::core::pod::size::validate_size;
 use crate::core::pod::validation::validate_pod;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_all_except;
@@ -29,6 +30,7 @@ pub(crate) fn validate_ephemeral_containers_update(
         errors.push(FieldError::forbidden(&Path::root(), "static pods do not support ephemeral containers"));
         return;
     }
+    validate_size(&new.get("spec"), errors);
     validate_pod(new, false, errors);
     let containers = new.get2("spec", "ephemeralContainers");
     let by_name = by_key(list(containers.value, &[]), "name");

@@ -21,6 +21,7 @@ use crate::core::pod::scheduling::{
 use crate::core::pod::security_context::{
     validate_os, validate_pod_security_context, validate_user_namespace,
 };
+use crate::core::pod::size::validate_size;
 use crate::core::pod::volume::{declared_volumes, validate_pod_volumes, validate_volumes};
 use crate::core::pod::windows::validate_windows_options;
 use crate::core::resource_list::{
@@ -35,6 +36,10 @@ const HOSTNAME_BYTES_MAX: usize = 64;
 /// Validates the spec of a Pod.
 pub(crate) fn validate_pod(object: &FieldRef<'_>, is_create: bool, errors: &mut FieldErrors) {
     let pod_spec = object.get("spec");
+    // A pod that is already stored must remain updatable, so that its finalizers can be removed.
+    if is_create {
+        validate_size(&pod_spec, errors);
+    }
     validate_pod_spec(&pod_spec, true, errors);
     validate_pod_volumes(object, errors);
     if is_mirror_pod(object) && !pod_spec.get("resourceClaims").is_empty() {
@@ -66,6 +71,7 @@ pub(crate) fn validate_pod_template(template: &FieldRef<'_>, errors: &mut FieldE
     object_meta::validate_annotations(&of_metadata("annotations"), errors);
     validate_pod_annotations(&of_metadata("annotations"), &Value::Null, &template.get("spec"), errors);
     validate_profiles_match(of_metadata("annotations").value, &template.get("spec"), errors);
+    validate_size(&template.get("spec"), errors);
     validate_pod_spec(&template.get("spec"), false, errors);
     let ephemeral = template.get2("spec", "ephemeralContainers");
     if !ephemeral.is_empty() {

@@ -223,3 +223,29 @@ fn security_contexts_are_validated() {
         ],
     );
 }
+
+#[test]
+fn size_of_pods_and_templates_is_limited() {
+    let named = |count: usize| (0..count).map(|n| json!({"name": format!("a{n}")})).collect::<Value>();
+    let containers: Value = (0..4097).map(|n| json!({"name": format!("a{n}"), "image": "a:1"})).collect();
+    let sources = vec![json!({"secret": {"name": "a"}}); 1025];
+    for (field, value, expected) in [
+        ("volumes", named(1025), "spec.volumes: Too many: 1025: must have at most 1024 items"),
+        ("containers", containers, "spec.containers: Too many: 4097: must have at most 4096 items"),
+        (
+            "volumes",
+            json!([{"name": "a", "projected": {"sources": sources}}]),
+            "spec.volumes: Forbidden: may not have more than 1024 projected sources in all",
+        ),
+        (
+            "imagePullSecrets",
+            named(32_768),
+            "spec: Forbidden: may not contain more than 32768 objects, such as variables and mounts",
+        ),
+    ] {
+        let mut pod = pod();
+        pod["spec"][field] = value;
+        check(kind("", "v1", "PodTemplate"), json!({"template": pod}), &[&format!("template.{expected}")]);
+        check(kind("", "v1", "Pod"), pod, &[expected]);
+    }
+}

@@ -1,0 +1,43 @@
+//! Limits on the size of a pod spec. There is no upstream counterpart.
+//!
+//! A volume or a container of 30 bytes takes kilobytes in the caches of the controllers and of the kubelet, which
+//! cannot skip an object. Without these limits, a few stored pods or templates would exhaust their memory at every
+//! start.
+
+use apimachinery::{FieldError, FieldErrors};
+use serde_json::Value;
+
+use crate::field_ref::FieldRef;
+use crate::json::list;
+
+/// The limit on each list of containers.
+const CONTAINERS_MAX: usize = 4096;
+/// The limit on volumes, and on the sources of all projected volumes.
+const VOLUMES_MAX: usize = 1024;
+const OBJECTS_MAX: usize = 32_768;
+
+/// Rejects a pod spec with too many containers, volumes or nested objects.
+pub(super) fn validate_size(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for name in ["containers", "initContainers", "ephemeralContainers"] {
+        spec.get(name).at_most(errors, CONTAINERS_MAX);
+    }
+    let volumes = spec.get("volumes");
+    volumes.at_most(errors, VOLUMES_MAX);
+    let sources = list(volumes.value, &[]).iter().map(|volume| list(volume, &["projected", "sources"]).len());
+    if sources.sum::<usize>() > VOLUMES_MAX {
+        volumes.forbidden(errors, &format!("may not have more than {VOLUMES_MAX} projected sources in all"));
+    }
+    if objects(spec.value) > OBJECTS_MAX {
+        let detail = format!("may not contain more than {OBJECTS_MAX} objects, such as variables and mounts");
+        errors.push(FieldError::forbidden(&spec.path, detail));
+    }
+}
+
+/// Counts the objects in a value. Its depth is bounded by the decoder.
+fn objects(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(objects).sum(),
+        Value::Object(fields) => 1 + fields.values().map(objects).sum::<usize>(),
+        _ => 0,
+    }
+}
