@@ -7,15 +7,28 @@ use client::k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secr
 
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
-use crate::pod::env_file;
 use crate::pod::object_cache::{config_map_entries, secret_entries};
+use crate::pod::spec::all_containers;
+use crate::pod::{env_file, ephemeral};
 
 /// The limit on an environment and on a command line. Linux starts no program with more than 6 MiB of both.
 pub(crate) const EXEC_BYTES_MAX: usize = 8 << 20;
+/// The limit on the environments, and on the command lines, of all containers of a pod. The runtime keeps them in
+/// memory even for a container that fails to start.
+const POD_EXEC_BYTES_MAX: usize = 32 << 20;
+/// The limit on the bytes of env files that are parsed, once for each variable.
+const PARSED_BYTES_MAX: usize = 64 << 20;
 /// The bytes counted for each variable besides its name and value, so that empty ones are not free.
 const VARIABLE_OVERHEAD: usize = 16;
 /// The limit on a path, which is Linux's `PATH_MAX`.
 pub(crate) const PATH_BYTES_MAX: usize = 4096;
+
+/// Returns the limit on the environment, and on the command line, of each container of `pod`.
+pub(crate) fn exec_bytes_max(pod: &Pod) -> usize {
+    let containers =
+        pod.spec.as_ref().map_or(0, |spec| all_containers(spec).count() + ephemeral::of(spec).len());
+    EXEC_BYTES_MAX.min(POD_EXEC_BYTES_MAX / containers.max(1))
+}
 
 /// Variables by name.
 pub(crate) type Variables<'a> = BTreeMap<&'a str, &'a str>;
@@ -61,7 +74,9 @@ pub(crate) fn environment(
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut result: BTreeMap<String, String> = BTreeMap::new();
     // Overwritten values count too, which bounds the time as well as the memory.
-    let mut budget = Budget::new("the environment", EXEC_BYTES_MAX);
+    let mut budget = Budget::new("the environment", exec_bytes_max(pod));
+    let mut parsed =
+        Budget::new("the environment variable files, counted for each variable,", PARSED_BYTES_MAX);
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         let entries = if let Some(reference) = &from.config_map_ref {
@@ -88,13 +103,15 @@ pub(crate) fn environment(
         }
     }
 
-    let services = service_variables(pod, given.services);
+    let services = service_variables(pod, given.services)?;
     // Each variable may reference earlier variables and Service variables.
     let declared = container.env.as_deref().unwrap_or_default();
     let mut last_position: BTreeMap<&str, usize> = BTreeMap::new();
     for (position, variable) in declared.iter().enumerate() {
         let value = if variable.value_from.is_some() {
-            let Some(value) = resolve(pod, container, namespace, variable, given)? else { continue };
+            let Some(value) = resolve(pod, container, namespace, variable, given, &mut parsed)? else {
+                continue;
+            };
             budget.spend(value.len())?;
             value
         } else {
@@ -121,6 +138,7 @@ fn resolve(
     namespace: &str,
     variable: &EnvVar,
     given: &EnvSources,
+    parsed: &mut Budget,
 ) -> Result<Option<String>, String> {
     let Some(source) = &variable.value_from else { return Ok(None) };
     if let Some(reference) = &source.field_ref {
@@ -169,6 +187,7 @@ fn resolve(
     if let Some(reference) = &source.file_key_ref {
         let file = (reference.volume_name.clone(), reference.path.clone());
         let text = given.files.get(&file).map(String::as_str).unwrap_or_default();
+        parsed.spend(text.len())?;
         let value = env_file::value(text, &reference.key)?;
         return found(value, reference.optional == Some(true), || {
             format!("environment variable key {:?} not found in file {:?}", reference.key, reference.path)
@@ -256,7 +275,11 @@ fn is_variable_name(name: &str) -> bool {
 
 /// Returns the Service variables: always those of the API server, and those of the pod's namespace unless
 /// `enableServiceLinks` is false.
-fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> BTreeMap<String, String> {
+fn service_variables(
+    pod: &Pod,
+    services: &[std::sync::Arc<Service>],
+) -> Result<BTreeMap<String, String>, String> {
+    let mut budget = Budget::new("the Service variables (see enableServiceLinks)", exec_bytes_max(pod));
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     let mut variables = BTreeMap::new();
@@ -271,12 +294,13 @@ fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> BTreeMa
         let overwrite =
             !is_master || namespace == "default" || !variables.contains_key("KUBERNETES_SERVICE_HOST");
         for (name, value) in variables_of(service, name) {
+            budget.spend(VARIABLE_OVERHEAD + name.len() + value.len())?;
             if overwrite {
                 variables.insert(name, value);
             }
         }
     }
-    variables
+    Ok(variables)
 }
 
 fn variables_of(service: &Service, name: &str) -> Vec<(String, String)> {
@@ -437,5 +461,34 @@ mod tests {
         assert_eq!(expand(&["$(A)", "$(B)$($$$("]), Ok(vec![value.clone(), "$(B)$($$(".to_owned()]));
         assert!(expand(&["$(A)", "$(A)"]).is_err());
         assert!(expand_path("$(A)/$(A)", &variables).is_err());
+    }
+
+    #[test]
+    fn containers_services_and_files_cannot_multiply_an_environment() {
+        let error = |container: Value, count: usize, given: &EnvSources| {
+            let pod = json!({ "metadata": {}, "spec": { "containers": vec![container; count] } });
+            let pod: Pod = serde_json::from_value(pod).expect("valid pod");
+            let container = &pod.spec.as_ref().expect("valid pod spec").containers[0];
+            environment(&pod, container, given).err().unwrap_or_default()
+        };
+        let mut doubling = vec![json!({ "name": "A", "value": "x" })];
+        doubling.extend(vec![json!({ "name": "A", "value": "$(A)$(A)" }); 20]);
+        let doubling = json!({ "name": "c", "env": doubling });
+        assert_eq!(error(doubling.clone(), 1, &EnvSources::default()), "");
+        assert!(error(doubling, 100, &EnvSources::default()).starts_with("the environment would exceed"));
+
+        let ports: Value = (1..=5000).map(|port| json!({ "port": port })).collect();
+        let service =
+            json!({ "metadata": { "name": "s" }, "spec": { "clusterIP": "10.96.0.7", "ports": ports } });
+        let services = [std::sync::Arc::new(serde_json::from_value(service).expect("valid Service"))];
+        let given = EnvSources { services: &services, ..EnvSources::default() };
+        assert!(error(json!({ "name": "c" }), 100, &given).starts_with("the Service variables"));
+
+        let files =
+            BTreeMap::from([(("v".to_owned(), "f".to_owned()), format!("A=1\n{}", "#".repeat(60_000)))]);
+        let given = EnvSources { files, ..EnvSources::default() };
+        let reference = json!({ "volumeName": "v", "path": "f", "key": "A" });
+        let variables = vec![json!({ "name": "A", "valueFrom": { "fileKeyRef": reference } }); 1200];
+        assert!(error(json!({ "name": "c", "env": variables }), 1, &given).contains("for each variable"));
     }
 }

@@ -62,7 +62,7 @@ pub(crate) fn value(text: &str, key: &str) -> Result<Option<String>, String> {
             None => (line, false),
         };
         let whole = match pending.take() {
-            Some(before) => format!("{before} {part}"),
+            Some(before) => before + " " + part,
             None => part.to_owned(),
         };
         if continues {

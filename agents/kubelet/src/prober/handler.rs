@@ -21,8 +21,8 @@ use crate::pod::env::expand_all;
 
 /// Limit on the response body that is read and on the command output that is reported.
 const BODY_BYTES_MAX: usize = 10 * 1024;
-/// Limit on an expanded probe command, which is kept while its container runs. It is Linux's default `ARG_MAX`.
-const COMMAND_BYTES_MAX: usize = 2 << 20;
+/// Limit on what variables add to a probe command, which is kept while its container runs.
+const EXPANSION_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of HTTP redirects, as upstream.
 const REDIRECTS_MAX: usize = 10;
 
@@ -44,7 +44,8 @@ impl Action {
             let declared = container.env.iter().flatten();
             let variables =
                 declared.map(|one| (one.name.as_str(), one.value.as_deref().unwrap_or_default())).collect();
-            let mut budget = Budget::new("the probe's command", COMMAND_BYTES_MAX);
+            let literal_bytes: usize = exec.command.iter().flatten().map(String::len).sum();
+            let mut budget = Budget::new("the probe's command", literal_bytes + EXPANSION_BYTES_MAX);
             Ok(Action::Exec { command: expand_all(exec.command.as_deref(), &variables, &mut budget)? })
         } else if let Some(get) = &probe.http_get {
             http(get, container, ip, "kube-probe/1.36")
@@ -385,6 +386,8 @@ mod tests {
         let probe = serde_json::from_str(r#"{"exec": {"command": ["$(PORT)", "$(date)"]}}"#)?;
         let command = vec!["80".to_owned(), "$(date)".to_owned()];
         assert_eq!(Action::from_probe(&probe, &container, ""), Ok(Action::Exec { command }));
+        let large = serde_json::json!({"name": "c", "env": [{"name": "PORT", "value": "8".repeat(100_000)}]});
+        assert!(Action::from_probe(&probe, &serde_json::from_value(large)?, "").is_err());
         Ok(())
     }
 

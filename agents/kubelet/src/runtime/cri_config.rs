@@ -1,7 +1,7 @@
 //! Translates a pod spec to CRI sandbox and container configurations, including security contexts. These are
 //! pure functions; the upstream counterparts are in `pkg/kubelet/kuberuntime`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
 use client::k8s_openapi::api::core::v1::{
@@ -12,11 +12,24 @@ use k8s_cri::v1 as cri;
 
 use crate::config::KubeletConfig;
 use crate::pod::budget::Budget;
-use crate::pod::env::{self, EXEC_BYTES_MAX, expand_all};
+use crate::pod::env::{self, PATH_BYTES_MAX, expand_all};
 use crate::pod::identity::{self, PodIdentity};
 use crate::pod::spec::all_containers;
 use crate::qos;
 use crate::runtime::dns::{Resolver, dns, kernel_hostname};
+
+/// The limit on the labels, and on the annotations, that a sandbox gets from its pod. The runtime lists all
+/// sandboxes with both in one message, which fails for the whole node above 16 MiB.
+const METADATA_BYTES_MAX: usize = 16 << 10;
+
+/// Returns as many labels or annotations as fit in [`METADATA_BYTES_MAX`], smallest first.
+fn sandbox_metadata(all: Option<&BTreeMap<String, String>>) -> HashMap<String, String> {
+    let mut entries: Vec<_> = all.into_iter().flatten().collect();
+    entries.sort_by_key(|(key, value)| key.len() + value.len());
+    let mut budget = Budget::new("the sandbox's metadata", METADATA_BYTES_MAX);
+    let kept = entries.into_iter().take_while(|(key, value)| budget.spend(key.len() + value.len()).is_ok());
+    kept.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
 
 /// Builds the configuration of a pod's sandbox.
 pub(crate) fn sandbox(
@@ -28,8 +41,7 @@ pub(crate) fn sandbox(
     let empty = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&empty);
     let identity = PodIdentity::of(pod);
-    let mut labels: HashMap<String, String> =
-        pod.metadata.labels.clone().unwrap_or_default().into_iter().collect();
+    let mut labels = sandbox_metadata(pod.metadata.labels.as_ref());
     labels.extend(own_labels(&identity));
     let security = spec.security_context.as_ref();
     let privileged = all_containers(spec)
@@ -62,7 +74,7 @@ pub(crate) fn sandbox(
         log_directory: text(&identity.log_dir(config)),
         dns_config: Some(dns(config, spec, &identity.namespace, node_resolver)),
         labels,
-        annotations: pod.metadata.annotations.clone().unwrap_or_default().into_iter().collect(),
+        annotations: sandbox_metadata(pod.metadata.annotations.as_ref()),
         linux: Some(cri::LinuxPodSandboxConfig {
             cgroup_parent: identity::cgroup_parent(config, qos, &identity.uid),
             security_context: Some(context),
@@ -101,8 +113,10 @@ pub(crate) fn container(
     let empty = PodSpec::default();
     let pod_spec = pod.spec.as_ref().unwrap_or(&empty);
     let identity = PodIdentity::of(pod);
+    // The path becomes an annotation, which is part of every list of containers.
+    Budget::new("terminationMessagePath", PATH_BYTES_MAX).spend(message_path(spec).len())?;
     let variables = env::variables(&inputs.environment);
-    let mut budget = Budget::new("the command line", EXEC_BYTES_MAX);
+    let mut budget = Budget::new("the command line", env::exec_bytes_max(pod));
     let command = expand_all(spec.command.as_deref(), &variables, &mut budget)?;
     let args = expand_all(spec.args.as_deref(), &variables, &mut budget)?;
     let mut labels: HashMap<String, String> = own_labels(&identity).into_iter().collect();
@@ -412,5 +426,19 @@ pub(super) mod tests {
         };
         assert_eq!(groups(json!({ "runAsGroup": 2 })), None);
         assert_eq!(groups(json!({ "runAsUser": 1, "runAsGroup": 2 })), Some(2));
+    }
+
+    #[test]
+    fn sandbox_gets_only_the_smallest_labels_and_annotations() {
+        let mut pod = pod(json!({ "containers": [] }));
+        let small = [("z".to_owned(), "kept".to_owned())];
+        let many = (0..5000).map(|n| (format!("k{n}"), "x".repeat(60))).chain(small);
+        pod.metadata.labels = Some(many.collect());
+        pod.metadata.annotations.clone_from(&pod.metadata.labels);
+        let config = sandbox(&kubelet(), &pod, 0, &Resolver::default());
+        assert_eq!(config.labels[identity::POD_UID], "u");
+        for kept in [config.labels, config.annotations] {
+            assert!(kept.len() < 300 && kept.contains_key("z"), "{}", kept.len());
+        }
     }
 }

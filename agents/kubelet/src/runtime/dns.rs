@@ -1,6 +1,7 @@
 //! Pod hostname, `/etc/hosts` and DNS configuration, as pure functions. The upstream counterpart is
 //! `pkg/kubelet/network/dns`.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use client::k8s_openapi::api::core::v1::{HostAlias, Pod, PodSpec};
@@ -149,14 +150,16 @@ pub(crate) fn dns(
         extend_unique(&mut dns.searches, own.searches.iter().flatten().cloned());
         for option in own.options.iter().flatten() {
             let Some(name) = &option.name else { continue };
-            set_option(
-                &mut dns.options,
-                match option.value.as_deref() {
-                    None | Some("") => name.clone(),
-                    Some(value) => format!("{name}:{value}"),
-                },
-            );
+            dns.options.push(match option.value.as_deref() {
+                None | Some("") => name.clone(),
+                Some(value) => format!("{name}:{value}"),
+            });
         }
+        // The last option of each name wins.
+        let mut seen = HashSet::new();
+        dns.options.reverse();
+        dns.options.retain(|option| seen.insert(option.split(':').next().map(str::to_owned)));
+        dns.options.reverse();
     }
     dns
 }

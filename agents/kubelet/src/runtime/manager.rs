@@ -495,7 +495,9 @@ impl RuntimeManager {
             let node_hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
             let hosts = hosts_file(&self.node.config, pod, ips, &node_hosts);
             // Avoid rewriting the file: other containers have it mounted and would briefly see it empty.
-            if !fs::read_to_string(&path).is_ok_and(|existing| existing == hosts) {
+            // They can also write to it, so it is read only if it has the expected size.
+            let has_size = fs::metadata(&path).is_ok_and(|existing| existing.len() == hosts.len() as u64);
+            if !(has_size && fs::read_to_string(&path).is_ok_and(|existing| existing == hosts)) {
                 fs::write(&path, hosts).map_err(failed)?;
             }
             extra.push(bind("/etc/hosts", &path));

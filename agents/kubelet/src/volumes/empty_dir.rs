@@ -2,13 +2,12 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
 use client::k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod};
 use nix::mount::{MsFlags, mount};
 
-use crate::mounts::is_mounted;
 use crate::pod::resources::value;
 
 /// Returns the size cap of a memory-backed volume, as upstream: the sum of the containers' memory limits, or
@@ -64,6 +63,11 @@ pub(super) fn mount_memory(dir: &Path, limit_bytes: Option<i128>) -> io::Result<
         make(&limit)?;
     }
     Ok(())
+}
+
+/// Returns whether `dir` has a file system of its own. Unlike a search of the mount table, this takes constant time.
+fn is_mounted(dir: &Path) -> io::Result<bool> {
+    Ok(dir.try_exists()? && fs::metadata(dir)?.dev() != fs::metadata(dir.join(".."))?.dev())
 }
 
 /// Returns whether the kernel supports the tmpfs `noswap` option, which was added in 6.4.

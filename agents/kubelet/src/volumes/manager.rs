@@ -100,6 +100,7 @@ impl VolumeManager {
 
     /// Sets up all volumes of a pod, or updates their contents. Idempotent.
     pub(crate) async fn set_up(&self, content: &VolumeContext<'_>) -> Result<(), VolumeError> {
+        let mut files = VolumeFiles::new();
         for volume in volumes(content.pod) {
             // Image volumes are mounted later, when a container that uses them starts.
             if volume.image.is_some() {
@@ -109,7 +110,7 @@ impl VolumeManager {
                 self.set_up_claimed(content.pod, volume).await?;
                 continue;
             }
-            let made = self.set_up_one(content, volume).await;
+            let made = self.set_up_one(content, volume, &mut files).await;
             made.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })?;
         }
         Ok(())
@@ -117,9 +118,10 @@ impl VolumeManager {
 
     /// Updates the contents of existing volumes. A volume whose source was deleted keeps its old contents.
     pub(crate) async fn refresh(&self, content: &VolumeContext<'_>) {
+        let mut files = VolumeFiles::new();
         for volume in volumes(content.pod).filter(|volume| has_content(volume)) {
             if self.dir(content.pod, volume).exists()
-                && let Err(reason) = self.set_up_one(content, volume).await
+                && let Err(reason) = self.set_up_one(content, volume, &mut files).await
             {
                 tracing::debug!(
                     volume = volume.name,
@@ -257,7 +259,14 @@ impl VolumeManager {
         self.pods_dir.join(uid).join("volumes").join(format!("kubernetes.io~{kind}")).join(&volume.name)
     }
 
-    async fn set_up_one(&self, content: &VolumeContext<'_>, volume: &Volume) -> Result<PathBuf, String> {
+    async fn set_up_one(
+        &self,
+        content: &VolumeContext<'_>,
+        volume: &Volume,
+        files: &mut VolumeFiles,
+    ) -> Result<PathBuf, String> {
+        // Cached sources never make this task wait, and it shares its thread with the node's heartbeat.
+        tokio::task::yield_now().await;
         if let Some(source) = &volume.host_path {
             return host_path(source, DIR_MODE);
         }
@@ -277,40 +286,45 @@ impl VolumeManager {
             .map_err(io)?;
             return Ok(dir);
         }
-        let (files, in_memory) = self.files(content, volume).await?;
+        let in_memory = self.collect(files, content, volume).await?;
         fs::create_dir_all(&dir).map_err(io)?;
         if in_memory {
             empty_dir::mount_memory(&dir, None).map_err(io)?;
         }
         fs::set_permissions(&dir, Permissions::from_mode(0o755)).map_err(io)?;
-        atomic_writer::write(&dir, &files, group, content.now).map_err(io)?;
+        atomic_writer::write(&dir, &files.files, group, content.now).map_err(io)?;
         Ok(dir)
     }
 
-    /// Returns the files of an API-backed volume, and whether they must be stored on tmpfs.
-    async fn files(&self, content: &VolumeContext<'_>, volume: &Volume) -> Result<(Files, bool), String> {
-        let mut files = VolumeFiles::new();
+    /// Collects the files of an API-backed volume, and returns whether they must be stored on tmpfs.
+    async fn collect(
+        &self,
+        files: &mut VolumeFiles,
+        content: &VolumeContext<'_>,
+        volume: &Volume,
+    ) -> Result<bool, String> {
+        files.start_volume()?;
         if let Some(source) = &volume.config_map {
             let mode = mode(source.default_mode);
             let optional = source.optional == Some(true);
             let entries = config_map(content, &source.name, optional).await?;
-            select(&mut files, entries, source.items.as_deref(), mode, optional, "config")?;
-            Ok((files.files, false))
+            select(files, entries, source.items.as_deref(), mode, optional, "config")?;
+            Ok(false)
         } else if let Some(source) = &volume.secret {
             let mode = mode(source.default_mode);
             let optional = source.optional == Some(true);
             let name = source.secret_name.as_deref().unwrap_or_default();
             let entries = secret(content, name, optional).await?;
-            select(&mut files, entries, source.items.as_deref(), mode, optional, "secret")?;
-            Ok((files.files, true))
+            select(files, entries, source.items.as_deref(), mode, optional, "secret")?;
+            Ok(true)
         } else if let Some(source) = &volume.downward_api {
-            downward(&mut files, content, source.items.as_deref(), mode(source.default_mode))?;
-            Ok((files.files, false))
+            downward(files, content, source.items.as_deref(), mode(source.default_mode))?;
+            Ok(false)
         } else if let Some(source) = &volume.projected {
             for projection in source.sources.iter().flatten() {
-                self.project(&mut files, content, projection, mode(source.default_mode)).await?;
+                self.project(files, content, projection, mode(source.default_mode)).await?;
             }
-            Ok((files.files, true))
+            Ok(true)
         } else {
             Err("volume type is not supported on this node".to_owned())
         }
@@ -362,24 +376,40 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io:
     tokio::task::spawn_blocking(work).await?
 }
 
-/// The files of an API-backed volume while they are collected.
+/// The files of one API-backed volume while they are collected, and the budgets that a pod's volumes share.
 struct VolumeFiles {
     files: Files,
     budget: Budget,
+    sources: Budget,
 }
 
 impl VolumeFiles {
-    /// The limit on a volume's contents. A source holds at most 1 MiB, but any number of items can repeat it.
+    /// The limit on the contents. A source holds at most 1 MiB, but any number of items and volumes can repeat it.
     const BYTES_MAX: usize = 64 << 20;
-    /// The bytes counted for each file besides its path and contents, so that empty ones are not free.
-    const FILE_OVERHEAD: usize = 256;
+    /// The limit on the ConfigMaps and Secrets that are read, even if none of their keys is selected.
+    const SOURCE_BYTES_MAX: usize = 128 << 20;
+    /// The bytes counted for each file and directory besides its path and contents: a page or a block.
+    const FILE_OVERHEAD: usize = 4096;
+    /// The bytes counted for each key of a source besides its name and value.
+    const KEY_OVERHEAD: usize = 128;
 
     fn new() -> VolumeFiles {
-        VolumeFiles { files: Files::new(), budget: Budget::new("the volume's files", Self::BYTES_MAX) }
+        VolumeFiles {
+            files: Files::new(),
+            budget: Budget::new("the files of the pod's volumes", Self::BYTES_MAX),
+            sources: Budget::new("the sources of the pod's volumes", Self::SOURCE_BYTES_MAX),
+        }
+    }
+
+    /// Drops the files of the previous volume. Fails if a budget is already exceeded.
+    fn start_volume(&mut self) -> Result<(), String> {
+        self.files.clear();
+        self.budget.spend(0).and(self.sources.spend(0))
     }
 
     fn insert(&mut self, path: String, content: FileContent) -> Result<(), String> {
-        self.budget.spend(Self::FILE_OVERHEAD + path.len() + content.bytes.len())?;
+        self.budget
+            .spend(Self::FILE_OVERHEAD * path.split('/').count() + path.len() + content.bytes.len())?;
         self.files.insert(path, content);
         Ok(())
     }
@@ -455,6 +485,8 @@ fn select(
     optional: bool,
     kind: &str,
 ) -> Result<(), String> {
+    let sizes = entries.iter().map(|(key, value)| VolumeFiles::KEY_OVERHEAD + key.len() + value.len());
+    files.sources.spend(sizes.sum())?;
     let Some(items) = items.filter(|items| !items.is_empty()) else {
         let mut all = entries.into_iter();
         return all.try_for_each(|(key, bytes)| {
@@ -502,6 +534,8 @@ fn downward(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -528,5 +562,30 @@ mod tests {
         let entries = BTreeMap::from([("k".to_owned(), vec![0; 1 << 20])]);
         let selected = select(&mut VolumeFiles::new(), entries, Some(&items), 0o644, false, "config");
         assert!(selected.is_err_and(|error| error.contains("would exceed")));
+    }
+
+    #[tokio::test]
+    async fn volumes_of_a_pod_share_one_budget() -> io::Result<()> {
+        let service = tower::service_fn(|_: http::Request<kube::client::Body>| async {
+            let map = json!({ "metadata": {}, "data": { "k": "x".repeat(1 << 20) } });
+            http::Response::builder().body(http_body_util::Full::new(bytes::Bytes::from(map.to_string())))
+        });
+        let client = Client::new(service, "default");
+        let (node, sources) = (NodeInfo::default(), ObjectCache::new(client.clone()));
+        let repeated = vec![json!({ "key": "k", "path": "a" }); 40];
+        let absent = vec![json!({ "key": "absent", "path": "a" })];
+        for (items, count, expected) in [(repeated, 2, "the files of"), (absent, 129, "the sources of")] {
+            let source = json!({ "name": "m", "optional": true, "items": items });
+            let volumes: Value =
+                (0..count).map(|n| json!({ "name": format!("v{n}"), "configMap": source })).collect();
+            let pod = json!({ "metadata": { "uid": "u" }, "spec": { "containers": [], "volumes": volumes } });
+            let (pod, root) = (serde_json::from_value(pod)?, tempfile::tempdir()?);
+            let now = Timestamp::UNIX_EPOCH;
+            let content =
+                VolumeContext { pod: &pod, ips: &[], node: &node, sources: &sources, fresh: false, now };
+            let made = VolumeManager::new(root.path(), client.clone()).set_up(&content).await;
+            assert!(made.is_err_and(|error| error.to_string().contains(expected)), "{expected}");
+        }
+        Ok(())
     }
 }
