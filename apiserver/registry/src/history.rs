@@ -50,6 +50,8 @@ pub(crate) struct NamespaceGuard {
 impl NamespaceGuard {
     /// Creates the guard of a watch that starts after `since`. A watch across namespaces has none.
     pub(crate) fn new(store: &StoreHandle, namespace: &str, since: Revision) -> Option<NamespaceGuard> {
+        // A watch may start at a revision that does not exist yet.
+        let since = since.min(store.revision());
         let guard =
             || NamespaceGuard { store: store.clone(), key: keys::namespace_key(namespace).into(), since };
         (!namespace.is_empty()).then(guard)

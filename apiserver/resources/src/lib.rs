@@ -7,6 +7,7 @@
 //! `client` crate implements them for the typed objects, so neither side converts an object.
 //!
 //! [`zero_values`] defines the stored form of built-in objects, which both sides compare.
+//! [`service_limits`] defines what the proxy ignores and the API server warns about.
 //!
 //! Every function is pure; the current time is passed in.
 //!

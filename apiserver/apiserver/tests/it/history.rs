@@ -239,8 +239,9 @@ async fn open_watch_does_not_reach_a_later_namespace_of_the_same_name() {
     const NAMESPACE: &str = "/api/v1/namespaces/one";
     let (api, _) = with_history().await;
     let mut watches = Vec::new();
-    for selector in ["", "&labelSelector=a%3Db"] {
-        watches.push(api.watch(&format!("{CONFIG_MAPS}?watch=true{selector}")).await);
+    let after_recreation = format!("&resourceVersion={}", api.store.revision().0 + 3);
+    for query in ["", "&labelSelector=a%3Db", &after_recreation] {
+        watches.push(api.watch(&format!("{CONFIG_MAPS}?watch=true{query}")).await);
     }
     let mut across = api.watch("/api/v1/configmaps?watch=true&labelSelector=a%3Db").await;
     let mut namespace = api.delete(NAMESPACE).await.expect(200);
