@@ -254,6 +254,10 @@ impl Document {
         )
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        self.body.len()
+    }
+
     /// Returns the document, or 304 if the client has it.
     pub(crate) fn respond(self, headers: &HeaderMap) -> Response<Body> {
         let mut response = if headers.get(IF_NONE_MATCH).is_some_and(|known| *known == self.etag) {

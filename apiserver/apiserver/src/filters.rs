@@ -233,7 +233,7 @@ impl FilterChain {
         let caught_up =
             custom_resources::catch_up(&self.server.custom_resources, &self.server.quorum, &mut call).await;
         if call.info.path == change_feed::PATH {
-            return Box::pin(change_feed::serve(&self.server, &call)).await;
+            return call.account.run_metered(0, Box::pin(change_feed::serve(&self.server, &call))).await;
         }
         if call.info.is_resource {
             self.server.node_activity.record(&call.user);
@@ -244,7 +244,10 @@ impl FilterChain {
                 result => result,
             };
         }
-        let Ok(response) = self.routes.clone().oneshot(request).await;
+        let routed = self.routes.clone().oneshot(request);
+        // Health checks must not wait for a turn behind other anonymous requests.
+        let is_metered = !auth::is_open_to_anonymous(&call.info.path);
+        let Ok(response) = if is_metered { call.account.run_metered(0, routed).await } else { routed.await };
         Ok(response)
     }
 }

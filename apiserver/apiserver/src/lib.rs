@@ -43,6 +43,7 @@ mod metrics;
 mod node_activity;
 mod node_proxy;
 mod openapi_v2;
+mod openapi_v3;
 mod quorum;
 mod request;
 mod resources;

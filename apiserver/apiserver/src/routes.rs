@@ -10,7 +10,6 @@ use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
 use http::header::ACCEPT;
 use http::{HeaderMap, Response, StatusCode};
-use kinds::Catalog;
 use serde_json::{Value, json};
 
 use crate::backends::Backends;
@@ -259,43 +258,17 @@ async fn openapi_v2(State(server): Shared, headers: HeaderMap) -> Response<Body>
 }
 
 async fn openapi_v3_index(State(apis): State<Discovery>, headers: HeaderMap) -> Response<Body> {
-    let remotes = apis.remotes;
-    let build = move |catalog: &Catalog| {
-        let mut index = kinds::openapi::v3_index(catalog);
-        for (remote, url) in remotes.iter().filter_map(|remote| Some((remote, remote.openapi_url()?))) {
-            index["paths"][remote.path().trim_start_matches('/')] = json!({"serverRelativeURL": url});
-        }
-        index
-    };
-    large_json(&headers, apis.catalog, build).await
-}
-
-async fn openapi_v3(
-    State(apis): State<Discovery>,
-    Path(path): Path<String>,
-    headers: HeaderMap,
-) -> Response<Body> {
-    let build = move || match path.split('/').collect::<Vec<_>>()[..] {
-        ["api", version] => kinds::openapi::v3(&apis.catalog, &GroupVersion::new("", version)),
-        ["apis", group, version] => kinds::openapi::v3(&apis.catalog, &GroupVersion::new(group, version)),
-        _ => kinds::openapi::v3_of_endpoint(&path),
-    };
-    let built = tokio::task::spawn_blocking(build).await;
-    match built {
-        Ok(Some(document)) => discovery::document(&headers, &document),
-        _ => not_found().await,
+    let mut index = kinds::openapi::v3_index(&apis.catalog);
+    for (remote, url) in apis.remotes.iter().filter_map(|remote| Some((remote, remote.openapi_url()?))) {
+        index["paths"][remote.path().trim_start_matches('/')] = json!({"serverRelativeURL": url});
     }
+    discovery::document(&headers, &index)
 }
 
-/// Builds a large document on the blocking thread pool, since this takes milliseconds.
-async fn large_json(
-    headers: &HeaderMap,
-    catalog: Arc<Catalog>,
-    build: impl FnOnce(&Catalog) -> Value + Send + 'static,
-) -> Response<Body> {
-    match tokio::task::spawn_blocking(move || build(&catalog)).await {
-        Ok(document) => discovery::document(headers, &document),
-        Err(error) => response::error(&ApiError::internal(error), Format::JSON),
+async fn openapi_v3(State(server): Shared, Path(path): Path<String>, headers: HeaderMap) -> Response<Body> {
+    match server.openapi_v3.get(server.registry.catalog().snapshot(), path).await {
+        Ok(document) => document.respond(&headers),
+        Err(error) => response::error(&error, Format::JSON),
     }
 }
 

@@ -40,6 +40,7 @@ use crate::lookup::RegistryLookup;
 use crate::metrics::{Metrics, MetricsSource};
 use crate::node_proxy::NodeDialer;
 use crate::openapi_v2::OpenApiV2;
+use crate::openapi_v3::OpenApiV3;
 use crate::quorum::QuorumMonitor;
 use crate::state::ServerState;
 use crate::tasks::Tasks;
@@ -158,6 +159,7 @@ impl ApiServer {
             flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),
             metrics,
             openapi_v2: OpenApiV2::default(),
+            openapi_v3: OpenApiV3::default(),
             zpages: ZPages::new(registry.now()),
             quorum: QuorumMonitor::default(),
             readiness: Readiness::new(config.store.clone()),

@@ -24,6 +24,7 @@ use crate::metrics::Metrics;
 use crate::node_activity::NodeActivity;
 use crate::node_proxy::NodeDialer;
 use crate::openapi_v2::OpenApiV2;
+use crate::openapi_v3::OpenApiV3;
 use crate::quorum::QuorumMonitor;
 use crate::response::encoding_cache::EncodingCaches;
 use crate::tasks::Tasks;
@@ -49,6 +50,7 @@ pub(crate) struct ServerState {
     pub(crate) lookup: Arc<RegistryLookup>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) openapi_v2: OpenApiV2,
+    pub(crate) openapi_v3: OpenApiV3,
     pub(crate) readiness: Readiness,
     pub(crate) zpages: ZPages,
     pub(crate) quorum: QuorumMonitor,
