@@ -1,5 +1,6 @@
 //! The DNS server: UDP and TCP listeners and query handling.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use super::zone::{Lookup, Zone};
 /// Maximum number of in-flight UDP queries. Excess queries are dropped, and resolvers retry. Twice the
 /// forwarding limit, so that slow upstreams cannot starve queries for cluster names.
 const UDP_QUERIES_MAX: usize = 2 * FORWARDED_MAX;
-/// Maximum number of open TCP connections. Additional ones wait in the accept queue.
-const TCP_CONNECTIONS_MAX: usize = 256;
+/// Maximum number of open TCP connections. A further one displaces the oldest, so that one pod cannot hold all.
+pub(super) const TCP_CONNECTIONS_MAX: usize = 256;
 const TCP_IDLE: Duration = Duration::from_secs(10);
 /// Maximum UDP response size, regardless of the client's EDNS payload size.
 const UDP_RESPONSE_BYTES_MAX: u16 = 4096;
@@ -100,24 +101,31 @@ impl Dns {
         }
     }
 
-    async fn serve_tcp(self: Arc<Dns>, listener: TcpListener, tasks: TaskTracker, stop: CancellationToken) {
-        let permits = Arc::new(Semaphore::new(TCP_CONNECTIONS_MAX));
-        loop {
-            let next = async {
-                let permit = permits.clone().acquire_owned().await;
-                (permit, listener.accept().await)
-            };
-            let Some((permit, accepted)) = stop.run_until_cancelled(next).await else { return };
+    pub(super) async fn serve_tcp(
+        self: Arc<Dns>,
+        listener: TcpListener,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) {
+        let mut open: VecDeque<CancellationToken> = VecDeque::new();
+        while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             let Ok((stream, _)) = accepted else {
                 // Probably out of file descriptors; wait for other connections to close.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             };
-            let (dns, stop) = (self.clone(), stop.clone());
+            open.retain(|closed| !closed.is_cancelled());
+            if open.len() == TCP_CONNECTIONS_MAX
+                && let Some(oldest) = open.pop_front()
+            {
+                oldest.cancel();
+            }
+            let (dns, closed) = (self.clone(), stop.child_token());
+            open.push_back(closed.clone());
             tasks.spawn(async move {
                 // Client disconnects and timeouts are not worth logging.
-                let _ = stop.run_until_cancelled(dns.serve_connection(stream)).await;
-                drop(permit);
+                let _ = closed.run_until_cancelled(dns.serve_connection(stream)).await;
+                closed.cancel();
             });
         }
     }

@@ -1,6 +1,7 @@
 //! Tests for the cluster DNS zone and the forwarder.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
 use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::Service;
@@ -9,12 +10,14 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use serde_json::{Value, json};
-
-use tokio::net::UdpSocket;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::forward::{Forwarder, Transport, upstreams};
 use super::records::service_records;
-use super::server::Dns;
+use super::server::{Dns, TCP_CONNECTIONS_MAX};
 use super::zone::{Lookup, Zone};
 
 fn zone() -> Zone {
@@ -233,4 +236,25 @@ async fn unresponsive_upstream_is_tried_last() -> std::io::Result<()> {
         assert_eq!(silent.recv(&mut [0; 512]).is_ok(), is_queried);
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn new_tcp_connection_displaces_the_oldest() -> std::io::Result<()> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let address = listener.local_addr()?;
+    let dns = Arc::new(Dns::new(zone(), Forwarder::new(Vec::new())));
+    tokio::spawn(dns.serve_tcp(listener, TaskTracker::new(), CancellationToken::new()));
+    let query = async |stream: &mut TcpStream| {
+        stream.write_all(&[0, 2, 0, 7]).await?;
+        let mut response = vec![0; stream.read_u16().await?.into()];
+        stream.read_exact(&mut response).await
+    };
+    let mut open = Vec::new();
+    for _ in 0..=TCP_CONNECTIONS_MAX {
+        let mut stream = TcpStream::connect(address).await?;
+        query(&mut stream).await?;
+        open.push(stream);
+    }
+    assert!(query(&mut open[0]).await.is_err());
+    query(&mut open[1]).await.map(drop)
 }
