@@ -68,7 +68,9 @@ pub(crate) async fn run<E: Env>(
         let changed = std::pin::pin!(server_metrics.changed());
         let sleep = std::pin::pin!(E::Runtime::sleep(tick));
         match select(state.stopping(), select(changed, sleep)).await {
-            Either::Right((Either::Left((Err(_), _)), _)) => state.stop("Raft has shut down"),
+            Either::Right((Either::Left((Err(_), _)), _)) => {
+                state.stop(fatal(state).as_deref().unwrap_or("Raft has shut down"));
+            }
             Either::Left(_) | Either::Right(_) => {}
         }
     }

@@ -377,7 +377,11 @@ impl<E: Env> SnapshotStore<E> {
         let files = self.files().await?;
         let surplus = files.len().saturating_sub(KEPT);
         for old in files.into_iter().take(surplus).filter(|old| *old != path) {
-            disk.remove(&old).await?;
+            match disk.remove(&old).await {
+                // A local snapshot and a received one can be completed at the same time.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed?,
+            }
         }
         disk.sync_dir(&self.dir).await?;
         Ok(path)
