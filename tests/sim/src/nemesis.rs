@@ -75,11 +75,8 @@ impl Injector {
 
     async fn inject(&mut self, kind: FaultKind) -> Result<(), Finding> {
         match kind {
-            FaultKind::CrashAll => self.crash(Event::MassCrash, self.cluster.members(), 300).await,
-            FaultKind::CrashMost => {
-                let spared = self.choose();
-                self.crash(Event::MassCrash, self.cluster.others(&[spared]), 1000).await;
-            }
+            FaultKind::CrashAll => self.crash_all().await,
+            FaultKind::CrashMost => self.crash_most().await,
             FaultKind::CrashOne => {
                 // Sometimes stay down long enough to need a snapshot.
                 let (victim, down_max) = (self.choose(), self.rng.one_of(&[800, 800, 5000]));
@@ -156,6 +153,39 @@ impl Injector {
             cluster.start(id);
         }))
         .await;
+    }
+
+    /// Crashes all members, often after a time of slow fsyncs, which leave more data unsynced.
+    async fn crash_all(&mut self) {
+        if self.rng.chance(1, 2) {
+            let disks: Vec<_> = self.cluster.members().into_iter().map(|id| self.world.disk(id)).collect();
+            let slow = DiskConfig {
+                stall_one_in: 1,
+                stall_max: Duration::from_millis(100),
+                ..self.normal_disk.clone()
+            };
+            disks.iter().for_each(|disk| disk.set_config(slow.clone()));
+            self.hold(20, 200).await;
+            disks.iter().for_each(|disk| disk.set_config(self.normal_disk.clone()));
+        }
+        self.crash(Event::MassCrash, self.cluster.members(), 300).await;
+    }
+
+    /// Crashes all members but one. Often that one crashes as they return, so that they continue without its log.
+    async fn crash_most(&mut self) {
+        let spared = self.choose();
+        let others = self.cluster.others(&[spared]);
+        if self.rng.chance(1, 2) {
+            return self.crash(Event::MassCrash, others, 1000).await;
+        }
+        Event::MassCrash.hit();
+        self.victims = self.cluster.members();
+        others.iter().for_each(|id| self.cluster.crash(*id, Crash::Process));
+        self.hold(50, 400).await;
+        self.cluster.crash(spared, Crash::Process);
+        others.iter().for_each(|id| self.cluster.start(*id));
+        self.hold(500, 2000).await;
+        self.cluster.start(spared);
     }
 
     /// Kills every process while it has an unsynced write or directory operation, and cuts the power during or
@@ -270,6 +300,13 @@ impl Injector {
         if self.cluster.handle(victim).is_some() {
             Event::FullDisk.hit();
             self.world.disk(victim).set_full(true);
+            if self.rng.chance(1, 2) {
+                // Lose responses, so that writes are accepted before the alarm and retried after it.
+                let other = self.rng.one_of(&self.cluster.others(&[victim]));
+                self.world.net().cut_one_way(victim, other);
+                self.hold(500, 1000).await;
+                self.world.net().reconnect(victim, other);
+            }
             self.hold(500, 4000).await;
             self.world.disk(victim).set_full(false);
         }
@@ -282,6 +319,12 @@ impl Injector {
             self.world.disk(victim).set_error_rate(self.rng.one_of(&[3, 20, 100]));
             self.hold(20, 2000).await;
             self.world.disk(victim).set_error_rate(0);
+            if self.rng.chance(1, 2) {
+                // Reveal whether it relied on data that never left the page cache.
+                self.hold(100, 500).await;
+                self.cluster.crash(victim, Crash::Power);
+                self.cluster.start(victim);
+            }
         }
     }
 

@@ -20,6 +20,8 @@ use crate::{recorder, rules};
 
 /// The number of writers in a burst.
 const BURST_WRITERS: u64 = 64;
+/// The number of reads in a volley, which lasts about as long as a write.
+const VOLLEY_READS: u64 = 8;
 
 /// The keys: few enough to cause contention, and under two prefixes so that a prefix watch excludes some.
 pub(crate) const KEYS: [&str; 7] = ["a/1", "a/2", "a/3", "a/33", "b/1", "b/2", "c"];
@@ -374,10 +376,21 @@ pub(crate) async fn read_everywhere(cluster: Cluster) {
     while world.now() < cluster.parameters.faults_end {
         cluster.sleep(rng.millis(1, 200)).await;
         let member = rng.one_of(&cluster.members());
-        let mut client = Client::with_id(id, &cluster, vec![rng.one_of(&KEYS).to_owned()]);
-        cluster.recorder.add_client(world.spawn(async move {
-            client.read_on(member).await;
-        }));
+        // A volley of reads around a write shows whether a read joins a round that began before it.
+        let is_volley = rng.chance(1, 12);
+        if let Some(leader) = cluster.leader().filter(|_| is_volley) {
+            let mut client = Client::new(&cluster);
+            cluster.recorder.add_client(world.spawn(async move {
+                client.put_on(leader).await;
+            }));
+        }
+        for _ in 0..if is_volley { VOLLEY_READS } else { 1 } {
+            let mut client = Client::with_id(id, &cluster, vec![rng.one_of(&KEYS).to_owned()]);
+            cluster.recorder.add_client(world.spawn(async move {
+                client.read_on(member).await;
+            }));
+            cluster.sleep(rng.millis(0, 2)).await;
+        }
     }
 }
 
