@@ -23,8 +23,8 @@ use crate::tasks::Tasks;
 /// Kubelet port used if the Node's status does not report one.
 const KUBELET_PORT: u16 = 10250;
 /// Timeouts for connecting to a node and for receiving response headers. The body has no timeout, because
-/// `logs -f` and `exec` run until the client disconnects.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// `logs -f` and `exec` run until the client disconnects. A TLS handshake between two loaded hosts can take seconds.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of connections that one tenant may be opening to one kubelet. A kubelet cannot tell the tenants behind a
 /// master apart during the TLS handshake, so a larger burst would displace the connections of others.

@@ -18,6 +18,8 @@ use crate::state::ServerState;
 const MEMORY_PER_BYTE: usize = 128;
 /// Estimated memory of a `deletecollection`, which decodes several objects of unknown size at a time.
 const DELETE_COLLECTION_BYTES: usize = 16 * 1024 * 1024;
+/// Estimated memory of the list that it returns.
+const DELETED_LIST_BYTES: usize = 4 * 1024 * 1024;
 /// Estimated memory of an idle watch, and of a stream that has a connection to another server.
 const WATCH_BYTES: usize = 10 * 1024;
 const PROXIED_BYTES: usize = 128 * 1024;
@@ -48,10 +50,13 @@ pub(super) async fn charged<F: Future<Output = HandlerResult>>(
         && kind.is_none_or(|kind| kind.reads_as_stored() && call.protobuf_view(kind).is_none())
         && call.format().is_ok_and(|format| format == Format::JSON);
     let decoded_bytes = if is_copied { 0 } else { bytes };
-    let unknown_bytes = if info.verb == "deletecollection" { DELETE_COLLECTION_BYTES } else { 0 };
-    account.reserve_objects(decoded_bytes * MEMORY_PER_BYTE + unknown_bytes).await?;
+    let (object_bytes, response_bytes) = match info.verb.as_str() {
+        "deletecollection" => (DELETE_COLLECTION_BYTES, DELETED_LIST_BYTES),
+        _ => (0, bytes),
+    };
+    account.reserve_objects(decoded_bytes * MEMORY_PER_BYTE + object_bytes).await?;
     // Reserved beforehand, because a write that has taken effect must not be rejected with 429.
-    account.reserve_response(bytes).await?;
+    account.reserve_response(response_bytes).await?;
     let result =
         account.run_metered(if is_expensive { usize::MAX } else { decoded_bytes }, handler(request)).await;
     account.release_objects();

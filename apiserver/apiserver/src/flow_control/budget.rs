@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use apimachinery::{ApiError, weight};
 use auth::UserInfo;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::Value;
@@ -240,10 +241,14 @@ impl Account {
             Some(permits)
         };
         // Unconstrained, because a yield to the scheduler must not look like an exhausted pool.
-        match tokio::time::timeout(patience, tokio::task::unconstrained(acquire)).await {
-            Ok(Some(permits)) => Ok(Reservation { permits, tenant: Some(Arc::clone(&self.tenant)) }),
-            _ => Err(self.rejection()),
-        }
+        let acquire = tokio::task::unconstrained(acquire);
+        // Even a timeout of zero yields, and the request would keep its unreserved memory until its next turn.
+        let permits = match patience {
+            Duration::ZERO => acquire.now_or_never(),
+            _ => tokio::time::timeout(patience, acquire).await.ok(),
+        };
+        let permits = permits.flatten().ok_or_else(|| self.rejection())?;
+        Ok(Reservation { permits, tenant: Some(Arc::clone(&self.tenant)) })
     }
 
     /// Reserves memory for the response until its last byte has been sent.
@@ -413,7 +418,8 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(first.cover_object(&expanded).await, Ok(()));
         }
-        assert_eq!(second.cover_object(&expanded).await.map_err(|error| error.code), Err(429));
+        let rejected = second.cover_object(&expanded).now_or_never().expect("no yield");
+        assert_eq!(rejected.map_err(|error| error.code), Err(429));
         first.release_objects();
         assert_eq!(second.cover_object(&expanded).await, Ok(()));
     }

@@ -93,18 +93,13 @@ impl Tenant {
         self.write(master, text.as_bytes())
     }
 
-    /// Sends a request and returns its status code.
-    pub(super) fn status(&self, master: SocketAddr, request: Request<'_>) -> Result<u16> {
-        let mut start = [0; "HTTP/1.1 200".len()];
-        let read =
-            self.send(master, request).and_then(|mut connection| Ok(connection.read_exact(&mut start)?));
-        read.with_context(|| format!("{} {} at {master}", request.method, request.path))?;
-        Ok(std::str::from_utf8(&start["HTTP/1.1 ".len()..])?.parse()?)
-    }
-
+    /// Sends a request, which must succeed.
     pub(super) fn ok(&self, master: SocketAddr, request: Request<'_>) -> Result<()> {
-        let code = self.status(master, request)?;
-        ensure!(code / 100 == 2, "{} {} at {master}: {code}", request.method, request.path);
+        let what = || format!("{} {} at {master}", request.method, request.path);
+        let (mut connection, mut start) = (self.send(master, request).with_context(what)?, [0; 4096]);
+        let length = connection.read(&mut start).with_context(what)?;
+        let start = String::from_utf8_lossy(&start[..length]);
+        ensure!(start.starts_with("HTTP/1.1 2"), "{}: {start}", what());
         Ok(())
     }
 
