@@ -81,7 +81,7 @@ fn add_elements(ruleset: &mut Ruleset, elements: &[(Element, Verdict)]) {
         Element::Service(frontend) | Element::Refused(frontend) => {
             !ruleset.elements.contains_key(&Element::Service(*frontend))
         }
-        Element::ClusterIp(_) => true,
+        Element::ClusterIp(_) | Element::Ingress(_) | Element::Egress(_) => true,
     };
     let free: Vec<_> = elements.iter().filter(|(element, _)| is_free(element)).collect();
     for (element, verdict) in free {
