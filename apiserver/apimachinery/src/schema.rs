@@ -64,6 +64,8 @@ pub struct Field {
     pub required: bool,
     /// Whether `null` is preserved rather than treated as unset (custom resources only).
     pub nullable: bool,
+    /// Whether a strategic merge patch replaces the value instead of merging into it.
+    pub replaced_by_patch: bool,
     /// The default value. For a key field of an associative list, it also completes the key of an item that
     /// omits the field.
     pub default: Option<Box<Value>>,
@@ -302,7 +304,14 @@ impl ObjectSchema {
 impl Field {
     /// Creates an optional field.
     pub fn new(name: &str, schema: SchemaId) -> Self {
-        Self { name: name.into(), schema, required: false, nullable: false, default: None }
+        Self {
+            name: name.into(),
+            schema,
+            required: false,
+            nullable: false,
+            replaced_by_patch: false,
+            default: None,
+        }
     }
 
     /// Marks the field as required.

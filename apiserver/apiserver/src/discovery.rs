@@ -137,7 +137,7 @@ impl Discovery {
             let resources: Value = resources.iter().map(aggregated_resource).collect();
             json!({"version": version, "resources": resources, "freshness": "Current"})
         });
-        let mut metadata = json!({"creationTimestamp": null});
+        let mut metadata = json!({});
         if !group.name.is_empty() {
             metadata["name"] = json!(group.name);
         }
@@ -189,8 +189,14 @@ fn legacy_entries(resource: &ApiResource) -> Vec<Value> {
 }
 
 fn aggregated_resource(resource: &ApiResource) -> Value {
-    let response_kind =
-        |gvk: &GroupVersionKind| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
+    // Upstream leaves out the group and version that a built-in resource is listed under.
+    let own = &resource.gvk;
+    let is_builtin = Catalog::builtin().kind(&own.group, &own.version, &own.kind).is_some();
+    let response_kind = |gvk: &GroupVersionKind| {
+        let is_implied = is_builtin && gvk.group_version() == own.group_version();
+        let (group, version) = if is_implied { ("", "") } else { (gvk.group.as_str(), gvk.version.as_str()) };
+        json!({"group": group, "version": version, "kind": gvk.kind})
+    };
     let mut entry = json!({
         "resource": resource.plural,
         "responseKind": response_kind(&resource.gvk),

@@ -97,9 +97,12 @@ enum Check {
 }
 
 /// The checks by name. Tools request upstream's names, so a condition appears under each name that it covers.
-const CHECKS: [(&str, Check); 10] = [
+const CHECKS: [(&str, Check); 12] = [
     ("ping", Check::Ping),
     ("log", Check::Ping),
+    // A server that shuts down stops accepting requests at once.
+    ("shutdown", Check::Ping),
+    ("informer-sync", Check::Bootstrap),
     ("store", Check::Quorum),
     ("etcd", Check::Quorum),
     ("etcd-readiness", Check::Quorum),

@@ -278,7 +278,7 @@ async fn openid_configuration(State(server): Shared) -> Response<Body> {
 
 async fn openid_keys(State(server): Shared) -> Response<Body> {
     let keys = serde_json::to_value(server.tokens.jwks()).unwrap_or_default();
-    response::value(StatusCode::OK, &keys, Encoding::Json)
+    response::bytes(StatusCode::OK, "application/jwk-set+json", keys.to_string())
 }
 
 /// Reports the leader lease holder, which agents use to choose a master.

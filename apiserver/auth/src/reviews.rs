@@ -19,7 +19,7 @@ pub fn self_subject_review(caller: &UserInfo) -> Value {
     json!({
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "SelfSubjectReview",
-        "metadata": {"creationTimestamp": null},
+        "metadata": {},
         "status": {"userInfo": caller},
     })
 }
@@ -120,8 +120,9 @@ pub async fn token_review(
     let mut response = response_for(review, "authentication.k8s.io/v1", "TokenReview");
     response["status"] = match authenticator.authenticate_token(token, &audiences, now).await {
         Ok(found) => json!({"authenticated": true, "user": found.user, "audiences": found.audiences}),
-        // Upstream reports no error for a token of unknown format.
-        Err(crate::authn::authenticator::AuthnError::UnknownToken) => json!({"user": {}}),
+        Err(crate::authn::authenticator::AuthnError::UnknownToken) => {
+            json!({"user": {}, "error": "invalid bearer token"})
+        }
         Err(e) => json!({"user": {}, "error": e.to_string()}),
     };
     Ok(response)
@@ -174,7 +175,6 @@ fn response_for(review: &Value, api_version: &str, kind: &str) -> Value {
     if response["metadata"].is_null() {
         response["metadata"] = json!({});
     }
-    response["metadata"]["creationTimestamp"] = Value::Null;
     response
 }
 

@@ -113,6 +113,8 @@ for name in sorted(v2):
             facts.append("map=" + p["x-kubernetes-map-type"])
         if "merge" in p.get("x-kubernetes-patch-strategy", "").split(","):
             facts.append("merge=" + p.get("x-kubernetes-patch-merge-key", ""))
+        if p.get("x-kubernetes-patch-strategy") == "replace":
+            facts.append("replace")
         if "retainKeys" in p.get("x-kubernetes-patch-strategy", ""):
             facts.append("retainKeys")
         default = v3.get(name, {}).get("properties", {}).get(field, {}).get("default")
@@ -124,7 +126,7 @@ for name in sorted(v2):
             lines.append(f"{name} {field} " + " ".join(facts))
 with open(f"{here}/schema.txt", "w") as f:
     f.write(header.format("api/openapi-spec and pkg/generated/openapi"))
-    f.write("# For a field: list=type[:keys] map=type merge=patch-merge-key retainKeys default=json enum=json\n")
+    f.write("# For a field: list=type[:keys] map=type merge=patch-merge-key replace retainKeys default=json enum=json\n")
     f.write("# For the type (.): map=type required=fields unions=json zero=fields-that-default-to-their-zero-value\n")
     last = None
     for line in lines:

@@ -243,6 +243,7 @@ impl Reader<'_> {
             // k8s-openapi marks `metadata` as required, but the API does not.
             entry.required = field != "metadata" && required.contains(&field.as_str());
             entry.default = facts.and_then(|facts| facts.default.clone()).map(Box::new);
+            entry.replaced_by_patch = facts.is_some_and(|facts| facts.replace);
             fields.push(entry);
         }
         SchemaNode::Object(ObjectSchema {

@@ -58,7 +58,7 @@ pub use environment::{Environment, SystemEnvironment};
 pub use history::AsOf;
 pub use list::ListPage;
 pub use options::{DeleteOptions, ListOptions, Propagation, ReadAt, WatchFrom, WatchOptions};
-pub use registry::{Registry, RequestContext};
+pub use registry::{Registry, RequestContext, track_fields};
 pub use resources::service_allocator::{DNS_ADDRESS_NUMBER, ServiceRanges};
 pub use update::{Update, UpdatePart};
 pub use watch::{ApiWatch, WatchEvent};

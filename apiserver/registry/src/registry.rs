@@ -258,7 +258,7 @@ pub(crate) fn namespace_of<'a>(kind: &Kind, namespace: &'a str) -> &'a str {
 }
 
 /// Updates `managedFields` for a write other than server-side apply.
-pub(crate) fn track_fields(
+pub fn track_fields(
     kind: &Kind,
     context: &RequestContext,
     subresource: &str,

@@ -33,6 +33,10 @@ impl RequestError {
                 ActionError::Exists { request }
             }
             RequestError::Status { code: 409, .. } => ActionError::Conflict { request },
+            // A patch that names the UID of an object that has been replaced.
+            RequestError::Status { code: 422, message, .. } if message.contains("metadata.uid") => {
+                ActionError::Conflict { request }
+            }
             RequestError::Status { code: 412, .. } => ActionError::Fenced,
             RequestError::Status { code, message, .. } => ActionError::Failed { request, code, message },
             RequestError::Transport(message) => ActionError::Failed { request, code: 0, message },

@@ -66,7 +66,11 @@ impl StatusManager {
                 SyncResult::Synced
             }
             // The pod was deleted, or replaced by one with the same name.
-            Err(kube::Error::Api(response)) if response.code == 404 || response.code == 409 => {
+            Err(kube::Error::Api(response))
+                if response.code == 404
+                    || response.code == 409
+                    || response.message.contains("metadata.uid") =>
+            {
                 SyncResult::Synced
             }
             Err(error) => {

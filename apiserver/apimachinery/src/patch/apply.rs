@@ -107,7 +107,7 @@ pub fn check_declared(config: &Value, schema: Schema<'_>) -> Result<(), ApplyErr
 /// Applies a configuration to the live object and returns the new object with updated managedFields.
 ///
 /// To create an object, pass an empty `live` (`{}`, or only type and name). The configuration must be pruned
-/// and canonicalized but not defaulted. The manager name must not be empty.
+/// but not defaulted. The manager name must not be empty.
 pub fn apply(
     live: &Value,
     config: &Value,
@@ -181,7 +181,7 @@ pub fn track_create(zero: &Value, new: &mut Value, schema: Schema<'_>, writer: W
 
 /// Updates `metadata.managedFields` of `new` after an update or a patch other than an apply.
 ///
-/// Omitting managedFields preserves them, and sending a single empty entry resets them. An object without
+/// Omitting managedFields preserves them, and sending an empty list or a single empty entry resets them. An object without
 /// managedFields is not tracked until its first apply.
 pub fn track_update(old: &Value, new: &mut Value, schema: Schema<'_>, writer: Writer<'_>) {
     track(old, false, new, schema, writer);
@@ -189,7 +189,9 @@ pub fn track_update(old: &Value, new: &mut Value, schema: Schema<'_>, writer: Wr
 
 fn track(old: &Value, is_create: bool, new: &mut Value, schema: Schema<'_>, writer: Writer<'_>) {
     let sent = object::managed_fields(new);
-    let reset = matches!(sent, [one] if one.as_object().is_some_and(serde_json::Map::is_empty));
+    let is_cleared = !is_create && new["metadata"]["managedFields"].as_array().is_some_and(Vec::is_empty);
+    let reset = writer.subresource.is_empty()
+        && (is_cleared || matches!(sent, [one] if one.as_object().is_some_and(serde_json::Map::is_empty)));
     let live = object::managed_fields(old);
     // managedFields cannot be set through a subresource.
     let sent = if writer.subresource.is_empty() { managers::decode(sent) } else { None };
@@ -229,7 +231,8 @@ fn entry(writer: Writer<'_>, operation: Operation, fields: FieldSet) -> ManagerE
         operation,
         api_version: writer.api_version.to_owned(),
         subresource: writer.subresource.to_owned(),
-        time: writer.time.to_owned(),
+        // Upstream loses the time when it maps the entries of a Scale to those of its object.
+        time: if writer.subresource == "scale" { String::new() } else { writer.time.to_owned() },
         fields,
     }
 }
@@ -582,7 +585,7 @@ mod tests {
             let error = try_apply(&json!({}), config, "me", false).expect_err(expected).to_string();
             assert!(error.contains(expected), "{error}");
         };
-        check_rejected(json!({"spec": {"containers": [{"image": "x"}]}}), "omits key field \"name\"");
+        check_rejected(json!({"spec": {"containers": [{"image": "x"}, {}]}}), "for key [name=\"\"]");
         check_rejected(
             json!({"spec": {"containers": [{"name": "a"}, {"name": "a"}]}}),
             ".spec.containers: duplicate entries for key [name=\"a\"]",

@@ -66,7 +66,9 @@ fn merge_map(
             original.remove(name);
             continue;
         }
-        let old = original.remove(name);
+        let is_replaced = matches!(schema.map(Schema::node), Some(SchemaNode::Object(object))
+            if object.field(name).is_some_and(|field| field.replaced_by_patch));
+        let old = original.remove(name).filter(|_| !is_replaced);
         if let Some(merged) = merge_value(old, change, field_schema(schema, name), budget)? {
             original.insert(name.clone(), merged);
         }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::fieldset::{FieldSet, Node, field_element, is_named_field};
 use crate::field_error::LazyPath;
-use crate::schema::{ListSchema, ListType, Schema, SchemaNode};
+use crate::schema::{ListSchema, ListType, ScalarType, Schema, SchemaNode};
 
 /// The way that apply traverses a value. A schemaless value is traversed only if it is an object.
 #[derive(Clone, Copy)]
@@ -71,7 +71,14 @@ fn element<'a>(item: &Value, list: &'a ListSchema, schema: Option<Schema<'_>>) -
 
 fn key_default(item: Option<Schema<'_>>, key: &str) -> Option<Value> {
     let Some(SchemaNode::Object(object)) = item.map(Schema::node) else { return None };
-    object.field(key)?.default.as_deref().cloned()
+    let field = object.field(key)?;
+    // A key of a built-in type defaults to Go's zero value. The scalars of custom resources are untyped here.
+    let zero = || match item?.at(field.schema).node() {
+        SchemaNode::Scalar(scalar) if scalar.scalar_type == ScalarType::String => Some(Value::from("")),
+        SchemaNode::Scalar(scalar) if scalar.scalar_type == ScalarType::Integer => Some(Value::from(0)),
+        _ => None,
+    };
+    field.default.as_deref().cloned().or_else(zero)
 }
 
 /// Returns the path elements of all items. An item that lacks a key is identified by its index, so this

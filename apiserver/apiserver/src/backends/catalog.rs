@@ -76,7 +76,7 @@ fn describe(kind: &Kind) -> ApiResource {
         verbs: kind.verbs.clone(),
         short_names: kind.short_names.clone(),
         categories: kind.categories.clone(),
-        storage: (!kind.create_only()).then(|| kind.storage.clone()),
+        storage: kind.has_verb("watch").then(|| kind.storage.clone()),
         subresources: kind.subresources.clone(),
     }
 }

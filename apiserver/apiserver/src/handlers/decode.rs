@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use crate::handlers::scope::ResourceRequest;
-use crate::request::body;
 use crate::request::negotiate::{self, BodyEncoding, Encoding};
+use crate::request::{body, duplicate_keys};
 
 /// Decodes the body of a create or update as `expected`, validates it against the schema and prunes unknown
 /// fields.
@@ -39,7 +39,11 @@ pub(crate) fn object_from(
                 expected.kind
             ))
         })?,
-        BodyEncoding::Text(encoding) => (body::parse_value(bytes, encoding)?, Vec::new()),
+        BodyEncoding::Text(encoding) => {
+            let value = body::parse_value(bytes, encoding)?;
+            check_duplicate_keys(resource, bytes)?;
+            (value, Vec::new())
+        }
         BodyEncoding::Protobuf => (body::parse_protobuf(bytes, expected)?, Vec::new()),
     };
     set_type(&mut value, expected)?;
@@ -48,6 +52,25 @@ pub(crate) fn object_from(
     })?;
     dedup_owner_references(resource, &mut value);
     Ok(value)
+}
+
+/// Reports the duplicate keys of a YAML body as `fieldValidation` asks.
+pub(super) fn check_duplicate_keys(resource: &ResourceRequest<'_>, body: &[u8]) -> Result<(), ApiError> {
+    let validation =
+        resource.call.query.get("fieldValidation").and_then(FieldValidation::parse).unwrap_or_default();
+    // JSON is written by programs, and parsing it a second time would slow down most apply requests.
+    if validation == FieldValidation::Ignore || body.starts_with(b"{") {
+        return Ok(());
+    }
+    let duplicates = duplicate_keys::find(body);
+    if validation == FieldValidation::Strict && !duplicates.is_empty() {
+        return Err(ApiError::bad_request(format!(
+            "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  {}",
+            duplicates.join("\n  ")
+        )));
+    }
+    duplicates.into_iter().for_each(|duplicate| resource.call.warn(duplicate));
+    Ok(())
 }
 
 /// Drops repeated owner references, with a warning.

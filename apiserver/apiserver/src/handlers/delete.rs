@@ -78,6 +78,13 @@ async fn delete_options(
     } else {
         body::parse_delete_options(&bytes, negotiate::body_encoding(&call.headers)?)?
     };
+    if let Some(kind) =
+        in_body.as_ref().map(object::kind).filter(|kind| !["", "DeleteOptions"].contains(kind))
+    {
+        return Err(ApiError::bad_request(format!(
+            "the body of a delete request must be DeleteOptions, not {kind}"
+        )));
+    }
     let value = in_body.map_or_else(|| options_of_query(resource), Ok)?;
     let dry_run = value["dryRun"].as_array().is_some_and(|list| !list.is_empty());
     let options = parse(&value)?;

@@ -9,6 +9,7 @@ use store_api::Revision;
 
 use crate::handlers::history;
 use crate::handlers::scope::ResourceRequest;
+use crate::request::negotiate;
 use crate::request::query::Query;
 use crate::response::HandlerResult;
 use crate::response::encode::Encoder;
@@ -18,6 +19,7 @@ pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
         return response;
     }
     let encoder = Encoder::new(resource.call, resource.kind)?;
+    negotiate::check_metadata_kind(&resource.call.headers, false)?;
     let at = match resource.call.query.get("resourceVersion").unwrap_or_default() {
         "" => ReadAt::Newest,
         version => match parse_resource_version(version)? {
@@ -34,6 +36,7 @@ pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?
         .redacting(resource.policy.redact)
         .sharing(&resource.server.encodings);
+    negotiate::check_metadata_kind(&resource.call.headers, true)?;
     let options = list_options(&resource.call.query)?;
     let page = resource.server.registry.list(resource.kind, resource.namespace(), &options).await?;
     encoder.reserve_list(&page).await?;

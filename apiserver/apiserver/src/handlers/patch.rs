@@ -1,7 +1,6 @@
 //! The `patch` verb: JSON patch, JSON merge patch, strategic merge patch and server-side apply.
 
 use admission::Operation;
-use apimachinery::decode::FieldValidation;
 use apimachinery::patch::{apply, json_patch, merge_patch, strategic};
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupVersionKind, Path, object, time};
 use axum::body::Body;
@@ -14,8 +13,8 @@ use serde_json::{Value, json};
 use crate::handlers::admit::RequestAdmission;
 use crate::handlers::decode;
 use crate::handlers::scope::ResourceRequest;
+use crate::request::body;
 use crate::request::negotiate::{self, Encoding};
-use crate::request::{body, duplicate_keys};
 use crate::response::HandlerResult;
 use crate::response::encode::Encoder;
 
@@ -55,7 +54,7 @@ impl Patch {
                 let config = body::parse_value(&bytes, Encoding::Yaml).map_err(|error| {
                     ApiError::bad_request(format!("error decoding YAML: {}", error.message))
                 })?;
-                check_duplicate_keys(resource, &bytes)?;
+                decode::check_duplicate_keys(resource, &bytes)?;
                 Patch::apply(resource, config)
             }
             _ => {
@@ -94,10 +93,17 @@ impl Patch {
             )));
         }
         // Undeclared fields cannot have an owner, so upstream rejects them regardless of `fieldValidation`.
-        apply::check_declared(&config, resource.call.catalog.body_schema(expected).unwrap_or(kind.schema()))?;
+        let schema = resource.call.catalog.body_schema(expected).unwrap_or(kind.schema());
+        apply::check_declared(&config, schema)?;
+        // As upstream, the values of built-in kinds are compared as written, so `1000m` conflicts with `1`.
+        let written = kind.is_builtin().then(|| config.clone());
         decode::check(resource, expected, &mut config, &[], &|config, reason| {
             apply::untyped(config, reason).into()
         })?;
+        if let Some(written) = written {
+            config = written;
+            schema.prune(&mut config);
+        }
         Ok(Patch::Apply { config, force: resource.call.query.flag("force") })
     }
 
@@ -137,9 +143,7 @@ impl Patch {
                 Patch::Strategic(patch) => go_format(patch),
                 _ => new.to_string(),
             };
-            let mut errors = FieldErrors::new();
-            errors.push(FieldError::invalid(&Path::new("patch"), shown, reason));
-            ApiError::invalid(&GroupKind::new("", ""), "", &errors)
+            invalid_patch(shown, reason)
         })
     }
 
@@ -153,7 +157,17 @@ impl Patch {
         if object::api_version(&new) != object::api_version(current)
             || object::kind(&new) != object::kind(current)
         {
-            return Err(ApiError::bad_request("a patch cannot change apiVersion or kind"));
+            return Err(invalid_patch(
+                new.to_string(),
+                "a patch cannot change apiVersion or kind".to_owned(),
+            ));
+        }
+        // Unlike in an update, the UID is no precondition. A stale resourceVersion takes precedence.
+        let uid = object::uid(&new);
+        let is_stale = ![object::resource_version(current), ""].contains(&object::resource_version(&new));
+        if ![object::uid(current), ""].contains(&uid) && !is_stale {
+            let errors = FieldErrors::from_iter([FieldError::immutable(&Path::new("metadata.uid"), uid)]);
+            return Err(ApiError::invalid(&resource.kind.gvk.group_kind(), object::name(current), &errors));
         }
         self.check(resource, &resource.kind.gvk, &mut new)?;
         decode::dedup_owner_references(resource, &mut new);
@@ -165,23 +179,9 @@ impl Patch {
     }
 }
 
-/// Reports the duplicate keys of an apply configuration as `fieldValidation` asks.
-fn check_duplicate_keys(resource: &ResourceRequest<'_>, body: &[u8]) -> Result<(), ApiError> {
-    let validation =
-        resource.call.query.get("fieldValidation").and_then(FieldValidation::parse).unwrap_or_default();
-    // JSON is written by programs, and parsing it a second time would slow down most apply requests.
-    if validation == FieldValidation::Ignore || body.starts_with(b"{") {
-        return Ok(());
-    }
-    let duplicates = duplicate_keys::find(body);
-    if validation == FieldValidation::Strict && !duplicates.is_empty() {
-        return Err(ApiError::bad_request(format!(
-            "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  {}",
-            duplicates.join("\n  ")
-        )));
-    }
-    duplicates.into_iter().for_each(|duplicate| resource.call.warn(duplicate));
-    Ok(())
+fn invalid_patch(shown: String, reason: String) -> ApiError {
+    let errors = FieldErrors::from_iter([FieldError::invalid(&Path::new("patch"), shown, reason)]);
+    ApiError::invalid(&GroupKind::new("", ""), "", &errors)
 }
 
 /// Formats a value like Go's `%v`.
@@ -226,7 +226,8 @@ pub(crate) async fn patch(resource: &ResourceRequest<'_>, part: UpdatePart, body
         "apiVersion": kind.api_version(), "kind": kind.gvk.kind, "metadata": {"name": resource.name()},
     });
     object::set_namespace(&mut empty, resource.namespace());
-    let object = patch.patched(resource, &empty)?;
+    let mut object = patch.patched(resource, &empty)?;
+    patch.check(resource, &kind.gvk, &mut object)?;
     decode::check_namespace(resource, &object)?;
     decode::check_name(resource, &object)?;
     let object = resource.create_on_update(object).await?;

@@ -82,7 +82,7 @@ impl<'a> MediaRange<'a> {
 
     fn encoding(&self) -> Option<Encoding> {
         match self.media_type {
-            "application/json" | "*/*" | "application/*" => Some(Encoding::Json),
+            "application/json" | "*/*" => Some(Encoding::Json),
             "application/yaml" => Some(Encoding::Yaml),
             _ => None,
         }
@@ -147,6 +147,21 @@ pub(crate) fn negotiate_among(
         }
     }
     Err(ApiError::not_acceptable(&SERVED))
+}
+
+/// Rejects a request that prefers the metadata of a list for one object, or the reverse.
+pub(crate) fn check_metadata_kind(headers: &HeaderMap, is_list: bool) -> Result<(), ApiError> {
+    let (wrong, found) = if is_list {
+        ("PartialObjectMetadata", "a list")
+    } else {
+        ("PartialObjectMetadataList", "not a list")
+    };
+    if media_ranges(headers).first().is_none_or(|text| MediaRange::parse(text).get("as") != wrong) {
+        return Ok(());
+    }
+    let mut error = ApiError::not_acceptable(&SERVED);
+    error.message = format!("you requested {wrong}, but the requested object is {found}");
+    Err(error)
 }
 
 /// Returns the requested view if the client prefers protobuf to every text format.

@@ -1,7 +1,7 @@
 //! The `log`, `exec`, `attach` and `portforward` subresources of Pods, which are proxied to the kubelet. The
 //! upstream counterpart is `pkg/registry/core/pod/rest`.
 
-use apimachinery::{ApiError, StatusReason, object};
+use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path, StatusReason, object};
 use axum::body::Body;
 
 use http::{Request, Response, StatusCode};
@@ -24,7 +24,9 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 pub(super) async fn connect(resource: &ResourceRequest<'_>, request: Request<Body>) -> HandlerResult {
     let subresource = resource.call.info.subresource.as_str();
     let query = &resource.call.query;
-    if subresource != "log" {
+    if subresource == "log" {
+        check_log_options(query, resource.name())?;
+    } else {
         admit::connect(resource, connect_options(subresource, query)).await?;
     }
     let pod = resource.read(resource.kind, resource.name()).await?;
@@ -36,7 +38,7 @@ pub(super) async fn connect(resource: &ResourceRequest<'_>, request: Request<Bod
     let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
     if node.is_empty() {
         if subresource == "log" {
-            return Ok(response::text(StatusCode::OK, ""));
+            return Ok(response::text(StatusCode::NO_CONTENT, "").map(|_| Body::empty()));
         }
         return Err(ApiError::bad_request(format!("pod {name} does not have a host assigned")));
     }
@@ -60,6 +62,19 @@ pub(super) async fn connect(resource: &ResourceRequest<'_>, request: Request<Bod
         return Err(kubelet_error(response).await);
     }
     Ok(response)
+}
+
+fn check_log_options(query: &Query, pod: &str) -> Result<(), ApiError> {
+    let mut errors = FieldErrors::new();
+    for (name, min, detail) in [
+        ("tailLines", 0, "must be greater than or equal to 0"),
+        ("limitBytes", 1, "must be greater than 0"),
+        ("sinceSeconds", 1, "must be greater than 0"),
+    ] {
+        let value = query.get(name).and_then(|text| text.parse::<i64>().ok()).filter(|value| *value < min);
+        errors.extend(value.map(|value| FieldError::invalid(&Path::new(name), value, detail)));
+    }
+    errors.aggregate(&GroupKind::new("", "PodLogOptions"), pod)
 }
 
 /// Returns the fields of the PodExecOptions, PodAttachOptions or PodPortForwardOptions in a query.

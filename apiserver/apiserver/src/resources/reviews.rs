@@ -80,6 +80,8 @@ async fn read_review(
     request: Request<Body>,
 ) -> Result<(Value, Encoding), ApiError> {
     let format = negotiate::negotiate_among(&resource.call.headers, |view| view != View::Table)?;
-    let review = admit::body(resource, &resource.kind.gvk, request.into_body()).await?;
+    let mut review = admit::body(resource, &resource.kind.gvk, request.into_body()).await?;
+    resource.kind.normalize(&mut review);
+    registry::track_fields(resource.kind, &resource.context(), "", None, &mut review);
     Ok((review, format.encoding))
 }

@@ -180,3 +180,31 @@ async fn status_and_scale_change_only_their_fields() {
     let web = api.get(&format!("{DEPLOYMENTS}/web")).await.expect(200);
     assert_eq!((&web["spec"]["replicas"], &web["metadata"]["generation"]), (&json!(5), &json!(2)));
 }
+
+#[tokio::test]
+async fn patches_of_special_fields_behave_as_upstream() {
+    let api = Api::start().await;
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+    let selecting =
+        |key: &str| json!({"metadata": {"name": "a"}, "spec": {"selector": {"matchLabels": {key: "1"}}}});
+    api.post(budgets, &selecting("old")).await.expect(201);
+    let (path, strategic) = (format!("{budgets}/a"), "application/strategic-merge-patch+json");
+    assert_eq!(
+        api.patch(&path, strategic, &selecting("new")).await.expect(200)["spec"],
+        selecting("new")["spec"]
+    );
+    api.patch(&path, strategic, &json!({"metadata": {"uid": "other"}})).await.expect(422);
+    let cleared = api.merge(&path, &json!({"metadata": {"managedFields": []}})).await;
+    assert_eq!(cleared["metadata"].get("managedFields"), None);
+
+    let apply = async |manager: &str, cpu: &str| {
+        let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "a"}, "spec": {"hard": {"cpu": cpu}}});
+        let path = format!("/api/v1/namespaces/default/resourcequotas/a?fieldManager={manager}");
+        api.patch(&path, "application/apply-patch+yaml", &quota).await
+    };
+    let created = apply("one", "1000m").await.expect(201);
+    assert_eq!(created["spec"]["hard"]["cpu"], "1");
+    assert_eq!(apply("one", "1000m").await.expect(200), created);
+    apply("two", "1000m").await.expect(409);
+    apply("two", "1").await.expect(200);
+}

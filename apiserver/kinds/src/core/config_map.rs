@@ -36,7 +36,7 @@ impl Strategy for ConfigMapStrategy {
             bytes += decode_base64(&value).len();
         }
         if bytes > DATA_BYTES_MAX {
-            errors.push(FieldError::too_long(&Path::root(), DATA_BYTES_MAX));
+            errors.push(FieldError::too_long(&Path::root().key(""), DATA_BYTES_MAX));
         }
     }
 

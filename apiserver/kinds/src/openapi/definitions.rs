@@ -228,6 +228,7 @@ impl Dialect {
             (true, true) => "merge,retainKeys",
             (true, false) => "merge",
             (false, true) => "retainKeys",
+            (false, false) if facts.replace => "replace",
             (false, false) => "",
         };
         if !strategy.is_empty() {

@@ -20,6 +20,7 @@ pub(crate) struct FieldFacts {
     pub(crate) map_granular: bool,
     pub(crate) merge: Option<&'static str>,
     pub(crate) retain_keys: bool,
+    pub(crate) replace: bool,
     pub(crate) default: Option<Value>,
     /// The allowed values of the field or its items, as JSON.
     pub(crate) allowed: Option<&'static str>,
@@ -56,6 +57,7 @@ impl FieldFacts {
         let mut facts = Self::default();
         for word in words.split(' ') {
             match word.split_once('=') {
+                None if word == "replace" => facts.replace = true,
                 None => facts.retain_keys |= word == "retainKeys",
                 Some(("list", "set")) => facts.list_set = true,
                 Some(("list", "atomic")) => facts.list_atomic = true,

@@ -55,7 +55,7 @@ fn config_map_and_secret_data_is_validated() {
     check(
         config_map,
         json!({"data": {"a": "x".repeat(1024 * 1024 + 1)}}),
-        &[": Too long: may not be more than 1048576 bytes"],
+        &["[]: Too long: may not be more than 1048576 bytes"],
     );
     check_update(
         config_map,

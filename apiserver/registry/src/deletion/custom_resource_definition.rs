@@ -26,5 +26,11 @@ pub(super) fn plan(
     let message = "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
     let stamp = time::format_time(now.as_second());
     set_condition(&mut crd, "Terminating", ["True", "InstanceDeletionPending", message], &stamp);
-    finalizers::plan(&crd, options, policy, now)
+    let mut plan = finalizers::plan(&crd, options, policy, now);
+    // Upstream marks a CRD without the steps that other kinds share.
+    if let DeletePlan::Mark(marked) = &mut plan {
+        object::set_generation(marked, object::generation(current));
+        object::set_deletion_grace_period_seconds(marked, None);
+    }
+    plan
 }
