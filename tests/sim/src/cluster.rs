@@ -376,12 +376,12 @@ impl Cluster {
         Retry { cluster: self, until, allows_snapshot: true, is_first: true }
     }
 
-    /// Returns the time allowed for transferring the largest snapshot.
-    fn snapshot_allowance(&self) -> Duration {
+    /// Returns the number of chunks in the largest snapshot.
+    pub(crate) fn snapshot_chunks(&self) -> u32 {
         let files = self.members().into_iter().flat_map(|id| self.world.disk(id).files());
         let snapshots = files.filter(|(path, _)| path.extension().is_some_and(|end| end == "snapshot"));
         let bytes = snapshots.map(|(_, content)| content.len()).max().unwrap_or(0);
-        CHUNK_ALLOWANCE * (bytes / self.parameters.chunk_bytes) as u32
+        (bytes / self.parameters.chunk_bytes) as u32
     }
 
     fn replica(&self, id: MemberId) -> Option<Arc<Replica<SimEnv>>> {
@@ -410,7 +410,7 @@ impl Retry<'_> {
         }
         let now = self.cluster.world.now();
         if now > self.until && std::mem::take(&mut self.allows_snapshot) {
-            self.until += self.cluster.snapshot_allowance();
+            self.until += CHUNK_ALLOWANCE * self.cluster.snapshot_chunks();
         }
         now <= self.until
     }

@@ -39,6 +39,7 @@ counters! {
         LiveWithoutMinority = "liveness phases without a minority",
         LiveWithLapses = "liveness phases with leader lease lapses",
         LiveAtDistance = "liveness phases with slow links",
+        LiveWithLostChunks = "liveness phases with lost snapshot chunks",
         LiveAfterQuota = "liveness phases after a full quota",
     }
 }

@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::coverage::Event;
 use crate::env::{Crash, NetConfig, SimRng, record};
 use crate::leases::Lease;
+use crate::operator::Operator;
 use crate::rules;
 use crate::watchers::{self, Watcher};
 use crate::workload::Client;
@@ -32,7 +33,11 @@ const QUOTA_BYTES: u64 = 16 << 10;
 const LARGE_VALUE_BYTES: usize = 20 << 10;
 
 /// Runs the phase on a cluster that has converged. Members may be left down.
-pub(crate) async fn run(cluster: &Cluster, watchers: &[Watcher]) -> Result<(), Finding> {
+pub(crate) async fn run(
+    cluster: &Cluster,
+    operator: &mut Operator,
+    watchers: &[Watcher],
+) -> Result<(), Finding> {
     let (net, mut rng) = (cluster.world().net(), cluster.world().rng("liveness"));
     let normal = net.config();
     // No bound on time holds while any message may be lost.
@@ -65,6 +70,14 @@ pub(crate) async fn run(cluster: &Cluster, watchers: &[Watcher]) -> Result<(), F
             exceed_and_free_quota(cluster, watchers, rng.one_of(&all)).await?;
             cluster.restart_all(None);
             check(cluster, &all, "all members have restarted").await?;
+        }
+        3 => {
+            Event::LiveWithLostChunks.hit();
+            // The new member needs a snapshot, and no transfer of it is free of loss.
+            net.lose_snapshot_chunks(2 + u64::from(cluster.snapshot_chunks()) / 3);
+            operator.replace(rng.one_of(&all)).await?;
+            net.lose_snapshot_chunks(0);
+            check(cluster, &cluster.members(), "a member was replaced").await?;
         }
         _ => {
             Event::LiveWithoutMinority.hit();

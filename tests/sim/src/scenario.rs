@@ -106,7 +106,7 @@ async fn run_phases(
         divergence::run(cluster, &mut *operator.lock().await).await?;
         converge(cluster, watchers).await?;
     }
-    liveness::run(cluster, watchers).await?;
+    liveness::run(cluster, &mut *operator.lock().await, watchers).await?;
     converge(cluster, watchers).await
 }
 

@@ -71,11 +71,13 @@ struct Core {
     services: BTreeMap<MemberId, Arc<dyn PeerService>>,
     /// The blocked directions, as `(from, to)`.
     cuts: BTreeSet<(MemberId, MemberId)>,
+    /// The period at which snapshot chunks are lost, or 0, and the number of chunks sent.
+    chunk_loss: (u64, u64),
 }
 
 impl SimNet {
     pub(crate) fn new(config: NetConfig, rng: SimRng) -> SimNet {
-        let core = Core { config, rng, services: BTreeMap::new(), cuts: BTreeSet::new() };
+        let core = Core { config, rng, services: BTreeMap::new(), cuts: BTreeSet::new(), chunk_loss: (0, 0) };
         SimNet { core: Arc::new(Mutex::new(core)) }
     }
 
@@ -119,6 +121,18 @@ impl SimNet {
     /// Returns whether messages from `from` reach `to`.
     pub fn reaches(&self, from: MemberId, to: MemberId) -> bool {
         !self.core().cuts.contains(&(from, to))
+    }
+
+    /// Loses every `period`th snapshot chunk from now on, or none if it is 0.
+    pub fn lose_snapshot_chunks(&self, period: u64) {
+        self.core().chunk_loss = (period, 0);
+    }
+
+    /// Counts a snapshot chunk and returns whether it is lost.
+    fn loses_chunk(&self) -> bool {
+        let (period, sent) = &mut self.core().chunk_loss;
+        *sent += 1;
+        sent.is_multiple_of(*period)
     }
 
     /// Replaces the link configuration.
@@ -187,6 +201,9 @@ impl SimNet {
         body: Bytes,
         reply_to: oneshot::Sender<Result<Bytes, PeerCallError>>,
     ) {
+        if method == PeerMethod::Snapshot && self.loses_chunk() {
+            return;
+        }
         if self.deliver(from, to, "call", method).await.is_none() {
             return;
         }
