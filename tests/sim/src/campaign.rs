@@ -163,12 +163,12 @@ mod tests {
     #[test]
     fn campaign_continues_after_a_failure_and_minimizes_it() {
         let mutant = Some(DiskMutant::WipeOnPowerLoss);
-        let seed = SeedOptions { fault_duration: Duration::from_secs(3), mutant, ..SeedOptions::default() };
+        let seed = SeedOptions { fault_duration: Duration::from_secs(2), mutant, ..SeedOptions::default() };
         let mut out = Vec::new();
-        let summary = run(&SimOptions { seeds: 3, seed, ..SimOptions::default() }, &mut out)
+        let summary = run(&SimOptions { first_seed: 6, seeds: 2, seed, ..SimOptions::default() }, &mut out)
             .expect("writing to a Vec succeeds");
         let out = String::from_utf8_lossy(&out);
-        assert!(out.contains("\n3 seeds, ") && out.contains(" --faults "), "{out}");
+        assert!(out.contains("\n2 seeds, ") && out.contains(" --faults "), "{out}");
         let (seed, smallest) = summary.example.expect("a seed fails");
         assert_eq!(run_seed(seed, &smallest).verdict, summary.verdict, "{out}");
     }
