@@ -22,7 +22,6 @@ pub(crate) struct FarWorker<'a> {
     pub(crate) process: Option<ChildGuard>,
     host: Host,
     _router: Host,
-    _bridge: Bridge,
 }
 
 impl FarWorker<'_> {
@@ -31,17 +30,17 @@ impl FarWorker<'_> {
         let router = Host::on(&format!("xebec{number}"), &format!("10.89.{number}"), 99)?;
         let host = Host::on(BRIDGE, NETWORK, 2)?;
         let (far_side, subnet) = (format!("{NETWORK}.1"), format!("{NETWORK}.0/24"));
-        ip(&["link", "add", "xfarr", "type", "veth", "peer", "name", "eth1", "netns", router.netns()])?;
-        ip(&["link", "set", "xfarr", "master", BRIDGE, "up"])?;
+        // Plug the host into the router directly. On a second bridge, this host's conntrack would see packets twice.
+        ip(&["link", "set", &format!("{BRIDGE}h2"), "netns", router.netns(), "name", "eth1"])?;
         ip(&["-n", router.netns(), "address", "add", &format!("{far_side}/24"), "dev", "eth1"])?;
         ip(&["-n", router.netns(), "link", "set", "eth1", "up"])?;
         ip(&["netns", "exec", router.netns(), "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"])?;
         ip(&["-n", host.netns(), "route", "add", "default", "via", &far_side])?;
         // This host, and so the master, must use the router too.
-        ip(&["address", "flush", "dev", BRIDGE])?;
+        drop(bridge);
         ip(&["route", "add", &subnet, "via", router.address()])?;
         ip(&["-n", &cluster.netns("worker-1")?, "route", "add", &subnet, "via", router.address()])?;
-        Ok(FarWorker { cluster, process: None, host, _router: router, _bridge: bridge })
+        Ok(FarWorker { cluster, process: None, host, _router: router })
     }
 
     fn command(&self) -> Result<Command> {
