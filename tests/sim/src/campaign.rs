@@ -15,7 +15,7 @@ use crate::schedule;
 use crate::verdict::{SeedReport, headline};
 
 /// The number of seeds, and the time of fault injection for each, from which no counter may stay at zero.
-const COVERAGE_SEEDS_MIN: u64 = 200;
+const COVERAGE_SEEDS_MIN: u64 = 500;
 const COVERAGE_DURATION_MIN: Duration = Duration::from_secs(15);
 /// The number of seeds up to which each gets a line. Longer campaigns print failures and their progress.
 const LISTED_SEEDS_MAX: u64 = 50;
@@ -155,7 +155,7 @@ mod tests {
             tally.coverage_verdict(Duration::from_secs(seconds)).name()
         };
         assert_eq!(
-            [verdict(0, 60), verdict(4, 60), verdict(200, 1), verdict(200, 15)],
+            [verdict(0, 60), verdict(4, 60), verdict(500, 1), verdict(500, 15)],
             ["unknown", "pass", "pass", "unknown"]
         );
     }

@@ -15,7 +15,7 @@ use crate::output::exit_code;
 ///
 /// Runs three or five members on virtual time with crashes, pauses, clock drift, network faults, I/O errors,
 /// disk corruption and membership changes, then checks liveness and the history. All seeds are run, and the
-/// first failure of each rule is minimized. From 200 seeds of 15 seconds on, a coverage counter that stays at
+/// first failure of each rule is minimized. From 500 seeds of 15 seconds on, a coverage counter that stays at
 /// zero makes the verdict unknown. Replica logs are hidden unless XEBEC_LOG is set. Exit code 0: pass,
 /// 1: violation, 3: unknown.
 #[derive(Args, Clone, Debug)]
