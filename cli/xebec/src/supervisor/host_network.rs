@@ -3,6 +3,8 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self, UnixListener};
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -177,6 +179,7 @@ pub(crate) fn free_number(cluster_dir: &ClusterDir) -> Result<u8> {
                 && !has_namespace(&format!("xebec{number}-"))
                 && TcpListener::bind((format!("127.0.{number}.1"), API_PORT)).is_ok()
                 && TcpListener::bind((format!("127.0.{number}.1"), PEER_PORT)).is_ok()
+                && claim(*number)
         })
         .with_context(|| {
             format!(
@@ -185,6 +188,12 @@ pub(crate) fn free_number(cluster_dir: &ClusterDir) -> Result<u8> {
                 CLUSTERS_MAX - 1
             )
         })
+}
+
+/// Reserves a cluster number until this process exits, so that clusters that start together get different ones.
+fn claim(number: u8) -> bool {
+    let name = net::SocketAddr::from_abstract_name(format!("xebec-cluster-{number}"));
+    name.and_then(|name| UnixListener::bind_addr(&name)).map(std::mem::forget).is_ok()
 }
 
 fn has_namespace(prefix: &str) -> bool {
