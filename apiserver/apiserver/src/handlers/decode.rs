@@ -110,9 +110,17 @@ pub(crate) fn check(
     let mut issues = definition.map(|definition| definition.prune(value)).unwrap_or_default();
     issues.extend_from_slice(duplicates);
     let schema = definition.map_or(schema, |definition| definition.decoding_schema());
+    let is_update = resource.call.info.verb != "create"
+        && !negotiate::content_type(&resource.call.headers).contains("apply");
+    let resets_managers =
+        is_update && value["metadata"]["managedFields"].as_array().is_some_and(Vec::is_empty);
     let checked = decode::check_and_prune(value, &issues, schema, validation.unwrap_or_default());
     for warning in checked.map_err(|reason| reject(value, reason))? {
         resource.call.warn(warning);
+    }
+    // An empty list is pruned like any zero value, so pass the reset on in its other form.
+    if resets_managers && let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.insert("managedFields".to_owned(), serde_json::json!([{}]));
     }
     Ok(())
 }
