@@ -134,6 +134,10 @@ impl Dialect {
             *schema = json!({"description": schema["description"]});
             return;
         }
+        if name.strip_prefix(META) == Some("WatchEvent") {
+            // k8s-openapi omits this description.
+            schema["properties"]["object"]["description"] = json!("The object, or a Status for an error.");
+        }
         let own = facts.of(name, ".").cloned().unwrap_or_default();
         if !own.required.is_empty() {
             schema["required"] = json!(own.required);
@@ -204,7 +208,11 @@ impl Dialect {
     /// Adds the `x-kubernetes-*` extensions, the allowed values and the default of a field.
     fn add_extensions(self, value: &mut Value, facts: &FieldFacts) {
         if let Some(allowed) = facts.allowed {
-            let target = if value["type"] == "array" { &mut value["items"] } else { &mut *value };
+            let target =
+                match ["items", "additionalProperties"].into_iter().find(|key| value[key].is_object()) {
+                    Some(elements) => &mut value[elements],
+                    None => &mut *value,
+                };
             target["enum"] = serde_json::from_str(allowed).unwrap_or_default();
         }
         let Some(fields) = value.as_object_mut() else { return };
