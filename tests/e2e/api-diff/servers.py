@@ -56,7 +56,9 @@ def xebec(binary, directory):
     with open(directory / "xebec.log", "w") as log:
         subprocess.run(down, stdout=log, stderr=log, check=False)
         try:
-            up = [binary, "up", "--dir", cluster, "--masters", "1", "--workers", "0", "--detach"]
+            # The reference has no controllers, so it adds no finalizer that delays the deletion of a Service.
+            up = [binary, "up", "--dir", cluster, "--masters", "1", "--workers", "0", "--detach",
+                  "--disable", "load-balancer"]
             subprocess.run(up, stdout=log, stderr=log, check=True)
             yield administrator(yaml.safe_load((cluster / "admin.kubeconfig").read_text()))
         finally:

@@ -41,7 +41,8 @@ pub(crate) fn outage(kubectl: &Kubectl, others: &[&str], name: &str) -> Result<D
     Ok(started.elapsed())
 }
 
-/// Returns the number of list requests that `masters` have served to `workers`.
+/// Returns the number of list requests that `masters` have served to `workers`, apart from the check for
+/// NetworkPolicies that precedes the start of each pod.
 fn lists_by_workers(kubectl: &Kubectl, masters: &[&str], workers: &[String]) -> Result<u64> {
     let mut total = 0;
     for master in masters {
@@ -49,6 +50,7 @@ fn lists_by_workers(kubectl: &Kubectl, masters: &[&str], workers: &[String]) -> 
         let counted = metrics
             .lines()
             .filter(|line| line.starts_with("xebec_user_requests_total{verb=\"list\""))
+            .filter(|line| !line.contains("resource=\"networkpolicies\""))
             .filter(|line| workers.iter().any(|worker| line.contains(&format!("system:node:{worker}"))))
             .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
         total += counted.sum::<u64>();

@@ -74,8 +74,10 @@ fn simulate_power_loss(rounds: usize, preload: Option<&Path>) -> Result<usize> {
             cluster.pause(master)?;
         }
         let cut = image.simulate_power_loss(&format!("round-{}", round + 1))?;
-        // Kill the paused processes so that they acknowledge nothing after the disk was copied.
-        for process in ["supervisor"].into_iter().chain(MASTERS) {
+        // The masters must acknowledge nothing after the disk was copied. They are killed before their supervisor,
+        // because the kernel resumes a stopped process group that becomes orphaned.
+        cluster.pause("supervisor")?;
+        for process in MASTERS.into_iter().chain(["supervisor"]) {
             cluster.signal(process, "KILL")?;
         }
         writing.end(&mut acknowledged)?;
