@@ -8,6 +8,7 @@
 //! - Recovery either restores every completed call or fails. A truncated torn tail holds only calls that
 //!   never completed, unless the disk corrupted the very last writes (within [`LogConfig::watermark_delay`]).
 //!   The two cases are indistinguishable, so [`Recovered::must_catch_up`] then keeps the member from voting.
+//!   A saved vote is never among those writes.
 //! - A missing newest segment or WAL directory fails recovery, and a segment that was replaced by a copy from
 //!   an earlier run counts as torn. The evidence is a file next to the directory, `NAME.extent`.
 //! - Discarded frames never reappear. Each open starts a new epoch, after which frames of older epochs are

@@ -194,8 +194,14 @@ impl<E: Env> Writer<E> {
             }
             Job::Vote { vote, done } => {
                 self.current = Some(done);
-                self.at.meta.vote = Some(vote);
+                let before = self.at.meta.vote.replace(vote);
                 self.put(&Body::Vote(vote)).await?;
+                // Damage to the last write passes for a torn tail. Lost entries are fetched again, but a forgotten
+                // vote could be cast twice, so a second write marks it as durable before it takes effect.
+                if before.is_none_or(|before| (before.term, before.voted_for) != (vote.term, vote.voted_for)) {
+                    self.flush().await?;
+                    self.put(&Body::Watermark).await?;
+                }
                 self.complete_with_batch();
             }
             Job::Committed(position) => {

@@ -18,12 +18,12 @@ use store_probes::Probe;
 
 use crate::encoding::raft_types::RaftLogId;
 use crate::encoding::raft_values::PositionWire;
-use crate::encoding::rpc::StatusReply;
+use crate::encoding::rpc::{ReadIndexReply, StatusReply};
 use crate::state::ReplicaState;
 use crate::storage::log_store::last_log_id;
 
 /// Interval at which a member that truncated its log polls the other voters.
-const CATCH_UP_POLL: Duration = Duration::from_millis(200);
+const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 /// Maximum number of successive memberships that one poll follows. Each comes from a more up-to-date log.
 const MEMBERSHIPS_MAX: usize = 4;
 
@@ -118,23 +118,45 @@ impl<E: Env> VoteGuard<E> {
         self.voting.lock().must_catch_up
     }
 
-    /// Polls all voters for their last log ID until this member has caught up.
+    /// Polls the other members until this one has caught up with a leader's log.
     ///
     /// Once every voter has responded, this member may vote for a candidate whose log is at least as up to
     /// date as the most advanced one: no entry beyond that survives anywhere. This lets a cluster recover
     /// after all of its members lost power.
     pub(crate) async fn run(&self) {
-        loop {
-            if !self.must_catch_up() {
-                return;
+        let mut target = None;
+        while self.must_catch_up() {
+            if target.is_none() {
+                target = self.end_of_leaders_log().await;
             }
-            if let Some(floor) = self.most_advanced().await {
+            // The target is of the leader's own term, so a log that reaches it matches that leader's or a later one's.
+            if target.is_some() && last_log_id(&self.state.storage.log) >= target {
+                self.finish().await;
+            } else if let Some(floor) = self.most_advanced().await {
                 self.update(|voting| voting.floor = Some(floor));
             }
             if self.state.sleep_or_stop(CATCH_UP_POLL).await.is_break() {
                 return;
             }
         }
+    }
+
+    /// Returns the last log ID of the leader, whose log has every entry that may have been committed with an
+    /// acknowledgment from this member before it restarted.
+    ///
+    /// The leader must be asked. Its appends prove nothing: one may have been in flight since before the restart,
+    /// and their commit index does not cover entries that still wait for other acknowledgments.
+    async fn end_of_leaders_log(&self) -> Option<RaftLogId> {
+        let leader = self.state.leader().filter(|leader| !leader.is_self)?;
+        let last_in_term = async || {
+            let status: StatusReply = self.ask_one(&leader.member, PeerMethod::Status).await?;
+            status.last.filter(|last| status.term == leader.term && last.term == leader.term)
+        };
+        let last = last_in_term().await?;
+        // A leader that restarts may lose the end of its log, and never leads the same term again. So the response
+        // counts if the member leads that term afterwards.
+        let read = self.ask_one(&leader.member, PeerMethod::ReadIndex).await?;
+        (matches!(read, ReadIndexReply::At(_)) && last_in_term().await.is_some()).then(|| last.log_id())
     }
 
     /// Returns the last log ID of the most up-to-date voter, or `None` unless all voters responded.
@@ -156,7 +178,7 @@ impl<E: Env> VoteGuard<E> {
                 voters.iter().filter(|voter| last_of(voter) > newest).max_by_key(|voter| last_of(voter));
             let Some(ahead) = ahead else { return all_responded.then_some(newest) };
             newest = last_of(ahead);
-            match self.ask(vec![ahead.clone()], PeerMethod::Voters).await.into_values().next() {
+            match self.ask_one(ahead, PeerMethod::Voters).await {
                 Some(theirs) => voters = theirs,
                 // An earlier release does not support the query.
                 None => return all_responded.then_some(newest),
@@ -174,13 +196,8 @@ impl<E: Env> VoteGuard<E> {
         self.state.call_each(peers, method, Bytes::new(), self.state.config.timings.election_max).await
     }
 
-    /// Handles the commit index of a leader that has committed an entry in its own term. Once the local log
-    /// has `matched` the leader's up to that index, it contains everything this member may have acknowledged
-    /// before the truncation. Its length alone proves nothing, since it may end in entries of another leader.
-    pub(crate) async fn observe_commit(&self, committed: PositionWire, matched: Option<PositionWire>) {
-        if self.must_catch_up() && matched >= Some(committed) {
-            self.finish().await;
-        }
+    async fn ask_one<A: DeserializeOwned>(&self, peer: &Member, method: PeerMethod) -> Option<A> {
+        self.ask(vec![peer.clone()], method).await.into_values().next()
     }
 
     /// Lifts the restriction.

@@ -217,7 +217,6 @@ async fn append<E: Env>(
     check_sender(from, call.vote)?;
     let positions: Vec<_> =
         call.previous.into_iter().chain(call.entries.iter().map(|entry| entry.at)).collect();
-    let last = positions.last().copied();
     check_leader(replica, call.vote, positions.into_iter()).await?;
     replica.promises.make(timeout).map_err(|reason| refused(format!("member cannot follow: {reason}")))?;
     let entries: Result<Vec<_>, CodecError> = call.entries.into_iter().map(EntryWire::into_entry).collect();
@@ -232,11 +231,6 @@ async fn append<E: Env>(
     if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
         // Record the contact before replying: the leader lease's safety depends on this order.
         replica.leadership.record_leader_append(call.vote.term, Duration::from_millis(call.lease_left_ms));
-    }
-    if matches!(response, AppendEntriesResponse::Success)
-        && let Some(committed) = call.committed.filter(|committed| committed.term == call.vote.term)
-    {
-        replica.votes.observe_commit(committed, last).await;
     }
     Ok(match response {
         AppendEntriesResponse::Success => AppendReply::Success,
