@@ -198,7 +198,8 @@ impl<E: Env> Writer<E> {
                 self.put(&Body::Vote(vote)).await?;
                 // Damage to the last write passes for a torn tail. Lost entries are fetched again, but a forgotten
                 // vote could be cast twice, so a second write marks it as durable before it takes effect.
-                if before.is_none_or(|before| (before.term, before.voted_for) != (vote.term, vote.voted_for)) {
+                if before.is_none_or(|before| (before.term, before.voted_for) != (vote.term, vote.voted_for))
+                {
                     self.flush().await?;
                     self.put(&Body::Watermark).await?;
                 }

@@ -171,7 +171,7 @@ pub async fn restore<E: Env>(env: &E, state: &Mvcc, members: &[Member]) -> io::R
     };
     let meta = SnapshotMeta { last_log_id: at, last_membership: extra.membership.clone() };
     let snapshots = SnapshotStore::open(env).await?;
-    snapshots.write(view.snapshot(extra.to_bytes(), FRAME_BYTES), meta).await?;
+    snapshots.write(view.snapshot(extra.to_bytes(), FRAME_BYTES), meta, 0).await?;
     Ok(())
 }
 

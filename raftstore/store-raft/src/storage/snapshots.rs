@@ -30,6 +30,8 @@ pub const SNAPSHOT_DIR: &str = "snapshots";
 const KEPT: usize = 2;
 /// Size of each read and write, in bytes.
 const IO_BYTES: usize = 1 << 20;
+/// Maximum pause after one write. It keeps a snapshot on a busy member from falling far behind the log.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 const EXTRA_FORMAT: u8 = 1;
 /// The same layout, for a state that has applied a batched entry.
 const BATCHED_EXTRA_FORMAT: u8 = 2;
@@ -244,14 +246,18 @@ impl<E: Env> SnapshotStore<E> {
     }
 
     /// Writes a snapshot and verifies it by reading it back. The file is durable on return.
+    ///
+    /// After each MiB it pauses for `slowdown` times as long as that took, which leaves the thread and the disk to the
+    /// WAL however fast they are.
     pub(crate) async fn write(
         &self,
         mut frames: SnapshotWriter,
         meta: SnapshotMeta,
+        slowdown: u32,
     ) -> io::Result<SnapshotFile> {
         let (index, term) = frames.applied();
         let temporary = self.temporary("building");
-        let written = self.write_frames(&temporary, &mut frames).await;
+        let written = self.write_frames(&temporary, &mut frames, slowdown).await;
         if written.is_err() {
             // Free the space used by the partial file.
             self.discard(&temporary).await;
@@ -262,10 +268,16 @@ impl<E: Env> SnapshotStore<E> {
     }
 
     /// Writes, syncs and verifies all frames.
-    async fn write_frames(&self, temporary: &Path, frames: &mut SnapshotWriter) -> io::Result<Checksum> {
+    async fn write_frames(
+        &self,
+        temporary: &Path,
+        frames: &mut SnapshotWriter,
+        slowdown: u32,
+    ) -> io::Result<Checksum> {
         let file = self.env.disk().open(temporary, OpenMode::CreateNew).await?;
         let mut batch = Vec::with_capacity(IO_BYTES);
         let mut written = Checksum::default();
+        let mut resumed = self.env.now();
         loop {
             let frame = frames.next().await.map_err(|error| match error {
                 HistoryError::NoSpace => io::Error::new(io::ErrorKind::StorageFull, error),
@@ -278,6 +290,10 @@ impl<E: Env> SnapshotStore<E> {
                 let chunk = std::mem::replace(&mut batch, Vec::with_capacity(IO_BYTES));
                 // Sync incrementally: one large fsync would stall WAL writes.
                 file.write_at_and_sync(offset, Bytes::from(chunk)).await?;
+                if frame.is_some() {
+                    E::Runtime::sleep((self.env.now().since(resumed) * slowdown).min(PAUSE_MAX)).await;
+                    resumed = self.env.now();
+                }
             }
             if frame.is_none() {
                 break;

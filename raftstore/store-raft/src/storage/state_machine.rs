@@ -427,13 +427,16 @@ impl<E: Env> RaftSnapshotBuilder<Config<E>> for Builder<E> {
     }
 }
 
+/// Limits a snapshot of a running member to a quarter of the time.
+const SNAPSHOT_SLOWDOWN: u32 = 3;
+
 impl<E: Env> Builder<E> {
     /// Writes the file, retrying while the disk is full. The log is not purged in the meantime.
     async fn write(&self, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
         let mut logged = false;
         loop {
             let frames = self.view.snapshot(self.extra.to_bytes(), self.frame_bytes);
-            match self.snapshots.write(frames, meta.clone()).await {
+            match self.snapshots.write(frames, meta.clone(), SNAPSHOT_SLOWDOWN).await {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.archive.is_closed() => {
                     if !logged {
                         tracing::error!(%error, "failed to write snapshot: disk is full; retrying");
