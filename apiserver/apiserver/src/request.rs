@@ -5,6 +5,5 @@ pub(crate) mod body;
 pub(crate) mod call;
 pub(crate) mod duplicate_keys;
 pub(crate) mod info;
-pub(crate) mod methods;
 pub(crate) mod negotiate;
 pub(crate) mod query;

@@ -8,6 +8,7 @@
 //!
 //! [`zero_values`] defines the stored form of built-in objects, which both sides compare.
 //! [`service_limits`] defines what the proxy ignores and the API server warns about.
+//! [`methods`] defines the HTTP methods of subresources, for the API server and the kubelet.
 //!
 //! Every function is pure; the current time is passed in.
 //!
@@ -26,6 +27,7 @@
 
 pub mod json;
 pub mod list;
+pub mod methods;
 pub mod pod;
 pub mod qos;
 pub mod quantity;

@@ -1,16 +1,16 @@
-//! The table of HTTP methods that each subresource accepts and the verbs that each method requires. Routing
-//! and authorization both read it, so no method can reach a handler under a weaker verb. The upstream
+//! The table of HTTP methods that each subresource accepts and the verbs that each method requires. Routing,
+//! authorization and the kubelet all read it, so no method can reach a handler under a weaker verb. The upstream
 //! counterparts are the verb mapping of `RequestInfoFactory` and each subresource's `ConnectMethods`.
 
 use http::Method;
 
 /// The methods that a resource or subresource accepts, and the permissions that they require.
 #[derive(Debug)]
-pub(crate) struct Methods {
+pub struct Methods {
     accepted: &'static [Method],
     requires_create: RequiresCreate,
     /// Whether requests may stay open indefinitely.
-    pub(crate) is_long_running: bool,
+    pub is_long_running: bool,
 }
 
 /// The requests that require the verb `create` in addition to the verb of their method. A WebSocket handshake
@@ -29,7 +29,6 @@ static OBJECT: Methods = Methods {
 };
 static LOG: Methods =
     Methods { accepted: &[Method::GET], requires_create: RequiresCreate::Never, is_long_running: true };
-/// The kubelet's server accepts the same methods for these streams.
 static STREAM: Methods = Methods {
     accepted: &[Method::GET, Method::POST],
     requires_create: RequiresCreate::Always,
@@ -52,7 +51,7 @@ static PROXY: Methods = Methods {
 
 impl Methods {
     /// Returns the entry for a subresource, or for the resource itself if `subresource` is empty.
-    pub(crate) fn of(subresource: &str) -> &'static Methods {
+    pub fn of(subresource: &str) -> &'static Methods {
         match subresource {
             "attach" | "exec" | "portforward" => &STREAM,
             "log" => &LOG,
@@ -62,12 +61,12 @@ impl Methods {
     }
 
     /// Returns whether `method` may reach a handler.
-    pub(crate) fn accepts(&self, method: &Method) -> bool {
+    pub fn accepts(&self, method: &Method) -> bool {
         self.accepted.contains(method)
     }
 
     /// Returns the verb that a request requires in addition to that of its method, if any.
-    pub(crate) fn additional_verb(&self, is_upgrade: bool) -> Option<&'static str> {
+    pub fn additional_verb(&self, is_upgrade: bool) -> Option<&'static str> {
         match self.requires_create {
             RequiresCreate::Never => None,
             RequiresCreate::OnUpgrade => is_upgrade.then_some("create"),
@@ -78,7 +77,7 @@ impl Methods {
 
 /// Returns the verb of a method on a single object. It is empty if there is none, so that only a rule for all
 /// verbs matches.
-pub(crate) fn verb_of(method: &Method) -> &'static str {
+pub fn verb_of(method: &Method) -> &'static str {
     match *method {
         Method::POST => "create",
         Method::GET | Method::HEAD => "get",

@@ -31,7 +31,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("auth", &["apimachinery"]),
     ("admission", &["resources", "apimachinery", "auth"]),
     ("registry", &["store-api", "apimachinery", "kinds", "auth"]),
-    ("apiserver", &["store-api", "apimachinery", "kinds", "auth", "admission", "registry", "cel"]),
+    (
+        "apiserver",
+        &["store-api", "resources", "apimachinery", "kinds", "auth", "admission", "registry", "cel"],
+    ),
     // Reaches its webhooks through kubeconfig files, like any client.
     ("identity", &["auth", "cel", "client"]),
     ("client", &["resources"]),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::Pod;
+use client::methods::Methods;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
@@ -40,10 +41,13 @@ async fn route(
     if !caller.is_authorized() {
         let authorization =
             request.headers().get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        server.delegation.check(caller, authorization.unwrap_or_default(), access(endpoint.as_ref())).await?;
+        server
+            .delegation
+            .check(caller, authorization.unwrap_or_default(), access(endpoint.as_ref(), &parts))
+            .await?;
     }
     let endpoint = endpoint.ok_or_else(|| HttpError::not_found("404 page not found"))?;
-    if !endpoint.methods().contains(request.method()) {
+    if !endpoint.accepts(request.method()) {
         return Ok(text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned()));
     }
     match endpoint {
@@ -105,36 +109,42 @@ impl<'a> Endpoint<'a> {
         })
     }
 
-    /// Returns the accepted methods. For logs and streams they are those that the API server accepts for the
-    /// pod's subresource, because it authorizes a request by its method.
-    fn methods(&self) -> &'static [Method] {
-        match self {
-            Endpoint::Exec { .. } | Endpoint::Attach { .. } | Endpoint::PortForward { .. } => {
-                &[Method::GET, Method::POST]
-            }
-            Endpoint::Tunnel => &[Method::CONNECT],
-            Endpoint::Health => &[Method::GET, Method::HEAD],
-            _ => &[Method::GET],
+    /// Returns the API server's entry for the pod subresource that this endpoint implements, if any.
+    fn methods(&self) -> Option<&'static Methods> {
+        Some(Methods::of(match self {
+            Endpoint::Logs { .. } => "log",
+            Endpoint::Exec { .. } => "exec",
+            Endpoint::Attach { .. } => "attach",
+            Endpoint::PortForward { .. } => "portforward",
+            _ => return None,
+        }))
+    }
+
+    fn accepts(&self, method: &Method) -> bool {
+        match (self.methods(), self) {
+            (Some(methods), _) => methods.accepts(method),
+            (None, Endpoint::Tunnel) => method == Method::CONNECT,
+            (None, Endpoint::Health) => [Method::GET, Method::HEAD].contains(method),
+            (None, _) => method == Method::GET,
         }
     }
 }
 
-/// Returns the permission that an endpoint, or an unknown path, requires. Unlike upstream, a stream requires
-/// `create` even when it is opened with GET, so that read access to `nodes/proxy` cannot run commands.
-fn access(endpoint: Option<&Endpoint<'_>>) -> Access {
-    let (verb, subresources): (_, &[&str]) = match endpoint {
-        Some(Endpoint::Health) => ("get", &["healthz", "proxy"]),
-        Some(Endpoint::Pods) => ("get", &["pods", "proxy"]),
-        Some(Endpoint::Metrics | Endpoint::ContainerMetrics | Endpoint::ResourceMetrics) => {
-            ("get", &["metrics"])
+/// Returns the permission that a request requires. Unlike upstream, a stream requires `create` even when it is
+/// opened with GET, so that read access to `nodes/proxy` cannot run commands.
+fn access(endpoint: Option<&Endpoint<'_>>, path: &[&str]) -> Access {
+    let subresources: &[&str] = match path {
+        _ if matches!(endpoint, Some(Endpoint::Tunnel)) => {
+            return Access { verb: "create", subresources: &["proxy"] };
         }
-        Some(Endpoint::Summary) => ("get", &["stats"]),
-        Some(Endpoint::Logs { .. }) | None => ("get", &["proxy"]),
-        Some(
-            Endpoint::Exec { .. } | Endpoint::Attach { .. } | Endpoint::PortForward { .. } | Endpoint::Tunnel,
-        ) => ("create", &["proxy"]),
+        ["healthz"] => &["healthz", "proxy"],
+        ["pods"] => &["pods", "proxy"],
+        ["metrics", ..] => &["metrics"],
+        ["stats", ..] => &["stats"],
+        _ => &["proxy"],
     };
-    Access { verb, subresources }
+    let verb = endpoint.and_then(|endpoint| endpoint.methods()?.additional_verb(true));
+    Access { verb: verb.unwrap_or("get"), subresources }
 }
 
 fn pod(server: &Server, namespace: &str, name: &str) -> Result<Arc<Pod>, HttpError> {
@@ -155,14 +165,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_accept_only_get_and_post() {
-        let methods = |path: &str| {
+    fn streams_accept_only_get_and_post_and_require_create() {
+        for (path, accepted, verb) in [
+            ("exec/n/p/c", 2, "create"),
+            ("attach/n/p/c", 2, "create"),
+            ("portForward/n/p", 2, "create"),
+            ("containerLogs/n/p/c", 1, "get"),
+        ] {
             let segments: Vec<&str> = path.split('/').collect();
-            Endpoint::parse(&segments).expect("an endpoint").methods()
-        };
-        for stream in ["exec/n/p/c", "attach/n/p/c", "portForward/n/p"] {
-            assert_eq!(methods(stream), [Method::GET, Method::POST], "{stream}");
+            let endpoint = Endpoint::parse(&segments).expect("an endpoint");
+            for (index, method) in [Method::GET, Method::POST, Method::HEAD, Method::PUT].iter().enumerate() {
+                assert_eq!(endpoint.accepts(method), index < accepted, "{method} {path}");
+            }
+            assert_eq!(access(Some(&endpoint), &segments).verb, verb, "{path}");
         }
-        assert_eq!(methods("containerLogs/n/p/c"), [Method::GET]);
     }
 }

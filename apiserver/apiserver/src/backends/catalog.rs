@@ -13,10 +13,10 @@ use crate::handlers::scope::ResourceRequest;
 use crate::handlers::{create, delete, get, patch, scale, update, watch};
 use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
-use crate::request::methods::{Methods, verb_of};
 use crate::resources::{Overrides, ResourceTable};
 use crate::response::HandlerResult;
 use crate::state::ServerState;
+use ::resources::methods::{Methods, verb_of};
 
 /// Serves the kinds in the catalog with the generic handlers, except where `overrides` has a specific one.
 pub(crate) struct CatalogBackend {

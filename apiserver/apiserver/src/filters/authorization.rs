@@ -7,9 +7,9 @@ use http::header::UPGRADE;
 
 use crate::audit::AuditContext;
 use crate::request::info::RequestInfo;
-use crate::request::methods::Methods;
 use crate::request::query::Query;
 use crate::state::ServerState;
+use ::resources::methods::Methods;
 
 /// Authorizes every verb that the request requires and records the decision for the audit log.
 pub(super) async fn authorize(

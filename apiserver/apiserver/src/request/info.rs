@@ -4,8 +4,8 @@
 use apimachinery::selector::FieldSelector;
 use http::Method;
 
-use crate::request::methods::{Methods, verb_of};
 use crate::request::query::Query;
+use ::resources::methods::{Methods, verb_of};
 
 /// Subresources of a Namespace. Any other segment after `namespaces/<name>/` is a namespaced resource.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
