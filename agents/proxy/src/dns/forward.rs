@@ -1,6 +1,7 @@
 //! Forwards queries for external names to upstream resolvers, like the `forward` and `loop` plugins of
 //! CoreDNS.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,7 +11,6 @@ use hickory_proto::rr::{Name, RecordType};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 
 /// Timeout for one upstream query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +32,34 @@ pub(crate) enum Transport {
 /// The upstream resolvers.
 pub(crate) struct Forwarder {
     upstreams: Vec<Upstream>,
-    permits: Semaphore,
+    in_flight: Mutex<InFlight>,
+}
+
+/// Who sent a query, and how.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    pub(crate) address: IpAddr,
+    pub(crate) transport: Transport,
+}
+
+/// The number of forwarded queries, in total and by client.
+#[derive(Default)]
+struct InFlight {
+    total: usize,
+    by_client: HashMap<IpAddr, usize>,
+}
+
+/// One forwarded query's share of [`FORWARDED_MAX`].
+pub(super) struct Slot<'a>(&'a Mutex<InFlight>, IpAddr);
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        let mut in_flight = self.0.lock();
+        in_flight.total -= 1;
+        if let Some(count @ 2..) = in_flight.by_client.remove(&self.1) {
+            in_flight.by_client.insert(self.1, count - 1);
+        }
+    }
 }
 
 struct Upstream {
@@ -86,10 +113,7 @@ impl Forwarder {
             let probe = Name::from_labels([label.as_bytes(), b"xebec-dns-loop"]).unwrap_or_default();
             Upstream { address, probe, loops: AtomicBool::new(false), failed_at: Mutex::default() }
         };
-        Forwarder {
-            upstreams: upstreams.into_iter().map(probe).collect(),
-            permits: Semaphore::new(FORWARDED_MAX),
-        }
+        Forwarder { upstreams: upstreams.into_iter().map(probe).collect(), in_flight: Mutex::default() }
     }
 
     /// Sends each upstream its loop detection query. The responses are irrelevant.
@@ -117,12 +141,12 @@ impl Forwarder {
 
     /// Returns the raw response of the first upstream that responds, or `None` if none does or too many
     /// queries are in flight.
-    pub(crate) async fn forward(&self, question: &[u8], over: Transport) -> Option<Vec<u8>> {
-        let _place = self.permits.try_acquire().ok()?;
+    pub(crate) async fn forward(&self, question: &[u8], origin: Origin) -> Option<Vec<u8>> {
+        let _slot = self.take_slot(origin.address)?;
         let usable = self.upstreams.iter().filter(|upstream| !upstream.loops.load(Ordering::Relaxed));
         let (silent, others): (Vec<_>, Vec<_>) = usable.partition(|upstream| upstream.is_unhealthy());
         for upstream in others.into_iter().chain(silent) {
-            let result = query_upstream(upstream.address, question, over).await;
+            let result = query_upstream(upstream.address, question, origin.transport).await;
             *upstream.failed_at.lock() = result.is_err().then(Instant::now);
             match result {
                 Ok(response) => return Some(response),
@@ -139,10 +163,15 @@ impl Forwarder {
         self.upstreams.iter().map(|upstream| &upstream.probe)
     }
 
-    /// Permanently exhausts the in-flight limit.
-    #[cfg(test)]
-    pub(super) fn exhaust_permits(&self) {
-        self.permits.forget_permits(FORWARDED_MAX);
+    /// Gives a slot to a client that holds fewer than are free, so that a pod that floods the server leaves half to others.
+    pub(super) fn take_slot(&self, client: IpAddr) -> Option<Slot<'_>> {
+        let mut in_flight = self.in_flight.lock();
+        if in_flight.by_client.get(&client).copied().unwrap_or(0) >= FORWARDED_MAX - in_flight.total {
+            return None;
+        }
+        in_flight.total += 1;
+        *in_flight.by_client.entry(client).or_default() += 1;
+        Some(Slot(&self.in_flight, client))
     }
 
     /// Returns whether any upstream is usable.

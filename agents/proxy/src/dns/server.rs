@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::forward::{FORWARDED_MAX, Forwarder, Transport};
+use super::forward::{FORWARDED_MAX, Forwarder, Origin, Transport};
 use super::zone::{Lookup, Zone};
 
 /// Maximum number of in-flight UDP queries. Excess queries are dropped, and resolvers retry. Twice the
@@ -91,7 +91,9 @@ impl Dns {
             let question = buffer[..length].to_vec();
             tasks.spawn(async move {
                 let work = async {
-                    if let Some(response) = dns.respond(&question, Transport::Udp).await {
+                    if let Some(response) =
+                        dns.respond(&question, Origin { address: from.ip(), transport: Transport::Udp }).await
+                    {
                         let _ = socket.send_to(&response, from).await;
                     }
                 };
@@ -131,11 +133,12 @@ impl Dns {
     }
 
     async fn serve_connection(&self, mut stream: TcpStream) -> io::Result<()> {
+        let origin = Origin { address: stream.peer_addr()?.ip(), transport: Transport::Tcp };
         loop {
             let length = tokio::time::timeout(TCP_IDLE, stream.read_u16()).await??;
             let mut question = vec![0; usize::from(length)];
             tokio::time::timeout(TCP_IDLE, stream.read_exact(&mut question)).await??;
-            let Some(response) = self.respond(&question, Transport::Tcp).await else { return Ok(()) };
+            let Some(response) = self.respond(&question, origin).await else { return Ok(()) };
             let length = u16::try_from(response.len()).map_err(io::Error::other)?;
             let framed = [&length.to_be_bytes(), response.as_slice()].concat();
             tokio::time::timeout(TCP_IDLE, stream.write_all(&framed)).await??;
@@ -143,7 +146,7 @@ impl Dns {
     }
 
     /// Returns the response to a raw query, or `None` if the message should be ignored.
-    pub(super) async fn respond(&self, raw: &[u8], over: Transport) -> Option<Vec<u8>> {
+    pub(super) async fn respond(&self, raw: &[u8], origin: Origin) -> Option<Vec<u8>> {
         let Ok(question) = Message::from_vec(raw) else {
             let id = u16::from_be_bytes([*raw.first()?, *raw.get(1)?]);
             return Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec().ok();
@@ -167,15 +170,15 @@ impl Dns {
         let outside = query.query_class() != DNSClass::IN;
         let found = if outside { Lookup::Outside } else { self.look_up(query, query.name()) };
         if found == Lookup::Outside {
-            if let Some(forwarded) = self.forwarder.forward(raw, over).await {
+            if let Some(forwarded) = self.forwarder.forward(raw, origin).await {
                 return Some(forwarded);
             }
             response.metadata.response_code =
                 if self.forwarder.has_upstream() { ResponseCode::ServFail } else { ResponseCode::Refused };
             return response.to_vec().ok();
         }
-        self.fill(&mut response, query, found, over).await;
-        match over {
+        self.fill(&mut response, query, found, origin).await;
+        match origin.transport {
             Transport::Udp => {
                 truncate_to(response, question.max_payload().min(UDP_RESPONSE_BYTES_MAX).into())
             }
@@ -187,7 +190,7 @@ impl Dns {
         self.zone.read().look_up(name, query.query_type())
     }
 
-    async fn fill(&self, response: &mut Message, query: &Query, mut found: Lookup, over: Transport) {
+    async fn fill(&self, response: &mut Message, query: &Query, mut found: Lookup, origin: Origin) {
         response.metadata.authoritative = true;
         for _ in 0..ALIASES_MAX {
             match found {
@@ -198,7 +201,7 @@ impl Dns {
                     }
                     found = self.look_up(query, &target);
                     if found == Lookup::Outside {
-                        self.fill_from_outside(response, &target, query.query_type(), over).await;
+                        self.fill_from_outside(response, &target, query.query_type(), origin).await;
                         return;
                     }
                 }
@@ -230,14 +233,14 @@ impl Dns {
         response: &mut Message,
         target: &hickory_proto::rr::Name,
         kind: RecordType,
-        over: Transport,
+        origin: Origin,
     ) {
         let mut question = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         question.metadata.recursion_desired = true;
         question.edns.clone_from(&response.edns);
         question.add_query(Query::query(target.clone(), kind));
         let Ok(raw) = question.to_vec() else { return };
-        let Some(raw) = self.forwarder.forward(&raw, over).await else { return };
+        let Some(raw) = self.forwarder.forward(&raw, origin).await else { return };
         if let Ok(upstream_response) = Message::from_vec(&raw) {
             response.metadata.response_code = upstream_response.metadata.response_code;
             response.metadata.truncation = upstream_response.metadata.truncation;

@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::forward::{Forwarder, Transport, upstreams};
+use super::forward::{Forwarder, Origin, Transport, upstreams};
 use super::records::service_records;
 use super::server::{Dns, TCP_CONNECTIONS_MAX};
 use super::zone::{Lookup, Zone};
@@ -144,7 +144,10 @@ async fn upstream() -> SocketAddr {
 async fn resolve(dns: &Dns, name: &Name, kind: RecordType) -> (ResponseCode, Vec<String>) {
     let mut question = Message::new(7, MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name.clone(), kind));
-    let raw = dns.respond(&question.to_vec().expect("a question"), Transport::Udp).await.expect("a response");
+    let raw = dns
+        .respond(&question.to_vec().expect("a question"), local(Transport::Udp))
+        .await
+        .expect("a response");
     let response = Message::from_vec(&raw).expect("a message");
     assert_eq!(response.metadata.id, 7);
     let data = response.answers.iter().map(|record| record.data.to_string()).collect();
@@ -166,10 +169,15 @@ async fn external_names_are_forwarded() {
     }
 }
 
+fn local(transport: Transport) -> Origin {
+    Origin { address: [127, 0, 0, 1].into(), transport }
+}
+
 #[tokio::test]
 async fn busy_upstreams_do_not_block_cluster_names() {
     let forwarder = Forwarder::new(vec![upstream().await]);
-    forwarder.exhaust_permits();
+    std::iter::from_fn(|| forwarder.take_slot(local(Transport::Udp).address)).for_each(std::mem::forget);
+    assert!(forwarder.take_slot([127, 0, 0, 2].into()).is_some(), "another client is not affected");
     let dns = Dns::new(zone(), forwarder);
     let name = |text: &str| Name::from_ascii(text).expect("a name");
     let kind = RecordType::A;
@@ -192,7 +200,8 @@ async fn oversized_udp_response_is_truncated() {
     ] {
         let mut question = Message::new(7, MessageType::Query, OpCode::Query);
         question.add_query(Query::query(name.clone(), kind));
-        let raw = dns.respond(&question.to_vec().expect("a question"), over).await.expect("a response");
+        let raw =
+            dns.respond(&question.to_vec().expect("a question"), local(over)).await.expect("a response");
         let response = Message::from_vec(&raw).expect("a message");
         assert!(over == Transport::Tcp || raw.len() <= 512, "{} bytes", raw.len());
         assert!(response.answers.len() >= least, "{kind}: {} records", response.answers.len());
