@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use sim::env::{self, Crash, NetConfig, SimEnv, World, WorldConfig};
-use store_api::{Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Term, Txn, WriteContext};
+use store_api::{
+    Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Term, Txn, WriteContext,
+};
 use store_log::{Log, LogConfig, Vote};
 use store_raft::{Replica, ReplicaConfig};
 
@@ -27,13 +29,15 @@ async fn start(world: &World, id: MemberId) -> Option<StoreHandle> {
 async fn put(world: &World, id: MemberId, store: &StoreHandle, key: &'static str) {
     let put = Op::Put { key: key.into(), value: "value".into(), lease: StoreLeaseId(0) };
     let (store, txn) = (store.clone(), Txn { success: vec![put], ..Txn::default() });
-    let written = world.start(id, |_: SimEnv| async move { store.txn(txn, WriteContext::default(), WAIT).await });
+    let written =
+        world.start(id, |_: SimEnv| async move { store.txn(txn, WriteContext::default(), WAIT).await });
     written.await.expect("the member runs").expect("a quorum is connected");
 }
 
 fn flip_last_write(world: &World, id: MemberId) {
     let disk = world.disk(id);
-    let (segment, _) = disk.files().into_iter().rfind(|(path, _)| path.extension() == Some("seg".as_ref())).expect("a WAL");
+    let (segment, _) =
+        disk.files().into_iter().rfind(|(path, _)| path.extension() == Some("seg".as_ref())).expect("a WAL");
     disk.damage(&segment, disk.last_write_offset(&segment).expect("a write"), 1).expect("the file exists");
 }
 
@@ -68,7 +72,7 @@ async fn lose_the_last_write(world: World) -> Option<bool> {
 
     let store = start(&world, leader).await.expect("the disk is intact");
     let read = world.start(leader, |_: SimEnv| async move {
-        store.range(Range::now(KeyRange::key("last")), Consistency::Linearizable, WAIT).await
+        store.range(&Range::now(KeyRange::key("last")), Consistency::Linearizable, WAIT).await
     });
     Some(read.await.expect("the member runs").is_ok_and(|read| read.kvs.len() == 1))
 }

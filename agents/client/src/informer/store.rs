@@ -37,7 +37,9 @@ pub(super) type Handler = Box<dyn Fn(Option<&Object>, Option<&Object>) + Send + 
 pub(super) fn decode<K: Kind>(json: &str) -> Result<Object, serde_json::Error> {
     let mut object: K = serde_json::from_str(json)?;
     object.meta_mut().managed_fields = None;
-    Ok(Arc::new(object))
+    // A decoded list has capacity for at least four items, and one container or volume takes over a kilobyte. A
+    // copy has no spare capacity.
+    Ok(Arc::new(K::clone(&object)))
 }
 
 /// Returns the values under which an object is indexed.
