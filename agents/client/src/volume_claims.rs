@@ -4,11 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
+};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::core::{Selector, SelectorExt};
+use sha2::{Digest, Sha256};
 
-use crate::{node_selector, quantity};
+use crate::informer::{Index, IndexValue};
+use crate::{Informer, node_selector, quantity};
 
 /// PVC annotation: the node that the scheduler selected for the claim's first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -35,6 +40,37 @@ pub const REMOVE_DIRS: &str = "xebec.io/remove-local-path";
 pub fn dirs_to_remove(node: &Node) -> Vec<&str> {
     let listed = node.metadata.annotations.as_ref().and_then(|all| all.get(REMOVE_DIRS));
     listed.into_iter().flat_map(|names| names.split(',')).filter(|name| !name.is_empty()).collect()
+}
+
+/// Returns the CSI source of a PV, if it has one.
+pub fn csi(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+    volume.spec.as_ref()?.csi.as_ref()
+}
+
+/// Returns the VolumeAttachment name that external attachers and kubelets expect.
+pub fn attachment_name(csi: &CSIPersistentVolumeSource, node: &str) -> String {
+    format!("csi-{:x}", Sha256::digest(format!("{}{}{node}", csi.volume_handle, csi.driver)))
+}
+
+/// Returns the VolumeAttachments of a node.
+pub fn attachments_on(attachments: &Informer<VolumeAttachment>, node: &str) -> Vec<Arc<VolumeAttachment>> {
+    let index = Index {
+        name: "node",
+        values: |attachment: &VolumeAttachment| vec![IndexValue::of(&attachment.spec.node_name)],
+    };
+    let mut found = attachments.find(&index, None, &[IndexValue::of(node)]);
+    found.retain(|attachment| attachment.spec.node_name == node);
+    found
+}
+
+/// Returns the name of a CSI volume in a Node's `status.volumesInUse` and `status.volumesAttached`.
+pub fn unique_volume_name(driver: &str, handle: &str) -> String {
+    format!("kubernetes.io/csi/{driver}^{handle}")
+}
+
+/// Returns the volumes that a node's kubelet may have mounted.
+pub fn volumes_in_use(node: &Node) -> &[String] {
+    node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default()
 }
 
 /// Returns the name of the PVC behind a pod's volume, including the generated name for an ephemeral volume.
@@ -99,6 +135,11 @@ fn storage(quantities: Option<&BTreeMap<String, Quantity>>) -> i64 {
     quantities.and_then(|all| all.get("storage")).and_then(quantity::units).unwrap_or(0)
 }
 
+/// Returns the size that a PVC requests, in bytes.
+pub fn requested(claim: &PersistentVolumeClaim) -> i64 {
+    storage(claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()))
+}
+
 /// Returns the capacity of a PV in bytes.
 pub fn capacity(volume: &PersistentVolume) -> i64 {
     storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
@@ -108,9 +149,8 @@ pub fn capacity(volume: &PersistentVolume) -> i64 {
 fn can_serve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let (Some(has), Some(wants)) = (&volume.spec, &claim.spec) else { return false };
     let mode = |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
-    let wanted = storage(wants.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
     let modes = has.access_modes.as_deref().unwrap_or_default();
-    capacity(volume) >= wanted
+    capacity(volume) >= requested(claim)
         && mode(&has.volume_mode) == mode(&wants.volume_mode)
         && wants.access_modes.iter().flatten().all(|mode| modes.contains(mode))
 }

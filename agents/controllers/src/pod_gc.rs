@@ -88,7 +88,7 @@ impl Controller for PodGcController {
 }
 
 /// Returns whether a node has the out-of-service taint and is not ready.
-fn is_out_of_service(node: &Node) -> bool {
+pub(crate) fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     taints.any(|taint| taint.key == OUT_OF_SERVICE)

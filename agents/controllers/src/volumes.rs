@@ -2,7 +2,8 @@
 //! `pkg/controller/volume`.
 //!
 //! # Not supported
-//! Volume expansion. The built-in provisioner creates plain directories on one node.
+//! The built-in provisioner creates plain directories on one node, which cannot be expanded. A CSI driver brings its
+//! own provisioner and resizer.
 
 pub mod attach_detach;
 pub mod binder;

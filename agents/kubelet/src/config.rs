@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::policy_enforcer::PolicyEnforcer;
+use crate::registries::Registries;
 
 /// The default hard eviction thresholds, as upstream on Linux.
 pub(crate) const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
@@ -70,6 +71,8 @@ pub struct KubeletConfig {
     pub node_status_interval: Duration,
     /// Directory of static pod manifests in JSON or YAML. `None` disables static pods.
     pub static_pods_dir: Option<PathBuf>,
+    /// Directory of image archives to import. `None` uses one below `root_dir`.
+    pub image_dir: Option<PathBuf>,
     /// Hard eviction thresholds, such as `memory.available<100Mi,nodefs.available<10%`.
     pub eviction_hard: String,
     /// Soft eviction thresholds, in the same syntax.
@@ -109,7 +112,7 @@ pub struct ShutdownConfig {
 pub enum Containerd {
     /// An instance that the kubelet configures, starts and supervises.
     Managed(ManagedContainerd),
-    /// The socket of an externally managed instance, which has its own sandbox image and CNI directories.
+    /// The socket of an externally managed instance, or of another CRI runtime, which has its own sandbox image and CNI directories.
     Endpoint(PathBuf),
 }
 
@@ -125,6 +128,8 @@ pub struct ManagedContainerd {
     pub cni_bin_dir: PathBuf,
     /// Registries to access over plain HTTP, such as `10.0.0.1:5000`.
     pub plain_http_registries: Vec<String>,
+    /// Mirrors, credentials and CAs of registries.
+    pub registries: Registries,
     /// Snapshotter name. Use `overlayfs` unless the filesystem does not support it.
     pub snapshotter: String,
 }
@@ -190,6 +195,7 @@ impl KubeletConfig {
             lease_duration: Duration::from_secs(40),
             node_status_interval: Duration::from_secs(10),
             static_pods_dir: None,
+            image_dir: None,
             eviction_hard: DEFAULT_EVICTION_HARD.to_owned(),
             eviction_soft: String::new(),
             eviction_soft_grace_period: String::new(),
@@ -213,12 +219,10 @@ impl KubeletConfig {
         root.join("local-path")
     }
 
-    /// Returns the directory for exec FIFOs. The state directory is preferred so that exec works on a full
-    /// disk.
-    pub(crate) fn exec_dir(&self) -> PathBuf {
+    pub(crate) fn runtime_socket(&self) -> PathBuf {
         match &self.containerd {
-            Containerd::Managed(managed) => managed.state_dir.join("exec"),
-            Containerd::Endpoint(_) => self.root_dir.join("exec"),
+            Containerd::Managed(managed) => managed.socket(),
+            Containerd::Endpoint(socket) => socket.clone(),
         }
     }
 
@@ -243,6 +247,7 @@ impl ManagedContainerd {
             state_dir: state_dir.into(),
             cni_bin_dir: "/usr/lib/cni".into(),
             plain_http_registries: Vec::new(),
+            registries: Registries::default(),
             snapshotter: "overlayfs".to_owned(),
         }
     }

@@ -34,12 +34,18 @@ pub(crate) async fn start(config: &KubeletConfig, stop: &CancellationToken) -> R
         Containerd::Endpoint(socket) => {
             let cri = Cri::connect(socket).await.map_err(|error| {
                 KubeletError::Containerd(format!(
-                    "{}: start the containerd that serves this socket (version 1.6 or later), or omit the \
+                    "{}: start the runtime that serves this socket (such as containerd 1.6 or later), or omit the \
                      socket to let the worker run its own",
                     error.message
                 ))
             })?;
             check_version(&cri).await?;
+            if cri.uses_systemd_cgroups().await {
+                return Err(KubeletError::Containerd(
+                    "the runtime uses the systemd cgroup driver, which is not supported: configure it for cgroupfs \
+                     (SystemdCgroup = false), or omit its socket to let the worker run its own containerd".to_owned(),
+                ));
+            }
             Ok(Running { cri, supervisor: JoinSet::new() })
         }
         Containerd::Managed(managed) => {

@@ -14,6 +14,8 @@ use crate::pod::object_cache::ObjectCache;
 pub(crate) struct NodeContext {
     pub(crate) config: KubeletConfig,
     pub(crate) cri: Cri,
+    /// The name that the runtime reports, such as `containerd` or `cri-o`.
+    pub(crate) runtime_name: String,
     /// API client with a concurrency limit.
     pub(crate) client: Client,
     pub(crate) events: EventQueue,

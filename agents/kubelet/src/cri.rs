@@ -96,6 +96,33 @@ impl Cri {
         call("version", Duration::from_secs(10), self.runtime.clone().version(request)).await
     }
 
+    /// Returns whether the runtime expects cgroup parents as systemd slices.
+    pub(crate) async fn uses_systemd_cgroups(&self) -> bool {
+        match call(
+            "runtime_config",
+            CALL_TIMEOUT,
+            self.runtime.clone().runtime_config(cri::RuntimeConfigRequest {}),
+        )
+        .await
+        {
+            Ok(config) => {
+                config.linux.is_some_and(|linux| linux.cgroup_driver() == cri::CgroupDriver::Systemd)
+            }
+            // containerd 1.x reveals it only in its configuration.
+            Err(_) => {
+                let status = call(
+                    "status",
+                    CALL_TIMEOUT,
+                    self.runtime.clone().status(cri::StatusRequest { verbose: true }),
+                )
+                .await;
+                status.is_ok_and(|status| {
+                    status.info.values().any(|text| text.contains(r#""SystemdCgroup":true"#))
+                })
+            }
+        }
+    }
+
     /// Returns the `RuntimeReady` and `NetworkReady` conditions.
     pub(crate) async fn ready(&self) -> Result<Readiness, CriError> {
         let request = cri::StatusRequest { verbose: false };
@@ -275,6 +302,11 @@ impl Cri {
     ) -> Result<String, CriError> {
         let request = cri::AttachRequest { container_id: id.to_owned(), stdin, stdout, stderr, tty };
         Ok(call("attach", CALL_TIMEOUT, self.runtime.clone().attach(request)).await?.url)
+    }
+
+    /// Returns the URL at which the runtime's streaming server runs a command.
+    pub(crate) async fn exec_url(&self, request: cri::ExecRequest) -> Result<String, CriError> {
+        Ok(call("exec", CALL_TIMEOUT, self.runtime.clone().exec(request)).await?.url)
     }
 
     /// Returns an image, or `None` if it is not present on the node.

@@ -4,7 +4,7 @@
 #[derive(Debug, thiserror::Error)]
 pub enum KubeletError {
     /// containerd is missing, too old or failed to start.
-    #[error("containerd is unavailable: {0}")]
+    #[error("the container runtime is unavailable: {0}")]
     Containerd(String),
     /// The HTTPS server failed to start.
     #[error("failed to start the kubelet server: {0}")]

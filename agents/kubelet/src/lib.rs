@@ -11,7 +11,7 @@
 //! - Nothing recurses over a pod's files (`tree`) or expands its spec without a limit (`pod::budget`).
 //!
 //! # Out of scope
-//! Host ports and Services (see the proxy), device plugins and CSI volumes.
+//! Host ports and Services (see the proxy), and device plugins.
 //!
 //! # Modules
 //! Each layer depends only on the layers listed after it, and on itself.
@@ -19,8 +19,8 @@
 //! - Entry points: `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
 //!   (node status, lease and routes) and `shutdown`.
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
-//! - Node reobjects: `eviction`, `images`, `volumes`, `stats`, `containerd`, `cgroups` and `admission`.
-//! - Foundations: `resize`, `qos`, `context`, `pod`, `cri`, `mounts`, `tree`, `backoff`, `error` and
+//! - Node resources: `eviction`, `images`, `volumes`, `stats`, `containerd`, `cgroups` and `admission`.
+//! - Foundations: `resize`, `qos`, `context`, `pod`, `cri`, `mounts`, `tree`, `backoff`, `registries`, `error` and
 //!   [`config`].
 
 mod admission;
@@ -45,6 +45,7 @@ mod pod_workers;
 mod policy_enforcer;
 mod prober;
 mod qos;
+mod registries;
 mod resize;
 mod runtime;
 mod server;
@@ -71,6 +72,7 @@ use crate::admission::fit::{AdmittedPods, FitAdmission};
 use crate::context::NodeContext;
 use crate::error::io_error;
 use crate::eviction::EvictionManager;
+use crate::images::archives::Archives;
 use crate::images::gc::ImageGc;
 use crate::node::machine;
 use crate::pod::object_cache::ObjectCache;
@@ -79,11 +81,13 @@ use crate::runtime::manager::RuntimeManager;
 use crate::server::listener;
 use crate::server::state::Server;
 use crate::stats::Stats;
-use crate::volumes::manager::create_pods_dir;
+use crate::volumes::csi::mounter::CsiVolumes;
+use crate::volumes::manager::create_dirs;
 
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig, ShutdownConfig};
 pub use error::KubeletError;
 pub use policy_enforcer::PolicyEnforcer;
+pub use registries::Registries;
 pub use tree::remove_tree;
 
 /// Maximum number of concurrent API requests, not counting informers and node lease renewals.
@@ -129,7 +133,7 @@ async fn serve(
 ) -> Result<(), KubeletError> {
     let version = cri.version().await.map_err(|error| KubeletError::Containerd(error.to_string()))?;
     let runtime = format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v'));
-    create_pods_dir(&config.root_dir).map_err(io_error(format!("create directory {:?}", config.root_dir)))?;
+    create_dirs(&config.root_dir).map_err(io_error(format!("create directory {:?}", config.root_dir)))?;
     let machine = machine::MachineInfo::read(&config.root_dir, runtime);
     let allocatable = machine.allocatable(limits.reserved, &limits.thresholds);
     let unreserved = machine.unreserved(limits.reserved);
@@ -141,6 +145,7 @@ async fn serve(
     let registered = node::status::object(&config, &machine, allocatable, jiff::Timestamp::now());
     let node = Arc::new(NodeContext {
         cri,
+        runtime_name: version.runtime_name,
         client: client.clone(),
         events,
         objects: ObjectCache::new(client),
@@ -152,10 +157,17 @@ async fn serve(
     let admitted = Arc::new(AdmittedPods::default());
     let stats = Arc::new(Stats::new());
     let eviction = Arc::new(EvictionManager::default());
-    let image_gc = Arc::new(ImageGc::new(node.clone(), admitted.clone()));
+    let archives = Arc::new(Archives::new(node.clone()));
+    let image_gc = Arc::new(ImageGc::new(node.clone(), admitted.clone(), archives.clone()));
+    let csi = Arc::new(CsiVolumes::load(
+        &node.config.root_dir,
+        &node.config.node_name,
+        node.client.clone(),
+        node.events.clone(),
+    ));
     let workers = Arc::new(WorkerContext {
         node: node.clone(),
-        runtime: RuntimeManager::new(node.clone()),
+        runtime: RuntimeManager::new(node.clone(), csi.clone()),
         admission: FitAdmission::new(node.clone(), registered, admitted.clone()),
         admitted: admitted.clone(),
         eviction: eviction.clone(),
@@ -175,6 +187,7 @@ async fn serve(
         node::lease::run(node.clone(), heartbeats).boxed(),
         node::network::run(node.clone(), node.nodes.clone()).boxed(),
         volumes::local_path::run(node.clone(), node.nodes.clone()).boxed(),
+        csi.run(node.nodes.clone()).boxed(),
         runtime::log_rotation::run(node.clone()).boxed(),
         writer.run().boxed(),
         shutdown::run(node.clone(), eviction.clone(), admitted.clone(), pods.clone(), stop.clone()).boxed(),
@@ -197,6 +210,9 @@ async fn serve(
     }
     // The listener and the sync loop observe `stop` themselves and shut down gracefully.
     tasks.spawn(listener::serve(listener, server).map(Some));
+    // A pod that started before its image is imported would try to pull it.
+    stop.run_until_cancelled(archives.import_changed()).await;
+    tasks.spawn(stop.clone().run_until_cancelled_owned(archives.watch()));
     tasks.spawn(pod_workers::sync_loop::run(workers, pods, stop.clone()).map(Some));
     stop.cancelled().await;
     while let Some(ended) = tasks.join_next().await {

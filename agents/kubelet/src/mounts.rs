@@ -4,13 +4,16 @@
 
 use std::cmp::Reverse;
 use std::ffi::OsString;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use parking_lot::Mutex;
+
+use crate::tree::fd_path;
 
 /// Returns whether `dir` is a mount point.
 pub(crate) fn is_mounted(dir: &Path) -> io::Result<bool> {
@@ -49,12 +52,69 @@ pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Ensures that mounts below `dir` propagate to and from containers. Under systemd all mounts are shared already.
+/// Elsewhere `dir` becomes a mount of its own, which [`undo_make_shared`] removes.
+pub(crate) fn make_shared(dir: &Path) -> io::Result<()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    let (_turn, dir) = (TURN.lock(), dir.canonicalize()?);
+    let holder = table()?.into_iter().filter(|entry| dir.starts_with(&entry.point));
+    let holder = holder.max_by_key(|entry| entry.point.components().count());
+    if holder.as_ref().is_none_or(|holder| holder.is_shared) {
+        return Ok(());
+    }
+    let none = None::<&str>;
+    if holder.is_some_and(|holder| holder.point != dir) {
+        let covered = File::open(&dir)?;
+        mount(Some(&dir), &dir, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+        // The mounts of running pods now exist twice, and the covered ones would keep their directories busy.
+        for relative in points()?.iter().filter_map(|point| point.strip_prefix(&dir).ok()) {
+            if !relative.as_os_str().is_empty() {
+                // Each path is listed twice, so this fails the second time.
+                let _ = umount2(&fd_path(&covered).join(relative), MntFlags::MNT_DETACH);
+            }
+        }
+    }
+    Ok(mount(none, &dir, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none)?)
+}
+
+/// Unmounts `dir` if it is mounted on itself.
+pub(crate) fn undo_make_shared(dir: &Path) -> io::Result<()> {
+    let dir = dir.canonicalize()?;
+    let (table, parent) = (table()?, dir.parent().unwrap_or(&dir));
+    let holder = table.iter().filter(|entry| parent.starts_with(&entry.point));
+    let Some(holder) = holder.max_by_key(|entry| entry.point.components().count()) else { return Ok(()) };
+    let source = holder.root.join(dir.strip_prefix(&holder.point).unwrap_or(&dir));
+    if table.iter().any(|entry| entry.point == dir && entry.device == holder.device && entry.root == source) {
+        umount2(&dir, MntFlags::MNT_DETACH)?;
+    }
+    Ok(())
+}
+
+/// A line of the mount table.
+struct Entry {
+    device: Vec<u8>,
+    /// The mounted directory, within its file system.
+    root: PathBuf,
+    point: PathBuf,
+    is_shared: bool,
+}
+
 /// Lists all mount points.
 fn points() -> io::Result<Vec<PathBuf>> {
+    Ok(table()?.into_iter().map(|entry| entry.point).collect())
+}
+
+fn table() -> io::Result<Vec<Entry>> {
     // Read bytes, so that one non-UTF-8 path on the host does not fail the whole lookup.
     let table = fs::read("/proc/self/mountinfo")?;
-    let lines = table.split(|byte| *byte == b'\n');
-    Ok(lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4)).map(unescaped).collect())
+    let parse = |line: &[u8]| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let (device, root, point) =
+            (fields.nth(2)?.to_vec(), unescaped(fields.next()?), unescaped(fields.next()?));
+        let is_shared = fields.take_while(|field| *field != b"-").any(|field| field.starts_with(b"shared:"));
+        Some(Entry { device, root, point, is_shared })
+    };
+    Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
 /// Decodes the three-digit octal escapes that the kernel uses for whitespace and backslashes.

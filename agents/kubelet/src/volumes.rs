@@ -3,6 +3,7 @@
 
 mod atomic_writer;
 mod claim;
+pub(crate) mod csi;
 mod empty_dir;
 mod fs_group;
 mod host_path;

@@ -11,7 +11,7 @@ use client::k8s_openapi::api::core::v1::Pod;
 use crate::plugins::inter_pod_affinity::Affinity;
 use crate::plugins::node_fit::FilterFailure;
 use crate::plugins::topology_spread::Spread;
-use crate::plugins::{node_fit, score, topology_spread, volume_binding};
+use crate::plugins::{node_fit, node_volume_limits, score, topology_spread, volume_binding};
 use crate::snapshot::{ClusterView, NodeView, Resources, nominated_node, priority, requests};
 
 /// The reasons why a pod fits no node (upstream's `FitError`).
@@ -112,6 +112,9 @@ impl<'a> Filters<'a> {
         let changed = is_changed.then(|| PreFilterState::new(self.pod, self.view, Some(node)));
         let others = changed.as_ref().unwrap_or(&self.others);
         volume_binding::failure(self.pod, node, self.view, &others.claims_held)
+            .or_else(|| {
+                node_volume_limits::failure(self.pod, node, self.view.volumes.attachments.as_deref()?)
+            })
             .or_else(|| topology_spread::failure(&others.spread, node))
             .or_else(|| others.affinity.failure(node))
             .into_iter()

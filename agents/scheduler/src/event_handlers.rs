@@ -4,9 +4,10 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod};
 use client::kube::ResourceExt;
 use client::pod_resources::effective_requests;
+use client::volume_claims::claim_names;
 use client::{Change, ObjectKey, Workqueue};
 use parking_lot::Mutex;
 
@@ -97,8 +98,9 @@ impl LeaderState {
         self.cluster.namespace_changed(change);
     }
 
-    pub(crate) fn claim_changed(&mut self, _: &Change<PersistentVolumeClaim>) {
-        self.retry(|_| true);
+    /// Handles a change to a claim, or to an object that limits where claims can be used.
+    pub(crate) fn storage_changed<K>(&mut self, _: &Change<K>) {
+        self.retry(|pod| !claim_names(pod).is_empty());
     }
 
     pub(crate) fn volume_changed(&mut self, change: &Change<PersistentVolume>) {

@@ -21,6 +21,7 @@ pub mod plugins;
 pub mod preemption;
 mod run;
 pub mod snapshot;
+mod storage_caches;
 
 pub use algorithm::{Rotation, Unschedulable, schedule};
 pub use run::{SchedulerConfig, run};

@@ -6,14 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Kind;
-use client::k8s_openapi::api::core::v1::{
-    Namespace, Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod,
-};
+use client::k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, PersistentVolumeClaim, Pod};
 use client::k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use client::k8s_openapi::api::storage::v1::StorageClass;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams};
 use client::kube::{self, Client, ResourceExt};
-use client::volume_claims::{SELECTED_NODE, annotation, claim_names, is_bound, volume_name};
+use client::volume_claims::{SELECTED_NODE, annotation};
 use client::{
     Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, catch_panic,
     event_queue, quarantine, while_held,
@@ -31,7 +28,8 @@ use crate::cache::Assumed;
 use crate::event_handlers::{LeaderState, Queue, Queued, Slot, handler};
 use crate::metrics;
 use crate::preemption::{NoPreemption, PREEMPTED, Preemption, preemption};
-use crate::snapshot::{ClusterView, NAME, VolumeView, nominated_node, priority};
+use crate::snapshot::{ClusterView, NAME, nominated_node, priority};
+use crate::storage_caches::StorageCaches;
 
 const CACHE_POLL: Duration = Duration::from_millis(20);
 /// The number of objects loaded into the cache before yielding. A batch takes a few milliseconds and blocks
@@ -66,9 +64,7 @@ struct Caches {
     nodes: Informer<Node>,
     pods: Informer<Pod>,
     namespaces: Informer<Namespace>,
-    claims: Informer<PersistentVolumeClaim>,
-    volumes: Informer<PersistentVolume>,
-    classes: Informer<StorageClass>,
+    storage: StorageCaches,
     budgets: Informer<PodDisruptionBudget>,
 }
 
@@ -78,17 +74,14 @@ pub async fn run(config: SchedulerConfig) {
         nodes: config.informers.of(),
         pods: config.informers.of(),
         namespaces: config.informers.of(),
-        claims: config.informers.of(),
-        volumes: config.informers.of(),
-        classes: config.informers.of(),
+        storage: StorageCaches::new(&config.informers),
         budgets: config.informers.of(),
     };
     let slot = Slot::default();
     caches.nodes.on_change(handler(slot.clone(), LeaderState::node_changed));
     caches.namespaces.on_change(handler(slot.clone(), LeaderState::namespace_changed));
     caches.pods.on_change(handler(slot.clone(), LeaderState::pod_changed));
-    caches.claims.on_change(handler(slot.clone(), LeaderState::claim_changed));
-    caches.volumes.on_change(handler(slot.clone(), LeaderState::volume_changed));
+    caches.storage.requeue_on_change(&slot);
     let (pods, lease) = (caches.pods.clone(), config.lease.clone());
     let _scrape_hook = client::metrics::before_scrape(move || {
         let is_leading = lease.borrow().is_some();
@@ -107,22 +100,6 @@ impl Caches {
         populate(&state, &self.namespaces, LeaderState::namespace_changed).await;
         populate(&state, &self.pods, LeaderState::pod_changed).await;
         state
-    }
-
-    /// Returns the claims, volumes and storage classes relevant to `pod`.
-    fn volumes_of(&self, pod: &Pod) -> VolumeView {
-        let namespace = pod.namespace().unwrap_or_default();
-        let keys = claim_names(pod).into_iter().map(|name| ObjectKey::new(&namespace, name));
-        let claims = keys.filter_map(|key| Some((key.clone(), self.claims.get(&key)?)));
-        let mut view = VolumeView { claims: claims.collect(), ..VolumeView::default() };
-        if view.claims.values().all(|claim| is_bound(claim)) {
-            let bound = view.claims.values().map(|claim| ObjectKey::new("", volume_name(claim)));
-            view.volumes = bound.filter_map(|key| self.volumes.get(&key)).collect();
-        } else {
-            view.volumes = self.volumes.list();
-            view.classes = self.classes.list().into_iter().map(|class| (class.name_any(), class)).collect();
-        }
-        view
     }
 }
 
@@ -151,9 +128,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
         caches.nodes.synced_version() >= since
             && caches.pods.synced_version() >= since
             && caches.namespaces.synced_version() >= since
-            && caches.claims.synced_version() >= since
-            && caches.volumes.synced_version() >= since
-            && caches.classes.synced_version() >= since
+            && caches.storage.has_reached(since)
             && caches.budgets.synced_version() >= since
     };
     while !reached(&caches) {
@@ -299,7 +274,7 @@ impl Scheduler {
         if priority(&pod) != queued.priority {
             return None;
         }
-        view.volumes = self.caches.volumes_of(&pod);
+        view.volumes = self.caches.storage.view_for(&pod);
         Some((pod, view))
     }
 

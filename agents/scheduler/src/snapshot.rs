@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use client::k8s_openapi::api::storage::v1::StorageClass;
+use client::k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 use client::kube::ResourceExt;
 use client::pod_resources::{
     Section, add, amounts, container_amounts, effective_requests, pod_level_amounts, subtract,
@@ -60,6 +60,29 @@ pub struct VolumeView {
     pub volumes: Vec<Arc<PersistentVolume>>,
     /// The storage classes by name; empty if all claims are bound.
     pub classes: BTreeMap<String, Arc<StorageClass>>,
+    /// The published capacities of each class of an unbound claim whose driver tracks capacity.
+    pub capacities: BTreeMap<String, Vec<Arc<CSIStorageCapacity>>>,
+    /// `None` if the pod has no claims.
+    pub attachments: Option<Box<dyn Attachments>>,
+}
+
+/// A CSI volume that takes one of a node's attachment slots.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CsiVolume {
+    /// The driver's name.
+    pub driver: String,
+    /// The volume handle, or the claim's namespace and name while there is no volume.
+    pub id: String,
+}
+
+/// Lookups for attach limits. They concern the volumes of other pods, of which a snapshot would be too large.
+pub trait Attachments: std::fmt::Debug + Send + Sync {
+    /// Returns the number of volumes that `driver` can attach to `node`, if that is limited.
+    fn limit(&self, node: &str, driver: &str) -> Option<usize>;
+    /// Returns the CSI volume that a claim has or will get.
+    fn volume_of(&self, claim: &ObjectKey) -> Option<CsiVolume>;
+    /// Returns the volumes that have a VolumeAttachment to `node`.
+    fn attached(&self, node: &str) -> Vec<CsiVolume>;
 }
 
 impl ClusterView {

@@ -92,7 +92,8 @@ impl Cluster {
         Ok(self.open_registry()?.image())
     }
 
-    fn open_registry(&self) -> Result<&Registry> {
+    /// Returns the local image registry, which is started on first use.
+    pub fn open_registry(&self) -> Result<&Registry> {
         if let Some(registry) = self.registry.get() {
             return Ok(registry);
         }

@@ -22,9 +22,18 @@ impl Registry {
     /// Serves the same images on a second port that requires the credentials `reader:reader`, and returns
     /// that address.
     pub fn lock(&self) -> Result<String> {
+        self.serve("lock", 5001)
+    }
+
+    /// Like [`Registry::lock`], but over TLS. Also returns the path of the self-signed certificate.
+    pub fn secure(&self) -> Result<(String, PathBuf)> {
+        Ok((self.serve("secure", 5002)?, self.dir.join("tls.crt")))
+    }
+
+    fn serve(&self, action: &str, port: u16) -> Result<String> {
         let (host, _) = self.address.split_once(':').context("the registry address has no port")?;
-        let address = format!("{host}:5001");
-        self.run("lock", &address)?;
+        let address = format!("{host}:{port}");
+        self.run(action, &address)?;
         Ok(address)
     }
 

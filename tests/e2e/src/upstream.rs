@@ -14,7 +14,7 @@ use crate::scenario::eventually;
 
 const READY: Duration = Duration::from_secs(180);
 
-/// Returns the path of upstream's `kube-apiserver` or `etcd`, building it on first use, which takes minutes.
+/// Returns the path of a program of `scripts/upstream`, building it on first use, which can take minutes.
 pub fn program(name: &str) -> Result<PathBuf> {
     let dir = target_dir()?.join("upstream");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/upstream");

@@ -2,32 +2,36 @@
 //! The driver's external-attacher performs the attachment. The upstream counterpart is
 //! `pkg/controller/volume/attachdetach`.
 //!
-//! # Not supported
-//! Waiting for an unmount before detaching. Upstream waits while the node lists the volume in
-//! `status.volumesInUse`: for at most six minutes on an unhealthy node, and not at all on an out-of-service
-//! one. This kubelet does not mount CSI volumes, so that list is always empty and pods with such volumes
-//! never start. It is therefore safe to detach as soon as no pod on the node uses the volume.
+//! A volume stays attached while its node lists it in `status.volumesInUse`. It is detached by force only from a
+//! node that is out of service, or has not been ready for six minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
 };
 use client::k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeError};
-use client::volume_claims::{claim_names, volume_name};
+use client::volume_claims::{
+    attachment_name, attachments_on, claim_names, csi, unique_volume_name, volume_name, volumes_in_use,
+};
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 use super::{claim_phase, patch_status};
 use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::keys_of;
+use crate::pod_gc::is_out_of_service;
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, node_name};
+
+/// The time after which a volume is detached from a node that is not ready, as upstream.
+const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(360);
 
 /// The controller that creates and deletes VolumeAttachments. Keys identify volumes, which serializes the
 /// decisions for each volume across nodes.
@@ -37,6 +41,7 @@ pub struct VolumeAttacher {
     pods: Informer<Pod>,
     attachments: Informer<VolumeAttachment>,
     drivers: Informer<CSIDriver>,
+    nodes: Informer<Node>,
 }
 
 impl VolumeAttacher {
@@ -48,6 +53,7 @@ impl VolumeAttacher {
             pods: informers.of(),
             attachments: informers.of(),
             drivers: informers.of(),
+            nodes: informers.of(),
         }
     }
 }
@@ -68,6 +74,7 @@ impl Controller for VolumeAttacher {
             CacheRef::new(&self.pods),
             CacheRef::new(&self.attachments),
             CacheRef::new(&self.drivers),
+            CacheRef::new(&self.nodes),
         ]
     }
 
@@ -102,6 +109,20 @@ impl Controller for VolumeAttacher {
                 enqueue(attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default());
             }
         });
+        let (enqueue, attachments) = (enqueue_volume.clone(), self.attachments.clone());
+        self.nodes.on_change(move |change| {
+            let Some(old) = change.old.as_deref().filter(|old| !volumes_in_use(old).is_empty()) else {
+                return;
+            };
+            let is_same = |new: &Node| volumes_in_use(new) == volumes_in_use(old) && new.spec == old.spec;
+            if !change.new.as_deref().is_some_and(is_same) {
+                for attachment in
+                    attachments_on(&attachments, old.metadata.name.as_deref().unwrap_or_default())
+                {
+                    enqueue(attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default());
+                }
+            }
+        });
         let claims = self.claims.clone();
         self.pods.on_change(move |change| {
             let Some(pod) = change.latest() else { return };
@@ -131,20 +152,31 @@ impl Controller for VolumeAttacher {
         volumes.iter().filter(|v| csi(v).is_some()).map(|v| ObjectKey::of(v.as_ref())).collect()
     }
 
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         let Some(volume) = self.volumes.get(key) else { return Plan::default() };
         let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
         let claim =
             ObjectKey::new(claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
         let driver = csi(&volume).and_then(|csi| self.drivers.get(&ObjectKey::new("", &csi.driver)));
+        let index = Index {
+            name: "volume",
+            values: |attachment: &VolumeAttachment| {
+                attachment.spec.source.persistent_volume_name.iter().map(IndexValue::of).collect()
+            },
+        };
+        let attachments = self.attachments.find(&index, None, &[IndexValue::of(&key.name)]);
+        let nodes = attachments
+            .iter()
+            .filter_map(|attachment| self.nodes.get(&ObjectKey::new("", &attachment.spec.node_name)));
         plan(&View {
             volume: &volume,
             driver: driver.as_deref(),
             claim: self.claims.get(&claim).as_deref(),
             pods: lookup::pods_with_claim(&self.pods, &claim.namespace, &claim.name),
-            attachments: self.attachments.list(),
+            nodes: nodes.collect(),
+            attachments,
+            now,
         })
-        .into()
     }
 }
 
@@ -159,13 +191,17 @@ pub struct View<'a> {
     pub claim: Option<&'a PersistentVolumeClaim>,
     /// The pods that may use the claim.
     pub pods: Vec<Arc<Pod>>,
-    /// All attachments.
+    /// Its attachments.
     pub attachments: Vec<Arc<VolumeAttachment>>,
+    /// Their nodes.
+    pub nodes: Vec<Arc<Node>>,
+    /// The current time.
+    pub now: Timestamp,
 }
 
 /// Attaches a volume to the nodes that use it and detaches it from all others.
-pub fn plan(view: &View<'_>) -> Vec<Action> {
-    let Some(csi) = csi(view.volume) else { return Vec::new() };
+pub fn plan(view: &View<'_>) -> Plan {
+    let Some(csi) = csi(view.volume) else { return Plan::default() };
     let name = view.volume.metadata.name.as_deref().unwrap_or_default();
     // Attachments with any other name were not created by this controller.
     let is_managed = |attachment: &VolumeAttachment| {
@@ -173,7 +209,7 @@ pub fn plan(view: &View<'_>) -> Vec<Action> {
             && attachment.metadata.name == Some(attachment_name(csi, &attachment.spec.node_name))
     };
     let users = users(view);
-    let mut actions = Vec::new();
+    let (mut actions, mut delays) = (Vec::new(), Vec::new());
     let mut attached = BTreeSet::new();
     for attachment in view.attachments.iter().filter(|attachment| is_managed(attachment)) {
         let node = attachment.spec.node_name.as_str();
@@ -187,7 +223,11 @@ pub fn plan(view: &View<'_>) -> Vec<Action> {
                 }
             }
             (None, _) if attachment.metadata.deletion_timestamp.is_none() => {
-                actions.push(Action::delete(attachment.as_ref(), ""));
+                let node = view.nodes.iter().find(|found| found.metadata.name.as_deref() == Some(node));
+                match node.and_then(|node| detach_delay(csi, node, view.now)) {
+                    Some(delay) => delays.push(delay),
+                    None => actions.push(Action::delete(attachment.as_ref(), "")),
+                }
             }
             _ => {}
         }
@@ -216,11 +256,7 @@ pub fn plan(view: &View<'_>) -> Vec<Action> {
             }),
         });
     }
-    actions
-}
-
-fn csi(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
-    volume.spec.as_ref()?.csi.as_ref()
+    Plan { actions, requeue_after: delays.into_iter().min() }
 }
 
 /// Returns the attach error of a volume that is not attached.
@@ -228,9 +264,19 @@ fn attach_error(attachment: &VolumeAttachment) -> Option<&VolumeError> {
     attachment.status.as_ref().filter(|status| !status.attached)?.attach_error.as_ref()
 }
 
-/// Returns the VolumeAttachment name that external attachers and the upstream kubelet expect.
-fn attachment_name(csi: &CSIPersistentVolumeSource, node: &str) -> String {
-    format!("csi-{:x}", Sha256::digest(format!("{}{}{node}", csi.volume_handle, csi.driver)))
+/// Returns how long the volume must stay attached to `node` although no pod there needs it, or `None` if it can be
+/// detached.
+fn detach_delay(csi: &CSIPersistentVolumeSource, node: &Node, now: Timestamp) -> Option<Duration> {
+    if !volumes_in_use(node).contains(&unique_volume_name(&csi.driver, &csi.volume_handle))
+        || is_out_of_service(node)
+    {
+        return None;
+    }
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let unready = conditions.find(|condition| condition.type_ == "Ready" && condition.status != "True");
+    let waited = unready.and_then(|condition| condition.last_transition_time.as_ref());
+    let waited = waited.and_then(|since| Duration::try_from(now.duration_since(since.0)).ok());
+    UNMOUNT_WAIT_MAX.checked_sub(waited.unwrap_or_default()).filter(|left| !left.is_zero())
 }
 
 /// Returns the pods that need the volume attached, by node.
@@ -348,7 +394,7 @@ impl Controller for AttachedVolumes {
             pods.retain(|pod| pod.metadata.namespace.as_deref() == Some(namespace));
             pods
         };
-        plan_node_status(&node, &self.attachments.list(), &find, &pods).into()
+        plan_node_status(&node, &attachments_on(&self.attachments, &key.name), &find, &pods).into()
     }
 }
 
@@ -373,7 +419,7 @@ pub fn plan_node_status(
     let found = on_node.filter_map(|attachment| {
         let volume = volume(attachment.spec.source.persistent_volume_name.as_deref()?)?;
         let csi = csi(&volume)?;
-        let name = format!("kubernetes.io/csi/{}^{}", csi.driver, csi.volume_handle);
+        let name = unique_volume_name(&csi.driver, &csi.volume_handle);
         Some((name, volume))
     });
     let found: BTreeMap<String, Arc<PersistentVolume>> = found.collect();
@@ -416,6 +462,28 @@ mod tests {
             },
         }))
         .expect("valid volume")
+    }
+
+    #[test]
+    fn a_volume_in_use_is_detached_only_from_a_failed_node() {
+        let (volume, used) = (volume("ReadWriteOnce"), "kubernetes.io/csi/csi.example.com^vol-1");
+        let out_of_service = "node.kubernetes.io/out-of-service";
+        for (in_use, ready, taint, seconds, expected) in [
+            ("other", "True", "none", 0, None),
+            (used, "True", out_of_service, 1000, Some(360)),
+            (used, "Unknown", "none", 60, Some(300)),
+            (used, "Unknown", "none", 360, None),
+            (used, "Unknown", out_of_service, 0, None),
+        ] {
+            let ready =
+                json!({"type": "Ready", "status": ready, "lastTransitionTime": "1970-01-01T00:00:00Z"});
+            let node = json!({"spec": {"taints": [{"key": taint, "effect": "NoExecute"}]},
+                "status": {"volumesInUse": [in_use], "conditions": [ready]}});
+            let (node, now) =
+                (serde_json::from_value(node).expect("a Node"), Timestamp::constant(seconds, 0));
+            let delay = detach_delay(csi(&volume).expect("a CSI volume"), &node, now);
+            assert_eq!(delay.map(|delay| delay.as_secs()), expected, "{node:?}");
+        }
     }
 
     fn pod(name: &str, node: &str, more: Value) -> Arc<Pod> {
@@ -471,7 +539,10 @@ mod tests {
             claim: Some(&serde_json::from_value(claim).expect("valid claim")),
             pods,
             attachments,
-        });
+            nodes: Vec::new(),
+            now: Timestamp::UNIX_EPOCH,
+        })
+        .actions;
         let names: BTreeMap<Option<String>, &str> = ["n1", "n2"]
             .into_iter()
             .map(|node| (attachment(node, true).metadata.name.clone(), node))

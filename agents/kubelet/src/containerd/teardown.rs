@@ -17,7 +17,7 @@ use crate::containerd::process::Process;
 use crate::containerd::shared_dirs::remove_recorded_dirs;
 use crate::cri::{Cri, CriError};
 use crate::error::{KubeletError, io_error};
-use crate::mounts::unmount_below;
+use crate::mounts::{undo_make_shared, unmount_below};
 
 /// Stops all sandboxes and containerd, then removes mounts, cgroups and runtime state. Idempotent.
 pub(crate) async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError> {
@@ -27,6 +27,16 @@ pub(crate) async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError>
         remove_state(managed)?;
         remove_logs(config);
         remove_recorded_dirs();
+    } else if let Containerd::Endpoint(socket) = &config.containerd {
+        // The runtime is not ours to stop, but all of its sandboxes are, as for upstream's kubelet.
+        if let Err(error) = async { remove_sandboxes(&Cri::connect(socket).await?).await }.await {
+            tracing::warn!(%error, "failed to remove sandboxes; killing their processes");
+        }
+        unmount(&[&config.root_dir.join("pods"), &config.root_dir.join("plugins")]);
+        remove_logs(config);
+    }
+    if let Err(error) = undo_make_shared(&config.root_dir) {
+        tracing::warn!(%error, "failed to unmount worker directory");
     }
     remove_cgroups(&config.cgroup_root);
     if let PodNetwork::Bridge { bridge, .. } = &config.pod_network {

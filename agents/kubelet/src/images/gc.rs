@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::admission::fit::AdmittedPods;
 use crate::containerd::pause::PAUSE_IMAGE;
 use crate::context::{NodeContext, node_ref};
+use crate::images::archives::Archives;
 use crate::stats::machine::FileSystem;
 
 /// Interval between GC passes, as upstream.
@@ -22,6 +23,7 @@ pub(crate) struct ImageGc {
     node: Arc<NodeContext>,
     admitted: Arc<AdmittedPods>,
     records: Mutex<HashMap<String, Record>>,
+    archives: Arc<Archives>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +41,12 @@ struct Candidate {
 }
 
 impl ImageGc {
-    pub(crate) fn new(node: Arc<NodeContext>, admitted: Arc<AdmittedPods>) -> ImageGc {
-        ImageGc { node, admitted, records: Mutex::default() }
+    pub(crate) fn new(
+        node: Arc<NodeContext>,
+        admitted: Arc<AdmittedPods>,
+        archives: Arc<Archives>,
+    ) -> ImageGc {
+        ImageGc { node, admitted, records: Mutex::default(), archives }
     }
 
     /// Runs periodic image garbage collection.
@@ -90,7 +96,10 @@ impl ImageGc {
             let mut names = image.repo_tags.iter().chain(&image.repo_digests).chain([&image.id]);
             names.any(|name| used.contains(name.as_str()))
         };
-        let is_pause = |image: &cri::Image| image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE);
+        // No registry could restore these.
+        let is_local = |image: &cri::Image| {
+            image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE || self.archives.provide(tag))
+        };
         let now = Instant::now();
         let mut records = self.records.lock();
         records.retain(|id, _| images.iter().any(|image| image.id == *id));
@@ -100,7 +109,7 @@ impl ImageGc {
                 records.entry(image.id.clone()).or_insert(Record { first_seen: now, last_used: None });
             if names(image) {
                 record.last_used = Some(now);
-            } else if !image.pinned && !is_pause(image) {
+            } else if !image.pinned && !is_local(image) {
                 candidates.push(Candidate { id: image.id.clone(), bytes: image.size, record: *record });
             }
         }

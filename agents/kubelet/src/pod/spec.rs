@@ -31,3 +31,13 @@ pub(crate) fn is_terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }
+
+/// Returns the group that is to own the pod's volumes.
+pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
+    u32::try_from(pod.spec.as_ref()?.security_context.as_ref()?.fs_group?).ok()
+}
+
+/// Returns the name of the pod's ServiceAccount.
+pub(crate) fn service_account(pod: &Pod) -> &str {
+    pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default")
+}

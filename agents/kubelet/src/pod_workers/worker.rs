@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::{Container as Spec, Pod, PodSpec, PodStatus, Probe};
+use client::k8s_openapi::api::core::v1::{
+    Container as Spec, ContainerStatus, Pod, PodSpec, PodStatus, Probe,
+};
 use client::kube::api::{DeleteParams, Preconditions};
 use client::kube::{self, Api};
 use futures::future::join_all;
@@ -42,6 +44,8 @@ use crate::status::termination_message::termination_message;
 
 /// Interval between refreshes of volume contents.
 const VOLUMES_REFRESH: Duration = Duration::from_secs(6);
+/// Interval between refreshes of CSI volumes, each of which takes three API requests per volume.
+const CSI_VOLUMES_REFRESH: Duration = Duration::from_secs(15);
 /// Retry delay for a blocked start. It is short because the missing object may appear at any time.
 const BLOCKED_RETRY: Duration = Duration::from_secs(5);
 /// Time for which a start error is reported before the restart backoff replaces it.
@@ -101,6 +105,7 @@ pub(crate) struct Worker {
     /// Backoff for failed steps that have no backoff of their own.
     error_backoff: Backoff,
     volumes_at: Instant,
+    csi_volumes_at: Instant,
     adopted: bool,
     /// Whether the volumes of a terminal pod have been released.
     released: bool,
@@ -146,6 +151,7 @@ impl Worker {
             waiting: BTreeMap::new(),
             error_backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(20)),
             volumes_at: Instant::now(),
+            csi_volumes_at: Instant::now(),
             adopted: false,
             released: false,
             starting_since: None,
@@ -191,6 +197,11 @@ impl Worker {
                 let ips = self.shared.runtime.pod_ips(&desired.pod, &observed);
                 self.shared.runtime.refresh_volumes(&desired.pod, &ips, now).await;
                 self.volumes_at = Instant::now();
+                if self.csi_volumes_at.elapsed() >= CSI_VOLUMES_REFRESH && observed.ready_sandbox().is_some()
+                {
+                    self.shared.runtime.refresh_csi_volumes(&desired.pod).await;
+                    self.csi_volumes_at = Instant::now();
+                }
             }
             let mut resync_at = plan.resync_at;
             // Report the final status before removing the pod: controllers such as the Job controller depend
@@ -288,10 +299,7 @@ impl Worker {
         self.adopt_resize(pod);
         let Some(reported) = &pod.status else { return };
         for status in reported.container_statuses.iter().chain(&reported.init_container_statuses).flatten() {
-            let Some(id) = status.container_id.as_deref().and_then(|id| id.strip_prefix("containerd://"))
-            else {
-                continue;
-            };
+            let Some(id) = runtime_id(status) else { continue };
             if observed.by_id(id).is_some_and(Container::is_running) {
                 if status.started == Some(true) {
                     self.sync_state.started.insert(id.to_owned());
@@ -481,6 +489,7 @@ impl Worker {
             sync_state: &self.sync_state,
             waiting: &self.waiting,
             node_ip: self.node.config.node_ip,
+            runtime_name: &self.node.runtime_name,
             terminating,
             now,
         });
@@ -807,9 +816,8 @@ impl Worker {
         let reported = self.status_manager.last_reported(pod);
         let statuses =
             [&reported.container_statuses, &reported.init_container_statuses].into_iter().flatten().flatten();
-        let full_id = format!("containerd://{id}");
         statuses
-            .filter(|status| status.container_id.as_deref() == Some(&full_id))
+            .filter(|status| runtime_id(status) == Some(id))
             .map(|status| status.name.clone())
             .next()
             .unwrap_or_default()
@@ -978,6 +986,7 @@ impl Worker {
         let identity = PodIdentity::of(&desired.pod);
         if let Err(error) = self.shared.runtime.clean_up(&desired.pod).await {
             tracing::warn!(%error, pod = %identity.log_name(), "failed to remove pod directories");
+            self.node.events.warning(identity.reference(None), "FailedUnMount", error.to_string());
             return StepResult::Failed;
         }
         self.shared.admitted.remove(&identity.uid);
@@ -1020,6 +1029,11 @@ async fn deletion_requested(desired: &mut watch::Receiver<DesiredPod>) {
     if desired.wait_for(ends).await.is_err() {
         std::future::pending::<()>().await;
     }
+}
+
+/// Returns a container's ID without the runtime's name.
+fn runtime_id(status: &ContainerStatus) -> Option<&str> {
+    Some(status.container_id.as_deref()?.split_once("://")?.1)
 }
 
 fn earlier(a: Option<Timestamp>, b: Timestamp) -> Option<Timestamp> {

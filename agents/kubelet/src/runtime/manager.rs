@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 use crate::images::pull::ImagePuller;
+use crate::mounts::make_shared;
 use crate::pod::budget::Budget;
 use crate::pod::env::{self, EnvSources};
 use crate::pod::identity::{self, PodIdentity, container_ref};
@@ -32,8 +33,9 @@ use crate::runtime::cri_config::{self, ContainerInputs};
 use crate::runtime::dns::{Resolver, fit_limits, hosts_file};
 use crate::runtime::observed::{Container, Observed};
 use crate::runtime::start_limiter::StartLimiter;
+use crate::volumes::csi::mounter::CsiVolumes;
 use crate::volumes::image::mount_image;
-use crate::volumes::manager::{VolumeContext, VolumeLocation, VolumeManager};
+use crate::volumes::manager::{VolumeContext, VolumeError, VolumeLocation, VolumeManager};
 use crate::volumes::sub_path::{SubPathMounts, check_sub_path};
 use crate::{cgroups, stats};
 
@@ -42,6 +44,7 @@ const GRACE_MIN: Duration = Duration::from_secs(2);
 /// Timeout of a postStart hook, so that a hung hook cannot block its container indefinitely.
 const POST_START_TIMEOUT: Duration = Duration::from_secs(600);
 
+const CSI_REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
 const SERVICES_WAIT: Duration = Duration::from_secs(10);
 
 /// Executes the steps of pod plans. One instance is shared by all pod workers.
@@ -53,9 +56,9 @@ pub(crate) struct RuntimeManager {
 }
 
 impl RuntimeManager {
-    pub(crate) fn new(node: Arc<NodeContext>) -> RuntimeManager {
+    pub(crate) fn new(node: Arc<NodeContext>, csi: Arc<CsiVolumes>) -> RuntimeManager {
         RuntimeManager {
-            volumes: VolumeManager::new(&node.config.root_dir, node.client.clone()),
+            volumes: VolumeManager::new(&node.config.root_dir, node.client.clone(), csi),
             puller: ImagePuller::new(node.clone()),
             // Starting containers is mostly CPU-bound.
             limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
@@ -98,13 +101,13 @@ impl RuntimeManager {
             failed("RuntimeClass handler \"\" does not support user namespaces".to_owned());
             return Err(());
         }
-        // Set up volumes only when the pod is next in line, which spreads their API requests over a burst.
-        let next = self.limiter.next_sandbox().await;
-        let content = self.content(pod, &[], true, now);
-        if let Err(error) = self.volumes.set_up(&content).await {
+        let unmounted = |error: VolumeError| {
             self.node.events.warning(identity.reference(None), "FailedMount", error.to_string());
-            return Err(());
-        }
+        };
+        self.volumes.set_up_external(pod).await.map_err(&unmounted)?;
+        // Set up the other volumes only when the pod is next in line, which spreads their API requests over a burst.
+        let next = self.limiter.next_sandbox().await;
+        self.volumes.set_up(&self.content(pod, &[], true, now)).await.map_err(&unmounted)?;
         // Always create the pod directory: teardown uses it to find this node's logs in a shared log
         // directory.
         let own = fs::create_dir_all(self.node.config.pod_dir(&identity.uid));
@@ -151,6 +154,12 @@ impl RuntimeManager {
     /// Refreshes the contents of a pod's mounted volumes.
     pub(crate) async fn refresh_volumes(&self, pod: &Pod, ips: &[String], now: Timestamp) {
         self.volumes.refresh(&self.content(pod, ips, false, now)).await;
+    }
+
+    /// Expands and republishes a pod's CSI volumes. A driver that hangs delays the pod's other work only briefly.
+    pub(crate) async fn refresh_csi_volumes(&self, pod: &Pod) {
+        // The next refresh repeats an interrupted call.
+        let _ = tokio::time::timeout(CSI_REFRESH_TIMEOUT, Box::pin(self.volumes.refresh_csi(pod))).await;
     }
 
     fn content<'a>(
@@ -475,6 +484,11 @@ impl RuntimeManager {
                 Some("Bidirectional") => cri::MountPropagation::PropagationBidirectional,
                 _ => cri::MountPropagation::PropagationPrivate,
             };
+            let root = &self.node.config.root_dir;
+            if propagation != cri::MountPropagation::PropagationPrivate && host_path.starts_with(root) {
+                make_shared(root)
+                    .map_err(|error| format!("failed to make {} a shared mount: {error}", root.display()))?;
+            }
             mounts.push(cri::Mount {
                 container_path: wanted.mount_path.clone(),
                 host_path: text(&host_path),

@@ -29,11 +29,25 @@ const STATUS_BYTES_MAX: usize = 64 * 1024;
 
 /// The streams that the client requested.
 #[derive(Clone, Copy, Debug)]
-struct StreamOptions {
-    stdin: bool,
-    stdout: bool,
-    stderr: bool,
-    tty: bool,
+pub(super) struct StreamOptions {
+    pub(super) stdin: bool,
+    pub(super) stdout: bool,
+    pub(super) stderr: bool,
+    pub(super) tty: bool,
+}
+
+impl StreamOptions {
+    pub(super) fn of(query: &Query) -> StreamOptions {
+        let either = |ours: &str, also: &str| query.flag(ours) || query.flag(also);
+        let tty = query.flag("tty");
+        StreamOptions {
+            stdin: either("input", "stdin"),
+            stdout: either("output", "stdout"),
+            // A TTY merges stderr into stdout.
+            stderr: either("error", "stderr") && !tty,
+            tty,
+        }
+    }
 }
 
 pub(crate) async fn handle(
@@ -45,23 +59,17 @@ pub(crate) async fn handle(
 ) -> Result<Response<Body>, HttpError> {
     let slot = server.stream_slot(pod)?;
     let id = running(server, pod, container).await?;
-    let either = |ours: &str, also: &str| query.flag(ours) || query.flag(also);
-    let tty = query.flag("tty");
-    let options = StreamOptions {
-        stdin: either("input", "stdin"),
-        stdout: either("output", "stdout"),
-        // A TTY merges stderr into stdout.
-        stderr: either("error", "stderr") && !tty,
-        tty,
-    };
-    let url = server.node.cri.attach_url(&id, options.stdin, options.stdout, options.stderr, tty).await;
+    let options = StreamOptions::of(query);
+    let url =
+        server.node.cri.attach_url(&id, options.stdin, options.stdout, options.stderr, options.tty).await;
     let url = url.map_err(|error| HttpError::internal(error.to_string()))?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
     server.spawn_stream(slot, bridge(upgrading, url, options));
     Ok(response)
 }
 
-async fn bridge(upgrading: Upgrading, url: String, options: StreamOptions) {
+/// Connects the client to the runtime's streaming server at `url`.
+pub(super) async fn bridge(upgrading: Upgrading, url: String, options: StreamOptions) {
     let Ok((mut sender, mut receiver)) = upgrading.done().await else { return };
     let mut backend = match Backend::open(&url, options).await {
         Ok(backend) => backend,

@@ -10,12 +10,15 @@ use bytes::Bytes;
 use client::k8s_openapi::api::core::v1::Pod;
 use http::{Request, Response};
 use hyper::body::Incoming;
+use k8s_cri::v1::ExecRequest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use crate::config::Containerd;
 use crate::cri::Cri;
+use crate::server::attach::{StreamOptions, bridge};
 use crate::server::channels::{self, Received, Receiver, STDERR, STDOUT, Sender, Upgrading};
 use crate::server::exec_process::{Command, Process, ProcessHandle};
 use crate::server::query::Query;
@@ -35,15 +38,8 @@ pub(crate) async fn handle(
     query: &Query,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
-    let either = |ours: &str, also: &str| query.flag(ours) || query.flag(also);
-    let tty = query.flag("tty");
-    let command = Command {
-        arguments: query.all("command"),
-        tty,
-        stdin: either("input", "stdin"),
-        stdout: either("output", "stdout"),
-        stderr: either("error", "stderr") && !tty,
-    };
+    let options @ StreamOptions { stdin, stdout, stderr, tty } = StreamOptions::of(query);
+    let command = Command { arguments: query.all("command"), tty, stdin, stdout, stderr };
     if command.arguments.is_empty() {
         return Err(HttpError::bad_request("a command is required"));
     }
@@ -53,9 +49,21 @@ pub(crate) async fn handle(
     let slot = server.stream_slot(pod)?;
     let container_id = running(server, pod, container).await?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
-    let session =
-        Session { cri: server.node.cri.clone(), dir: server.node.config.exec_dir(), container_id, command };
-    server.spawn_stream(slot, async move { session.run(upgrading).await });
+    let cri = server.node.cri.clone();
+    if let Containerd::Managed(managed) = &server.node.config.containerd {
+        // The FIFOs are in the state directory, so that exec works on a full disk.
+        let session = Session { cri, dir: managed.state_dir.join("exec"), container_id, command };
+        server.spawn_stream(slot, async move { session.run(upgrading).await });
+    } else {
+        // Every runtime offers this, but it may leave the command running when the client disconnects.
+        let url = cri
+            .exec_url(ExecRequest { container_id, cmd: command.arguments, tty, stdin, stdout, stderr })
+            .await;
+        server.spawn_stream(
+            slot,
+            bridge(upgrading, url.map_err(|error| HttpError::internal(error.to_string()))?, options),
+        );
+    }
     Ok(response)
 }
 

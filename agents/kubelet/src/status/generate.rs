@@ -31,6 +31,8 @@ pub(crate) struct StatusInputs<'a> {
     /// Waiting reasons, from [`waiting_reasons`].
     pub(crate) waiting: &'a BTreeMap<String, Waiting>,
     pub(crate) node_ip: Ipv4Addr,
+    /// The prefix of container IDs, such as `containerd`.
+    pub(crate) runtime_name: &'a str,
     /// Whether the pod is terminating, in which case no container is restarted.
     pub(crate) terminating: bool,
     pub(crate) now: Timestamp,
@@ -253,7 +255,7 @@ fn container_status(
             container.image.clone()
         },
         image_id: container.image_id.clone(),
-        container_id: Some(container_id(container)),
+        container_id: Some(container_id(inputs, container)),
         restart_count: i32::try_from(container.attempt).unwrap_or(i32::MAX),
         started: Some(false),
         ..ContainerStatus::default()
@@ -360,8 +362,8 @@ fn waiting(reason: &Waiting) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..ContainerState::default() }
 }
 
-fn container_id(container: &Container) -> String {
-    format!("containerd://{}", container.id)
+fn container_id(inputs: &StatusInputs, container: &Container) -> String {
+    format!("{}://{}", inputs.runtime_name, container.id)
 }
 
 fn ended(inputs: &StatusInputs, container: &Container, exit: &Exit) -> ContainerStateTerminated {
@@ -372,7 +374,7 @@ fn ended(inputs: &StatusInputs, container: &Container, exit: &Exit) -> Container
         .cloned()
         .unwrap_or_else(|| exit.message.clone());
     ContainerStateTerminated {
-        container_id: Some(container_id(container)),
+        container_id: Some(container_id(inputs, container)),
         exit_code: exit.code,
         finished_at: Some(Time(exit.at)),
         started_at: container.started_at.map(Time),

@@ -25,6 +25,7 @@ fn generate_with(mut sync_state: SyncState, pod: &Pod, observed: &Observed, term
     sync_state.started.extend(running.clone());
     sync_state.ready.extend(running);
     status(&StatusInputs {
+        runtime_name: "containerd",
         pod,
         reported: &pod.status.clone().unwrap_or_default(),
         observed,
@@ -76,6 +77,7 @@ fn externally_failed_pod_stays_failed() {
     let before = generate(&pod, &running, false);
     pod.status = Some(PodStatus { phase: Some("Failed".to_owned()), ..before.clone() });
     let after = status(&StatusInputs {
+        runtime_name: "containerd",
         pod: &pod,
         reported: &before,
         observed: &running,

@@ -1,4 +1,4 @@
-//! Resolves a PersistentVolumeClaim to a host path or block device. These are pure functions, with the
+//! Resolves a PersistentVolumeClaim to a host path, a block device or a CSI volume. These are pure functions, with the
 //! messages of upstream's volume manager.
 
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::volume_claims::{LOCAL_PATH, PROVISIONED_BY, is_owned_by_pod};
 
+use crate::volumes::csi::source::Source;
 use crate::volumes::host_path::DIR_MODE;
 
 /// The storage that backs a claim on this node.
@@ -19,6 +20,8 @@ pub(crate) enum Backing {
     Local(PathBuf),
     /// A raw block device.
     Device(PathBuf),
+    /// A volume of a CSI driver.
+    Csi(Box<Source>),
 }
 
 /// Returns the name of the PersistentVolume that a claim is bound to, if the pod may use it.
@@ -44,7 +47,11 @@ pub(crate) fn bound_to(claim: &PersistentVolumeClaim, pod: &Pod, volume: &Volume
 }
 
 /// Returns the storage behind a PersistentVolume, after checking that it is bound to `claim`.
-pub(crate) fn backing(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<Backing, String> {
+pub(crate) fn backing(
+    pod: &Pod,
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> Result<Backing, String> {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let spec = volume.spec.as_ref().ok_or_else(|| format!("found nil pv.Spec of {name}"))?;
     let holder = spec.claim_ref.as_ref().ok_or_else(|| format!("found nil pv.Spec.ClaimRef of {name}"))?;
@@ -54,6 +61,9 @@ pub(crate) fn backing(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
             claim.metadata.uid.as_deref().unwrap_or_default(),
             holder.uid.as_deref().unwrap_or_default(),
         ));
+    }
+    if let Some(source) = Source::persistent(pod, claim, volume) {
+        return Ok(Backing::Csi(Box::new(source)));
     }
     let path = spec.local.as_ref().map(|local| &local.path);
     let path = path.or(spec.host_path.as_ref().map(|host| &host.path));
@@ -68,7 +78,7 @@ pub(crate) fn backing(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
     } else if let Some(source) = &spec.local {
         Ok(Backing::Local(PathBuf::from(&source.path)))
     } else {
-        Err(format!("no volume plugin matched for volume {name}: only hostPath and local are supported"))
+        Err(format!("no volume plugin matched for volume {name}: only csi, hostPath and local are supported"))
     }
 }
 
@@ -127,6 +137,7 @@ mod tests {
 
     #[test]
     fn volume_of_another_claim_or_unsupported_type_is_rejected() {
+        let backing = |volume: &_, claim: &_| backing(&Pod::default(), volume, claim);
         let local = volume(json!({ "local": { "path": "/data/v" } }));
         assert_eq!(backing(&local, &claim(json!({}))), Ok(Backing::Local("/data/v".into())));
         let host = volume(json!({ "hostPath": { "path": "/data/v", "type": "DirectoryOrCreate" } }));

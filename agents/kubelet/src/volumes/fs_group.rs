@@ -8,17 +8,28 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown};
 use std::path::Path;
 
+use client::k8s_openapi::api::core::v1::Pod;
 use nix::fcntl::OFlag;
 
+use crate::pod::spec::fs_group;
 use crate::tree::{self, Visit, fd_path};
 
 /// Permission bits to add. The setgid bit makes new files inherit the directory's group.
 const FILE_BITS: u32 = 0o660;
 const DIR_BITS: u32 = 0o770 | 0o2000;
 
+/// Applies the pod's `fsGroup`, if it has one, on a thread where a large volume cannot delay the node's heartbeat.
+pub(crate) async fn apply_for(pod: &Pod, dir: &Path) -> io::Result<()> {
+    let Some(group) = fs_group(pod) else { return Ok(()) };
+    let policy =
+        pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group_change_policy.as_deref());
+    let (dir, only_on_mismatch) = (dir.to_owned(), policy == Some("OnRootMismatch"));
+    tokio::task::spawn_blocking(move || apply(&dir, group, only_on_mismatch)).await?
+}
+
 /// Recursively changes the group of `dir`. With `only_on_mismatch` (`OnRootMismatch`), does nothing if `dir`
 /// already has the right group and permissions.
-pub(crate) fn apply(dir: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
+fn apply(dir: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
     let dir = dir.canonicalize()?;
     let top = open(&dir)?;
     let found = top.metadata()?;

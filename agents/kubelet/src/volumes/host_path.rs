@@ -3,12 +3,23 @@
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use client::k8s_openapi::api::core::v1::HostPathVolumeSource;
 
 /// Mode of a directory created for a `DirectoryOrCreate` hostPath.
 pub(crate) const DIR_MODE: u32 = 0o755;
+
+/// The root directory of upstream's kubelet, which the manifests of CSI drivers name.
+pub(crate) const UPSTREAM_ROOT_DIR: &str = "/var/lib/kubelet";
+
+/// Maps a path below [`UPSTREAM_ROOT_DIR`] into this kubelet's root directory (ADR 32).
+pub(crate) fn relocate(path: &Path, root_dir: &Path) -> PathBuf {
+    match path.strip_prefix(UPSTREAM_ROOT_DIR) {
+        Ok(relative) if !path.starts_with(root_dir) => root_dir.join(relative),
+        _ => path.to_owned(),
+    }
+}
 
 /// Validates a hostPath against its type, creating it first for the `OrCreate` types.
 pub(crate) fn host_path(source: &HostPathVolumeSource, dir_mode: u32) -> Result<PathBuf, String> {

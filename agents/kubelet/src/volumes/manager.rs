@@ -4,15 +4,16 @@
 //! ConfigMap, Secret, downward API and projected volumes are written atomically and refreshed while the pod
 //! runs. Secrets are stored only on tmpfs.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{
-    DownwardAPIVolumeFile, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Volume,
-    VolumeProjection,
+    DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod,
+    PodSpec, Volume, VolumeProjection,
 };
 use client::kube::{self, Api, Client};
 use client::path_segment;
@@ -25,11 +26,14 @@ use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::identity::PodIdentity;
 use crate::pod::object_cache::{FetchError, ObjectCache, config_map_entries, secret_entries};
-use crate::pod::spec::all_containers;
+use crate::pod::spec::{all_containers, fs_group, service_account};
 use crate::tree::remove_tree;
 use crate::volumes::atomic_writer::{self, FileContent, Files};
 use crate::volumes::claim::{self, Backing};
-use crate::volumes::host_path::{DIR_MODE, host_path};
+use crate::volumes::csi::mounter::CsiVolumes;
+use crate::volumes::csi::registration::REGISTRY_DIR;
+use crate::volumes::csi::source::Source;
+use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
 use crate::volumes::token::TokenManager;
 use crate::volumes::{empty_dir, fs_group, sub_path};
 
@@ -59,21 +63,21 @@ pub(crate) struct VolumeLocation {
 
 /// Sets up, refreshes and tears down volumes.
 pub(crate) struct VolumeManager {
-    pods_dir: PathBuf,
+    root_dir: PathBuf,
     tokens: TokenManager,
     client: Client,
-    /// Resolved claim paths, by pod UID and volume name, so that container restarts need no API requests.
-    /// Bounded by the number of volumes on the node.
-    claimed: Mutex<HashMap<(String, String), PathBuf>>,
-    /// The keys in `claimed` that are block devices.
-    devices: Mutex<HashSet<(String, String)>>,
+    csi: Arc<CsiVolumes>,
+    /// The locations of claims and CSI volumes, by pod UID and volume name, so that container restarts need no API
+    /// requests. Bounded by the number of volumes on the node.
+    resolved: Mutex<HashMap<(String, String), VolumeLocation>>,
 }
 
-/// Creates the parent directory of all pod directories, inaccessible to other users of the host.
-pub(crate) fn create_pods_dir(root_dir: &Path) -> io::Result<()> {
-    let dir = root_dir.join("pods");
-    fs::create_dir_all(&dir)?;
-    fs::set_permissions(&dir, Permissions::from_mode(0o750))
+/// Creates the directories for pods and CSI drivers, inaccessible to other users of the host.
+pub(crate) fn create_dirs(root_dir: &Path) -> io::Result<()> {
+    ["pods", "plugins", REGISTRY_DIR].iter().try_for_each(|name| {
+        fs::create_dir_all(root_dir.join(name))?;
+        fs::set_permissions(root_dir.join(name), Permissions::from_mode(0o750))
+    })
 }
 
 /// The inputs from which volume contents are generated.
@@ -88,32 +92,42 @@ pub(crate) struct VolumeContext<'a> {
 }
 
 impl VolumeManager {
-    pub(crate) fn new(root_dir: &Path, client: Client) -> VolumeManager {
-        VolumeManager {
-            pods_dir: root_dir.join("pods"),
-            tokens: TokenManager::new(client.clone()),
-            client,
-            claimed: Mutex::default(),
-            devices: Mutex::default(),
-        }
+    pub(crate) fn new(root_dir: &Path, client: Client, csi: Arc<CsiVolumes>) -> VolumeManager {
+        let tokens = TokenManager::new(client.clone());
+        VolumeManager { root_dir: root_dir.to_owned(), tokens, client, csi, resolved: Mutex::default() }
     }
 
-    /// Sets up all volumes of a pod, or updates their contents. Idempotent.
+    /// Sets up a pod's claims and CSI volumes, which can take minutes. Idempotent.
+    pub(crate) async fn set_up_external(&self, pod: &Pod) -> Result<(), VolumeError> {
+        for volume in volumes(pod).filter(|volume| is_external(volume)) {
+            self.mount(pod, volume).await?;
+        }
+        Ok(())
+    }
+
+    /// Sets up the other volumes of a pod, or updates their contents. Idempotent.
     pub(crate) async fn set_up(&self, content: &VolumeContext<'_>) -> Result<(), VolumeError> {
         let mut files = VolumeFiles::new();
-        for volume in volumes(content.pod) {
-            // Image volumes are mounted later, when a container that uses them starts.
-            if volume.image.is_some() {
-                continue;
-            }
-            if claim_name(content.pod, volume).is_some() {
-                self.set_up_claimed(content.pod, volume).await?;
-                continue;
-            }
+        // Image volumes are mounted later, when a container that uses them starts.
+        for volume in volumes(content.pod).filter(|volume| volume.image.is_none() && !is_external(volume)) {
             let made = self.set_up_one(content, volume, &mut files).await;
             made.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })?;
         }
         Ok(())
+    }
+
+    /// Expands the CSI volumes of a running pod, and republishes them if their driver requires it.
+    pub(crate) async fn refresh_csi(&self, pod: &Pod) {
+        if !self.csi.is_used_by(pod.metadata.uid.as_deref().unwrap_or_default()) {
+            return;
+        }
+        for volume in volumes(pod).filter(|volume| is_external(volume)) {
+            if let Ok((_, Backing::Csi(source))) = self.resolve(pod, volume).await
+                && let Err(error) = self.csi.set_up(pod, &source, &self.tokens).await
+            {
+                tracing::warn!(volume = source.name, error, "failed to refresh CSI volume");
+            }
+        }
     }
 
     /// Updates the contents of existing volumes. A volume whose source was deleted keeps its old contents.
@@ -136,67 +150,75 @@ impl VolumeManager {
     pub(crate) async fn locations(&self, pod: &Pod) -> Result<BTreeMap<String, VolumeLocation>, VolumeError> {
         let mut locations = BTreeMap::new();
         for volume in volumes(pod) {
-            let path = if claim_name(pod, volume).is_some() {
-                let known = self.claimed.lock().get(&key(pod, volume)).cloned();
-                match known {
-                    Some(path) => path,
-                    // A previous kubelet set up this volume, so resolve it again.
-                    None => self.set_up_claimed(pod, volume).await?,
-                }
-            } else if let Some(source) = &volume.host_path {
-                PathBuf::from(&source.path)
-            } else {
-                self.dir(pod, volume)
+            let known = self.resolved.lock().get(&key(pod, volume)).cloned();
+            let location = match (known, &volume.host_path) {
+                (Some(location), _) => location,
+                // A previous kubelet set up this volume, so resolve it again.
+                (None, _) if is_external(volume) => self.mount(pod, volume).await?,
+                (None, host_path) => VolumeLocation {
+                    path: host_path.as_ref().map_or_else(
+                        || self.dir(pod, volume),
+                        |source| relocate(source.path.as_ref(), &self.root_dir),
+                    ),
+                    // API-backed volumes are always read-only, or a container could redirect refreshes with symlinks.
+                    read_only: volume.image.is_some() || has_content(volume),
+                    is_device: false,
+                },
             };
-            let claim = volume.persistent_volume_claim.as_ref();
-            // API-backed volumes are always read-only, or a container could redirect refreshes with symlinks.
-            let read_only = claim.and_then(|claim| claim.read_only) == Some(true)
-                || volume.image.is_some()
-                || has_content(volume);
-            let is_device = self.devices.lock().contains(&key(pod, volume));
-            locations.insert(volume.name.clone(), VolumeLocation { path, read_only, is_device });
+            locations.insert(volume.name.clone(), location);
         }
         Ok(locations)
     }
 
-    /// Resolves a claim and prepares its volume for the pod.
-    async fn set_up_claimed(&self, pod: &Pod, volume: &Volume) -> Result<PathBuf, VolumeError> {
+    /// Prepares a claim or an inline CSI volume for the pod.
+    async fn mount(&self, pod: &Pod, volume: &Volume) -> Result<VolumeLocation, VolumeError> {
         let unresolved = |reason| VolumeError::Unresolved { volume: volume.name.clone(), reason };
         let (name, backing) = self.resolve(pod, volume).await.map_err(unresolved)?;
         let failed = |reason| VolumeError::SetUp { volume: name.clone(), reason };
-        let path = match backing {
+        let mut read_only =
+            volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
+        let (path, is_device) = match backing {
             // As upstream, fsGroup is not applied to a hostPath, which pods with different groups may share.
-            Backing::HostPath(source, dir_mode) => host_path(&source, dir_mode).map_err(failed)?,
+            Backing::HostPath(source, dir_mode) => (host_path(&source, dir_mode).map_err(failed)?, false),
             Backing::Local(path) => {
                 if !path.exists() {
                     return Err(failed(format!("path {:?} does not exist", path.to_string_lossy())));
                 }
-                let read_only = volume.persistent_volume_claim.as_ref().and_then(|claim| claim.read_only);
-                if let Some(group) = group(pod).filter(|_| path.is_dir() && read_only != Some(true)) {
-                    let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-                    let policy = security.and_then(|own| own.fs_group_change_policy.as_deref());
-                    let (dir, only_on_mismatch) = (path.clone(), policy == Some("OnRootMismatch"));
-                    blocking(move || fs_group::apply(&dir, group, only_on_mismatch))
-                        .await
+                if path.is_dir() && !read_only {
+                    let applied = fs_group::apply_for(pod, &path).await;
+                    applied
                         .map_err(|error| failed(format!("applyFSGroup failed for vol {name}: {error}")))?;
                 }
-                path
+                (path, false)
             }
             Backing::Device(path) => {
                 let is_block = fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device());
                 if !is_block {
                     return Err(failed(format!("path {:?} is not a block device", path.to_string_lossy())));
                 }
-                self.devices.lock().insert(key(pod, volume));
-                path
+                (path, true)
+            }
+            Backing::Csi(source) => {
+                read_only |= source.read_only;
+                (
+                    Box::pin(self.csi.set_up(pod, &source, &self.tokens)).await.map_err(failed)?,
+                    source.is_block(),
+                )
             }
         };
-        self.claimed.lock().insert(key(pod, volume), path.clone());
-        Ok(path)
+        let location = VolumeLocation { path, read_only, is_device };
+        self.resolved.lock().insert(key(pod, volume), location.clone());
+        Ok(location)
     }
 
-    /// Returns the name and the backing storage of the PersistentVolume bound to a claim.
+    /// Returns the name and the backing storage of an inline CSI volume, or of the PersistentVolume bound to a claim.
     async fn resolve(&self, pod: &Pod, volume: &Volume) -> Result<(String, Backing), String> {
+        if let Some(source) = &volume.csi {
+            return Ok((
+                volume.name.clone(),
+                Backing::Csi(Box::new(Source::inline(pod, &volume.name, source))),
+            ));
+        }
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let claim_name = claim_name(pod, volume).unwrap_or_default();
         let processing = |why: String| format!("error processing PVC {namespace}/{claim_name}: {why}");
@@ -213,22 +235,22 @@ impl VolumeManager {
         let found = persistent.get(&path_segment(&name)).await.map_err(|error| {
             format!("failed to fetch PV {name} from API server: {}", error_message(error))
         })?;
-        Ok((name, claim::backing(&found, &claim)?))
+        Ok((name, claim::backing(pod, &found, &claim)?))
     }
 
     /// Unmounts and removes a pod's directory.
     pub(crate) async fn tear_down(&self, uid: &str) -> io::Result<()> {
         self.release(uid).await?;
-        unmount_and_remove(self.pods_dir.join(uid)).await
+        unmount_and_remove(self.pod_dir(uid)).await
     }
 
     /// Removes a pod's volumes but keeps its other files, such as termination messages.
     pub(crate) async fn release(&self, uid: &str) -> io::Result<()> {
         self.tokens.forget(uid);
-        self.claimed.lock().retain(|(of, _), _| of != uid);
-        self.devices.lock().retain(|(of, _)| of != uid);
+        self.resolved.lock().retain(|(of, _), _| of != uid);
         sub_path::unmount_all(&self.sub_paths_dir(uid))?;
-        unmount_and_remove(self.pods_dir.join(uid).join("volumes")).await
+        self.csi.tear_down(uid).await.map_err(io::Error::other)?;
+        unmount_and_remove(self.pod_dir(uid).join("volumes")).await
     }
 
     /// Returns the bind mount target for the subPath of a container's volume mount at index `mount`.
@@ -236,8 +258,12 @@ impl VolumeManager {
         self.sub_paths_dir(uid).join(format!("{container}-{mount}"))
     }
 
+    fn pod_dir(&self, uid: &str) -> PathBuf {
+        self.root_dir.join("pods").join(uid)
+    }
+
     fn sub_paths_dir(&self, uid: &str) -> PathBuf {
-        self.pods_dir.join(uid).join("volume-subpaths")
+        self.pod_dir(uid).join("volume-subpaths")
     }
 
     /// Returns the directory of a kubelet-managed volume.
@@ -256,7 +282,7 @@ impl VolumeManager {
             "projected"
         };
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        self.pods_dir.join(uid).join("volumes").join(format!("kubernetes.io~{kind}")).join(&volume.name)
+        self.pod_dir(uid).join("volumes").join(format!("kubernetes.io~{kind}")).join(&volume.name)
     }
 
     async fn set_up_one(
@@ -268,10 +294,11 @@ impl VolumeManager {
         // Cached sources never make this task wait, and it shares its thread with the node's heartbeat.
         tokio::task::yield_now().await;
         if let Some(source) = &volume.host_path {
-            return host_path(source, DIR_MODE);
+            let path = relocate(source.path.as_ref(), &self.root_dir).display().to_string();
+            return host_path(&HostPathVolumeSource { path, ..source.clone() }, DIR_MODE);
         }
         let dir = self.dir(content.pod, volume);
-        let group = group(content.pod);
+        let group = fs_group(content.pod);
         let io = |error: io::Error| error.to_string();
         if let Some(source) = &volume.empty_dir {
             if source.medium.as_deref().is_some_and(|medium| medium.starts_with("HugePages")) {
@@ -352,14 +379,13 @@ impl VolumeManager {
         }
         if let Some(source) = &projection.service_account_token {
             let pod = PodIdentity::of(content.pod);
-            let spec = content.pod.spec.as_ref();
-            let account = spec.and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
+            let account = service_account(content.pod);
             let seconds = source.expiration_seconds.unwrap_or(3600);
             let token =
-                self.tokens.get(&pod, account, source.audience.as_deref(), seconds, content.now).await?;
+                self.tokens.get(&pod, account, source.audience.as_deref(), seconds, content.now).await?.token;
             let user = sole_user(content.pod);
             // Restrict the token to its owner if the pod's user or group is known.
-            let mode = if user.is_some() || group(content.pod).is_some() { 0o600 } else { mode };
+            let mode = if user.is_some() || fs_group(content.pod).is_some() { 0o600 } else { mode };
             files.insert(source.path.clone(), FileContent { bytes: token.into_bytes(), mode, user })?;
         }
         Ok(())
@@ -423,6 +449,11 @@ fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
 }
 
+/// Returns whether a volume's storage is described by a claim or provided by a CSI driver.
+fn is_external(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
+}
+
 fn has_content(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
@@ -432,11 +463,6 @@ fn has_content(volume: &Volume) -> bool {
 
 fn mode(mode: Option<i32>) -> u32 {
     mode.and_then(|mode| u32::try_from(mode).ok()).unwrap_or(0o644)
-}
-
-fn group(pod: &Pod) -> Option<u32> {
-    let security = pod.spec.as_ref()?.security_context.as_ref()?;
-    u32::try_from(security.fs_group?).ok()
 }
 
 /// Returns the UID that all of a pod's containers run as, if they agree on one.
@@ -541,7 +567,7 @@ mod tests {
     #[test]
     fn pods_directory_is_not_world_readable() -> io::Result<()> {
         let root = tempfile::tempdir()?;
-        create_pods_dir(root.path())?;
+        create_dirs(root.path())?;
         assert_eq!(fs::metadata(root.path().join("pods"))?.permissions().mode() & 0o777, 0o750);
         Ok(())
     }
@@ -583,7 +609,10 @@ mod tests {
             let now = Timestamp::UNIX_EPOCH;
             let content =
                 VolumeContext { pod: &pod, ips: &[], node: &node, sources: &sources, fresh: false, now };
-            let made = VolumeManager::new(root.path(), client.clone()).set_up(&content).await;
+            let (events, _) =
+                client::event_queue::channel(client::Recorder::new(client.clone(), "kubelet", "node"));
+            let csi = Arc::new(CsiVolumes::load(root.path(), "node", client.clone(), events));
+            let made = VolumeManager::new(root.path(), client.clone(), csi).set_up(&content).await;
             assert!(made.is_err_and(|error| error.to_string().contains(expected)), "{expected}");
         }
         Ok(())

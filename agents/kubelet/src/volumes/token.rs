@@ -32,10 +32,10 @@ struct Key {
 }
 
 #[derive(Clone)]
-struct CachedToken {
-    token: String,
+pub(crate) struct CachedToken {
+    pub(crate) token: String,
     renew_at: Timestamp,
-    expires: Timestamp,
+    pub(crate) expires: Timestamp,
 }
 
 impl TokenManager {
@@ -52,7 +52,7 @@ impl TokenManager {
         audience: Option<&str>,
         seconds: i64,
         now: Timestamp,
-    ) -> Result<String, String> {
+    ) -> Result<CachedToken, String> {
         let key = Key {
             uid: pod.uid.clone(),
             account: account.to_owned(),
@@ -63,16 +63,15 @@ impl TokenManager {
         if let Some(cached) = &cached
             && cached.renew_at > now
         {
-            return Ok(cached.token.clone());
+            return Ok(cached.clone());
         }
         match self.request(pod, &key, now).await {
             Ok(fresh) => {
-                let token = fresh.token.clone();
-                self.cached.lock().insert(key, fresh);
-                Ok(token)
+                self.cached.lock().insert(key, fresh.clone());
+                Ok(fresh)
             }
             Err(error) => match cached.filter(|cached| cached.expires > now) {
-                Some(cached) => Ok(cached.token),
+                Some(cached) => Ok(cached),
                 None => Err(format!("failed to fetch token: {error}")),
             },
         }

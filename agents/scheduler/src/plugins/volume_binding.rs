@@ -4,14 +4,15 @@
 
 use std::sync::Arc;
 
-use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use client::k8s_openapi::api::storage::v1::StorageClass;
+use client::k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 use client::kube::ResourceExt;
+use client::kube::core::{Selector, SelectorExt};
 use client::volume_claims::{
     NO_PROVISIONER, SELECTED_NODE, annotation, best_volume, claim_name, claim_names, class_of, is_bound,
-    is_owned_by_pod, is_reachable, volume_name,
+    is_owned_by_pod, is_reachable, requested, volume_name,
 };
+use client::{ObjectKey, quantity};
 
 use crate::plugins::node_fit::FilterFailure;
 use crate::snapshot::{ClusterView, NodeView, VolumeView};
@@ -96,7 +97,8 @@ impl VolumeView {
         if annotation(claim, SELECTED_NODE).is_some_and(|chosen| chosen != node.node.name_any()) {
             return Some(NONE);
         }
-        if self.classes.get(class_of(claim)).is_some_and(|class| provisions_on(class, node)) {
+        let provisions = self.classes.get(class_of(claim)).is_some_and(|class| provisions_on(class, node));
+        if provisions && self.has_capacity(claim, node) {
             return None;
         }
         let found = if taken.is_empty() {
@@ -108,9 +110,29 @@ impl VolumeView {
             let left: Vec<_> = self.volumes.iter().filter(is_left).cloned().collect();
             best_volume(claim, &left, Some(&node.node), false)
         };
-        let Some(volume) = found else { return Some(NONE) };
+        let Some(volume) = found else {
+            return Some(if provisions { "node(s) did not have enough free storage" } else { NONE });
+        };
         taken.push(volume);
         None
+    }
+
+    /// Returns whether the claim's driver can provision it on `node`, as far as it has published (KEP-1472).
+    fn has_capacity(&self, claim: &PersistentVolumeClaim, node: &NodeView) -> bool {
+        let is_sufficient = |published: &Arc<CSIStorageCapacity>| {
+            let size = published
+                .maximum_volume_size
+                .as_ref()
+                .or(published.capacity.as_ref())
+                .and_then(quantity::units);
+            let topology =
+                published.node_topology.clone().and_then(|selector| Selector::try_from(selector).ok());
+            size >= Some(requested(claim))
+                && topology.is_some_and(|selector| selector.matches(node.node.labels()))
+        };
+        // Once provisioning has begun, the published capacity may already exclude this claim.
+        annotation(claim, SELECTED_NODE).is_some()
+            || self.capacities.get(class_of(claim)).is_none_or(|all| all.iter().any(is_sufficient))
     }
 }
 
@@ -218,6 +240,7 @@ mod tests {
                     (name.to_owned(), Arc::new(serde_json::from_value(class).expect("a class")))
                 })
                 .into(),
+            ..VolumeView::default()
         };
         let pod = json!({
             "metadata": {"name": "p", "namespace": "ns", "uid": "p"},
@@ -267,6 +290,7 @@ mod tests {
             claims: claims.into(),
             volumes: vec![volume("v", "a"), volume("w", "b"), volume("z", "b")],
             classes: BTreeMap::from([("hand".to_owned(), class)]),
+            ..VolumeView::default()
         };
         let volumes =
             ["x", "y"].map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));

@@ -16,8 +16,7 @@ use crate::table::format::join_strings;
 use crate::table::{Column, Row, format};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSIDriver>(|kind| {
-    kind.not_enforced("only attachRequired has an effect, and CSI volumes are not mounted")
-        .generation(true)
+    kind.generation(true)
         .disabled_fields("spec", &["preventPodSchedulingIfMissing"])
         .unconditional_update(false)
         .strategy(CSIDriverStrategy)

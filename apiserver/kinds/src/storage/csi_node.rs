@@ -15,11 +15,8 @@ use crate::table::{Column, Row};
 
 const NODE_ID_BYTES_MAX: usize = 256;
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSINode>(|kind| {
-    kind.not_enforced("attach limits and CSI topology are ignored")
-        .unconditional_update(false)
-        .strategy(CSINodeStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<CSINode>(|kind| kind.unconditional_update(false).strategy(CSINodeStrategy));
 
 struct CSINodeStrategy;
 

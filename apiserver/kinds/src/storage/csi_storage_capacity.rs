@@ -14,9 +14,7 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSIStorageCapacity>(|kind| {
-    kind.not_enforced("the scheduler ignores storage capacity")
-        .unconditional_update(false)
-        .strategy(CSIStorageCapacityStrategy)
+    kind.unconditional_update(false).strategy(CSIStorageCapacityStrategy)
 });
 
 struct CSIStorageCapacityStrategy;

@@ -12,7 +12,7 @@ use client::Informers;
 use client::tls::{ClientTls, Trust};
 use client::transport::{ConnectConfig, ConnectError, connect, connect_lazy};
 use http::Uri;
-use kubelet::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig};
+use kubelet::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, Registries, ServerConfig};
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use network::{Links, Namespace, Subnet};
 use nix::sys::stat::{Mode, umask};
@@ -38,6 +38,7 @@ use crate::{files, process, systemd};
 
 /// The time to wait for a master at startup before running static pods without one.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
+const DEFAULT_REGISTRIES: &str = "/etc/xebec/registries.yaml";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The listen address of the node's DNS server, on the loopback interface. NodeLocal DNSCache uses the same
 /// address.
@@ -75,7 +76,8 @@ pub(crate) struct WorkerArgs {
     /// MTU of pods [default: that of the node's link, less 50 while the overlay is in use].
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65485))]
     pod_mtu: Option<u32>,
-    /// Directory of CNI configurations [default: a private one; /etc/cni/net.d with --disable cni].
+    /// Directory of CNI configurations [default: a private one; /etc/cni/net.d with --disable cni or
+    /// --container-runtime-endpoint].
     #[arg(long, value_name = "DIR")]
     cni_conf_dir: Option<PathBuf>,
     /// Directory of CNI plugins [default: /usr/lib/cni; /opt/cni/bin with --disable cni].
@@ -84,9 +86,19 @@ pub(crate) struct WorkerArgs {
     /// Network namespace to run in.
     #[arg(long)]
     netns: Option<String>,
-    /// Socket of an existing containerd [default: start a private containerd].
-    #[arg(long)]
-    containerd: Option<PathBuf>,
+    /// Socket of an existing CRI runtime, such as unix:///run/containerd/containerd.sock [default: start a private
+    /// containerd].
+    #[arg(long, alias = "containerd", value_name = "SOCKET", value_parser = socket)]
+    #[arg(conflicts_with_all = ["plain_http_registry", "private_registry", "cni_bin_dir"])]
+    container_runtime_endpoint: Option<PathBuf>,
+    /// File with the mirrors, credentials and CAs of image registries, in the format of k3s [default:
+    /// /etc/xebec/registries.yaml, if it exists].
+    #[arg(long, value_name = "FILE")]
+    private_registry: Option<PathBuf>,
+    /// Directory of image archives (.tar, .tar.gz) that are imported and never garbage collected [default: `images`
+    /// in --dir].
+    #[arg(long, value_name = "DIR")]
+    image_dir: Option<PathBuf>,
     /// Image registry to access over plain HTTP (e.g. 10.0.0.1:5000). Can be repeated.
     #[arg(long)]
     plain_http_registry: Vec<String>,
@@ -146,7 +158,22 @@ pub(crate) struct WorkerArgs {
     cluster_id: String,
 }
 
+fn socket(text: &str) -> Result<PathBuf> {
+    let path = text.strip_prefix("unix://").unwrap_or(text);
+    ensure!(!path.contains("://"), "only Unix sockets are supported; use unix:///PATH");
+    Ok(path.into())
+}
+
 impl WorkerArgs {
+    fn registries(&self) -> Result<Registries> {
+        let default = Some(Path::new(DEFAULT_REGISTRIES)).filter(|path| path.exists());
+        let Some(path) = self.private_registry.as_deref().or(default).filter(|_| !self.teardown) else {
+            return Ok(Registries::default());
+        };
+        let parsed = Registries::parse(&files::read_to_string(path)?).map_err(anyhow::Error::msg);
+        parsed.with_context(|| format!("invalid registry configuration in {}", path.display()))
+    }
+
     fn join_token(&self) -> Result<JoinToken> {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
@@ -187,6 +214,8 @@ pub(crate) fn run(args: &WorkerArgs) -> Result<()> {
 
 async fn serve(args: &WorkerArgs) -> Result<()> {
     let (name, shutdown) = (node_name(args)?, args.shutdown.config()?);
+    // Report a mistake before the join token is spent.
+    args.registries()?;
     if saved_name(&args.dir).is_none() {
         check_servers(&args.server)?;
     }
@@ -303,16 +332,18 @@ fn kubelet_config(
     client_ca_pem: watch::Receiver<String>,
 ) -> Result<KubeletConfig> {
     let components = args.switches.apply(response.components.clone());
-    // Network plugins install themselves into the conventional directories.
+    // Network plugins install themselves into the conventional directories, and existing runtimes read those.
     let cni_dir = |flag: &Option<PathBuf>, conventional: &str| {
-        let dir = flag.clone().or_else(|| (!components.has(Component::Cni)).then(|| conventional.into()));
+        let is_conventional = !components.has(Component::Cni) || args.container_runtime_endpoint.is_some();
+        let dir = flag.clone().or_else(|| is_conventional.then(|| conventional.into()));
         dir.map(std::path::absolute).transpose()
     };
-    let containerd = match &args.containerd {
+    let containerd = match &args.container_runtime_endpoint {
         Some(socket) => Containerd::Endpoint(socket.clone()),
         None => {
             let mut managed = ManagedContainerd::debian(run_dir(&args.cluster_id).join(name));
             managed.plain_http_registries.clone_from(&args.plain_http_registry);
+            managed.registries = args.registries()?;
             managed.cni_bin_dir = cni_dir(&args.cni_bin_dir, "/opt/cni/bin")?.unwrap_or(managed.cni_bin_dir);
             Containerd::Managed(managed)
         }
@@ -337,6 +368,7 @@ fn kubelet_config(
         *mtu = args.pod_mtu.unwrap_or(*mtu);
     }
     config.resolv_conf.clone_from(&args.resolv_conf);
+    config.image_dir.clone_from(&args.image_dir);
     config.static_pods_dir.clone_from(&args.static_pods);
     if let Some(thresholds) = &args.eviction_hard {
         config.eviction_hard.clone_from(thresholds);

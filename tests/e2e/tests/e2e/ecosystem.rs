@@ -1,6 +1,8 @@
 //! Unmodified programs of the Kubernetes ecosystem: Flux, Traefik, a controller-runtime operator and Helm. They run
 //! only in `make acceptance`, and `scripts/ecosystem` installs them.
 
+mod ingress_and_storage;
+
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
@@ -26,6 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "ecosystem::many_crds", run: many_crds },
     Scenario { name: "ecosystem::cloud_provider", run: cloud_provider },
     Scenario { name: "ecosystem::replacements", run: replacements },
+    Scenario { name: "ecosystem::ingress_and_storage", run: ingress_and_storage::guide },
 ];
 
 /// Installs the programs and returns their directory.

@@ -255,7 +255,7 @@ fn worker_misconfiguration() -> Result<()> {
 
     let nothing = host.dir.path().join("nothing.sock").display().to_string();
     let none = host.start_rejected(&["--containerd", &nothing])?;
-    expect_output(&none, &[&nothing, "start the containerd that serves this socket", "1.6"])?;
+    expect_output(&none, &[&nothing, "start the runtime that serves this socket", "1.6"])?;
 
     let bare = without_cri(host.dir.path())?;
     let socket = bare.1.display().to_string();

@@ -1,6 +1,6 @@
 # The format is documented in ../rules.rs.
 - kind: storage.k8s.io/v1 CSIDriver
-  state: "partial: only `attachRequired` has an effect"
+  state: done, without SELinux mounts and periodic updates of the attach limit
   defaults:
   - given: {spec: {}}
     becomes:
@@ -26,7 +26,7 @@
       spec.attachedRequired: Invalid value: true: field is immutable
       spec.volumeLifecycleModes: Invalid value: ["Persistent"]: field is immutable
 - kind: storage.k8s.io/v1 CSINode
-  state: stored but has no effect
+  state: done
   defaults: []
   invalid:
   - with: {spec: {drivers: [{name: a.b, nodeID: "1"}, {name: a.b, nodeID: ""}]}}
@@ -43,7 +43,7 @@
   - with: {spec: {drivers: [{name: csi.example.com, nodeID: n1, topologyKeys: [zone], allocatable: {count: 5}}]}}
     errors: ""
 - kind: storage.k8s.io/v1 CSIStorageCapacity
-  state: stored but has no effect
+  state: done
   defaults: []
   invalid:
   - with: {storageClassName: null, capacity: -1Gi, nodeTopology: {matchExpressions: [{key: zone, operator: In}]}}

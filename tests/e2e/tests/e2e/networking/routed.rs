@@ -1,6 +1,7 @@
 //! A worker that reaches the rest of its cluster through a router, which knows nothing of pod addresses.
 
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -20,7 +21,7 @@ const NETWORK: &str = "203.0.113";
 pub(crate) struct FarWorker<'a> {
     cluster: &'a Cluster,
     pub(crate) process: Option<ChildGuard>,
-    host: Host,
+    pub(crate) host: Host,
     _router: Host,
 }
 
@@ -39,11 +40,19 @@ impl FarWorker<'_> {
         // This host, and so the master, must use the router too.
         drop(bridge);
         ip(&["route", "add", &subnet, "via", router.address()])?;
-        ip(&["-n", &cluster.netns("worker-1")?, "route", "add", &subnet, "via", router.address()])?;
+        for worker in cluster.workers()? {
+            ip(&["-n", &cluster.netns(&worker)?, "route", "add", &subnet, "via", router.address()])?;
+        }
         Ok(FarWorker { cluster, process: None, host, _router: router })
     }
 
-    fn command(&self) -> Result<Command> {
+    /// Returns the worker's `--dir`.
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.cluster.dir().with_file_name("far")
+    }
+
+    /// Returns the worker's command line, with further flags.
+    pub(crate) fn command(&self, flags: &[&str]) -> Result<Command> {
         let mut command = Command::new(binary()?);
         let (cluster, image) = (self.cluster, self.cluster.registry()?);
         command.args(["worker", "--name=far", "--netns", self.host.netns(), "--cluster-id", &cluster.id()?]);
@@ -53,9 +62,11 @@ impl FarWorker<'_> {
             "--eviction-hard=",
             "--image-gc-high-threshold=100",
         ]);
-        command.args(["--plain-http-registry", image.split('/').next().context("no registry")?]);
+        if !flags.contains(&"--container-runtime-endpoint") {
+            command.args(["--plain-http-registry", image.split('/').next().context("no registry")?]);
+        }
         command.arg("--token-file").arg(cluster.dir().join("join-token"));
-        command.arg("--dir").arg(cluster.dir().with_file_name("far"));
+        command.arg("--dir").arg(self.dir()).args(flags);
         command.stderr(File::options().create(true).append(true).open(cluster.dir().join("logs/far.log"))?);
         Ok(command)
     }
@@ -63,13 +74,13 @@ impl FarWorker<'_> {
     /// Starts the worker with further flags and environment, after killing its previous process.
     pub(crate) fn start(&mut self, flags: &[&str], env: &[(&str, &str)]) -> Result<()> {
         self.process = None;
-        self.process = Some(ChildGuard(self.command()?.args(flags).envs(env.iter().copied()).spawn()?));
+        self.process = Some(ChildGuard(self.command(flags)?.envs(env.iter().copied()).spawn()?));
         Ok(())
     }
 
     fn tear_down(&mut self) -> Result<()> {
         self.process = None;
-        ensure!(self.command()?.arg("--teardown").status()?.success());
+        ensure!(self.command(&["--teardown"])?.status()?.success());
         let run_dir = self.cluster.run_dir("far")?;
         if run_dir.exists() {
             fs::remove_dir_all(run_dir)?;

@@ -1,0 +1,19 @@
+//! Container Storage Interface (CSI) volumes. The upstream counterparts are `pkg/volume/csi` and
+//! `pkg/kubelet/pluginmanager`.
+//!
+//! A driver *registers* through a socket in `plugins_registry`. A volume is *attached* to the node by the control
+//! plane, *staged* once per node, and *published* once per pod.
+//!
+//! # Invariants
+//! - A volume is in the Node's `status.volumesInUse` from before its attachment is checked until it is unstaged,
+//!   so the attach/detach controller does not detach it meanwhile.
+//! - A pod's `vol_data.json` exists from before the first call to the driver until the last has succeeded, so a
+//!   restarted kubelet can undo every call.
+//! - Calls for one volume never overlap.
+
+mod api;
+mod expand;
+pub(crate) mod mounter;
+mod node_info;
+pub(crate) mod registration;
+pub(crate) mod source;

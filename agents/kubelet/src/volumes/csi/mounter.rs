@@ -1,0 +1,475 @@
+//! Stages, publishes and expands CSI volumes, and undoes that. The directory layout is upstream's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, SecretReference};
+use client::k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use client::kube::api::{Patch, PatchParams};
+use client::kube::{Api, Client, ResourceExt};
+use client::volume_claims::{attachment_name, unique_volume_name, volumes_in_use};
+use client::{EventQueue, Informer, ObjectKey, path_segment};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tokio::sync::OwnedMutexGuard;
+use tonic::Code;
+
+use super::api::{
+    Capability, NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest, OPERATION_TIMEOUT,
+    Strings, VolumePathRequest, call, describe,
+};
+use super::registration::{Driver, Drivers, PluginWatcher};
+use super::source::Source;
+use super::{expand, node_info};
+use crate::mounts::is_mounted;
+use crate::pod::identity::PodIdentity;
+use crate::pod::spec::service_account;
+use crate::volumes::fs_group;
+use crate::volumes::token::TokenManager;
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const POD_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
+const RECORD_FILE: &str = "vol_data.json";
+const TARGET: &str = "mount";
+/// The interval at which a VolumeAttachment is polled grows from the first to the second value.
+const ATTACHMENT_POLL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+
+/// The contents of [`RECORD_FILE`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    driver_name: String,
+    volume_handle: String,
+    is_ephemeral: bool,
+    /// Whether the pod's `fsGroup` has been applied, which must not be repeated under running containers.
+    has_ownership: bool,
+}
+
+impl Record {
+    fn volume(&self) -> String {
+        unique_volume_name(&self.driver_name, &self.volume_handle)
+    }
+
+    /// Returns the staging directory, relative to the root directory.
+    fn staging_dir(&self) -> PathBuf {
+        let hash = Sha256::digest(&self.volume_handle);
+        format!("plugins/kubernetes.io/csi/{}/{hash:x}/globalmount", self.driver_name).into()
+    }
+
+    fn is_staged_by(&self, driver: &Driver) -> bool {
+        !self.is_ephemeral && driver.has(Capability::StageUnstageVolume)
+    }
+
+    fn save(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        let temporary = dir.join(RECORD_FILE).with_extension("new");
+        let mut file = File::create(&temporary)?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.sync_data()?;
+        fs::rename(temporary, dir.join(RECORD_FILE))
+    }
+}
+
+/// One pod's use of a volume.
+#[derive(Clone)]
+struct Mount {
+    record: Record,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    /// The driver has not been called.
+    AwaitingAttachment,
+    /// A call has failed or was interrupted, or was made by an earlier process.
+    Uncertain,
+    Published,
+}
+
+/// What this process knows about a volume. Its lock serializes the calls for that volume.
+#[derive(Default)]
+struct VolumeState {
+    is_staged: bool,
+    /// The size that the volume has on this node, in bytes.
+    bytes: Option<i64>,
+}
+
+/// The CSI volumes of all pods on the node.
+pub(crate) struct CsiVolumes {
+    root_dir: PathBuf,
+    node_name: String,
+    client: Client,
+    events: EventQueue,
+    drivers: Drivers,
+    /// By the volume's directory in its pod, relative to the root directory.
+    mounts: Mutex<BTreeMap<PathBuf, Mount>>,
+    /// By unique volume name.
+    volumes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<VolumeState>>>>,
+    /// Keeps an older `status.volumesInUse` from overwriting a newer one.
+    reporting: tokio::sync::Mutex<()>,
+}
+
+/// One attempt to set up a volume.
+struct Operation<'a> {
+    pod: &'a Pod,
+    source: &'a Source,
+    driver: Arc<Driver>,
+    /// The driver's CSIDriver object, or the defaults.
+    declared: CSIDriverSpec,
+    dir: PathBuf,
+    record: Record,
+}
+
+impl Operation<'_> {
+    fn staging_path(&self) -> String {
+        let path =
+            self.record.is_staged_by(&self.driver).then(|| self.driver.path(&self.record.staging_dir()));
+        path.unwrap_or_default()
+    }
+}
+
+fn pod_dir(uid: &str) -> PathBuf {
+    Path::new("pods").join(uid).join(POD_VOLUMES_DIR)
+}
+
+impl CsiVolumes {
+    /// Finds the volumes that an earlier process has left on the node.
+    pub(crate) fn load(root: &Path, node_name: &str, client: Client, events: EventQueue) -> CsiVolumes {
+        let names = |dir: &Path| {
+            fs::read_dir(root.join(dir)).into_iter().flatten().flatten().map(|entry| entry.file_name())
+        };
+        let pods = names("pods".as_ref()).map(|uid| pod_dir(&uid.to_string_lossy()));
+        let mounts = pods.flat_map(|pod| names(&pod).map(move |name| pod.join(name))).filter_map(|dir| {
+            let record = serde_json::from_slice(&fs::read(root.join(&dir).join(RECORD_FILE)).ok()?).ok()?;
+            Some((dir, Mount { record, phase: Phase::Uncertain }))
+        });
+        let mounts = Mutex::new(mounts.collect());
+        CsiVolumes {
+            root_dir: root.to_owned(),
+            node_name: node_name.to_owned(),
+            client,
+            events,
+            drivers: Drivers::default(),
+            mounts,
+            volumes: Mutex::default(),
+            reporting: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Registers drivers, and keeps the Node and the CSINode up to date.
+    pub(crate) async fn run(self: Arc<Self>, nodes: Informer<Node>) {
+        let mut watcher = PluginWatcher::new(&self.root_dir, &self.drivers);
+        let (mut published, mut has_warned) = (None, false);
+        loop {
+            let node = nodes.get(&ObjectKey::new("", &self.node_name));
+            watcher.scan(node.as_deref()).await;
+            if let Some(node) = node {
+                let wanted = (node.uid(), self.drivers.all());
+                let mut outcome = Ok(());
+                if published.as_ref() != Some(&wanted) {
+                    outcome = node_info::publish(&self.client, &node, &wanted.1)
+                        .await
+                        .map_err(|error| error.to_string());
+                    published = outcome.is_ok().then_some(wanted);
+                }
+                if !volumes_in_use(&node).iter().eq(&self.in_use()) {
+                    outcome = outcome.and(self.report_in_use().await);
+                }
+                if let (Err(error), false) = (&outcome, std::mem::replace(&mut has_warned, outcome.is_err()))
+                {
+                    tracing::warn!(error, "failed to publish the CSI state of the node; retrying");
+                }
+            }
+            tokio::time::sleep(SCAN_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the pod with this UID has a CSI volume that is at least partly set up.
+    pub(crate) fn is_used_by(&self, uid: &str) -> bool {
+        !self.mounts_of(uid).is_empty()
+    }
+
+    /// Does whatever remains to make the volume available to the pod at its full size, and returns its path.
+    pub(crate) async fn set_up(
+        &self,
+        pod: &Pod,
+        source: &Source,
+        tokens: &TokenManager,
+    ) -> Result<PathBuf, String> {
+        let driver = self.drivers.get(&source.csi.driver)?;
+        let declared = Api::<CSIDriver>::all(self.client.clone()).get_opt(&path_segment(&driver.name)).await;
+        let declared =
+            declared.map_err(|error| format!("failed to get CSIDriver {}: {error}", driver.name))?;
+        let declared = declared.map(|object| object.spec).unwrap_or_default();
+        source.check_lifecycle(&declared)?;
+        let dir = pod_dir(&pod.uid().unwrap_or_default()).join(&source.name);
+        let record = Record {
+            driver_name: driver.name.clone(),
+            volume_handle: source.csi.volume_handle.clone(),
+            is_ephemeral: source.claim.is_none(),
+            has_ownership: false,
+        };
+        let volume = record.volume();
+        let new = Mount { record, phase: Phase::AwaitingAttachment };
+        let Mount { record, phase } = self.mounts.lock().entry(dir.clone()).or_insert(new).clone();
+        if record.volume() != volume {
+            return Err(format!(
+                "an inline volume and a PersistentVolume are both named {}; rename the inline one",
+                source.name
+            ));
+        }
+        let mut operation = Operation { pod, source, driver, declared, dir, record };
+        let is_due = phase != Phase::Published || operation.declared.requires_republish == Some(true);
+        let context = if is_due { Some(self.wait_for_attachment(&operation).await?) } else { None };
+
+        let mut state = self.lock(volume).await;
+        if let Some(context) = context {
+            if phase == Phase::AwaitingAttachment {
+                self.advance(&operation, Phase::Uncertain)?;
+            }
+            if operation.record.is_staged_by(&operation.driver) && !state.is_staged {
+                self.stage(&operation, context.clone()).await?;
+                state.is_staged = true;
+            }
+            self.publish(&operation, context, tokens).await?;
+        }
+        let target = self.root_dir.join(&operation.dir).join(TARGET);
+        if phase != Phase::Published {
+            let was_applied = std::mem::replace(&mut operation.record.has_ownership, true);
+            if !was_applied && source.takes_fs_group(&operation.driver, &operation.declared) {
+                let applied = fs_group::apply_for(pod, &target).await;
+                applied.map_err(|error| {
+                    format!("applyFSGroup failed for vol {}: {error}", source.csi.volume_handle)
+                })?;
+            }
+            self.advance(&operation, Phase::Published)?;
+        }
+        // A pod can use a volume at its old size.
+        if let Err(error) = self.expand(&operation, &mut state).await {
+            let message =
+                format!("MountVolume.NodeExpandVolume failed for volume {:?} : {error}", source.name);
+            self.events.warning(PodIdentity::of(pod).reference(None), "FileSystemResizeFailed", message);
+        }
+        Ok(target)
+    }
+
+    /// Unpublishes a pod's volumes, and unstages those that no other pod uses. The caller must not remove the pod's
+    /// directory unless this succeeds.
+    pub(crate) async fn tear_down(&self, uid: &str) -> Result<(), String> {
+        let root = &self.root_dir;
+        for (dir, Mount { record, phase }) in self.mounts_of(uid) {
+            let volume = record.volume();
+            let mut state = self.lock(volume.clone()).await;
+            if phase != Phase::AwaitingAttachment {
+                let driver = self.drivers.get(&record.driver_name)?;
+                self.undo(&driver, "/csi.v1.Node/NodeUnpublishVolume", &record, &dir.join(TARGET)).await?;
+                let is_shared = self.mounts.lock().iter().any(|(other, mount)| {
+                    *other != dir
+                        && mount.phase != Phase::AwaitingAttachment
+                        && mount.record.volume() == volume
+                });
+                if record.is_staged_by(&driver) && !is_shared {
+                    *state = VolumeState::default();
+                    let staging = record.staging_dir();
+                    self.undo(&driver, "/csi.v1.Node/NodeUnstageVolume", &record, &staging).await?;
+                    // Whatever the driver has left there may be the volume's data.
+                    staging.ancestors().take(2).for_each(|dir| _ = fs::remove_dir(root.join(dir)));
+                }
+                fs::remove_file(root.join(&dir).join(RECORD_FILE)).map_err(|error| error.to_string())?;
+            }
+            self.mounts.lock().remove(&dir);
+        }
+        let used: BTreeSet<String> = self.mounts.lock().values().map(|mount| mount.record.volume()).collect();
+        self.volumes.lock().retain(|volume, state| used.contains(volume) || Arc::strong_count(state) > 1);
+        Ok(())
+    }
+
+    fn mounts_of(&self, uid: &str) -> Vec<(PathBuf, Mount)> {
+        let (pod, mounts) = (pod_dir(uid), self.mounts.lock());
+        let own = mounts.range(pod.clone()..).take_while(|(dir, _)| dir.starts_with(&pod));
+        own.map(|(dir, mount)| (dir.clone(), mount.clone())).collect()
+    }
+
+    async fn lock(&self, volume: String) -> OwnedMutexGuard<VolumeState> {
+        let state = self.volumes.lock().entry(volume).or_default().clone();
+        state.lock_owned().await
+    }
+
+    fn advance(&self, operation: &Operation<'_>, phase: Phase) -> Result<(), String> {
+        let Operation { dir, record, .. } = operation;
+        record
+            .save(&self.root_dir.join(dir))
+            .map_err(|error| format!("failed to save {RECORD_FILE}: {error}"))?;
+        self.mounts.lock().insert(dir.clone(), Mount { record: record.clone(), phase });
+        Ok(())
+    }
+
+    fn in_use(&self) -> BTreeSet<String> {
+        let mounts = self.mounts.lock();
+        mounts
+            .values()
+            .filter(|mount| !mount.record.is_ephemeral)
+            .map(|mount| mount.record.volume())
+            .collect()
+    }
+
+    async fn report_in_use(&self) -> Result<(), String> {
+        let _turn = self.reporting.lock().await;
+        let patch = json!({"status": {"volumesInUse": Some(self.in_use()).filter(|all| !all.is_empty())}});
+        let nodes = Api::<Node>::all(self.client.clone());
+        let patched =
+            nodes.patch_status(&self.node_name, &PatchParams::default(), &Patch::Merge(patch)).await;
+        patched.map(drop).map_err(|error| format!("failed to report the volumes in use: {error}"))
+    }
+
+    /// Waits until the volume is attached, if it has to be, and returns the `publish_context`.
+    async fn wait_for_attachment(&self, operation: &Operation<'_>) -> Result<Strings, String> {
+        if operation.record.is_ephemeral || operation.declared.attach_required == Some(false) {
+            return Ok(Strings::new());
+        }
+        self.report_in_use().await?;
+        let name = attachment_name(&operation.source.csi, &self.node_name);
+        let attachments = Api::<VolumeAttachment>::all(self.client.clone());
+        let (deadline, mut delay) = (tokio::time::Instant::now() + OPERATION_TIMEOUT, ATTACHMENT_POLL.0);
+        while tokio::time::Instant::now() < deadline {
+            // The node authorizer responds with 403 until the object exists.
+            let found =
+                attachments.get(&name).await.ok().filter(|found| found.metadata.deletion_timestamp.is_none());
+            if let Some(status) = found.and_then(|found| found.status).filter(|status| status.attached) {
+                return Ok(status.attachment_metadata.unwrap_or_default());
+            }
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(ATTACHMENT_POLL.1);
+        }
+        Err(format!("timed out waiting for VolumeAttachment {name}; check the driver's external-attacher"))
+    }
+
+    async fn secrets(&self, reference: Option<&SecretReference>) -> Result<Strings, String> {
+        let Some(SecretReference { namespace: Some(namespace), name: Some(name) }) = reference else {
+            return Ok(Strings::new());
+        };
+        let secret = Api::<Secret>::namespaced(self.client.clone(), &path_segment(namespace))
+            .get(&path_segment(name))
+            .await;
+        let secret = secret.map_err(|error| format!("failed to get secret {namespace}/{name}: {error}"))?;
+        let entries = secret.data.iter().flatten();
+        Ok(entries
+            .map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned()))
+            .collect())
+    }
+
+    async fn stage(&self, operation: &Operation<'_>, publish_context: Strings) -> Result<(), String> {
+        let Operation { pod, source, driver, record, .. } = operation;
+        fs::create_dir_all(self.root_dir.join(record.staging_dir())).map_err(|error| error.to_string())?;
+        let request = NodeStageVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            publish_context,
+            staging_target_path: operation.staging_path(),
+            volume_capability: source.capability(pod, driver),
+            secrets: self.secrets(source.csi.node_stage_secret_ref.as_ref()).await?,
+            volume_context: source.csi.volume_attributes.clone().unwrap_or_default(),
+        };
+        let staged = call(&driver.socket, "/csi.v1.Node/NodeStageVolume", OPERATION_TIMEOUT, request).await;
+        staged.map_err(|status| format!("NodeStageVolume: {}", describe(&status)))
+    }
+
+    async fn publish(
+        &self,
+        operation: &Operation<'_>,
+        publish_context: Strings,
+        tokens: &TokenManager,
+    ) -> Result<(), String> {
+        let Operation { pod, source, driver, declared, dir, record } = operation;
+        let mut request = NodePublishVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            publish_context,
+            staging_target_path: operation.staging_path(),
+            target_path: driver.path(&dir.join(TARGET)),
+            volume_capability: source.capability(pod, driver),
+            readonly: source.read_only,
+            secrets: self.secrets(source.csi.node_publish_secret_ref.as_ref()).await?,
+            volume_context: source.context(pod, declared),
+        };
+        let mut issued = BTreeMap::new();
+        for wanted in declared.token_requests.iter().flatten() {
+            let (identity, seconds) = (PodIdentity::of(pod), wanted.expiration_seconds.unwrap_or(3600));
+            let token = tokens
+                .get(&identity, service_account(pod), Some(&wanted.audience), seconds, Timestamp::now())
+                .await?;
+            issued.insert(
+                &wanted.audience,
+                json!({"token": token.token, "expirationTimestamp": Time(token.expires)}),
+            );
+        }
+        if !issued.is_empty() {
+            let is_secret = declared.service_account_token_in_secrets == Some(true);
+            let map = if is_secret { &mut request.secrets } else { &mut request.volume_context };
+            map.insert(TOKENS_KEY.to_owned(), json!(issued).to_string());
+        }
+        call(&driver.socket, "/csi.v1.Node/NodePublishVolume", OPERATION_TIMEOUT, request)
+            .await
+            .map_err(|status| describe(&status))
+    }
+
+    async fn expand(&self, operation: &Operation<'_>, state: &mut VolumeState) -> Result<(), String> {
+        let Operation { pod, source, driver, dir, record, .. } = operation;
+        let Some(claim) =
+            source.claim.as_ref().filter(|_| !source.read_only && driver.has(Capability::ExpandVolume))
+        else {
+            return Ok(());
+        };
+        let known = *state.bytes.get_or_insert(expand::claimed_bytes(claim));
+        let Some((size, bytes)) = expand::due(source, known) else { return Ok(()) };
+        let request = NodeExpandVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            volume_path: driver.path(&dir.join(TARGET)),
+            capacity_range: bytes,
+            staging_target_path: operation.staging_path(),
+            volume_capability: source.capability(pod, driver),
+            secrets: self.secrets(source.csi.node_expand_secret_ref.as_ref()).await?,
+        };
+        let outcome = call(&driver.socket, "/csi.v1.Node/NodeExpandVolume", OPERATION_TIMEOUT, request).await;
+        if expand::claimed_bytes(claim) < bytes {
+            let patch = Patch::Merge(expand::status_patch(claim, size, &outcome, Timestamp::now()));
+            let claims = Api::<PersistentVolumeClaim>::namespaced(
+                self.client.clone(),
+                &claim.namespace().unwrap_or_default(),
+            );
+            let patched = claims.patch_status(&claim.name_any(), &PatchParams::default(), &patch).await;
+            patched.map_err(|error| format!("failed to update the claim's status: {error}"))?;
+        }
+        outcome.map_err(|status| describe(&status))?;
+        state.bytes = Some(bytes);
+        let message =
+            format!("MountVolume.NodeExpandVolume succeeded for volume {:?} {}", source.name, self.node_name);
+        self.events.normal(PodIdentity::of(pod).reference(None), "FileSystemResizeSuccessful", message);
+        Ok(())
+    }
+
+    /// Calls `NodeUnpublishVolume` or `NodeUnstageVolume`, and checks that nothing is mounted at `path` afterwards.
+    async fn undo(
+        &self,
+        driver: &Driver,
+        method: &'static str,
+        record: &Record,
+        path: &Path,
+    ) -> Result<(), String> {
+        let request = VolumePathRequest { volume_id: record.volume_handle.clone(), path: driver.path(path) };
+        match call::<_, ()>(&driver.socket, method, OPERATION_TIMEOUT, request).await {
+            Err(status) if status.code() != Code::NotFound => Err(format!("{method}: {}", describe(&status))),
+            _ if is_mounted(&self.root_dir.join(path)).map_err(|error| error.to_string())? => {
+                Err(format!("{method}: driver {} left {} mounted", driver.name, path.display()))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The informers of the storage objects, and the part of them that one scheduling attempt sees.
+
+use std::fmt::{self, Debug, Formatter};
+
+use client::informer::{Index, IndexValue};
+use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use client::k8s_openapi::api::storage::v1::{
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
+use client::kube::ResourceExt;
+use client::volume_claims::{attachments_on, claim_names, class_of, csi, is_bound, volume_name};
+use client::{Informer, Informers, ObjectKey};
+
+use crate::event_handlers::{LeaderState, Slot, handler};
+use crate::snapshot::{Attachments, CsiVolume, VolumeView};
+
+#[derive(Clone)]
+pub(crate) struct StorageCaches {
+    claims: Informer<PersistentVolumeClaim>,
+    volumes: Informer<PersistentVolume>,
+    classes: Informer<StorageClass>,
+    drivers: Informer<CSIDriver>,
+    csi_nodes: Informer<CSINode>,
+    capacities: Informer<CSIStorageCapacity>,
+    attachments: Informer<VolumeAttachment>,
+}
+
+impl StorageCaches {
+    pub(crate) fn new(informers: &Informers) -> StorageCaches {
+        StorageCaches {
+            claims: informers.of(),
+            volumes: informers.of(),
+            classes: informers.of(),
+            drivers: informers.of(),
+            csi_nodes: informers.of(),
+            capacities: informers.of(),
+            attachments: informers.of(),
+        }
+    }
+
+    pub(crate) fn requeue_on_change(&self, slot: &Slot) {
+        self.volumes.on_change(handler(slot.clone(), LeaderState::volume_changed));
+        self.claims.on_change(handler(slot.clone(), LeaderState::storage_changed));
+        self.classes.on_change(handler(slot.clone(), LeaderState::storage_changed));
+        self.drivers.on_change(handler(slot.clone(), LeaderState::storage_changed));
+        self.csi_nodes.on_change(handler(slot.clone(), LeaderState::storage_changed));
+        self.capacities.on_change(handler(slot.clone(), LeaderState::storage_changed));
+        self.attachments.on_change(handler(slot.clone(), LeaderState::storage_changed));
+    }
+
+    pub(crate) fn has_reached(&self, resource_version: u64) -> bool {
+        let versions = [
+            self.claims.synced_version(),
+            self.volumes.synced_version(),
+            self.classes.synced_version(),
+            self.drivers.synced_version(),
+            self.csi_nodes.synced_version(),
+            self.capacities.synced_version(),
+            self.attachments.synced_version(),
+        ];
+        versions.iter().all(|version| *version >= resource_version)
+    }
+
+    /// Returns the storage objects relevant to `pod`.
+    pub(crate) fn view_for(&self, pod: &Pod) -> VolumeView {
+        let namespace = pod.namespace().unwrap_or_default();
+        let keys = claim_names(pod).into_iter().map(|name| ObjectKey::new(&namespace, name));
+        let claims = keys.filter_map(|key| Some((key.clone(), self.claims.get(&key)?)));
+        let mut view = VolumeView { claims: claims.collect(), ..VolumeView::default() };
+        if !view.claims.is_empty() {
+            view.attachments = Some(Box::new(self.clone()));
+        }
+        if view.claims.values().all(|claim| is_bound(claim)) {
+            let bound = view.claims.values().map(|claim| ObjectKey::new("", volume_name(claim)));
+            view.volumes = bound.filter_map(|key| self.volumes.get(&key)).collect();
+            return view;
+        }
+        view.volumes = self.volumes.list();
+        view.classes = self.classes.list().into_iter().map(|class| (class.name_any(), class)).collect();
+        let index = Index {
+            name: "class",
+            values: |capacity: &CSIStorageCapacity| vec![IndexValue::of(&capacity.storage_class_name)],
+        };
+        for class in view.claims.values().filter_map(|claim| view.classes.get(class_of(claim))) {
+            let (name, driver) =
+                (class.name_any(), self.drivers.get(&ObjectKey::new("", &class.provisioner)));
+            if driver.is_some_and(|driver| driver.spec.storage_capacity == Some(true)) {
+                let mut published = self.capacities.find(&index, None, &[IndexValue::of(&name)]);
+                published.retain(|capacity| capacity.storage_class_name == name);
+                view.capacities.insert(name, published);
+            }
+        }
+        view
+    }
+
+    fn csi_volume(&self, name: &str) -> Option<CsiVolume> {
+        let volume = self.volumes.get(&ObjectKey::new("", name))?;
+        csi(&volume).map(|csi| CsiVolume { driver: csi.driver.clone(), id: csi.volume_handle.clone() })
+    }
+}
+
+impl Attachments for StorageCaches {
+    fn limit(&self, node: &str, driver: &str) -> Option<usize> {
+        let node = self.csi_nodes.get(&ObjectKey::new("", node))?;
+        let entry = node.spec.drivers.iter().find(|entry| entry.name == driver)?;
+        entry.allocatable.as_ref()?.count?.try_into().ok()
+    }
+
+    fn volume_of(&self, key: &ObjectKey) -> Option<CsiVolume> {
+        let claim = self.claims.get(key)?;
+        if !volume_name(&claim).is_empty() {
+            return self.csi_volume(volume_name(&claim));
+        }
+        let class = self.classes.get(&ObjectKey::new("", class_of(&claim)))?;
+        Some(CsiVolume { driver: class.provisioner.clone(), id: key.to_string() })
+    }
+
+    fn attached(&self, node: &str) -> Vec<CsiVolume> {
+        let attachments = attachments_on(&self.attachments, node);
+        attachments
+            .iter()
+            .filter_map(|attachment| {
+                self.csi_volume(attachment.spec.source.persistent_volume_name.as_deref()?)
+            })
+            .collect()
+    }
+}
+
+impl Debug for StorageCaches {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StorageCaches").finish_non_exhaustive()
+    }
+}
