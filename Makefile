@@ -16,18 +16,20 @@ TARGETS ?=
 FUZZ_SECONDS ?= 300
 # Mutants of `make mutants`; empty means all.
 MUTANTS ?=
-RUNS ?= 5
 # `make nightly` starts no further part after this time.
 NIGHTLY_MINUTES ?= 360
 BENCH_DIR ?= $(CARGO_TARGET_DIR)/bench-etcd
-BENCH_FLAGS ?= --minutes 55
+BENCH_FLAGS ?=
 BENCHMARK ?= api
 BENCHMARK_FLAGS ?=
+# The size of `make bench-scale`.
+NODES ?= 5000
+PODS ?= 150000
 
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build package lint check test nightly acceptance conformance fuzz mutants api-diff bench-etcd bench-upstream registry audit
+.PHONY: up down build package lint check test nightly acceptance conformance fuzz mutants api-diff bench-etcd bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -95,12 +97,18 @@ api-diff: build
 	/usr/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
 	  --dir $(CARGO_TARGET_DIR)/api-diff $(if $(SEED),--seed $(SEED))
 
-# Benchmarks the store against etcd, RUNS times each. Resumable: repeat it until it reports no missing part.
+# Benchmarks the store against etcd 3.7, or ETCD_BIN, in under ten minutes. BENCH_FLAGS=--full runs every workload.
 bench-etcd: build
-	@etcd=$$(tests/e2e/scripts/etcd $(BENCH_DIR)/peer etcd) && \
-	  $(XEBEC) bench store --etcd $$etcd --runs $(RUNS) --dir $(BENCH_DIR) $(BENCH_FLAGS)
+	@command -v strace >/dev/null || .ci/packages test
+	@[ -n "$$ETCD_BIN" ] || tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream etcd
+	$(XEBEC) bench store --etcd "$${ETCD_BIN:-$(CARGO_TARGET_DIR)/upstream/bin/etcd}" --dir $(BENCH_DIR) $(BENCH_FLAGS)
 
-# Benchmarks one master against upstream, three times each. BENCHMARK is `api` or `scale`.
+# Benchmarks three masters with NODES hollow nodes and PODS preloaded pods, then kills the lease holder.
+bench-scale: build
+	tests/e2e/scripts/bench-scale $(XEBEC) $(CARGO_TARGET_DIR)/bench-scale $(NODES) $(PODS) $(BENCHMARK_FLAGS)
+
+# Benchmarks one master against upstream, three times each. BENCHMARK is `api`, `scale`, or `stores` for upstream's
+# kube-apiserver on each store.
 bench-upstream: build
 	@.ci/packages api-diff
 	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd \

@@ -6,6 +6,7 @@
 
 mod api;
 mod client;
+mod failover;
 mod hollow_node;
 mod meter;
 mod report;
@@ -71,6 +72,14 @@ pub struct Scale {
     /// Duration of the steady state that follows, with 50 pod writes a second, in seconds.
     #[arg(long, default_value_t = 30)]
     steady: u32,
+    /// Create the pods directly, already bound to nodes. The nodes watch them but do not report their status, so
+    /// they stay Pending and are smaller than running pods.
+    #[arg(long)]
+    preload: bool,
+    /// Finally run this shell command, which must kill the lease holder, and measure the recovery (Xebec only). It
+    /// receives the holder in $HOLDER_NAME and $HOLDER_URL. Each master must be a cluster in the kubeconfig.
+    #[arg(long, value_name = "COMMAND")]
+    failover: Option<String>,
 }
 
 /// Runs `xebec bench api`. Returns `false` if any operation failed.
@@ -88,9 +97,18 @@ pub fn run_scale(options: &Scale, out: &mut dyn Write) -> Result<bool> {
         timeout: std::time::Duration::from_secs(options.timeout.into()),
         steady_seconds: options.steady as usize,
         keeps_nodes: options.target.keep,
+        preloads: options.preload,
+        failover: options.failover.clone(),
     };
+    let preloaded = if plan.preloads { ", preloaded" } else { "" };
     let workloads = async |client: &Client, meter: &mut Meter| scale::run(client, meter, &plan).await;
-    run(&options.target, "scale", format!("{} nodes, {} pods", plan.nodes, plan.pods), workloads, out)
+    run(
+        &options.target,
+        "scale",
+        format!("{} nodes, {} pods{preloaded}", plan.nodes, plan.pods),
+        workloads,
+        out,
+    )
 }
 
 /// Runs `workloads` in a new namespace, records the run and reports.
@@ -118,7 +136,8 @@ fn run(
         }
         outcome.map(|()| version)
     })?;
-    let run = Run { system: target.name.clone(), version, size, measurements: meter.finish() };
+    let (measurements, verdicts) = meter.finish();
+    let run = Run { system: target.name.clone(), version, size, measurements, verdicts };
     report::record(&target.dir.join(benchmark), &namespace, &run, out)?;
     Ok(run.measurements.iter().all(|measurement| measurement.errors == 0))
 }

@@ -8,8 +8,9 @@ const WIDTH: f64 = 720.0;
 const LABEL: f64 = 210.0;
 const BAR: f64 = 11.0;
 const GROUP_GAP: f64 = 8.0;
-/// Space for the value label after the longest bar.
-const FIGURE: f64 = 90.0;
+/// Space for the value after the longest bar, and for each character of the name that follows it.
+const FIGURE: f64 = 60.0;
+const CHARACTER: f64 = 6.0;
 const STYLE: &str = "body{font:14px sans-serif;max-width:60em;margin:2em auto;color:#222}\
 table{border-collapse:collapse;margin:1em 0}td,th{padding:2px 10px;text-align:right;border-bottom:1px solid #ddd}\
 td:first-child,th:first-child{text-align:left}\
@@ -50,8 +51,9 @@ pub(crate) fn plot(html: &mut String, title: &str, groups: &[(&str, Vec<Bar<'_>>
     write!(html, "<text x=0 y=14 font-size=14>{title}</text>")?;
     let mut y = 24.0;
     for (workload, bars) in groups {
-        let scale =
-            (WIDTH - LABEL - FIGURE) / bars.iter().flat_map(|bar| &bar.runs).fold(1e-9, |a, b| b.max(a));
+        let name = CHARACTER * bars.iter().map(|bar| bar.system.len().min(50)).max().unwrap_or(0) as f64;
+        let scale = (WIDTH - LABEL - FIGURE - name)
+            / bars.iter().flat_map(|bar| &bar.runs).fold(1e-9, |a, b| b.max(a));
         write!(html, "<text x=0 y={}>{}</text>", y + BAR, escape(workload))?;
         for bar in bars {
             let [least, most] = [0.0, 1.0].map(|share| LABEL + percentile(&bar.runs, share) * scale);

@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 mod compaction;
 mod compare;
+mod delay;
 mod fan_out;
 mod figures;
 mod grpc;
@@ -19,6 +20,7 @@ mod message;
 mod noop_server;
 mod ratios;
 mod read_back;
+mod snapshot;
 mod suite;
 mod target;
 
@@ -45,27 +47,30 @@ pub struct Store {
     /// Path to the etcd binary to compare against.
     #[arg(long, env = "ETCD_BIN")]
     etcd: Option<PathBuf>,
-    /// Number of runs per system.
-    #[arg(long, default_value_t = 5)]
-    runs: usize,
+    /// Run all workloads, longer and on more keys. This takes over an hour instead of under ten minutes.
+    #[arg(long)]
+    full: bool,
+    /// Number of runs per system [default: 3, or 5 with --full].
+    #[arg(long)]
+    runs: Option<usize>,
     /// Directory for results and the report. Completed runs are not repeated.
     #[arg(long, default_value = "bench-etcd")]
     dir: PathBuf,
     /// Start no new run after this many minutes; the next invocation resumes.
     #[arg(long)]
     minutes: Option<f64>,
-    /// Measurement time per workload, in seconds.
-    #[arg(long, default_value_t = 3.0)]
-    seconds: f64,
-    /// Warm-up time per workload, in seconds.
-    #[arg(long, default_value_t = 0.7)]
-    warm_up: f64,
-    /// Number of keys for the memory measurement.
-    #[arg(long, default_value_t = 1_000_000)]
-    keys: usize,
-    /// Number of measurement windows with and without compaction.
-    #[arg(long, default_value_t = 7)]
-    windows: usize,
+    /// Measurement time per workload, in seconds [default: 1, or 3 with --full].
+    #[arg(long)]
+    seconds: Option<f64>,
+    /// Warm-up time per workload, in seconds [default: 0.3, or 0.7 with --full].
+    #[arg(long)]
+    warm_up: Option<f64>,
+    /// Number of keys for the memory, compaction and snapshot workloads [default: 100000, or 1000000 with --full].
+    #[arg(long)]
+    keys: Option<usize>,
+    /// Number of measurement windows with and without compaction [default: 3, or 7 with --full].
+    #[arg(long)]
+    windows: Option<usize>,
     /// Number of client threads.
     #[arg(long, default_value_t = 1)]
     threads: usize,
@@ -87,6 +92,12 @@ pub struct Store {
     in_process: Option<PathBuf>,
 }
 
+impl Store {
+    fn runs(&self) -> usize {
+        self.runs.unwrap_or(if self.full { 5 } else { 3 })
+    }
+}
+
 /// The JSON report.
 #[derive(Serialize)]
 struct Report<'a> {
@@ -97,12 +108,15 @@ struct Report<'a> {
 
 /// Runs the benchmark and writes the report. Returns `false` if any operation failed.
 pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
+    let (seconds, warm_up, keys, windows) =
+        if options.full { (3.0, 0.7, 1_000_000, 7) } else { (1.0, 0.3, 100_000, 3) };
     let scale = Scale {
-        seconds: options.seconds,
-        warm_up_seconds: options.warm_up,
-        keys: options.keys.max(1),
+        full: options.full,
+        seconds: options.seconds.unwrap_or(seconds),
+        warm_up_seconds: options.warm_up.unwrap_or(warm_up),
+        keys: options.keys.unwrap_or(keys).max(1),
         list_keys: 10_000,
-        windows: options.windows,
+        windows: options.windows.unwrap_or(windows),
         threads: options.threads.max(1),
         only: options.only.clone(),
     };
@@ -123,12 +137,12 @@ pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
         xebec: &binary,
         etcd,
         dir: &options.dir,
-        runs: options.runs,
+        runs: options.runs(),
         scale: &scale,
         until: until(options.minutes),
     };
     let measured = comparison.run()?;
-    let about = about(options, &measured)?;
+    let about = about(options, &scale, &measured)?;
     let table = ratios::ratios(&measured);
     ratios::print(&table, out)?;
     write_json(
@@ -184,7 +198,7 @@ fn print(figures: &[Figures], out: &mut dyn Write) -> Result<()> {
 }
 
 /// Describes the environment and the method for the report.
-fn about(options: &Store, measured: &Measured) -> Result<Vec<String>> {
+fn about(options: &Store, scale: &Scale, measured: &Measured) -> Result<Vec<String>> {
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let cpus = std::thread::available_parallelism()?;
     let mut lines = vec![format!("{cpus} CPUs shared by servers and client, Linux {}", kernel.trim())];
@@ -207,11 +221,26 @@ fn about(options: &Store, measured: &Measured) -> Result<Vec<String>> {
         "{} of {} runs complete; {} s per workload after {} s of warm-up; {} client thread(s); \
          128 clients per connection",
         measured.references.len(),
-        options.runs,
-        options.seconds,
-        options.warm_up,
+        options.runs(),
+        scale.seconds,
+        scale.warm_up_seconds,
         options.threads
     ));
     lines.push("TLS is disabled for client and peer traffic in both systems".to_owned());
+    lines.push(format!(
+        "the filled store has {} keys; a ratio's range is that of the per-run ratios",
+        scale.keys
+    ));
+    let workloads = || measured.parts.iter().flat_map(|part| &part.figures);
+    let notes = [
+        ("fsync-", "strace delays every fsync and fdatasync of every member"),
+        ("rtt-", "a TCP proxy in the client's process adds this round-trip time between members"),
+        ("snapshot-", snapshot::DESCRIPTION),
+    ];
+    for (prefix, note) in notes {
+        if workloads().any(|one| one.workload.starts_with(prefix)) {
+            lines.push(format!("`{prefix}*`: {note}"));
+        }
+    }
     Ok(lines)
 }

@@ -2,26 +2,35 @@
 //! one HTTP/1.1 connection per concurrent request.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use client::kube::client::Body;
 use client::kube::config::{KubeConfigOptions, Kubeconfig};
 use client::kube::{self, Config};
+use client::leader_election::{LEADER_PATH, Leader};
+use futures::future::join_all;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 pub(super) const JSON: &str = "application/json";
 /// The ServiceAccount of all pods.
 pub(super) const SERVICE_ACCOUNT: &str = "bench";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection pool, and the namespace of this run.
+/// A connection pool for each master, and the namespace of this run.
 #[derive(Clone)]
 pub(super) struct Client {
-    http: kube::Client,
+    /// The server of the current context, followed by the other servers in the kubeconfig.
+    configs: Arc<[Config]>,
+    pools: Arc<[kube::Client]>,
+    /// The index of the master that receives the requests.
+    master: watch::Sender<usize>,
     pub(super) namespace: String,
 }
 
@@ -29,9 +38,61 @@ impl Client {
     pub(super) async fn connect(kubeconfig: Option<&Path>, namespace: &str) -> Result<Client> {
         let file = kubeconfig.map_or_else(Kubeconfig::read, Kubeconfig::read_from);
         let file = file.context("failed to read the kubeconfig; specify one with --kubeconfig")?;
+        let servers =
+            file.clusters.iter().filter_map(|named| named.cluster.as_ref()?.server.as_ref()?.parse().ok());
+        let mut servers: Vec<http::Uri> = servers.collect();
         let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
         (config.default_retry, config.read_timeout, config.proxy_url) = (false, None, None);
-        Ok(Client { http: config.try_into()?, namespace: namespace.to_owned() })
+        // All servers are verified against the current context's CA, so other clusters never see its credentials.
+        servers.retain(|url| {
+            *url != config.cluster_url
+                && url.scheme_str() == Some("https")
+                && config.root_cert.is_some()
+                && !config.accept_invalid_certs
+        });
+        servers.insert(0, config.cluster_url.clone());
+        let configs = servers.into_iter().map(|url| {
+            let mut config = config.clone();
+            config.cluster_url = url;
+            config
+        });
+        let (master, namespace) = (watch::Sender::new(0), namespace.to_owned());
+        Client { configs: configs.collect(), pools: Arc::new([]), master, namespace }.with_own_connections()
+    }
+
+    /// Returns a client that uses the same master as this one, but whose idle connections no watch can take.
+    pub(super) fn with_own_connections(&self) -> Result<Client> {
+        let pools = self.configs.iter().cloned().map(kube::Client::try_from).collect::<Result<_, _>>()?;
+        Ok(Client { pools, ..self.clone() })
+    }
+
+    /// Returns the index of the master that receives the requests.
+    pub(super) fn master(&self) -> usize {
+        *self.master.borrow()
+    }
+
+    /// Waits until requests no longer go to `master`.
+    pub(super) async fn moved_from(&self, master: usize) {
+        self.master.subscribe().wait_for(|current| *current != master).await.ok();
+    }
+
+    /// Returns the lease holder according to the current master. Fails on clusters other than Xebec.
+    pub(super) async fn leader(&self) -> Result<Leader> {
+        Ok(serde_json::from_value(self.get(LEADER_PATH).await?)?)
+    }
+
+    /// Polls all masters. If one holds the lease, directs this client and its clones to it.
+    pub(super) async fn switch_to_holder(&self) -> Option<Leader> {
+        let polls = (0..self.pools.len()).map(|index| async move {
+            let pinned = Client { master: watch::Sender::new(index), ..self.clone() };
+            let leader = tokio::time::timeout(LEADER_TIMEOUT, pinned.leader()).await.ok()?.ok()?;
+            leader.is_self.then_some((index, leader))
+        });
+        // The last of equal terms wins, which prefers a master's own address to a virtual IP.
+        let (index, leader) =
+            join_all(polls).await.into_iter().flatten().max_by_key(|(_, leader)| leader.term)?;
+        self.master.send_if_modified(|current| std::mem::replace(current, index) != index);
+        Some(leader)
     }
 
     /// Returns the path of a core resource in this run's namespace.
@@ -81,7 +142,7 @@ impl Client {
             .header(ACCEPT, accept)
             .header(CONTENT_TYPE, content_type)
             .body(body.map(Value::to_string).unwrap_or_default().into_bytes().into())?;
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.http.send(request)).await;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.pools[self.master()].send(request)).await;
         let response = response.with_context(|| format!("{method} {path}"))?;
         let (head, body) = response.with_context(|| format!("{method} {path}"))?.into_parts();
         if !head.status.is_success() {

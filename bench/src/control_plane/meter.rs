@@ -84,17 +84,31 @@ impl Interval {
 pub(super) struct Meter {
     pids: Vec<u32>,
     measurements: Vec<Measurement>,
+    verdicts: Vec<String>,
 }
 
 impl Meter {
     pub(super) fn new(pids: &[u32]) -> Result<Meter> {
-        let mut all = pids.to_vec();
-        for pid in pids {
-            all.extend(process::children(*pid)?);
-        }
-        all.sort_unstable();
-        all.dedup();
-        Ok(Meter { pids: all, measurements: Vec::new() })
+        let meter = Meter { pids: pids.to_vec(), measurements: Vec::new(), verdicts: Vec::new() };
+        meter.total(process::cpu_seconds)?;
+        Ok(meter)
+    }
+
+    /// Stops measuring the server's processes, because one is about to be killed.
+    pub(super) fn forget_processes(&mut self) {
+        self.pids.clear();
+    }
+
+    /// Returns the measurements so far.
+    pub(super) fn measurements(&self) -> &[Measurement] {
+        &self.measurements
+    }
+
+    /// Records whether an objective was met.
+    pub(super) fn verdict(&mut self, is_met: bool, text: &str) {
+        let line = format!("{}: {text}", if is_met { "PASS" } else { "FAIL" });
+        eprintln!("{line}");
+        self.verdicts.push(line);
     }
 
     /// Runs `operation` for each index below `total`, `clients` at a time.
@@ -117,16 +131,16 @@ impl Meter {
 
     pub(super) fn stop(&mut self, interval: Interval, outcomes: Outcomes) -> Result<()> {
         let Outcomes { milliseconds, errors, first_error } = outcomes;
-        let operations = milliseconds.len();
+        let (operations, seconds) = (milliseconds.len(), interval.started.elapsed().as_secs_f64());
         let cpu_seconds = self.total(process::cpu_seconds)?.zip(interval.cpu_seconds);
         let measurement = Measurement {
             workload: interval.workload,
             operations,
-            per_second: operations as f64 / interval.started.elapsed().as_secs_f64(),
+            per_second: operations as f64 / seconds,
             p50_ms: percentile(&milliseconds, 0.5),
             p99_ms: percentile(&milliseconds, 0.99),
             server_cpu_ms: cpu_seconds
-                .map(|(after, before)| (after - before) * 1e3 / operations.max(1) as f64),
+                .map(|(after, before)| (after - before).max(0.0) * 1e3 / operations.max(1) as f64),
             resident_mib: self.total(|pid| Ok(process::resident(pid)?.total() as f64 / 1_048_576.0))?,
             errors,
             first_error,
@@ -140,13 +154,20 @@ impl Meter {
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Vec<Measurement> {
-        self.measurements
+    /// Returns the measurements and the verdicts.
+    pub(super) fn finish(self) -> (Vec<Measurement>, Vec<String>) {
+        (self.measurements, self.verdicts)
     }
 
     fn total(&self, of: fn(u32) -> Result<f64>) -> Result<Option<f64>> {
-        let total = self.pids.iter().map(|pid| of(*pid)).sum::<Result<f64>>();
-        Ok(Some(total.context("a process in --pids is not running")?).filter(|_| !self.pids.is_empty()))
+        let mut total = 0.0;
+        for pid in &self.pids {
+            total += of(*pid).context("a process in --pids is not running")?;
+            // Children may start and exit during a run.
+            let children = process::children(*pid)?.into_iter().filter(|child| !self.pids.contains(child));
+            total += children.filter_map(|child| of(child).ok()).sum::<f64>();
+        }
+        Ok((!self.pids.is_empty()).then_some(total))
     }
 }
 

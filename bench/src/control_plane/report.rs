@@ -1,5 +1,6 @@
 //! The report of all runs in a directory: medians per system, and ratios against the peer.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::Write;
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::meter::Measurement;
+use super::scale::{DEPLOY, PRELOAD, STEADY_PATCH};
 use crate::html::{self, Bar, escape, shown};
 use crate::table::percentile;
 
@@ -33,6 +35,9 @@ pub(super) struct Run {
     /// The size of the workloads. Only runs of one size are compared.
     pub(super) size: String,
     pub(super) measurements: Vec<Measurement>,
+    /// One line for each objective, stating whether it was met.
+    #[serde(default)]
+    pub(super) verdicts: Vec<String>,
 }
 
 /// One workload of one system, over all of its runs.
@@ -83,6 +88,7 @@ pub(super) fn record(dir: &Path, id: &str, run: &Run, out: &mut dyn Write) -> Re
                 .with_context(|| format!("invalid run {}", path.display()))?,
         );
     }
+    let sizes = plot_sizes(&runs)?;
     runs.retain(|other| other.size == run.size);
     runs.sort_by(|one, other| one.system.cmp(&other.system));
     let systems: Vec<&[Run]> = runs.chunk_by(|one, other| one.system == other.system).collect();
@@ -91,6 +97,7 @@ pub(super) fn record(dir: &Path, id: &str, run: &Run, out: &mut dyn Write) -> Re
     about.extend(
         systems.iter().map(|runs| format!("{} {}: {} run(s)", runs[0].system, runs[0].version, runs.len())),
     );
+    about.extend(run.verdicts.iter().map(|verdict| format!("latest run of {}: {verdict}", run.system)));
     let rows = rows(run, &systems);
 
     let headings =
@@ -102,8 +109,9 @@ pub(super) fn record(dir: &Path, id: &str, run: &Run, out: &mut dyn Write) -> Re
         cells[1..].iter().try_for_each(|cell| write!(out, " {cell:>13}"))?;
         writeln!(out)?;
     }
+    run.verdicts.iter().try_for_each(|verdict| writeln!(out, "{verdict}"))?;
     fs::write(dir.join("report.json"), serde_json::to_vec_pretty(&json!({"about": about, "rows": rows}))?)?;
-    fs::write(dir.join("report.html"), page(&about, &table, &rows)?)?;
+    fs::write(dir.join("report.html"), page(&about, &table, &rows)? + &sizes + "</html>\n")?;
     writeln!(out, "\nReport: {}", dir.join("report.html").display())?;
     Ok(())
 }
@@ -154,7 +162,41 @@ fn page(about: &[String], table: &[Vec<String>], rows: &[Row<'_>]) -> Result<Str
         groups.retain(|(_, bars)| !bars.is_empty());
         html::plot(&mut html, title, &groups)?;
     }
-    Ok(html + "</html>\n")
+    Ok(html)
+}
+
+/// Plots CPU time per pod and memory for every size of `xebec bench scale` in `runs`.
+fn plot_sizes(runs: &[Run]) -> Result<String> {
+    let plots: [(&str, &[&str], Metric); 2] = [
+        ("server CPU ms per pod, by cluster size", &[DEPLOY, PRELOAD], |one| one.server_cpu_ms),
+        ("resident MiB of all server processes, by cluster size", &[STEADY_PATCH], |one| one.resident_mib),
+    ];
+    let mut html = String::new();
+    for (title, workloads, metric) in plots {
+        let mut series: BTreeMap<String, BTreeMap<&str, Vec<f64>>> = BTreeMap::new();
+        for run in runs {
+            for one in run.measurements.iter().filter(|one| workloads.contains(&one.workload.as_str())) {
+                let Some(value) = metric(one) else { continue };
+                let sizes = series.entry(format!("{}: {}", run.system, one.workload)).or_default();
+                sizes.entry(&run.size).or_default().push(value);
+            }
+        }
+        let mut groups = Vec::new();
+        for (name, sizes) in &series {
+            let bars = sizes.iter().map(|(size, runs)| Bar {
+                system: size,
+                is_peer: name.starts_with(PEER),
+                median: percentile(runs, 0.5),
+                runs: runs.clone(),
+            });
+            let mut bars: Vec<Bar<'_>> = bars.collect();
+            // A size starts with the number of nodes.
+            bars.sort_by_key(|bar| bar.system.split(' ').next().and_then(|nodes| nodes.parse::<u32>().ok()));
+            groups.push((name.as_str(), bars));
+        }
+        html::plot(&mut html, title, &groups)?;
+    }
+    Ok(html)
 }
 
 #[cfg(test)]

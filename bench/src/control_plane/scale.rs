@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use futures::FutureExt;
 use http::Method;
 use serde_json::json;
@@ -11,13 +11,24 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::client::{Client, JSON, pod_spec};
-use super::hollow_node::{HEARTBEAT, HollowNode, RUN_KEY, Report};
+use super::failover;
+use super::hollow_node::{Fleet, HEARTBEAT, HollowNode, RUN_KEY};
 use super::meter::{self, Interval, Meter, Outcomes, timed};
 
 const REGISTRATION_CLIENTS: usize = 16;
 const DEPLOYMENT_REPLICAS: usize = 100;
 const STEADY_WRITES_PER_SECOND: usize = 50;
+const STEADY_READS_PER_SECOND: usize = 10;
+const PRELOAD_CLIENTS: usize = 128;
 const LISTS: usize = 3;
+/// Upstream's SLOs for the p99 latency of single-object calls and of cluster-wide lists.
+const SINGLE_OBJECT_SLO_MS: f64 = 1_000.0;
+const LIST_SLO_MS: f64 = 30_000.0;
+
+/// The names of the workloads that the report compares across sizes.
+pub(super) const DEPLOY: &str = "Deployments to running pods";
+pub(super) const PRELOAD: &str = "create a bound Pod";
+pub(super) const STEADY_PATCH: &str = "patch Pod, steady state";
 
 /// The size of a run.
 pub(super) struct Plan {
@@ -26,23 +37,23 @@ pub(super) struct Plan {
     pub(super) timeout: Duration,
     pub(super) steady_seconds: usize,
     pub(super) keeps_nodes: bool,
+    pub(super) preloads: bool,
+    /// The shell command that kills the lease holder.
+    pub(super) failover: Option<String>,
 }
 
 pub(super) async fn run(client: &Client, meter: &mut Meter, plan: &Plan) -> Result<()> {
-    let (sender, mut reports) = mpsc::channel(1024);
-    let (running_sender, running) = mpsc::channel(plan.pods);
-    let (interval, mut heartbeats) = (Interval::in_background("node heartbeat"), Outcomes::default());
-    let collect = async {
-        while let Some(report) = reports.recv().await {
-            match report {
-                Report::Heartbeat(outcome) => heartbeats.record(outcome),
-                // Only replacements of deleted pods can exceed the capacity.
-                Report::Running(pod) => _ = running_sender.try_send((pod, Instant::now())),
-            }
+    let control = client.with_own_connections()?;
+    let workloads = Box::pin(workloads(client, &control, meter, plan));
+    let outcome = if plan.failover.is_some() {
+        control.switch_to_holder().await.context("--failover needs a Xebec cluster with a lease holder")?;
+        tokio::select! {
+            outcome = workloads => outcome,
+            never = failover::follow_holder(&control) => match never {},
         }
+    } else {
+        workloads.await
     };
-    let (outcome, ()) = tokio::join!(workloads(client, meter, plan, sender, running), collect);
-    meter.stop(interval, heartbeats)?;
     if plan.keeps_nodes {
         return outcome;
     }
@@ -51,16 +62,13 @@ pub(super) async fn run(client: &Client, meter: &mut Meter, plan: &Plan) -> Resu
 }
 
 /// Runs the workloads. The nodes stop when it returns.
-async fn workloads(
-    client: &Client,
-    meter: &mut Meter,
-    plan: &Plan,
-    reports: mpsc::Sender<Report>,
-    running: mpsc::Receiver<(String, Instant)>,
-) -> Result<()> {
-    let nodes = RefCell::new(JoinSet::new());
+async fn workloads(client: &Client, control: &Client, meter: &mut Meter, plan: &Plan) -> Result<()> {
+    let first_leader = control.leader().await.ok();
+    let (sender, running) = mpsc::channel(plan.pods);
+    let fleet = Fleet::new(plan.nodes, (!plan.preloads).then_some(sender));
+    let (heartbeats, nodes) = (Interval::in_background("node heartbeat"), RefCell::new(JoinSet::new()));
     let register = async |index: usize| {
-        let (node, watch) = HollowNode::register(client, index, reports.clone()).await?;
+        let (node, watch) = HollowNode::register(client, index, fleet.clone()).await?;
         nodes.borrow_mut().spawn(node.run(watch, HEARTBEAT.mul_f64(index as f64 / plan.nodes as f64)));
         Ok(())
     };
@@ -69,23 +77,101 @@ async fn workloads(
     // Lets the controllers remove the taint that every new node has.
     tokio::time::sleep(HEARTBEAT).await;
 
-    let pods = deploy(client, meter, plan, running).await?;
-    ensure!(!pods.is_empty(), "no pod was scheduled; the cluster needs a scheduler and controllers");
-
-    let (mut interval, started) = (meter.start("patch Pod, steady state")?, tokio::time::Instant::now());
-    let patch = async |n: usize| {
-        // Paced by the clock and not by the responses, so that a slow server does not get less load.
-        tokio::time::sleep_until(
-            started + Duration::from_secs_f64(n as f64 / STEADY_WRITES_PER_SECOND as f64),
-        )
-        .await;
-        let path = client.namespaced(&format!("pods/{}", pods[n % pods.len()]));
-        timed(client.patch(&path, &json!({"metadata": {"annotations": {"n": n.to_string()}}}))).await
+    let pods = if plan.preloads {
+        preload(client, meter, plan).await?
+    } else {
+        deploy(client, meter, plan, running).await?
     };
-    let (clients, writes) = (4 * STEADY_WRITES_PER_SECOND, plan.steady_seconds * STEADY_WRITES_PER_SECOND);
-    let outcomes = meter::run(&mut interval, clients, writes, &|n| patch(n).boxed_local()).await;
-    meter.stop(interval, outcomes)?;
-    meter.measure("list all pods", 1, LISTS, |_| client.download("/api/v1/pods", JSON)).await
+    ensure!(
+        !pods.is_empty(),
+        "no pod was started; without --preload, the cluster needs a scheduler and controllers"
+    );
+    let outcomes = std::mem::take(&mut *fleet.heartbeats.lock());
+    meter.stop(heartbeats, outcomes)?;
+
+    steady_state(client, meter, plan, &fleet, &pods).await?;
+    if let Some(first) = first_leader {
+        let last = control.leader().await.ok().map(|leader| leader.term);
+        let shown = last.map_or("unknown".to_owned(), |term| term.to_string());
+        let text = format!("no elections (term {} at the start, {shown} after the steady state)", first.term);
+        meter.verdict(last == Some(first.term), &text);
+    }
+    match &plan.failover {
+        Some(command) => failover::run(control, meter, &fleet, command, &pods[0]).await,
+        None => Ok(()),
+    }
+}
+
+/// Measures single-object calls at a fixed rate, then lists, and compares the latencies with the SLOs.
+async fn steady_state(
+    client: &Client,
+    meter: &mut Meter,
+    plan: &Plan,
+    fleet: &Fleet,
+    pods: &[String],
+) -> Result<()> {
+    let (first, mut writes) = (meter.measurements().len(), meter.start(STEADY_PATCH)?);
+    let [mut reads, heartbeats] =
+        ["get Pod, steady state", "node heartbeat, steady state"].map(Interval::in_background);
+    let started = tokio::time::Instant::now();
+    let call = async |n: usize, rate: usize, is_write: bool| {
+        // Paced by the clock and not by the responses, so that a slow server does not get less load.
+        let due = started + Duration::from_secs_f64(n as f64 / rate as f64);
+        tokio::time::sleep_until(due).await;
+        let path = client.namespaced(&format!("pods/{}", pods[n % pods.len()]));
+        if is_write {
+            timed(client.patch(&path, &json!({"metadata": {"annotations": {"n": n.to_string()}}}))).await
+        } else {
+            timed(client.download(&path, JSON)).await
+        }
+    };
+    let paced = async |interval: &mut Interval, rate: usize, is_write: bool| {
+        meter::run(interval, 4 * rate, plan.steady_seconds * rate, &|n| call(n, rate, is_write).boxed_local())
+            .await
+    };
+    let (written, read) = tokio::join!(
+        paced(&mut writes, STEADY_WRITES_PER_SECOND, true),
+        paced(&mut reads, STEADY_READS_PER_SECOND, false)
+    );
+    let renewed = std::mem::take(&mut *fleet.heartbeats.lock());
+    for (interval, outcomes) in [(writes, written), (reads, read), (heartbeats, renewed)] {
+        meter.stop(interval, outcomes)?;
+    }
+    meter.measure("list all pods", 1, LISTS, |_| client.download("/api/v1/pods", JSON)).await?;
+
+    let measured = &meter.measurements()[first..];
+    let (list, calls) = measured.split_last().context("nothing was measured")?;
+    let (single, list) = (calls.iter().map(|one| one.p99_ms).fold(0.0, f64::max), list.p99_ms);
+    let errors: usize = measured.iter().map(|one| one.errors).sum();
+    meter.verdict(
+        single <= SINGLE_OBJECT_SLO_MS && list <= LIST_SLO_MS && errors == 0,
+        &format!(
+            "upstream's SLOs: p99 {single:.0} ms for single-object calls (objective {SINGLE_OBJECT_SLO_MS}), \
+             {list:.0} ms for cluster-wide lists (objective {LIST_SLO_MS}); {errors} errors"
+        ),
+    );
+    Ok(())
+}
+
+/// Creates pods that are bound to the nodes in turn, and returns their names.
+async fn preload(client: &Client, meter: &mut Meter, plan: &Plan) -> Result<Vec<String>> {
+    let (path, pods, started) = (client.namespaced("pods"), RefCell::new(Vec::new()), Instant::now());
+    let create = async |n: usize| {
+        ensure!(
+            started.elapsed() < plan.timeout,
+            "a pod was not created after {:?}; raise --timeout",
+            plan.timeout
+        );
+        let (name, app) = (format!("p{n}"), format!("d{}", n / DEPLOYMENT_REPLICAS));
+        let mut pod = json!({"metadata": {"name": name, "labels": {"app": app}}});
+        pod["spec"] = pod_spec();
+        pod["spec"]["nodeName"] = format!("{}-{}", client.namespace, n % plan.nodes).into();
+        client.create(&path, &pod).await?;
+        pods.borrow_mut().push(name);
+        Ok(())
+    };
+    meter.measure(PRELOAD, PRELOAD_CLIENTS, plan.pods, create).await?;
+    Ok(pods.into_inner())
 }
 
 /// Creates the Deployments and returns the names of the pods that run in time. Latencies count from the start.
@@ -98,7 +184,7 @@ async fn deploy(
     let mut spec = pod_spec();
     spec["nodeSelector"] = json!({RUN_KEY: client.namespace});
     spec["tolerations"] = json!([{"key": RUN_KEY, "operator": "Exists"}]);
-    let (mut interval, started) = (meter.start("Deployments to running pods")?, Instant::now());
+    let (mut interval, started) = (meter.start(DEPLOY)?, Instant::now());
     for first in (0..plan.pods).step_by(DEPLOYMENT_REPLICAS) {
         let name = format!("d{first}");
         let deployment = json!({"metadata": {"name": name}, "spec": {

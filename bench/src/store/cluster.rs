@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::delay::Proxies;
 use super::target::{Target, http_get};
 
 const MEMBERS: usize = 3;
@@ -35,6 +36,15 @@ impl System {
     }
 }
 
+/// A simulated property of the hardware.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Impairment {
+    /// Every fsync takes this much longer.
+    SlowDisk(Duration),
+    /// Peer traffic passes through [`Cluster::proxies`].
+    Latency,
+}
+
 /// Three member processes, killed on drop.
 pub(crate) struct Cluster {
     system: System,
@@ -42,6 +52,11 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     client_ports: Vec<u16>,
     peer_ports: Vec<u16>,
+    advertised_ports: Vec<u16>,
+    impairment: Option<Impairment>,
+    pub(crate) proxies: Proxies,
+    /// Additional flags for the next start of the members.
+    pub(crate) flags: Vec<&'static str>,
     running: Vec<Child>,
 }
 
@@ -54,19 +69,37 @@ impl Drop for Cluster {
 impl Cluster {
     /// Starts a new cluster in an empty directory, with the first member as leader. Also returns the server
     /// version.
-    pub(crate) fn start(system: System, binary: &Path, dir: &Path) -> Result<(Cluster, String)> {
+    pub(crate) fn start(
+        system: System,
+        binary: &Path,
+        dir: &Path,
+        impairment: Option<Impairment>,
+    ) -> Result<(Cluster, String)> {
         if dir.exists() {
             fs::remove_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
         }
         fs::create_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
-        let ports = free_ports(2 * MEMBERS)?;
-        let (client_ports, peer_ports) = ports.split_at(MEMBERS);
+        let ports = free_ports(3 * MEMBERS)?;
+        let (client_ports, peer_ports) = ports[..2 * MEMBERS].split_at(MEMBERS);
+        let (mut advertised_ports, mut proxies, mut flags) = (peer_ports, Proxies::default(), Vec::new());
+        if impairment == Some(Impairment::Latency) {
+            advertised_ports = &ports[2 * MEMBERS..];
+            advertised_ports.iter().zip(peer_ports).try_for_each(|(port, peer)| proxies.add(*port, *peer))?;
+        }
+        if impairment.is_some() {
+            // etcd's defaults, which suit round trips of up to 100 ms.
+            flags.extend(["--heartbeat-interval", "100", "--election-timeout", "1000"]);
+        }
         let mut cluster = Cluster {
             system,
             binary: binary.to_owned(),
             dir: dir.to_owned(),
             client_ports: client_ports.to_vec(),
             peer_ports: peer_ports.to_vec(),
+            advertised_ports: advertised_ports.to_vec(),
+            impairment,
+            proxies,
+            flags,
             running: Vec::new(),
         };
         let version = cluster.run()?;
@@ -81,7 +114,9 @@ impl Cluster {
             let log = File::options().create(true).append(true).open(&log)?;
             let mut command = self.command(member);
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-            let child = command.spawn().with_context(|| format!("{}", self.binary.display()))?;
+            let child = command
+                .spawn()
+                .with_context(|| format!("failed to start {}", command.get_program().display()))?;
             self.running.push(child);
         }
         let target = self.target();
@@ -142,7 +177,8 @@ impl Cluster {
         }
     }
 
-    fn data(&self, member: usize) -> PathBuf {
+    /// Returns a member's data directory.
+    pub(crate) fn data(&self, member: usize) -> PathBuf {
         self.dir.join(format!("member-{}", member + 1))
     }
 
@@ -150,9 +186,16 @@ impl Cluster {
     fn command(&self, member: usize) -> Command {
         let url = |port: &u16| format!("http://127.0.0.1:{port}");
         let (client, peer) = (url(&self.client_ports[member]), url(&self.peer_ports[member]));
-        let all: Vec<String> =
-            self.peer_ports.iter().enumerate().map(|(n, port)| format!("m{}={}", n + 1, url(port))).collect();
-        let mut command = Command::new(&self.binary);
+        let all: Vec<String> = self
+            .advertised_ports
+            .iter()
+            .enumerate()
+            .map(|(n, port)| format!("m{}={}", n + 1, url(port)))
+            .collect();
+        let mut command = match self.impairment {
+            Some(Impairment::SlowDisk(delay)) => with_slow_disk(&self.binary, delay),
+            _ => Command::new(&self.binary),
+        };
         match self.system {
             System::Etcd => command.args(["--log-level", "warn"]),
             System::Xebec => command.arg("store").env("XEBEC_LOG", "warn"),
@@ -162,7 +205,7 @@ impl Cluster {
             ("--listen-client-urls", client.as_str()),
             ("--advertise-client-urls", client.as_str()),
             ("--listen-peer-urls", peer.as_str()),
-            ("--initial-advertise-peer-urls", peer.as_str()),
+            ("--initial-advertise-peer-urls", url(&self.advertised_ports[member]).as_str()),
             ("--initial-cluster", all.join(",").as_str()),
             ("--initial-cluster-state", "new"),
             // Only the benchmark triggers compaction.
@@ -172,8 +215,21 @@ impl Cluster {
         ] {
             command.arg(name).arg(value);
         }
+        command.args(&self.flags);
         command
     }
+}
+
+/// Returns a command that runs `binary` with each fsync delayed.
+fn with_slow_disk(binary: &Path, delay: Duration) -> Command {
+    let mut command = Command::new("strace");
+    // With -D the child process is `binary` itself, and the tracer exits when it does.
+    command.args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null", "--signal=none"]);
+    // strace stops a new thread at every system call until its first traced one, so also trace the calls with which
+    // the threads of glibc and Go start.
+    command.arg("--trace=fsync,fdatasync,set_robust_list,sigaltstack");
+    command.arg(format!("--inject=fsync,fdatasync:delay_exit={}", delay.as_micros())).arg(binary);
+    command
 }
 
 /// Returns ports that are currently unused.

@@ -56,7 +56,7 @@ impl Comparison<'_> {
             let order =
                 if run % 2 == 1 { [System::Etcd, System::Xebec] } else { [System::Xebec, System::Etcd] };
             for (part, system) in
-                [Part::Speed, Part::Size].into_iter().flat_map(|part| order.map(|one| (part, one)))
+                Part::selected(self.scale).into_iter().flat_map(|part| order.map(|one| (part, one)))
             {
                 let file = runs.join(format!("{run:02}-{}-{part:?}.json", system.name()).to_lowercase());
                 // Compaction is compared only against the same system, and takes etcd minutes, so measure

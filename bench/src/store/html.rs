@@ -48,7 +48,7 @@ pub(crate) fn page(about: &About<'_>, measured: &Measured, table: &[Ratio]) -> R
 }
 
 fn ratio_table(html: &mut String, table: &[Ratio]) -> fmt::Result {
-    html.push_str("<table><tr><th>measurement<th>xebec<th>peer<th>unit<th>ratio</tr>");
+    html.push_str("<table><tr><th>measurement<th>xebec<th>peer<th>unit<th>ratio<th>range</tr>");
     for row in table {
         let what = match row.peer_is {
             Some(peer) => format!("{} (peer: {peer})", row.what),
@@ -56,12 +56,13 @@ fn ratio_table(html: &mut String, table: &[Ratio]) -> fmt::Result {
         };
         write!(
             html,
-            "<tr><td>{}<td>{:.1}<td>{:.1}<td>{}<td>{:.3}</tr>",
+            "<tr><td>{}<td>{:.1}<td>{:.1}<td>{}<td>{:.3}<td>{}</tr>",
             escape(&what),
             row.ours,
             row.peer,
             row.unit,
-            row.ratio
+            row.ratio,
+            row.range()
         )?;
     }
     html.push_str("</table>");

@@ -87,6 +87,16 @@ impl Load {
         target: &Target,
         concurrent: impl FnOnce() -> Result<T>,
     ) -> Result<(Figures, T)> {
+        self.run_after(target, &|| Ok(()), concurrent)
+    }
+
+    /// Like [`Load::run_with`], but extends the warm-up until `trigger` returns.
+    pub(crate) fn run_after<T>(
+        &self,
+        target: &Target,
+        trigger: &dyn Fn() -> Result<()>,
+        concurrent: impl FnOnce() -> Result<T>,
+    ) -> Result<(Figures, T)> {
         let progress = Arc::new(Progress {
             phase: AtomicU8::new(WARM_UP),
             ready: AtomicUsize::new(0),
@@ -106,7 +116,7 @@ impl Load {
                     })
                 })
                 .collect();
-            let measured = self.measure(target, &progress, concurrent);
+            let measured = self.measure(target, &progress, trigger, concurrent);
             progress.phase.store(END, Ordering::Relaxed);
             let mut recorder = Recorder::new()?;
             for thread in threads {
@@ -128,6 +138,7 @@ impl Load {
         &self,
         target: &Target,
         progress: &Progress,
+        trigger: &dyn Fn() -> Result<()>,
         concurrent: impl FnOnce() -> Result<T>,
     ) -> Result<Measured<T>> {
         let ready = wait(READY_WAIT, progress, || progress.ready.load(Ordering::Relaxed) == self.clients)?;
@@ -135,6 +146,7 @@ impl Load {
             bail!("the clients were not ready within {READY_WAIT:?}");
         }
         thread::sleep(self.warm_up);
+        trigger()?;
         let before = target.used(false)?;
         let begun = Instant::now();
         progress.phase.store(MEASURE, Ordering::Relaxed);

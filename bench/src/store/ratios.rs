@@ -23,6 +23,17 @@ pub(crate) struct Ratio {
     /// The name of the peer, if it is not etcd.
     pub(crate) peer_is: Option<&'static str>,
     pub(crate) ratio: f64,
+    /// The smallest of the per-run ratios.
+    pub(crate) min: f64,
+    /// The largest of the per-run ratios.
+    pub(crate) max: f64,
+}
+
+impl Ratio {
+    /// Formats the spread of the per-run ratios.
+    pub(crate) fn range(&self) -> String {
+        format!("{:.2} to {:.2}", self.min, self.max)
+    }
 }
 
 /// A quantity measured for each workload.
@@ -99,31 +110,38 @@ const SHOWN: [Metric; 4] = [Metric::Throughput, Metric::P99, Metric::ServerCpu, 
 
 /// The results of all runs, by system and workload.
 pub(crate) struct Medians<'a> {
-    by: BTreeMap<(System, &'a str), Vec<&'a Figures>>,
+    /// For each run, the results of its windows.
+    by: BTreeMap<(System, &'a str), Vec<Vec<&'a Figures>>>,
     /// The workloads in execution order.
     pub(crate) workloads: Vec<&'a str>,
 }
 
 impl<'a> Medians<'a> {
     pub(crate) fn of(measured: &'a Measured) -> Medians<'a> {
-        let mut by: BTreeMap<(System, &str), Vec<&Figures>> = BTreeMap::new();
+        let mut by: BTreeMap<(System, &str), Vec<Vec<&Figures>>> = BTreeMap::new();
         let mut workloads = Vec::new();
         for part in &measured.parts {
+            let mut windows: BTreeMap<&str, Vec<&Figures>> = BTreeMap::new();
             for figures in &part.figures {
                 let workload = figures.workload.as_str();
                 if !workloads.contains(&workload) {
                     workloads.push(workload);
                 }
+                windows.entry(workload).or_default().push(figures);
+            }
+            for (workload, figures) in windows {
                 by.entry((part.system, workload)).or_default().push(figures);
             }
         }
         Medians { by, workloads }
     }
 
-    /// Returns the value of each run.
+    /// Returns the value of each run, which is the median of its windows.
     pub(crate) fn all(&self, system: System, workload: &str, metric: Metric) -> Vec<f64> {
-        let figures = self.by.get(&(system, workload)).into_iter().flatten();
-        figures.filter_map(|figures| metric.of(figures)).collect()
+        let runs = self.by.get(&(system, workload)).into_iter().flatten();
+        let runs =
+            runs.map(|windows| windows.iter().filter_map(|figures| metric.of(figures)).collect::<Vec<_>>());
+        runs.filter(|values| !values.is_empty()).map(|values| median(&values)).collect()
     }
 
     pub(crate) fn get(&self, system: System, workload: &str, metric: Metric) -> Option<f64> {
@@ -141,6 +159,7 @@ pub(crate) fn ratios(measured: &Measured) -> Vec<Ratio> {
     }
     table.extend(memory(measured));
     table.extend(compaction(measured));
+    table.extend(snapshot(&medians));
     table.extend(reference_ratios(measured, &medians));
     for workload in &medians.workloads {
         for metric in SHOWN {
@@ -154,15 +173,23 @@ pub(crate) fn ratios(measured: &Measured) -> Vec<Ratio> {
 }
 
 fn against_etcd(medians: &Medians<'_>, workload: &str, metric: Metric) -> Option<Ratio> {
-    let ours = medians.get(System::Xebec, workload, metric)?;
-    let peer = medians.get(System::Etcd, workload, metric)?;
+    let [ours, peer] = [System::Xebec, System::Etcd].map(|system| medians.all(system, workload, metric));
     let (title, unit) = metric.title();
-    Some(ratio(format!("{workload}: {title}"), unit, ours, peer, None))
+    ratio(format!("{workload}: {title}"), unit, &ours, &peer, None)
 }
 
-fn ratio(what: String, unit: &'static str, ours: f64, peer: f64, peer_is: Option<&'static str>) -> Ratio {
-    let ratio = ours / peer.max(1e-9);
-    Ratio { what, unit, ours, peer, peer_is, ratio }
+/// Compares the values of each run. If the peer has fewer runs, they are reused. Returns `None` if either has none.
+fn ratio(
+    what: String,
+    unit: &'static str,
+    ours: &[f64],
+    peer: &[f64],
+    peer_is: Option<&'static str>,
+) -> Option<Ratio> {
+    let per_run = ours.iter().zip(peer.iter().cycle()).map(|(ours, peer)| ours / peer.max(1e-9));
+    let (min, max) = (per_run.clone().reduce(f64::min)?, per_run.reduce(f64::max)?);
+    let (ours, peer) = (median(ours), median(peer));
+    Some(Ratio { what, unit, ours, peer, peer_is, ratio: ours / peer.max(1e-9), min, max })
 }
 
 /// Selects a kind of resident memory.
@@ -178,12 +205,10 @@ fn memory(measured: &Measured) -> Vec<Ratio> {
     let largest = |system: System, kind: Pages| {
         let parts = measured.parts.iter().filter(|part| part.system == system && !part.filled.is_empty());
         let largest = parts.filter_map(|part| part.filled.iter().max_by_key(|resident| resident.total()));
-        let all: Vec<f64> = largest.map(|resident| kind(resident) as f64 / 1_048_576.0).collect();
-        (!all.is_empty()).then(|| median(&all))
+        largest.map(|resident| kind(resident) as f64 / 1_048_576.0).collect::<Vec<_>>()
     };
     let rows = kinds.into_iter().filter_map(|(what, kind)| {
-        let (ours, peer) = (largest(System::Xebec, kind)?, largest(System::Etcd, kind)?);
-        Some(ratio(what.to_owned(), "MiB", ours, peer, None))
+        ratio(what.to_owned(), "MiB", &largest(System::Xebec, kind), &largest(System::Etcd, kind), None)
     });
     rows.collect()
 }
@@ -194,15 +219,27 @@ fn compaction(measured: &Measured) -> Vec<Ratio> {
     let rows = systems.into_iter().filter_map(|system| {
         let parts = measured.parts.iter().filter(|part| part.system == system);
         let all: Vec<_> = parts.filter_map(|part| part.compaction.as_ref()).collect();
-        if all.is_empty() {
-            return None;
-        }
-        let with = median(&all.iter().map(|one| one.p99_us_with).collect::<Vec<_>>());
-        let without = median(&all.iter().map(|one| one.p99_us_without).collect::<Vec<_>>());
+        let (with, without): (Vec<_>, Vec<_>) =
+            all.iter().map(|one| (one.p99_us_with, one.p99_us_without)).unzip();
         let what = format!("{} while compacting: put p99", system.name());
-        Some(ratio(what, "us", with, without, Some("no compaction")))
+        ratio(what, "us", &with, &without, Some("no compaction"))
     });
     rows.collect()
+}
+
+/// Compares each system's puts during a snapshot with its own baseline.
+fn snapshot(medians: &Medians<'_>) -> Vec<Ratio> {
+    let mut rows = Vec::new();
+    for system in [System::Xebec, System::Etcd] {
+        for metric in [Metric::Throughput, Metric::P99] {
+            let [with, without] =
+                ["snapshot-with", "snapshot-without"].map(|name| medians.all(system, name, metric));
+            let (title, unit) = metric.title();
+            let what = format!("{} during a snapshot: put {title}", system.name());
+            rows.extend(ratio(what, unit, &with, &without, Some("no snapshot")));
+        }
+    }
+    rows
 }
 
 fn reference_ratios(measured: &Measured, medians: &Medians<'_>) -> Vec<Ratio> {
@@ -213,33 +250,32 @@ fn reference_ratios(measured: &Measured, medians: &Medians<'_>) -> Vec<Ratio> {
         .filter_map(|one| one.in_process.as_ref())
         .map(|one| one.per_second)
         .collect();
-    let etcd = medians.get(System::Etcd, "put-256B-1000", Metric::Throughput);
-    if let Some(etcd) = etcd.filter(|_| !in_process.is_empty()) {
-        let what = "in process, 1,000 writers: throughput".to_owned();
-        rows.push(ratio(what, "/s", median(&in_process), etcd, None));
-    }
+    let etcd = medians.all(System::Etcd, "put-256B-1000", Metric::Throughput);
+    rows.extend(ratio("in process, 1,000 writers: throughput".to_owned(), "/s", &in_process, &etcd, None));
     for workload in ["put-256B-64", "put-256B-1000"] {
         let all =
             measured.references.iter().flat_map(|one| &one.limit).filter(|one| one.workload == workload);
         let limit: Vec<f64> = all.map(|one| one.per_second).collect();
-        let ours = medians.get(System::Xebec, workload, Metric::Throughput);
-        if let Some(ours) = ours.filter(|_| !limit.is_empty()) {
-            let what = format!("{workload}: throughput");
-            rows.push(ratio(what, "/s", ours, median(&limit), Some("no-op server")));
-        }
+        let ours = medians.all(System::Xebec, workload, Metric::Throughput);
+        rows.extend(ratio(format!("{workload}: throughput"), "/s", &ours, &limit, Some("no-op server")));
     }
     rows
 }
 
 /// Prints the table as text.
 pub(crate) fn print(table: &[Ratio], out: &mut dyn Write) -> Result<()> {
-    writeln!(out, "{:<48} {:>12} {:>12} {:>5} {:>8}", "MEASUREMENT", "XEBEC", "PEER", "", "RATIO")?;
+    writeln!(out, "{:<48} {:>12} {:>12} {:>5} {:>8}  RANGE", "MEASUREMENT", "XEBEC", "PEER", "", "RATIO")?;
     for row in table {
         let peer_is = row.peer_is.map_or_else(String::new, |name| format!("  ({name})"));
         writeln!(
             out,
-            "{:<48} {:>12.1} {:>12.1} {:>5} {:>8.3}{peer_is}",
-            row.what, row.ours, row.peer, row.unit, row.ratio
+            "{:<48} {:>12.1} {:>12.1} {:>5} {:>8.3}  {}{peer_is}",
+            row.what,
+            row.ours,
+            row.peer,
+            row.unit,
+            row.ratio,
+            row.range()
         )?;
     }
     Ok(())
@@ -251,12 +287,17 @@ pub(crate) fn markdown(about: &[String], table: &[Ratio]) -> String {
     for line in about {
         page.push_str(&format!("- {line}\n"));
     }
-    page.push_str("\n| measurement | xebec | peer | unit | ratio |\n|---|---|---|---|---|\n");
+    page.push_str("\n| measurement | xebec | peer | unit | ratio | range |\n|---|---|---|---|---|---|\n");
     for row in table {
         let peer_is = row.peer_is.map_or_else(String::new, |name| format!(" ({name})"));
         page.push_str(&format!(
-            "| {} | {:.1} | {:.1}{peer_is} | {} | {:.3} |\n",
-            row.what, row.ours, row.peer, row.unit, row.ratio
+            "| {} | {:.1} | {:.1}{peer_is} | {} | {:.3} | {} |\n",
+            row.what,
+            row.ours,
+            row.peer,
+            row.unit,
+            row.ratio,
+            row.range()
         ));
     }
     page
@@ -268,7 +309,11 @@ mod tests {
 
     #[test]
     fn markdown_shows_the_ratio_and_its_peer() {
-        let row = ratio("put".into(), "/s", 30.0, 10.0, Some("no-op server"));
-        assert!(markdown(&[], &[row]).ends_with("| put | 30.0 | 10.0 (no-op server) | /s | 3.000 |\n"));
+        let row = ratio("put".into(), "/s", &[30.0, 20.0, 60.0], &[10.0, 10.0, 15.0], Some("no-op server"))
+            .expect("a ratio");
+        assert!(
+            markdown(&[], &[row])
+                .ends_with("| put | 30.0 | 10.0 (no-op server) | /s | 3.000 | 2.00 to 4.00 |\n")
+        );
     }
 }

@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::client::Operation;
-use super::cluster::{Cluster, System};
+use super::cluster::{Cluster, Impairment, System};
 use super::compaction::{Compaction, compact_under_load};
 use super::fan_out::FanOut;
 use super::figures::Figures;
 use super::keyspace::Keyspace;
 use super::load::{Extent, Load};
 use super::read_back::read_back;
+use super::snapshot::snapshot_under_load;
 use super::target::Target;
 use crate::process::Resident;
 
@@ -28,10 +29,24 @@ const CLIENTS: [usize; 3] = [1, 64, 1_000];
 const SIZES: [(usize, &str); 2] = [(256, "256B"), (4_096, "4KiB")];
 const OBJECT_BYTES: usize = 1_024;
 const FILL_CLIENTS: usize = 1_000;
+const FSYNC_DELAY_MS: u64 = 10;
+const ROUND_TRIPS_MS: [u64; 3] = [1, 10, 50];
+/// The workloads of [`Part::Speed`] that run without `--full` or `--only`.
+const DEFAULT_WORKLOADS: [&str; 7] = [
+    "put-256B-1",
+    "put-256B-64",
+    "put-256B-1000",
+    "txn-256B-64",
+    "get-linearizable-256B-64",
+    "list-10k-1",
+    "watch-100",
+];
 
 /// The durations and sizes of the workloads.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Scale {
+    /// Whether all workloads run, instead of the default subset.
+    pub(crate) full: bool,
     /// The measurement time per workload.
     pub(crate) seconds: f64,
     pub(crate) warm_up_seconds: f64,
@@ -43,18 +58,53 @@ pub(crate) struct Scale {
     pub(crate) windows: usize,
     /// The number of client threads.
     pub(crate) threads: usize,
-    /// Substring filters on workload names; empty selects all.
+    /// Substring filters on workload names; if there are any, `full` is ignored.
     pub(crate) only: Vec<String>,
 }
 
-/// One of the two parts of a run.
+/// One part of a run, which has its own cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Part {
     /// Throughput and latency workloads on a store of moderate size.
     Speed,
-    /// Fill rate, memory usage and compaction on a large store.
+    /// Fill rate, memory usage, compaction and snapshots on a large store.
     Size,
+    /// Puts with a slow disk.
+    Disk,
+    /// Puts with latency between the members.
+    Network,
+}
+
+impl Part {
+    /// Returns the parts that `scale` selects.
+    pub(crate) fn selected(scale: &Scale) -> Vec<Part> {
+        let impaired =
+            [Part::Disk, Part::Network].into_iter().filter(|part| !part.delayed_puts(scale).is_empty());
+        [Part::Speed, Part::Size].into_iter().chain(impaired).collect()
+    }
+
+    fn impairment(self) -> Option<Impairment> {
+        match self {
+            Part::Speed | Part::Size => None,
+            Part::Disk => Some(Impairment::SlowDisk(Duration::from_millis(FSYNC_DELAY_MS))),
+            Part::Network => Some(Impairment::Latency),
+        }
+    }
+
+    /// Returns the name, the delay and the number of clients of each selected workload with an impairment.
+    fn delayed_puts(self, scale: &Scale) -> Vec<(String, Duration, usize)> {
+        let (kind, delays) = match self {
+            Part::Speed | Part::Size => return Vec::new(),
+            Part::Disk => ("fsync", &[FSYNC_DELAY_MS][..]),
+            Part::Network => ("rtt", &ROUND_TRIPS_MS[..]),
+        };
+        let workloads = delays.iter().flat_map(|ms| {
+            [1, 64]
+                .map(|clients| (format!("{kind}-{ms}ms-put-{clients}"), Duration::from_millis(*ms), clients))
+        });
+        workloads.filter(|(name, ..)| scale.allows(name)).collect()
+    }
 }
 
 /// The results of one part.
@@ -85,7 +135,13 @@ pub(crate) struct ReadBack {
 }
 
 impl Scale {
+    /// Returns whether to run a workload that may be outside the default subset.
     pub(crate) fn wants(&self, workload: &str) -> bool {
+        self.allows(workload) && (self.full || !self.only.is_empty() || DEFAULT_WORKLOADS.contains(&workload))
+    }
+
+    /// Returns whether a workload passes the filters.
+    fn allows(&self, workload: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|wanted| workload.contains(wanted.as_str()))
     }
 
@@ -113,7 +169,7 @@ pub(crate) fn run_part(
     scale: &Scale,
     dir: &Path,
 ) -> Result<PartOutcome> {
-    let (mut cluster, version) = Cluster::start(system, binary, dir)?;
+    let (mut cluster, version) = Cluster::start(system, binary, dir, part.impairment())?;
     let target = cluster.target();
     let mut outcome = PartOutcome {
         system,
@@ -129,7 +185,8 @@ pub(crate) fn run_part(
     };
     let keyspaces = match part {
         Part::Speed => speed(&target, scale, &mut outcome.figures),
-        Part::Size => size(&target, scale, &mut outcome),
+        Part::Size => size(&mut cluster, scale, &mut outcome),
+        Part::Disk | Part::Network => impaired(&cluster, scale, &mut outcome),
     };
     let keyspaces = keyspaces.with_context(|| cluster.logs())?;
     outcome.disk_bytes = cluster.disk_bytes()?;
@@ -221,15 +278,30 @@ pub(crate) fn speed(
     Ok(keyspaces)
 }
 
-fn size(target: &Target, scale: &Scale, outcome: &mut PartOutcome) -> Result<Vec<Arc<Keyspace>>> {
+fn impaired(cluster: &Cluster, scale: &Scale, outcome: &mut PartOutcome) -> Result<Vec<Arc<Keyspace>>> {
+    let keys = Arc::new(Keyspace::new("impaired", KEYS, 256));
+    for (name, delay, clients) in outcome.part.delayed_puts(scale) {
+        cluster.proxies.set_round_trip(delay);
+        let figures = report(scale.load(name, clients, Operation::Put(keys.clone())).run(&cluster.target())?);
+        // A server could bypass the impairment, for example by writing with O_DSYNC.
+        let is_delayed = figures.operations == 0 || figures.p50_us >= delay.as_micros() as f64;
+        ensure!(is_delayed, "{}: puts were faster than the injected delay", figures.workload);
+        outcome.figures.push(figures);
+    }
+    cluster.proxies.set_round_trip(Duration::ZERO);
+    Ok(vec![keys])
+}
+
+fn size(cluster: &mut Cluster, scale: &Scale, outcome: &mut PartOutcome) -> Result<Vec<Arc<Keyspace>>> {
+    let target = &cluster.target();
     let keys = Arc::new(Keyspace::new("large", scale.keys, 256));
-    if !scale.wants("fill") && !scale.wants("compaction") {
+    if !["fill", "compaction", "snapshot"].iter().any(|workload| scale.allows(workload)) {
         return Ok(Vec::new());
     }
     outcome.figures.push(report(fill("fill", &keys, scale).run(target)?));
     std::thread::sleep(REST);
     outcome.filled = target.resident()?;
-    if scale.wants("compaction") && scale.windows > 0 {
+    if scale.allows("compaction") && scale.windows > 0 {
         // Overwrite every key so that each has a revision to compact.
         outcome.figures.push(report(fill("overwrite", &keys, scale).run(target)?));
         let load = scale.load("compaction".to_owned(), 64, Operation::Put(keys.clone()));
@@ -237,6 +309,10 @@ fn size(target: &Target, scale: &Scale, outcome: &mut PartOutcome) -> Result<Vec
         let (compaction, windows) = compact_under_load(&load, scale.windows, target)?;
         outcome.compaction = Some(compaction);
         outcome.figures.extend(windows.into_iter().map(report));
+    }
+    if scale.allows("snapshot") {
+        let load = scale.load("snapshot".to_owned(), 64, Operation::Put(keys.clone()));
+        outcome.figures.extend(snapshot_under_load(&load, outcome.system, cluster)?.map(report));
     }
     Ok(vec![keys])
 }
