@@ -24,9 +24,17 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{ArgMatches, Subcommand};
+use clap::error::ErrorKind;
+use clap::{ArgAction, ArgMatches, Subcommand};
 
-use crate::error;
+use crate::{error, terminal};
+
+/// The verbs that implement a subset of the kubectl verb of the same name.
+const SHARED_VERBS: &str = "api-resources apply config delete describe exec get logs rollout scale version";
+/// The verbs that only kubectl has.
+const KUBECTL_VERBS: &str = "annotate api-versions attach auth autoscale certificate cluster-info cordon cp create \
+    debug drain edit events explain expose kustomize label patch port-forward proxy replace run set taint top \
+    uncordon wait";
 
 /// The client commands. Each variant takes its help text from the type that it wraps.
 #[derive(Subcommand, Debug)]
@@ -97,16 +105,53 @@ impl Command {
 /// Parses the arguments of a program that includes these commands, and exits if they are invalid. As with kubectl,
 /// flags may precede the verb, and the exit code is then 1.
 pub fn parse(program: clap::Command, arguments: Vec<OsString>) -> ArgMatches {
-    let arguments = verb_first(arguments);
+    let arguments = plain_switches(&program, verb_first(arguments));
     let verb = arguments.get(1).and_then(|verb| verb.to_str()).unwrap_or_default();
     program.try_get_matches_from(&arguments).unwrap_or_else(|error| {
+        let is_among = |verbs: &str| verbs.split(' ').any(|known| known == verb);
+        if is_among(KUBECTL_VERBS) {
+            error::report(&anyhow::anyhow!("`xebec {verb}` is not supported; use `kubectl {verb}`"));
+            std::process::exit(1);
+        }
         if error.use_stderr() && Command::has_subcommand(verb) && verb != "diff" {
             // There is nowhere to report a failure.
             let _ = error.print();
+            let is_unknown =
+                matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
+            if is_unknown && is_among(SHARED_VERBS) {
+                terminal::notice(
+                    None,
+                    &format!(
+                        "`xebec {verb}` supports a subset of `kubectl {verb}`; use kubectl for the rest."
+                    ),
+                );
+            }
             std::process::exit(1);
         }
         error.exit()
     })
+}
+
+/// Rewrites `--switch=true` to `--switch` and drops `--switch=false`. kubectl accepts these forms for every switch.
+fn plain_switches(program: &clap::Command, arguments: Vec<OsString>) -> Vec<OsString> {
+    let verb = arguments.get(1).and_then(|verb| verb.to_str()).filter(|verb| Command::has_subcommand(verb));
+    let Some(verb) = verb.and_then(|verb| program.find_subcommand(verb)) else { return arguments };
+    let flags = verb.get_subcommands().chain([verb]).flat_map(clap::Command::get_arguments);
+    let switches = flags.filter(|flag| matches!(flag.get_action(), ArgAction::SetTrue));
+    let switches: Vec<String> = switches.filter_map(|flag| Some(format!("--{}", flag.get_long()?))).collect();
+    let end = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
+    let mut plain: Vec<OsString> = Vec::new();
+    for argument in &arguments[..end] {
+        match argument.to_str().and_then(|argument| argument.split_once('=')) {
+            Some((flag, value @ ("true" | "false"))) if switches.iter().any(|switch| switch == flag) => {
+                plain.retain(|earlier| earlier != flag);
+                plain.extend((value == "true").then(|| OsString::from(flag)));
+            }
+            _ => plain.push(argument.clone()),
+        }
+    }
+    plain.extend_from_slice(&arguments[end..]);
+    plain
 }
 
 /// Moves the verb of a command line such as `xebec -n web get pods` ahead of the flags, which belong to it.

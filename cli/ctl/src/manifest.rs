@@ -51,7 +51,9 @@ impl FileArgs {
     /// Reads all objects, in order.
     pub(crate) fn read(&self) -> Result<Vec<Manifest>> {
         if let Some(dir) = &self.kustomize {
-            bail!("-k is not supported; pipe the output of `kubectl kustomize {dir}` to `-f -`");
+            bail!(
+                "-k is not supported; use kubectl, or pipe the output of `kubectl kustomize {dir}` to `-f -`"
+            );
         }
         let mut manifests = Vec::new();
         for path in &self.filename {
@@ -64,7 +66,7 @@ impl FileArgs {
             let is_url = path.starts_with("http:") || path.starts_with("https:");
             ensure!(
                 !is_url,
-                "URLs are not supported; pipe the output of `curl -fsSL {}` to `-f -`",
+                "URLs are not supported; use kubectl, or pipe the output of `curl -fsSL {}` to `-f -`",
                 path.display()
             );
             ensure!(path.exists(), "the path {path:?} does not exist");

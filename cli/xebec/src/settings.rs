@@ -1,11 +1,12 @@
 //! Flags from the environment and from the configuration file, as in k3s.
 //!
 //! A flag `--tls-san` of `xebec master`, `xebec worker` or `xebec store` can also be set as `XEBEC_TLS_SAN` or as
-//! `tls-san:` in the file. The command line takes precedence over the environment, and that over the file. The
-//! other commands use only `dir`.
+//! `tls-san:` in the file. The command line takes precedence over the environment, and that over the file.
+//! `xebec up` takes its own flags from the environment, but not from the file, which describes the host's master or
+//! worker. The other commands use only `dir`.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -24,7 +25,7 @@ const SERVERS: [&str; 3] = ["master", "worker", "store"];
 /// Flags that mark a child process of `xebec up`, which is independent of the host's settings.
 const LOCAL_CLUSTER_FLAGS: [&str; 2] = ["config", "cluster-id"];
 /// Flags that are not settings. `dir` becomes a default value instead, because it applies to every command.
-const EXCLUDED: [&str; 5] = ["config", "teardown", "help", "version", "dir"];
+const EXCLUDED: [&str; 6] = ["config", "teardown", "help", "version", "output", "dir"];
 
 type File = BTreeMap<String, Value>;
 
@@ -47,6 +48,11 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
         // The file may hold a token and be unreadable for this user.
         None => read().unwrap_or_default(),
     };
+    if let Some(up) = command.find_subcommand("up").filter(|_| words.first().is_some_and(|word| word == "up"))
+    {
+        let added = flags(up, &words, &File::new(), env).context("invalid settings in the environment")?;
+        args.extend(added.into_iter().map(Into::into));
+    }
     let from_env = env("XEBEC_DIR");
     let host_dir = from_env.clone().or_else(|| file.get("dir")?.as_str().map(str::to_owned));
     let local_dir = ClusterDir::new(Path::new(local_cluster::DEFAULT_DIR));
@@ -115,6 +121,21 @@ fn settings_of(server: &Command) -> impl Iterator<Item = (&Arg, &str)> {
     named.filter(|(arg, long)| !arg.is_hide_set() && !EXCLUDED.contains(long))
 }
 
+fn variable(flag: &str) -> String {
+    format!("XEBEC_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+/// Returns the variables that configure `xebec master` or `xebec worker`, but have no effect on `xebec up`.
+pub(crate) fn ignored_by_up(command: &Command) -> BTreeSet<String> {
+    let settings = |name: &str| command.find_subcommand(name).into_iter().flat_map(settings_of);
+    let applied: Vec<String> = settings("up").map(|(_, long)| variable(long)).collect();
+    let servers = settings("master").chain(settings("worker")).map(|(arg, long)| (arg, variable(long)));
+    // A child process inherits the environment, so it reads the variable that a flag declares itself.
+    let not_inherited = servers.filter(|(arg, name)| arg.get_env() != Some(OsStr::new(name)));
+    let names = not_inherited.map(|(_, name)| name).chain([FILE_VARIABLE.to_owned()]);
+    names.filter(|name| !applied.contains(name)).collect()
+}
+
 /// Rejects a key that is a flag of none of the servers.
 fn check_keys(command: &Command, file: &File) -> Result<()> {
     let servers = SERVERS.iter().filter_map(|name| command.find_subcommand(name));
@@ -144,7 +165,7 @@ fn flags(
         if given.contains(&arg) || has_own_variable {
             continue;
         }
-        let from_env = env(&format!("XEBEC_{}", long.to_uppercase().replace('-', "_"))).map(Value::String);
+        let from_env = env(&variable(long)).map(Value::String);
         let values = match from_env.or_else(|| file.get(long).cloned()) {
             Some(Value::Array(values)) => values,
             value => value.into_iter().collect(),
@@ -198,6 +219,17 @@ mod tests {
         let flags = publishable(&Cli::command(), &Cli::command().try_get_matches_from(words)?);
         assert_eq!((flags["token"].as_str(), flags["audit-log-maxage"].as_str()), ("CLASSIFIED", "30"));
         Ok(())
+    }
+
+    #[test]
+    fn up_ignores_only_variables_that_reach_no_process() {
+        let ignored = ignored_by_up(&Cli::command());
+        for name in ["XEBEC_AUDIT_LOG_PATH", "XEBEC_ELECTION_TIMEOUT", "XEBEC_STATIC_PODS"] {
+            assert!(ignored.contains(name), "{name}");
+        }
+        for name in ["XEBEC_POD_CIDR", "XEBEC_BACKUP_DIR", "XEBEC_DIR"] {
+            assert!(!ignored.contains(name), "{name}");
+        }
     }
 
     #[test]

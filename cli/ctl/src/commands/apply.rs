@@ -49,6 +49,8 @@ pub struct Apply {
     /// What to do about unknown and duplicate fields.
     #[arg(long, value_enum, default_value = "strict", require_equals = true, num_args = 0..=1, default_missing_value = "strict")]
     validate: Validation,
+    #[arg(long, hide = true)]
+    prune: bool,
     #[command(flatten)]
     write: WriteArgs,
     #[command(flatten)]
@@ -66,6 +68,7 @@ enum Validation {
 
 impl Apply {
     pub(super) async fn run(&self) -> Result<ExitCode> {
+        ensure!(!self.prune, "--prune is not supported; use `kubectl apply --prune`");
         let mut manifests = self.files.read()?;
         ensure!(!self.files.filename.is_empty(), "must specify one of -f and -k");
         let is_client_dry_run = self.write.dry_run == DryRun::Client;

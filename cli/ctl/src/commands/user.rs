@@ -86,6 +86,9 @@ impl User {
         );
         if let Some(file) = &create.out {
             ensure!(!file.exists(), "{} exists; remove it or choose another file", file.display());
+            // Fail before any access is granted.
+            let probe = std::fs::File::create_new(file).and_then(|_| std::fs::remove_file(file));
+            probe.with_context(|| format!("failed to write {}", file.display()))?;
         }
         api.get(&format!("/apis/{RBAC}/v1/clusterroles/{}", create.role)).await?;
         let key = KeyPair::generate()?;

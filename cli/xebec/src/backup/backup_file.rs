@@ -32,9 +32,9 @@ impl BackupFile {
         ensure!(!bytes.starts_with(b"PK\x03\x04"), "this is a ZIP archive; unzip it first");
         ensure!(!bytes.starts_with(b"\x1f\x8b"), "this is a gzip file; decompress it first");
         let (content, sealed_keys) = match Format::detect(&bytes) {
-            Format::Native => {
-                State::parse_with_attachment(&bytes).map(|(state, keys)| (state.latest(), keys))?
-            }
+            Format::Native => State::parse_with_attachment(&bytes)
+                .map(|(state, keys)| (state.latest(), keys))
+                .context("neither an etcd snapshot nor a valid Xebec backup")?,
             Format::Etcd if hash_required => (Backup::parse(&bytes)?, Vec::new()),
             Format::Etcd => (Backup::parse_without_hash(&bytes)?, Vec::new()),
         };

@@ -1,12 +1,13 @@
 //! `xebec down`: stops a local cluster and optionally deletes its directory.
 
-use std::io::{self, Write};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use serde_json::json;
 
 use crate::bootstrap::local_cluster::{self, ClusterDir};
+use crate::output::format::OutputArgs;
 use crate::process::current_thread_runtime;
 use crate::supervisor::cleanup::{self, stop_supervisor};
 
@@ -19,14 +20,17 @@ pub(crate) struct Down {
     /// Also delete the cluster directory and all data in it.
     #[arg(long)]
     purge: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs `xebec down`.
 pub(crate) fn run(down: &Down) -> Result<()> {
     let cluster_dir = ClusterDir::new(&down.dir)?;
+    let result = |state: &str| json!({"dir": cluster_dir.path().display().to_string(), "state": state});
     if !cluster_dir.path().exists() {
         let message = format!("{} does not exist: nothing to stop", cluster_dir.path().display());
-        return Ok(writeln!(io::stdout(), "{message}")?);
+        return down.output.print(&result("absent"), &message);
     }
     ensure!(
         cluster_dir.cluster().exists() || cluster_dir.supervisor().exists(),
@@ -42,5 +46,5 @@ pub(crate) fn run(down: &Down) -> Result<()> {
         kubelet::remove_tree(cluster_dir.path())
             .with_context(|| format!("failed to remove {}", cluster_dir.path().display()))?;
     }
-    Ok(())
+    down.output.print(&result(if down.purge { "purged" } else { "stopped" }), "")
 }

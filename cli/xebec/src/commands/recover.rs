@@ -45,7 +45,7 @@ pub(crate) struct Recover {
     #[arg(long)]
     from: Vec<PathBuf>,
     /// With --plan, write a summary of this host's survivors to a file, for --from on another host.
-    #[arg(long, conflicts_with = "execute")]
+    #[arg(long, conflicts_with = "execute", value_name = "FILE", value_parser = summary_file)]
     output: Option<PathBuf>,
     /// With --execute, the name or ID of a member that is permanently lost. Required for every voter that is not
     /// a survivor.
@@ -57,6 +57,12 @@ pub(crate) struct Recover {
     /// Print the result in a machine-readable format, and the rest to standard error.
     #[arg(short = 'o', long)]
     format: Option<Structured>,
+}
+
+/// Rejects the name of a format, which is what `--output` takes in the other commands.
+fn summary_file(value: &str) -> Result<PathBuf> {
+    ensure!(!matches!(value, "json" | "yaml"), "this flag names a file; use -o {value} to select the format");
+    Ok(value.into())
 }
 
 /// Runs `xebec recover`.

@@ -10,25 +10,29 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use nix::unistd::Uid;
+use serde_json::{Value, json};
 
 use crate::backup::recovery_key::{self, Recipient, RecoveryKey};
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
-use crate::files;
 use crate::flags::components::ComponentArgs;
 use crate::flags::networking::NetworkingArgs;
 use crate::flags::node_monitor::NodeMonitorArgs;
+use crate::output::format::{OutputArgs, Structured};
 use crate::output::progress::Progress;
 use crate::process::current_thread_runtime;
 use crate::supervisor::child_process::Process;
 use crate::supervisor::cleanup;
-use crate::supervisor::host_network::free_number;
+use crate::supervisor::host_network::{free_number, wait_for_claim};
 use crate::supervisor::lifecycle::{lock, run_cluster};
+use crate::{files, settings};
 
 /// The smallest number of masters that tolerates one failure.
 const DEFAULT_MASTERS: u8 = 3;
 const MASTER_GRACE: Duration = Duration::from_secs(10);
 
 /// Start a local cluster and wait until it is ready.
+///
+/// The flags can also be set as XEBEC_FLAG_NAME in the environment.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Up {
     /// Number of masters; cannot be changed once the cluster exists [default: 3].
@@ -43,6 +47,12 @@ pub(crate) struct Up {
     /// Run in the background and return once the cluster is ready.
     #[arg(long)]
     detach: bool,
+    /// With --detach, print the result in a machine-readable format, and the progress to standard error.
+    #[arg(short, long, requires = "detach")]
+    output: Option<Structured>,
+    /// Marks the background process that --detach starts.
+    #[arg(long, hide = true)]
+    supervisor: bool,
     /// Write an audit log for each master to logs/audit-NAME.log.
     #[arg(long)]
     audit_log: bool,
@@ -69,7 +79,7 @@ pub(crate) struct Up {
 
 /// Runs `xebec up`.
 pub(crate) fn run(up: &Up) -> Result<()> {
-    if up.detach {
+    if up.detach && !up.supervisor {
         return detach(up);
     }
     let runtime = current_thread_runtime()?;
@@ -85,23 +95,26 @@ fn detach(up: &Up) -> Result<()> {
     let log = File::options().create(true).append(true).open(&log_path)?;
     let mut log_reader = File::open(&log_path)?;
     log_reader.seek(SeekFrom::End(0))?;
-    let arguments = std::env::args_os().skip(1).filter(|argument| argument != "--detach");
     let mut key = (!cluster_dir.cluster().exists()).then(RecoveryKey::generate);
     let mut child = std::process::Command::new(std::env::current_exe()?)
-        .args(arguments)
+        .args(std::env::args_os().skip(1))
+        .arg("--supervisor")
         .args(key.iter().map(|key| format!("--recovery-public-key={}", key.recipient())))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
         .process_group(0)
         .spawn()?;
-    let mut out = std::io::stdout();
+    let mut out: Box<dyn Write> =
+        if up.output.is_some() { Box::new(std::io::stderr()) } else { Box::new(std::io::stdout()) };
     loop {
         let exited = child.try_wait()?;
         let mut text = String::new();
         log_reader.read_to_string(&mut text)?;
         out.write_all(text.as_bytes())?;
-        if let Some(key) = key.take_if(|_| cluster_dir.cluster().exists()) {
+        // With --output, the key is part of the result, unless there will be none.
+        let is_due = up.output.is_none() || exited.is_some();
+        if let Some(key) = key.take_if(|_| is_due && cluster_dir.cluster().exists()) {
             writeln!(out, "{}", key.announcement())?;
         }
         out.flush()?;
@@ -110,19 +123,54 @@ fn detach(up: &Up) -> Result<()> {
         }
         // Compare the PID, since a killed supervisor may have left a stale marker.
         if fs::read_to_string(cluster_dir.ready()).is_ok_and(|pid| pid.trim() == child.id().to_string()) {
-            return Ok(());
+            return OutputArgs { output: up.output }.print(&summary(&cluster_dir, key.as_ref())?, "");
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
+/// Describes a running cluster for `--output`. Only a new cluster has a `key`.
+fn summary(cluster_dir: &ClusterDir, key: Option<&RecoveryKey>) -> Result<Value> {
+    let cluster = Cluster::read(cluster_dir)?;
+    let masters = cluster.masters.iter().map(|master| json!({"name": master.name, "url": master.url()}));
+    Ok(json!({
+        "cluster": cluster.id,
+        "dir": cluster_dir.path().display().to_string(),
+        "kubeconfig": cluster_dir.admin_kubeconfig().display().to_string(),
+        "virtualIP": cluster.virtual_ip(),
+        "masters": masters.collect::<Vec<_>>(),
+        "workers": cluster.workers,
+        "networking": cluster.networking,
+        "recoveryKey": key.map(RecoveryKey::to_value),
+    }))
+}
+
+fn warn_about_ignored_settings(progress: &Progress) {
+    for name in settings::ignored_by_up(&super::command()) {
+        if std::env::var_os(&name).is_none_or(|value| value.is_empty()) {
+            continue;
+        }
+        let advice = match name.as_str() {
+            "XEBEC_AUDIT_LOG_PATH" => "pass --audit-log, which writes logs/audit-NAME.log",
+            _ => "to apply it, run `xebec master` and `xebec worker` yourself",
+        };
+        progress.report(format!("warning: `xebec up` ignores {name}; {advice}"));
+    }
+}
+
 async fn supervise(up: &Up) -> Result<()> {
     let progress = Progress::start();
+    warn_about_ignored_settings(&progress);
     let cluster_dir = ClusterDir::new(&up.dir)?;
     let _lock = lock(&cluster_dir)?;
     let _ = fs::remove_file(cluster_dir.ready());
     cleanup::clean(&cluster_dir).await.context("failed to clean up after a previous run")?;
     let cluster = load_or_create_cluster(up, &cluster_dir, &progress)?;
+    ensure!(
+        wait_for_claim(cluster.number).await,
+        "another running cluster uses the addresses of this one, such as {}; stop it with `xebec down --dir DIR` first",
+        cluster.masters.first().map(Master::url).unwrap_or_default()
+    );
     let masters = cluster.masters.iter().map(|master| master_process(up, &cluster_dir, master)).collect();
     let on_ready = || print_next_steps(&cluster_dir, &up.kubectl, &progress);
     run_cluster(&cluster_dir, &cluster, masters, &progress, on_ready).await

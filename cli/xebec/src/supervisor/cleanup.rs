@@ -20,7 +20,7 @@ use crate::bootstrap::worker_join;
 use crate::files;
 use crate::networking::API_PORT;
 use crate::process::current_executable;
-use crate::supervisor::host_network::{leave_bridge, restore_forwarding};
+use crate::supervisor::host_network::{leave_bridge, restore_forwarding, wait_for_claim};
 use crate::supervisor::worker_command;
 
 /// The time to wait for the supervisor to exit. It exceeds the grace period of every supervised process.
@@ -136,6 +136,10 @@ pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
 /// created while this one was stopped, or from a copy of its directory. This cluster's own masters must have
 /// exited.
 async fn is_number_reused(cluster: &Cluster) -> bool {
+    if !wait_for_claim(cluster.number).await {
+        return true;
+    }
+    // Masters outlive a supervisor that was killed, and with it the claim.
     let is_taken = || {
         let mut on_host = cluster.masters.iter().filter(|master| master.netns.is_none());
         on_host.any(|master| {

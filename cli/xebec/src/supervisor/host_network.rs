@@ -6,6 +6,8 @@ use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener};
 use std::path::Path;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
@@ -19,6 +21,7 @@ use crate::networking::{API_PORT, PEER_PORT};
 /// The port of the local image registry, on the bridge's first address.
 const REGISTRY_PORT: u16 = 5000;
 const BRIDGE_PREFIX: u8 = 24;
+const CLAIM_WAIT: Duration = Duration::from_secs(1);
 /// The sysctl that enables IP forwarding.
 const FORWARDING: &str = "net.ipv4.ip_forward";
 /// A sysctl that the kernel changes as a side effect of changing [`FORWARDING`].
@@ -190,10 +193,26 @@ pub(crate) fn free_number(cluster_dir: &ClusterDir) -> Result<u8> {
         })
 }
 
-/// Reserves a cluster number until this process exits, so that clusters that start together get different ones.
+/// Reserves a cluster number until this process exits, and returns false if another process has it. Only the holder
+/// may create or delete the bridge and the namespaces of that number.
 fn claim(number: u8) -> bool {
+    static CLAIMS: [OnceLock<UnixListener>; 256] = [const { OnceLock::new() }; 256];
+    let held = &CLAIMS[usize::from(number)];
     let name = net::SocketAddr::from_abstract_name(format!("xebec-cluster-{number}"));
-    name.and_then(|name| UnixListener::bind_addr(&name)).map(std::mem::forget).is_ok()
+    held.get().is_some()
+        || name.and_then(|name| UnixListener::bind_addr(&name)).is_ok_and(|socket| held.set(socket).is_ok())
+}
+
+/// Like [`claim`], but gives a holder that is exiting the time to do so.
+pub(crate) async fn wait_for_claim(number: u8) -> bool {
+    let deadline = Instant::now() + CLAIM_WAIT;
+    while !claim(number) {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    true
 }
 
 fn has_namespace(prefix: &str) -> bool {

@@ -71,6 +71,8 @@ fn second_cluster_in_same_directory() -> Result<()> {
     // A user in the wrong directory must not be led to believe that the cluster was stopped.
     let output = xebec(&["down", "--dir", &format!("{dir}/nowhere")])?.ok()?;
     ensure!(output.contains("nowhere does not exist: nothing to stop"), "{output}");
+    let rejected = xebec(&["recover", "--plan", "--dir", &dir, "--output", "json"])?.rejected()?;
+    ensure!(rejected.contains("use -o json"), "{rejected}");
     Ok(())
 }
 

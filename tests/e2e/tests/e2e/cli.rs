@@ -155,6 +155,7 @@ fn verbs_match_kubectl() -> Result<()> {
         "get cm -L rank --sort-by=.metadata.name --no-headers",
         "get svc/three sail/fore -o wide",
         "get cm one -o json",
+        "get cm one --no-headers=true --show-labels=false --all-namespaces=false",
         "get cm,svc -l set=a -o name",
         "get svc -o jsonpath={range~.items[*]}{.metadata.name}{\"\\t\"}{.spec.ports[?(@.port>53)]}{end}",
         "get svc -o custom-columns=NAME:.metadata.name,PORTS:.spec.ports[*].port,NONE:.x",
@@ -171,6 +172,13 @@ fn verbs_match_kubectl() -> Result<()> {
         "config get-contexts",
     ] {
         xebec.matches(&kubectl, line, "")?;
+    }
+
+    for line in
+        ["apply -f - --prune", "apply -k .", "apply -f https://absent.invalid", "rollout undo", "edit cm"]
+    {
+        let output = xebec.run(line, "")?;
+        ensure!(output.code == 1 && output.err.contains("kubectl"), "{line}: {output:?}");
     }
 
     let mut watch = Running(xebec.command("get cm -l set=a -w --output-watch-events")?.spawn()?);
@@ -258,6 +266,8 @@ fn tenants_and_undo() -> Result<()> {
     let cluster = shared()?;
     let (dir, admin) = (tempfile::tempdir()?, Xebec::admin(cluster.dir(), ""));
     let ann = Xebec { kubeconfig: dir.path().join("ann"), namespace: "" };
+    let unwritable = admin.run("user create ann -n cli-shop --out /absent/ann", "")?.rejected()?;
+    ensure!(unwritable.contains("failed to write") && !unwritable.contains("created"), "{unwritable}");
     admin.ok(&format!("user create ann -n cli-shop --out {}", ann.kubeconfig.display()))?;
     let secret = |value: &str| {
         json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}, "data": {"k": value}})

@@ -1,7 +1,9 @@
 //! Non-default `xebec up` configurations: custom CIDRs and rootless operation.
 
 use std::fs::{self, Permissions};
+use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -48,11 +50,34 @@ fn custom_cidrs_and_domain() -> Result<()> {
     ensure!(address.starts_with("198.18."), "the Service's address is {address}");
     assert_reachable(&kubectl)?;
 
-    cluster.stop()?;
-    cluster.start(&[])?;
+    let stopped: Value = serde_json::from_str(&xebec(&["down", "--dir", &path, "-o", "json"])?.ok()?)?;
+    ensure!(stopped["state"] == "stopped", "{stopped}");
+    assert_taken_number_is_left_alone(&cluster)?;
+    let mut up = Command::new(binary()?);
+    up.args(["up", "--dir", &path, "--detach", "-o", "json"]);
+    let resumed = Output::from(up.env("XEBEC_AUDIT_LOG", "true").env("XEBEC_TLS_SAN", "a").output()?);
+    ensure!(resumed.err.contains("ignores XEBEC_TLS_SAN"), "{resumed:?}");
+    let resumed: Value = serde_json::from_str(&resumed.ok()?)?;
+    ensure!(resumed["networking"]["podCidr"] == pods && resumed["recoveryKey"].is_null(), "{resumed}");
+    ensure!(dir.join("logs/audit-master-1.log").exists(), "XEBEC_AUDIT_LOG was ignored");
     let kept = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"])?;
     ensure!(kept == address, "the Service's address was {address} and is {kept}");
     assert_reachable(&kubectl)
+}
+
+/// Checks that a stopped cluster neither starts nor deletes the bridge while another one has its number.
+fn assert_taken_number_is_left_alone(cluster: &Cluster) -> Result<()> {
+    let number = cluster.number()?;
+    let _claim =
+        UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!("xebec-cluster-{number}"))?)?;
+    let bridge = format!("xebec{number}");
+    let link = |args: &[&str]| Output::from(Command::new("ip").arg("link").args(args).output()?).ok();
+    link(&["add", &bridge, "type", "bridge"])?;
+    let (rejected, stopped) = (cluster.start_rejected(&[]), cluster.stop());
+    link(&["delete", &bridge]).context("the other cluster's bridge was deleted")?;
+    let rejected = rejected?;
+    ensure!(rejected.contains("another running cluster"), "{rejected}");
+    stopped
 }
 
 /// Checks that the pods have addresses in the pod CIDR and can reach the Service by its FQDN.
