@@ -36,6 +36,8 @@ use crate::flow_control::tenant_of;
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node needs one connection, and a second one while it replaces the first.
+const RESERVED_CONNECTIONS_PER_NODE: usize = 4;
 /// Maximum total size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Timeout for reading HTTP/1 request headers (including keep-alive idle time), and for the first request on
@@ -207,6 +209,12 @@ impl Acceptor {
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let ((generation, certificate), now) = (self.identify(&presented), self.chain.server.registry.now());
         if let Some(user) = certificate.as_ref().and_then(|certificate| certificate.user(now).ok()) {
+            let is_in = |group: &str| user.groups.iter().any(|own| own == group);
+            if is_in("system:masters") {
+                slot.promote(&user.name, usize::MAX);
+            } else if is_in("system:nodes") {
+                slot.promote(&user.name, RESERVED_CONNECTIONS_PER_NODE);
+            }
             slot.mark_authenticated(&tenant_of(&user));
         }
         let verified = Mutex::new((generation, Arc::new(Peer::Tls { address, certificate })));

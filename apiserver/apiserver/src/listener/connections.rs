@@ -1,6 +1,8 @@
 //! Connection limits. At a limit, a new connection displaces one that has not authenticated, so that clients
 //! without credentials cannot lock out those that have them. Authenticated connections never take the last
-//! slots, and are displaced in turn, starting with the tenant that has the most. There is no upstream counterpart.
+//! slots, and are displaced in turn, starting with the tenant that has the most. Nodes and administrators have
+//! slots of their own, so that a large cluster does not need a limit that tenants could fill. There is no upstream
+//! counterpart.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -17,10 +19,15 @@ const CONNECTIONS_MIN: usize = 16;
 /// that requests open to kubelets and webhooks need the others.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
 
+/// Maximum number of reserved connections, and the file descriptors that they leave to everything else.
+const RESERVED_MAX: usize = 32_768;
+const UNRESERVED_DESCRIPTORS: u64 = 12_288;
+
 /// The open connections.
 #[derive(Debug)]
 pub(super) struct Connections {
     limit: usize,
+    reserved_limit: usize,
     table: Mutex<Table>,
 }
 
@@ -30,6 +37,9 @@ struct Table {
     per_address: HashMap<IpAddr, usize>,
     unauthenticated: Groups<IpAddr>,
     authenticated: Groups<String>,
+    /// Connections that count against no other limit, and their owners.
+    reserved: Groups<String>,
+    reserved_owners: HashMap<u64, String>,
     next_id: u64,
 }
 
@@ -86,7 +96,10 @@ impl Connections {
     pub(super) fn new(descriptors: Option<u64>) -> Arc<Connections> {
         let allowed = descriptors.and_then(|count| usize::try_from(count / DESCRIPTORS_PER_CONNECTION).ok());
         let limit = allowed.unwrap_or(usize::MAX).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX);
-        Arc::new(Connections { limit, table: Mutex::default() })
+        let spare =
+            descriptors.and_then(|count| usize::try_from(count.saturating_sub(UNRESERVED_DESCRIPTORS)).ok());
+        let reserved_limit = spare.unwrap_or(usize::MAX).min(RESERVED_MAX);
+        Arc::new(Connections { limit, reserved_limit, table: Mutex::default() })
     }
 
     /// Returns the limit for one IP address, so that a single host cannot starve the others.
@@ -117,8 +130,14 @@ impl Connections {
 impl Table {
     /// Frees a slot and makes its connection close.
     fn close(&mut self, id: u64) {
-        let Some(Connection { address, tenant, displaced }) = self.open.remove(&id) else { return };
-        displaced.cancel();
+        if let Some(displaced) = self.release(id) {
+            displaced.cancel();
+        }
+    }
+
+    /// Frees a slot and returns the token that closes its connection.
+    fn release(&mut self, id: u64) -> Option<CancellationToken> {
+        let Connection { address, tenant, displaced } = self.open.remove(&id)?;
         match tenant {
             Some(tenant) => self.authenticated.remove(&tenant, id),
             None => self.unauthenticated.remove(&address, id),
@@ -126,10 +145,22 @@ impl Table {
         if let Some(count) = self.per_address.remove(&address).filter(|count| *count > 1) {
             self.per_address.insert(address, count - 1);
         }
+        Some(displaced)
     }
 }
 
 impl ConnectionSlot {
+    /// Moves the connection to a reserved slot, unless there is none or `owner` has `owner_max` already.
+    pub(super) fn promote(&self, owner: &str, owner_max: usize) {
+        let mut table = self.connections.table.lock();
+        let is_allowed = table.reserved.count < self.connections.reserved_limit
+            && table.reserved.groups.get(owner).map_or(0, BTreeSet::len) < owner_max;
+        if is_allowed && table.release(self.id).is_some() {
+            table.reserved.insert(owner.to_owned(), self.id);
+            table.reserved_owners.insert(self.id, owner.to_owned());
+        }
+    }
+
     /// Records that the client has presented a valid credential of `tenant`. A tenant may have half of the slots,
     /// which leaves some to others behind the same address, and all tenants together seven eighths.
     pub(super) fn mark_authenticated(&self, tenant: &str) {
@@ -152,13 +183,36 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.connections.table.lock().close(self.id);
+        let mut table = self.connections.table.lock();
+        match table.reserved_owners.remove(&self.id) {
+            Some(owner) => table.reserved.remove(&owner, self.id),
+            None => table.close(self.id),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn five_thousand_nodes_take_no_slots_from_tenants() {
+        let (connections, address) = (Connections::new(Some(20_000)), IpAddr::from([10, 0, 0, 1]));
+        let connect = |node: usize| {
+            let slot = connections.reserve(address).expect("a slot");
+            slot.promote(&node.to_string(), 1);
+            slot
+        };
+        let mut slots: Vec<ConnectionSlot> = (0..5000).chain([0]).map(connect).collect();
+        assert!(slots.iter().all(|slot| !slot.displaced.is_cancelled()));
+        assert_eq!(
+            connections.table.lock().open.len(),
+            1,
+            "only the second connection of a node is an ordinary one"
+        );
+        slots.clear();
+        assert_eq!(connections.table.lock().reserved.count, 0);
+    }
 
     #[test]
     fn connections_are_limited_per_ip() {
