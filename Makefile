@@ -29,7 +29,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build package lint check test nightly acceptance conformance fuzz mutants api-diff bench-etcd bench-scale bench-upstream registry audit
+.PHONY: up down build package lint check test nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -44,7 +44,7 @@ build:
 	@.ci/packages run
 	cargo build --release --locked -p xebec
 
-# Builds a Debian package and a tarball in target/package/.
+# Builds a Debian package, a tarball and an OCI image in target/package/.
 package: build
 	@.ci/packages package
 	cli/xebec/packaging/build $(XEBEC) $(CARGO_TARGET_DIR)/package
@@ -79,6 +79,11 @@ nightly: build
 conformance: build
 	@.ci/packages conformance
 	XEBEC=$(XEBEC) tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
+
+# Runs the worker scenarios in a QEMU guest with cgroup v2, and joins upstream's kubelet there. SCENARIOS selects others.
+cgroup-v2: build
+	@.ci/packages cgroup-v2
+	XEBEC=$(XEBEC) tests/e2e/scripts/cgroup-v2 $(CARGO_TARGET_DIR) $(SCENARIOS)
 
 # Fuzzes the decoders that outsiders reach; corpora and findings go to target/fuzz/.
 fuzz:

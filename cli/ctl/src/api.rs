@@ -80,6 +80,11 @@ impl Api {
         Api { client: Arc::default(), config: Arc::new(config), timeout, warnings: Arc::default() }
     }
 
+    /// Returns the server's address and the credentials, for a client of the caller's own.
+    pub fn config(&self) -> Config {
+        Config::clone(&self.config)
+    }
+
     /// Returns the URL of the server.
     pub fn server(&self) -> String {
         self.config.cluster_url.to_string().trim_end_matches('/').to_owned()

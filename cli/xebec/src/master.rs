@@ -6,6 +6,7 @@ pub(crate) mod api_watchdog;
 pub(crate) mod audit_log;
 pub(crate) mod backups;
 pub(crate) mod certificates_endpoint;
+pub(crate) mod drill_endpoint;
 pub(crate) mod etcd_api;
 pub(crate) mod events;
 pub(crate) mod join_endpoint;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use client::kube::client::Body;
+use client::kube::{Client, Config};
 use client::leader_election::{LEADER_PATH, Leader};
 use client::{ClientTls, ConnectConfig, Connection};
 use futures::future::join_all;
@@ -26,7 +27,9 @@ pub(crate) const LABEL: &str = "xebec.io/drill";
 
 /// A client for one master.
 pub struct Api {
-    connection: Connection,
+    client: Client,
+    /// Keeps `client` connected.
+    _connection: Option<Connection>,
 }
 
 impl Api {
@@ -40,7 +43,14 @@ impl Api {
             user_agent: "xebec-drill".to_owned(),
             request_timeout: Duration::from_secs(10),
         };
-        Ok(Api { connection: client::transport::connect(config, CONNECT_WAIT).await? })
+        let connection = client::transport::connect(config, CONNECT_WAIT).await?;
+        Ok(Api { client: connection.client(), _connection: Some(connection) })
+    }
+
+    /// Creates a client from a kubeconfig. It does not retry, because each attempt must be in the history.
+    pub(crate) fn with_config(mut config: Config) -> Result<Api> {
+        config.default_retry = false;
+        Ok(Api { client: config.try_into()?, _connection: None })
     }
 
     /// Sends a request and returns the status and body, or `None` if no complete response arrives within
@@ -61,7 +71,7 @@ impl Api {
             .body(Body::from(bytes))
             .ok()?;
         let response = async {
-            let response = self.connection.client().send(request).await.ok()?;
+            let response = self.client.send(request).await.ok()?;
             let status = response.status().as_u16();
             let body = response.into_body().collect().await.ok()?.to_bytes();
             Some((status, String::from_utf8_lossy(&body).into_owned()))
@@ -84,7 +94,7 @@ impl Api {
     /// Passes each event of a watch to `each` until the stream ends or fails.
     pub(crate) async fn stream(&self, path: &str, mut each: impl FnMut(Value)) -> Option<()> {
         let request = Request::get(path).body(Body::empty()).ok()?;
-        let mut body = self.connection.client().send(request).await.ok()?.into_body();
+        let mut body = self.client.send(request).await.ok()?.into_body();
         let mut pending = Vec::new();
         loop {
             pending.extend_from_slice(&body.frame().await?.ok()?.into_data().ok()?);

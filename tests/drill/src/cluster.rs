@@ -1,28 +1,33 @@
 //! The cluster under test: a temporary one, or the user's own.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use client::ClientTls;
+use futures::future::join_all;
+use http::Method;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     PKCS_ECDSA_P256_SHA256,
 };
+use serde_json::json;
 
 use crate::api::{Api, converged, holder};
+use crate::live::{self, Action, Master};
 use crate::local_cluster::LocalCluster;
 use crate::nemesis::process::{self, Clocks};
-use crate::nemesis::{Link, Target};
-use crate::options::{Drill, LIVE_CUT_MAX, Options};
+use crate::nemesis::{Link, Target, separate};
+use crate::options::{Drill, Options};
 
 /// An identity whose writes must carry a fence.
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
+const ACTION_WAIT: Duration = Duration::from_secs(10);
 const HOLDER_WAIT: Duration = Duration::from_secs(30);
 
 /// A cluster that exists for one drill. Torn down on drop.
@@ -67,9 +72,10 @@ impl Drop for Temporary {
 
 /// A cluster with a client for each master.
 pub(crate) struct Cluster {
-    pub(crate) local: LocalCluster,
+    names: Vec<String>,
     pub(crate) apis: Vec<Arc<Api>>,
     /// `None` for the user's own cluster.
+    local: Option<LocalCluster>,
     pub(crate) temporary: Option<Temporary>,
 }
 
@@ -83,26 +89,40 @@ impl Cluster {
         temporary
             .xebec(&["up", "--masters", &masters, "--workers", &workers, "--isolate-masters", "--detach"])
             .await?;
-        let mut cluster = Cluster::open(&temporary.dir()).await?;
-        cluster.temporary = Some(temporary);
-        Ok(cluster)
-    }
-
-    /// Connects to a running cluster.
-    pub(crate) async fn open(dir: &Path) -> Result<Cluster> {
-        let local = LocalCluster::open(dir)?;
-        let mut apis = Vec::new();
+        let local = LocalCluster::open(&temporary.dir())?;
+        let (mut names, mut apis) = (Vec::new(), Vec::new());
         for master in 0..local.masters {
+            names.push(local.nodes[master].name.clone());
             apis.push(Arc::new(Api::connect(&local.url(master)?, &local.tls()?).await?));
         }
-        Ok(Cluster { local, apis, temporary: None })
+        Ok(Cluster { names, apis, local: Some(local), temporary: Some(temporary) })
+    }
+
+    /// Connects to the user's own cluster.
+    pub(crate) fn live(masters: &[Master]) -> Result<Cluster> {
+        let apis = masters.iter().map(|master| Api::with_config(master.config.clone()).map(Arc::new));
+        let names = masters.iter().map(|master| master.name.clone()).collect();
+        Ok(Cluster { names, apis: apis.collect::<Result<_>>()?, local: None, temporary: None })
+    }
+
+    /// Returns the processes and namespaces of a temporary cluster.
+    pub(crate) fn local(&self) -> Result<&LocalCluster> {
+        self.local.as_ref().context("this fault is not possible on a live cluster")
+    }
+
+    async fn ask(&self, master: usize, action: &Action) -> Result<()> {
+        match self.apis[master].request(Method::POST, live::PATH, Some(&json!(action)), ACTION_WAIT).await {
+            Some((200 | 201, _)) => Ok(()),
+            Some((status, body)) => bail!("{} rejected {action:?}: {status} {body}", self.names[master]),
+            None => bail!("{} did not respond to {action:?}", self.names[master]),
+        }
     }
 
     /// Issues a controller manager certificate from the cluster CA. Only such identities may send a fence.
     pub(crate) fn controller_tls(&self) -> Result<ClientTls> {
         let issuer = Issuer::from_ca_cert_pem(
-            &self.local.pem("ca.crt")?,
-            KeyPair::from_pem(&self.local.pem("ca.key")?)?,
+            &self.local()?.pem("ca.crt")?,
+            KeyPair::from_pem(&self.local()?.pem("ca.key")?)?,
         )?;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::default();
@@ -110,7 +130,7 @@ impl Cluster {
         params.distinguished_name.push(DnType::CommonName, CONTROLLER_MANAGER);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let cert = params.signed_by(&key, &issuer)?;
-        Ok(ClientTls { identity: Some((cert.pem(), key.serialize_pem())), ..self.local.tls()? })
+        Ok(ClientTls { identity: Some((cert.pem(), key.serialize_pem())), ..self.local()?.tls()? })
     }
 }
 
@@ -118,23 +138,39 @@ impl Target for Cluster {
     const STALLS_BOTH_WAYS: bool = true;
 
     fn names(&self) -> Vec<String> {
-        self.local.nodes[..self.local.masters].iter().map(|node| node.name.clone()).collect()
+        self.names.clone()
     }
 
     fn pid(&self, member: usize) -> Result<Pid> {
-        self.local.pid(member)
+        self.local()?.pid(member)
     }
 
-    fn wal_dir(&self, member: usize) -> PathBuf {
-        self.local.master_dir(member).join("data/log")
+    fn wal_dir(&self, member: usize) -> Result<PathBuf> {
+        Ok(self.local()?.master_dir(member).join("data/log"))
     }
 
     fn clocks(&self) -> Option<&Clocks> {
         self.temporary.as_ref()?.clocks.as_ref()
     }
 
-    fn partition(&self, links: &[Link]) -> Result<()> {
-        self.local.partition(links, self.temporary.is_none().then_some(LIVE_CUT_MAX))
+    async fn partition(&self, links: &[Link]) -> Result<()> {
+        if let Some(local) = &self.local {
+            return local.partition(links, None);
+        }
+        let masters = 0..self.apis.len();
+        if links.is_empty() {
+            return join_all(masters.map(|master| self.ask(master, &Action::Heal)))
+                .await
+                .into_iter()
+                .collect();
+        }
+        let victim = masters.clone().find(|master| links == separate(masters.len(), &[*master]));
+        self.ask(victim.context("on a live cluster, only one master can be cut off")?, &Action::Isolate).await
+    }
+
+    async fn transfer(&self, from: usize, to: usize) -> Result<()> {
+        self.ask(from, &Action::Transfer { to: self.names[to].clone() }).await?;
+        holder(&self.apis, HOLDER_WAIT, Some(from)).await.map(drop)
     }
 
     async fn leader(&self) -> Result<usize> {
@@ -144,7 +180,7 @@ impl Target for Cluster {
     async fn wipe(&self, member: usize) -> Result<()> {
         let pid = self.pid(member)?;
         process::pause(pid).await?;
-        fs::remove_dir_all(self.local.master_dir(member).join("data"))?;
+        fs::remove_dir_all(self.local()?.master_dir(member).join("data"))?;
         process::end(pid, Signal::SIGKILL).await
     }
 

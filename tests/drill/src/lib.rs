@@ -22,6 +22,7 @@ mod fencing;
 mod harness;
 pub mod jepsen;
 mod leases;
+pub mod live;
 pub mod local_cluster;
 pub mod nemesis;
 mod options;
@@ -48,8 +49,8 @@ use rand::rngs::StdRng;
 use crate::api::CONFIG_MAPS;
 use crate::cluster::Cluster;
 use crate::harness::Harness;
-use crate::nemesis::{Nemesis, Target};
-pub use crate::options::{Drill, LIVE_CUT_MAX, Options};
+use crate::nemesis::Target;
+pub use crate::options::{Drill, Options};
 pub use crate::recorder::Printer;
 use crate::recorder::{Recorder, interrupted};
 use crate::report::Run;
@@ -74,6 +75,9 @@ pub fn run(options: &Options, print: &Printer) -> Result<Run> {
         duration.as_secs(),
         converge.as_secs()
     );
+    if options.live.is_some() {
+        replay = replay.replace(&format!("--masters {masters}"), "--live");
+    }
     if *drill == Drill::Failover {
         replay += &format!(" --by {}", options.by.iter().map(|by| by.name()).collect::<Vec<_>>().join(","));
     }
@@ -82,21 +86,16 @@ pub fn run(options: &Options, print: &Printer) -> Result<Run> {
 
 async fn run_drill(options: &Options, recorder: &Arc<Recorder>) -> Result<()> {
     let cluster = match &options.live {
-        Some(dir) => {
-            ensure!(
-                options.drill == Drill::Failover && options.by == [Nemesis::Isolate],
-                "this drill is not safe on a live cluster"
-            );
-            let cluster = Cluster::open(dir).await?;
+        Some(masters) => {
+            ensure!(options.is_safe(), "this drill is not safe on a live cluster");
+            let cluster = Cluster::live(masters)?;
             ensure!(
                 cluster.apis.len() >= 3,
                 "a cluster of fewer than three masters does not survive this drill"
             );
+            let is_healthy = cluster.recover(options.converge).await?;
             remove_objects(&cluster).await;
-            ensure!(
-                cluster.recover(options.converge).await?,
-                "the cluster is not healthy; see `xebec status`"
-            );
+            ensure!(is_healthy, "the cluster is not healthy; see `xebec status`");
             cluster
         }
         None => {
@@ -120,7 +119,7 @@ async fn run_drill(options: &Options, recorder: &Arc<Recorder>) -> Result<()> {
         _ => Box::pin(schedule::run(&mut harness)).await.map(|()| Vec::new()),
     };
     // The history may show why a drill failed, so it is collected in any case.
-    let healed = if more.is_err() { cluster.partition(&[]) } else { Ok(()) };
+    let healed = if more.is_err() { cluster.partition(&[]).await } else { Ok(()) };
     recorder.phase("Check the history");
     let finished = harness.finish(recording, more.as_ref().cloned().unwrap_or_default()).await;
     if options.live.is_some() {

@@ -40,6 +40,8 @@ pub struct LocalCluster {
     pub nodes: Vec<Node>,
     /// The number of masters.
     pub masters: usize,
+    /// The address that follows the lease holder.
+    pub(crate) virtual_ip: String,
     /// The nftables table that holds the partition rules.
     table: String,
 }
@@ -71,6 +73,7 @@ impl LocalCluster {
             dir: dir.to_owned(),
             nodes,
             masters: all("masters").count(),
+            virtual_ip: format!("10.89.{}.100", plan["number"]),
             table: format!("{bridge}-drill"),
         })
     }
@@ -166,7 +169,7 @@ impl LocalCluster {
     }
 }
 
-fn nft(rules: &str) -> Result<()> {
+pub(crate) fn nft(rules: &str) -> Result<()> {
     let mut child = Command::new("nft")
         .args(["-f", "-"])
         .stdin(Stdio::piped())

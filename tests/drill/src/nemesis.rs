@@ -35,10 +35,12 @@ pub(crate) trait Target {
 
     fn names(&self) -> Vec<String>;
     fn pid(&self, member: usize) -> Result<Pid>;
-    fn wal_dir(&self, member: usize) -> PathBuf;
+    fn wal_dir(&self, member: usize) -> Result<PathBuf>;
     fn clocks(&self) -> Option<&Clocks>;
     /// Blocks exactly these links.
-    fn partition(&self, links: &[Link]) -> Result<()>;
+    async fn partition(&self, links: &[Link]) -> Result<()>;
+    /// Makes the leader `from` hand over to `to`.
+    async fn transfer(&self, from: usize, to: usize) -> Result<()>;
     /// Delays all traffic between members.
     fn delay(&self, _: Duration) -> Result<()> {
         bail!("this cluster's traffic cannot be delayed")
@@ -74,6 +76,7 @@ pub(crate) async fn inject<T: Target>(
     converge: Duration,
     random: &mut StdRng,
 ) -> Result<bool> {
+    let victim = if nemesis == Nemesis::Transfer { target.leader().await? } else { victim };
     let plan = Plan::new(nemesis, &target.names(), victim, random);
     let active = Active::begin(target, recorder, plan, random).await?;
     active.hold(duration, random).await?;
@@ -101,6 +104,9 @@ impl<'a, T: Target> Active<'a, T> {
             Nemesis::Kill => process::end(target.pid(victim)?, Signal::SIGKILL).await?,
             Nemesis::Restart => process::end(target.pid(victim)?, Signal::SIGTERM).await?,
             Nemesis::Pause => process::pause(target.pid(victim)?).await?,
+            Nemesis::Transfer => {
+                target.transfer(victim, (victim + random.random_range(1..members)) % members).await?
+            }
             Nemesis::Member => target.wipe(victim).await?,
             Nemesis::Delay => target.delay(Duration::from_millis(75))?,
             Nemesis::SlowDisk => {
@@ -111,12 +117,12 @@ impl<'a, T: Target> Active<'a, T> {
             Nemesis::Corrupt => {
                 let pid = target.pid(victim)?;
                 process::pause(pid).await?;
-                recorder.note(process::flip_bit(&target.wal_dir(victim), random)?);
+                recorder.note(process::flip_bit(&target.wal_dir(victim)?, random)?);
                 process::end(pid, Signal::SIGKILL).await?;
             }
             Nemesis::Clock | Nemesis::Compact | Nemesis::Flapping => {}
             Nemesis::Isolate | Nemesis::Partition | Nemesis::Majority | Nemesis::OneWay | Nemesis::Ring => {
-                target.partition(&plan.links)?;
+                target.partition(&plan.links).await?;
                 minority = plan::minorities(members, &plan.links);
             }
         }
@@ -147,7 +153,7 @@ impl<'a, T: Target> Active<'a, T> {
         let (end, mut is_on) = (Instant::now() + duration, true);
         while Instant::now() < end {
             match plan.nemesis {
-                Nemesis::Flapping => target.partition(if is_on { &plan.links } else { &[] })?,
+                Nemesis::Flapping => target.partition(if is_on { &plan.links } else { &[] }).await?,
                 // Certificates are backdated by five minutes, so the clock goes back by less.
                 Nemesis::Clock => self.shift_clock(if is_on {
                     random.random_range(1..=600)
@@ -186,7 +192,7 @@ impl<'a, T: Target> Active<'a, T> {
             Nemesis::Pause => process::signal(target.pid(self.plan.victims[0])?, Signal::SIGCONT)?,
             Nemesis::Delay => target.delay(Duration::ZERO)?,
             Nemesis::Clock => self.shift_clock(0)?,
-            _ if !self.plan.links.is_empty() => target.partition(&[])?,
+            _ if !self.plan.links.is_empty() => target.partition(&[]).await?,
             _ => limit = limit.max(RESTART_WAIT),
         }
         if let Some(disk) = self.disk.take() {

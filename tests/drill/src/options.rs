@@ -4,10 +4,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::live::Master;
 use crate::nemesis::Nemesis;
-
-/// The time after which the kernel heals a partition of the user's own cluster.
-pub const LIVE_CUT_MAX: Duration = Duration::from_secs(15);
 
 /// A drill. [`Drill::ALL`] describes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +85,14 @@ pub struct Options {
     pub converge: Duration,
     /// Whether to wait for Enter between phases.
     pub step: bool,
-    /// The directory of the user's own cluster, to use in place of a temporary one.
-    pub live: Option<PathBuf>,
+    /// The masters of the user's own cluster, to use in place of a temporary one.
+    pub live: Option<Vec<Master>>,
+}
+
+impl Options {
+    /// Returns whether the drill neither stops a process nor risks the quorum.
+    pub fn is_safe(&self) -> bool {
+        self.drill == Drill::Failover
+            && self.by.iter().all(|by| matches!(by, Nemesis::Isolate | Nemesis::Transfer))
+    }
 }

@@ -49,7 +49,7 @@ pub(crate) async fn run(harness: &Harness<'_>, recording: Recording) -> Result<(
     }
     let (mut consistent, mut expired) = (Verdict::Pass, Verdict::Pass);
     for master in 0..cluster.apis.len() {
-        let api = Api::connect(&cluster.local.url(master)?, &cluster.local.tls()?).await?;
+        let api = Api::connect(&cluster.local()?.url(master)?, &cluster.local()?.tls()?).await?;
         let list = api.get(CONFIG_MAPS).await?;
         let items = list["items"].as_array().into_iter().flatten();
         let items = items

@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use checker::{PodChange, PodEvent, Verdict};
-use http::Method;
+use client::leader_election::{LEADER_PATH, Leader};
+use client::transport::request_once;
+use http::{Method, Request};
 use rand::Rng;
 use serde_json::{Value, json};
 
 use crate::api::{Api, holder};
 use crate::fencing::{DEPLOYMENTS, PODS, REPLICA_SETS, Writes};
 use crate::harness::Harness;
+use crate::local_cluster::LocalCluster;
 use crate::nemesis::{Active, Nemesis, Plan, Target, process, separate};
 use crate::record;
 use crate::recorder::{Recorder, wait_until};
@@ -77,7 +80,7 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
 /// Runs one partition. Returns the number of rejected controller writes, or `None` if the cluster did not recover.
 async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     let Harness { cluster, recorder, options, .. } = *harness;
-    let (apis, nodes) = (&cluster.apis, &cluster.local.nodes);
+    let (apis, nodes) = (&cluster.apis, &cluster.local()?.nodes);
     harness.phase("Start a rollout, and cut off the lease holder together with one worker").await;
     let (old, lease) = holder(apis, WAIT, None).await?;
     let side = harness.random.random_range(0..2);
@@ -135,6 +138,27 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
         }
         rejected
     };
+    let local = cluster.local()?;
+    let virtual_ip_moves = async {
+        let mut holder = None;
+        wait_until(WAIT, async || {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            holder = holder_of_virtual_ip(local).await.filter(|new| new.is_self && new.term > lease.term);
+            holder.is_some()
+        })
+        .await;
+        let (detail, verdict) = match holder {
+            Some(new) => {
+                (format!("the virtual IP {} moves to {}", local.virtual_ip, new.holder), Verdict::Pass)
+            }
+            None => {
+                let what = format!("the virtual IP did not move within {WAIT:?}");
+                (what.clone(), Verdict::violation(what, ""))
+            }
+        };
+        recorder.note(detail.clone());
+        recorder.finding("the virtual IP follows the lease", detail, verdict);
+    };
     let worker_follows = async {
         let path =
             format!("{PODS}?labelSelector=round%3D{round}&fieldSelector=spec.nodeName%3D{other_worker}");
@@ -160,8 +184,13 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
         };
         recorder.finding("the rollout continues in the majority", started.unwrap_or_default(), verdict);
     };
-    let (rejected, ..) =
-        tokio::join!(controllers_are_stopped, minority_rejects, majority_serves, worker_follows);
+    let (rejected, ..) = tokio::join!(
+        controllers_are_stopped,
+        minority_rejects,
+        majority_serves,
+        virtual_ip_moves,
+        worker_follows
+    );
     fault.hold(Duration::from_millis(500), &mut harness.random).await?;
 
     harness.phase("Heal the partition").await;
@@ -170,6 +199,16 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     }
     await_rollout(majority, recorder).await?;
     Ok(Some(rejected))
+}
+
+/// Asks whichever master has the virtual IP for its view of the lease, over a new connection.
+async fn holder_of_virtual_ip(cluster: &LocalCluster) -> Option<Leader> {
+    let request =
+        Request::get(format!("https://{}:6443{LEADER_PATH}", cluster.virtual_ip)).body(Default::default());
+    let tls = cluster.tls().ok()?;
+    let response =
+        tokio::time::timeout(Duration::from_millis(500), request_once(&tls, None, request.ok()?, 1 << 16));
+    serde_json::from_slice(&response.await.ok()?.ok()?.1).ok()
 }
 
 /// Returns a Deployment that starts all new pods at once and spreads them, so that each worker gets some.

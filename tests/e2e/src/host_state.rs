@@ -161,7 +161,7 @@ fn networks() -> BTreeSet<String> {
 }
 
 /// Returns the mount points below the given directories, parents before children.
-pub(crate) fn mounts_below(below: &[&Path]) -> BTreeSet<String> {
+pub fn mounts_below(below: &[&Path]) -> BTreeSet<String> {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
     points

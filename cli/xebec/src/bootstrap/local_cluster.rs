@@ -152,11 +152,14 @@ impl Cluster {
         Ipv4Addr::new(10, 89, self.number, 254)
     }
 
-    /// Returns the address that follows the holder of the leader lease. It requires root. Drills address each
-    /// isolated master directly.
+    /// Returns the address that follows the holder of the leader lease. It requires root.
     pub(crate) fn virtual_ip(&self) -> Option<Ipv4Addr> {
-        let is_shared = self.masters.iter().all(|master| master.netns.is_none());
-        (self.bridged && is_shared).then(|| Ipv4Addr::new(10, 89, self.number, 100))
+        self.bridged.then(|| Ipv4Addr::new(10, 89, self.number, 100))
+    }
+
+    /// Returns the virtual IP if the masters share the host's network, where it cannot move and is redirected instead.
+    pub(crate) fn redirected_ip(&self) -> Option<Ipv4Addr> {
+        self.virtual_ip().filter(|_| self.masters.iter().all(|master| master.netns.is_none()))
     }
 
     /// Returns the settings of the built-in components. By default, the pool is the part of the bridge's subnet above

@@ -56,7 +56,8 @@ fn master_config(cluster_dir: &ClusterDir, cluster: &Cluster, master: &Master) -
         components: cluster.components(),
         tls_sans: endpoint(cluster).names(),
         virtual_ip: cluster
-            .virtual_ip()
-            .map(|address| VirtualIp::Redirected { address, table: cluster.virtual_ip_table() }),
+            .redirected_ip()
+            .map(|address| VirtualIp::Redirected { address, table: cluster.virtual_ip_table() })
+            .or(cluster.virtual_ip().map(VirtualIp::OnLink)),
     }
 }

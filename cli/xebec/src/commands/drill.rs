@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use ::drill::live::{CUT_MAX, Master};
 use ::drill::local_cluster::LocalCluster;
 use ::drill::nemesis::{Nemesis, separate};
-use ::drill::{Drill, LIVE_CUT_MAX, Options, Printer, Verdict};
+use ::drill::{Drill, Options, Printer, Verdict};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use ctl::KubeconfigArgs;
 use nix::unistd::Uid;
 
 use crate::bootstrap::local_cluster::DEFAULT_DIR;
 use crate::flags::duration::duration;
 use crate::output::fault_report::ReportArgs;
 use crate::output::{exit_code, table};
+use crate::process::current_thread_runtime;
 
 /// Run fault-injection drills against real masters (requires root).
 ///
@@ -44,7 +47,7 @@ pub(crate) struct Run {
     /// Keep repeating the faults for at least this many seconds (not for fencing, restore and conflict).
     #[arg(long, default_value_t = 0)]
     seconds: u32,
-    /// How the failover drill removes the lease holder [default: kill].
+    /// How the failover drill removes the lease holder [default: kill; with --live, transfer,cut].
     #[arg(long, value_delimiter = ',')]
     by: Vec<By>,
     /// Seconds after a partition or pause within which all masters must serve and agree on the leader.
@@ -53,12 +56,14 @@ pub(crate) struct Run {
     /// Wait for Enter before each phase.
     #[arg(long)]
     step: bool,
-    /// Use the running `xebec up` cluster in --dir. Only `failover --by cut` is allowed.
+    /// Use your own cluster, through an administrator's kubeconfig. Only `failover --by transfer,cut` is allowed.
     #[arg(long)]
     live: bool,
-    /// Cluster directory, with --live [default: .xebec].
-    #[arg(long, requires = "live")]
+    /// With --live, use the admin kubeconfig in this directory of `xebec up` or of a master.
+    #[arg(long, requires = "live", conflicts_with = "kubeconfig")]
     dir: Option<PathBuf>,
+    #[command(flatten)]
+    kubeconfig: KubeconfigArgs,
     /// Do not ask before a live drill.
     #[arg(long, requires = "live")]
     yes: bool,
@@ -79,6 +84,8 @@ enum By {
     /// A network partition.
     #[value(alias = "isolate")]
     Cut,
+    /// A leadership transfer.
+    Transfer,
 }
 
 /// Partition nodes of an `xebec up` cluster from the others. Clients on this host still reach every master.
@@ -145,17 +152,24 @@ fn require_root() -> Result<()> {
 }
 
 fn drill(run: &Run) -> Result<Verdict> {
-    require_root()?;
+    if !run.live {
+        ensure!(
+            run.kubeconfig.kubeconfig.is_none() && run.kubeconfig.context.is_none(),
+            "--kubeconfig and --context require --live"
+        );
+        require_root()?;
+    }
     ensure!([3, 5].contains(&run.masters), "--masters must be 3 or 5");
     ensure!(run.by.is_empty() || run.name == Drill::Failover, "--by applies only to the failover drill");
     let is_timed = !matches!(run.name, Drill::Fencing | Drill::Restore | Drill::Conflict);
     ensure!(run.seconds == 0 || is_timed, "--seconds does not apply to this drill; use --runs or --seeds");
     ensure!(run.runs == 1 || run.name != Drill::Restore, "--runs does not apply to this drill; use --seeds");
-    let default = [if run.live { By::Cut } else { By::Kill }];
-    let by = if run.by.is_empty() { &default } else { run.by.as_slice() }.iter().map(|by| match by {
+    let default: &[By] = if run.live { &[By::Transfer, By::Cut] } else { &[By::Kill] };
+    let by = if run.by.is_empty() { default } else { run.by.as_slice() }.iter().map(|by| match by {
         By::Kill => Nemesis::Kill,
         By::Stop => Nemesis::Pause,
         By::Cut => Nemesis::Isolate,
+        By::Transfer => Nemesis::Transfer,
     });
     let options = Options {
         binary: run.binary.clone().map_or_else(std::env::current_exe, Ok)?,
@@ -167,7 +181,7 @@ fn drill(run: &Run) -> Result<Verdict> {
         by: by.collect(),
         converge: Duration::from_secs(run.converge_seconds.into()),
         step: run.step,
-        live: run.live.then(|| run.dir.clone().unwrap_or(DEFAULT_DIR.into())),
+        live: run.live.then(|| live_masters(run)).transpose()?,
     };
     let print = run.report.printer();
     confirm_live(&options, run.yes, &print)?;
@@ -181,21 +195,39 @@ fn drill(run: &Run) -> Result<Verdict> {
     run.report.conclude(&format!("Drill: {}", run.name.name()), &runs, verdict)
 }
 
+/// Finds the masters of the user's own cluster.
+fn live_masters(run: &Run) -> Result<Vec<Master>> {
+    let mut flags = run.kubeconfig.clone();
+    if let Some(dir) = &run.dir {
+        flags.kubeconfig = Some(dir.join("admin.kubeconfig"));
+    }
+    let ctl::masters::Masters { api, urls } =
+        current_thread_runtime()?.block_on(ctl::masters::discover(&flags))?;
+    urls.into_iter().map(|(name, url)| Ok(Master { name, config: api.at(&url)?.config() })).collect()
+}
+
 /// Shows the plan of a live drill and asks for consent.
 fn confirm_live(options: &Options, has_consent: bool, print: &Printer) -> Result<()> {
-    let Some(dir) = &options.live else { return Ok(()) };
-    let is_safe = options.drill == Drill::Failover && options.by == [Nemesis::Isolate];
-    ensure!(is_safe, "only `xebec drill run failover --by cut` is safe on a live cluster");
-    print(&format!(
-        "Plan for the {} masters in {}:\n  \
-         1. Stop unless every master serves reads and writes.\n  \
-         2. Write ConfigMaps named xebec-* in the namespace default, and delete them at the end.\n  \
-         3. Cut off the lease holder for a few seconds. Writes pause until the lease has moved.\n  \
-         4. Heal. The kernel does so after {} s even if this command dies.",
-        LocalCluster::open(dir)?.masters,
-        dir.display(),
-        LIVE_CUT_MAX.as_secs()
-    ));
+    let Some(masters) = &options.live else { return Ok(()) };
+    ensure!(options.is_safe(), "only `xebec drill run failover --by transfer,cut` is safe on a live cluster");
+    let faults = options.by.iter().map(|by| match by {
+        Nemesis::Transfer => "Transfer the leadership to another master.".to_owned(),
+        _ => format!(
+            "Cut off the lease holder from the other masters for a few seconds. Writes pause until the lease has \
+             moved. Its kernel heals the cut after {} s even if this command dies.",
+            CUT_MAX.as_secs()
+        ),
+    });
+    let first = [
+        "Stop unless every master serves reads and writes.",
+        "Write ConfigMaps named xebec-* in the namespace default, and delete them at the end.",
+    ];
+    let masters: Vec<String> =
+        masters.iter().map(|master| format!("{} ({})", master.name, master.config.cluster_url)).collect();
+    print(&format!("Plan for {}:", masters.join(", ")));
+    for (number, step) in (1..).zip(first.map(str::to_owned).into_iter().chain(faults)) {
+        print(&format!("  {number}. {step}"));
+    }
     if !has_consent {
         print("Continue? [y/N]");
         let mut response = String::new();

@@ -25,6 +25,7 @@ use crate::files;
 use crate::flags::identity::Identity;
 use crate::master::backups::Backups;
 use crate::master::certificates_endpoint::CertificatesHandler;
+use crate::master::drill_endpoint::DrillHandler;
 use crate::master::join_endpoint::JoinHandler;
 use crate::master::kubelet_dialer::KubeletDialer;
 use crate::master::master_tokens::MasterTokens;
@@ -77,6 +78,10 @@ pub(crate) async fn start_api_server(
             Extension {
                 path: REMOVE_MEMBER_PATH,
                 handler: Arc::new(RemoveMemberHandler { store: store.handle(), client: store.client() }),
+            },
+            Extension {
+                path: drill::live::PATH,
+                handler: Arc::new(DrillHandler::new(store.client(), config.peer_address()?)),
             },
             Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
             Extension {

@@ -117,7 +117,7 @@ pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
     if !cluster.workers.is_empty() {
         masquerade::remove(&cluster.bridge())?;
     }
-    if cluster.virtual_ip().is_some() {
+    if cluster.redirected_ip().is_some() {
         redirect::remove(&cluster.virtual_ip_table())?;
     }
     let run = worker_join::run_dir(&cluster.id);

@@ -50,7 +50,7 @@ pub(crate) async fn set_up(cluster: &Cluster) -> Result<()> {
         links.add_address(&bridge, Subnet::new(address, BRIDGE_PREFIX)?).await?;
         gateway = gateway.or(Some(address));
     }
-    if let (Some(vip), Some(first)) = (cluster.virtual_ip(), gateway) {
+    if let (Some(vip), Some(first)) = (cluster.redirected_ip(), gateway) {
         links.add_address(&bridge, Subnet::new(vip, BRIDGE_PREFIX)?).await?;
         redirect::install(
             &cluster.virtual_ip_table(),

@@ -234,16 +234,25 @@ impl Target for Members {
         Ok(Pid::from_raw(id.with_context(|| format!("{} is not running", name(member)))?.cast_signed()))
     }
 
-    fn wal_dir(&self, member: usize) -> PathBuf {
-        self.data_dir(member).join(if self.is_etcd { "member/wal" } else { "log" })
+    fn wal_dir(&self, member: usize) -> Result<PathBuf> {
+        Ok(self.data_dir(member).join(if self.is_etcd { "member/wal" } else { "log" }))
     }
 
     fn clocks(&self) -> Option<&Clocks> {
         self.clocks.as_ref()
     }
 
-    fn partition(&self, links: &[Link]) -> Result<()> {
+    async fn partition(&self, links: &[Link]) -> Result<()> {
         self.conditions.send_modify(|conditions| conditions.blocked = links.to_vec());
+        Ok(())
+    }
+
+    async fn transfer(&self, from: usize, to: usize) -> Result<()> {
+        let status = attempt(self.clients[to].clone().status()).await;
+        if let Some(id) = status.and_then(|status| Some(status.header()?.member_id())) {
+            // A transfer may time out, which is no fault of the store.
+            attempt(self.clients[from].clone().move_leader(id)).await;
+        }
         Ok(())
     }
 

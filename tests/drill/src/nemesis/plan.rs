@@ -30,11 +30,12 @@ pub enum Nemesis {
     FullDisk,
     DiskError,
     Corrupt,
+    Transfer,
 }
 
 impl Nemesis {
     /// Every nemesis, with its name and what it does.
-    pub const ALL: [(Nemesis, &str, &str); 17] = [
+    pub const ALL: [(Nemesis, &str, &str); 18] = [
         (Nemesis::Kill, "kill", "SIGKILL"),
         (Nemesis::Pause, "pause", "SIGSTOP"),
         (Nemesis::Restart, "restart", "SIGTERM and restart"),
@@ -52,6 +53,7 @@ impl Nemesis {
         (Nemesis::FullDisk, "full-disk", "ENOSPC"),
         (Nemesis::DiskError, "disk-error", "EIO"),
         (Nemesis::Corrupt, "corrupt", "flip a WAL bit and kill"),
+        (Nemesis::Transfer, "transfer", "hand over the leadership"),
     ];
 
     fn entry(self) -> (Nemesis, &'static str, &'static str) {

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Scenario, binary, note, rounds, scaled_timeout};
+use e2e::{Cluster, Scenario, binary, note, rounds, scaled_timeout};
 use serde_json::{Value, json};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -12,6 +12,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::partition", run: partition },
     Scenario { name: "drills::jepsen", run: jepsen },
     Scenario { name: "drills::failover", run: failover },
+    Scenario { name: "drills::live", run: live },
     Scenario { name: "drills::fencing", run: || drill(&["fencing", "--seed", "2", "--runs", &runs(1, 20)]) },
 ];
 
@@ -29,6 +30,7 @@ fn split_brain() -> Result<()> {
     drill(&["split-brain", "--seeds", &runs(1, 20), "--html", &file])?;
     let page = fs::read_to_string(&file)?;
     ensure!(page.contains("lease holder, term") && page.contains("no pod is created twice"), "{page}");
+    ensure!(page.contains("the virtual IP follows the lease"), "{page}");
     ensure!(!page.contains("src=") && !page.contains("<link"), "the report loads another file");
     Ok(())
 }
@@ -49,6 +51,20 @@ fn jepsen() -> Result<()> {
     };
     check("append", "isolate", 0, "the minority acknowledges nothing")?;
     check("lock", "none", 1, "of the set was lost")
+}
+
+/// A live drill needs only a kubeconfig, asks first, and leaves neither objects nor rules behind.
+fn live() -> Result<()> {
+    let cluster = Cluster::up(&["--masters", "3", "--workers", "0"])?;
+    let kubeconfig = cluster.dir().join("admin.kubeconfig").display().to_string();
+    let run = |name: &str| binary::xebec(&["drill", "run", name, "--live", "--kubeconfig", &kubeconfig]);
+    let (declined, risky) = (run("failover")?, run("disk")?);
+    ensure!(declined.code != 0 && (declined.out + &declined.err).contains("nothing was changed"));
+    ensure!(risky.code != 0 && (risky.out + &risky.err).contains("is safe on a live cluster"));
+    drill(&["failover", "--live", "--kubeconfig", &kubeconfig, "--yes"])?;
+    let left = cluster.kubectl()?.ok(&["get", "configmaps", "-o", "name"])?;
+    ensure!(!left.contains("xebec-"), "{left}");
+    Ok(())
 }
 
 fn partition() -> Result<()> {

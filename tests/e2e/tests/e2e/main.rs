@@ -100,7 +100,8 @@ fn main() -> ExitCode {
     scenarios.extend(csi::SCENARIOS.iter());
     scenarios.extend(runtimes::SCENARIOS.iter());
     scenarios.extend(runtimes::ACCEPTANCE_SCENARIOS.iter().filter(|_| is_acceptance()));
-    scenarios.extend(runtimes::GUEST_SCENARIOS.iter().filter(|_| std::env::var_os("DISPOSABLE_HOST").is_some()));
+    scenarios
+        .extend(runtimes::GUEST_SCENARIOS.iter().filter(|_| std::env::var_os("DISPOSABLE_HOST").is_some()));
     scenarios.extend(pod_continuity::SCENARIOS.iter());
     scenarios.extend(examples::SCENARIOS.iter());
     scenarios.extend(ha::SCENARIOS.iter());

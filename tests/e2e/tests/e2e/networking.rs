@@ -114,7 +114,11 @@ fn wait_until_served(address: &str) -> Result<()> {
 }
 
 /// Waits until this host's ARP cache maps `address` to a worker for which `is_expected` holds, and returns it.
-pub(crate) fn announcer(cluster: &Cluster, address: &str, is_expected: impl Fn(&str) -> bool) -> Result<String> {
+pub(crate) fn announcer(
+    cluster: &Cluster,
+    address: &str,
+    is_expected: impl Fn(&str) -> bool,
+) -> Result<String> {
     let output = |args: &[&str]| {
         Ok::<_, anyhow::Error>(String::from_utf8(Command::new("ip").args(args).output()?.stdout)?)
     };
