@@ -178,7 +178,8 @@ fn against_etcd(medians: &Medians<'_>, workload: &str, metric: Metric) -> Option
     ratio(format!("{workload}: {title}"), unit, &ours, &peer, None)
 }
 
-/// Compares the values of each run. If the peer has fewer runs, they are reused. Returns `None` if either has none.
+/// Compares the values of each run. If the peer has fewer runs, they are reused. Returns `None` if either has none,
+/// or if the peer's value is zero, as that of a window in which no operation completed.
 fn ratio(
     what: String,
     unit: &'static str,
@@ -186,10 +187,11 @@ fn ratio(
     peer: &[f64],
     peer_is: Option<&'static str>,
 ) -> Option<Ratio> {
-    let per_run = ours.iter().zip(peer.iter().cycle()).map(|(ours, peer)| ours / peer.max(1e-9));
+    let pairs = ours.iter().zip(peer.iter().cycle()).filter(|(_, peer)| **peer > 0.0);
+    let per_run = pairs.map(|(ours, peer)| ours / peer);
     let (min, max) = (per_run.clone().reduce(f64::min)?, per_run.reduce(f64::max)?);
     let (ours, peer) = (median(ours), median(peer));
-    Some(Ratio { what, unit, ours, peer, peer_is, ratio: ours / peer.max(1e-9), min, max })
+    (peer > 0.0).then(|| Ratio { what, unit, ours, peer, peer_is, ratio: ours / peer, min, max })
 }
 
 /// Selects a kind of resident memory.

@@ -73,6 +73,8 @@ fn main() -> ExitCode {
         | Command::Certs(_)
         | Command::SecretsEncrypt(_)
         | Command::Snapshot(_)
+        | Command::Bench(_)
+        | Command::Drill(_)
         | Command::Export(_) => "info,openraft=error,kube_client=off",
         // Without a quorum, openraft logs about a hundred warnings per second, which would fill the disk. The
         // store logs each state change once.

@@ -32,7 +32,7 @@ spec:
       containers:
         - name: c
           image: $IMAGE
-          command: [sh, -c, 'printenv CONFIG >/net.d/.new && mv /net.d/.new /net.d/20-ptp.conflist && sleep 3600']
+          command: [sh, -c, 'echo "${CONFIG}" >/net.d/.new && mv /net.d/.new /net.d/20-ptp.conflist && sleep 3600']
           env:
             - name: CONFIG
               value: >-
