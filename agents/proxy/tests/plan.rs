@@ -206,6 +206,20 @@ fn headless_and_foreign_services_have_no_rules() {
 }
 
 #[test]
+fn an_endpoint_slice_labelled_headless_receives_no_traffic() {
+    let service: Service = serde_json::from_value(service(json!({}))).expect("a Service");
+    let labels = json!({ "kubernetes.io/service-name": "web", "service.kubernetes.io/headless": "" });
+    let slice: EndpointSlice = serde_json::from_value(json!({
+        "metadata": { "namespace": "d", "name": "s", "labels": labels },
+        "addressType": "IPv4",
+        "ports": [{ "name": "http", "port": 8080 }],
+        "endpoints": [{ "addresses": ["10.244.1.2"] }],
+    }))
+    .expect("an EndpointSlice");
+    check(&plan([&service], &[&slice], [], &context()), at(VIP, 80), &["refused"]);
+}
+
+#[test]
 fn host_ports_belong_to_running_pods_of_this_node() {
     let pod = |node: &str, phase: &str, host_network: bool| -> Ruleset {
         let pod: Pod = serde_json::from_value(json!({
