@@ -86,9 +86,9 @@ use crate::volumes::manager::create_dirs;
 
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig, ShutdownConfig};
 pub use error::KubeletError;
+pub use mounts::unmount_and_remove;
 pub use policy_enforcer::PolicyEnforcer;
 pub use registries::Registries;
-pub use tree::remove_tree;
 
 /// Maximum number of concurrent API requests, not counting informers and node lease renewals.
 const REQUESTS_MAX: usize = 2;
@@ -210,9 +210,9 @@ async fn serve(
     }
     // The listener and the sync loop observe `stop` themselves and shut down gracefully.
     tasks.spawn(listener::serve(listener, server).map(Some));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(archives.clone().watch()));
     // A pod that started before its image is imported would try to pull it.
-    stop.run_until_cancelled(archives.import_changed()).await;
-    tasks.spawn(stop.clone().run_until_cancelled_owned(archives.watch()));
+    stop.run_until_cancelled(archives.wait_for_first_scan()).await;
     tasks.spawn(pod_workers::sync_loop::run(workers, pods, stop.clone()).map(Some));
     stop.cancelled().await;
     while let Some(ended) = tasks.join_next().await {

@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use parking_lot::Mutex;
 
-use crate::tree::fd_path;
+use crate::tree::{fd_path, remove_tree};
 
 /// Returns whether `dir` is a mount point.
 pub(crate) fn is_mounted(dir: &Path) -> io::Result<bool> {
@@ -50,6 +50,13 @@ pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
         None => Ok(()),
         Some(point) => Err(io::Error::other(format!("{} is still mounted", point.display()))),
     }
+}
+
+/// Removes a directory tree of any depth after unmounting everything below it, so that the data of mounted
+/// volumes is kept. Fails without removing anything if a mount remains.
+pub fn unmount_and_remove(dir: &Path) -> io::Result<()> {
+    unmount_below(dir)?;
+    remove_tree(dir)
 }
 
 /// Ensures that mounts below `dir` propagate to and from containers. Under systemd all mounts are shared already.
@@ -147,6 +154,24 @@ mod tests {
         check("/var/lib", "/var/lib");
         check(r"/my\040disk/a\134b", r"/my disk/a\b");
         check(r"/end\04", r"/end\04");
+    }
+
+    #[test]
+    fn removal_keeps_the_data_of_a_mounted_volume() -> io::Result<()> {
+        if !nix::unistd::geteuid().is_root() {
+            crate::test_support::report_skipped("root");
+            return Ok(());
+        }
+        let dir = tempfile::tempdir()?;
+        let (volume, worker) = (dir.path().join("volume"), dir.path().join("worker"));
+        fs::create_dir(&volume)?;
+        fs::write(volume.join("data"), "kept")?;
+        fs::create_dir_all(worker.join("mount"))?;
+        mount(Some(&volume), &worker.join("mount"), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+        unmount_and_remove(&worker)?;
+        assert!(!worker.exists());
+        assert_eq!(fs::read_to_string(volume.join("data"))?, "kept");
+        Ok(())
     }
 
     #[test]

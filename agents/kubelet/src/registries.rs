@@ -109,6 +109,10 @@ impl Registries {
             let mirror = self.mirrors.get(registry).or(self.mirrors.get(ANY));
             for url in mirror.iter().flat_map(|mirror| &mirror.endpoint) {
                 text += &format!("\n[host.{}]\ncapabilities = [\"pull\", \"resolve\"]\n", quoted(url));
+                // As in k3s, a path replaces `/v2` instead of preceding it.
+                if url.parse::<Uri>().is_ok_and(|uri| !matches!(uri.path().trim_end_matches('/'), "" | "/v2")) {
+                    text += "override_path = true\n";
+                }
                 text += &self.tls_settings(&authority(url).unwrap_or_default());
             }
             // containerd 1.6 rejects a file without this table.
@@ -162,6 +166,15 @@ pub(crate) fn quoted(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_in_an_endpoint_replaces_v2() {
+        for (path, expected) in [("", false), ("/", false), ("/v2/", false), ("/v2/dockerhub", true)] {
+            let text = format!("mirrors: {{a: {{endpoint: ['https://b{path}']}}}}");
+            let files = Registries::parse(&text).expect("a valid file").hosts_files(&[]);
+            assert_eq!(files["a"].contains("override_path = true"), expected, "{path}");
+        }
+    }
 
     #[test]
     fn mistakes_are_named() {

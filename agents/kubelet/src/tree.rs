@@ -94,7 +94,7 @@ fn walk_within(
 }
 
 /// Removes a directory tree of any depth. A symlink is removed, not followed, and a missing path is not an error.
-pub fn remove_tree(root: &Path) -> io::Result<()> {
+pub(crate) fn remove_tree(root: &Path) -> io::Result<()> {
     remove_within(root, PENDING_MAX)
 }
 

@@ -12,11 +12,16 @@ use std::time::{Duration, SystemTime};
 
 use flate2::read::MultiGzDecoder;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::context::{NodeContext, node_ref};
 use crate::cri::NAMESPACE;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of scans after which a failed import is tried again, since the runtime may have been down.
+const RETRY_SCANS: usize = 24;
+/// The longest time that pods wait for the first import after the kubelet starts.
+const STARTUP_WAIT: Duration = Duration::from_secs(120);
 
 /// The size and modification time of an archive.
 type Version = (u64, Option<SystemTime>);
@@ -26,11 +31,13 @@ pub(crate) struct Archives {
     node: Arc<NodeContext>,
     /// The version of each archive, and the names of its images.
     imported: Mutex<BTreeMap<PathBuf, (Version, Vec<String>)>>,
+    /// Notified after each scan.
+    scanned: Notify,
 }
 
 impl Archives {
     pub(crate) fn new(node: Arc<NodeContext>) -> Archives {
-        Archives { node, imported: Mutex::default() }
+        Archives { node, imported: Mutex::default(), scanned: Notify::new() }
     }
 
     /// Returns whether an archive that is still in the directory has the image.
@@ -41,14 +48,25 @@ impl Archives {
     /// Imports archives as they appear.
     pub(crate) async fn watch(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(SCAN_INTERVAL).await;
-            self.import_changed().await;
+            for _ in 0..RETRY_SCANS {
+                self.import_changed().await;
+                self.scanned.notify_one();
+                tokio::time::sleep(SCAN_INTERVAL).await;
+            }
+            self.imported.lock().retain(|_, (_, names)| !names.is_empty());
+        }
+    }
+
+    /// Waits until [`Archives::watch`] has imported the archives that were there at the start, or has taken too long.
+    pub(crate) async fn wait_for_first_scan(&self) {
+        if tokio::time::timeout(STARTUP_WAIT, self.scanned.notified()).await.is_err() {
+            tracing::warn!("starting pods although image archives are still being imported");
         }
     }
 
     /// Imports the new and changed archives. One that fails, perhaps because it is still being copied, is tried
-    /// again when it changes.
-    pub(crate) async fn import_changed(&self) {
+    /// again when it changes, and after [`RETRY_SCANS`].
+    async fn import_changed(&self) {
         let config = &self.node.config;
         let dir = config.image_dir.clone().unwrap_or_else(|| config.root_dir.join("images"));
         let files = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -87,7 +105,8 @@ fn import(socket: &Path, archive: &Path) -> io::Result<Vec<String>> {
     };
     let ctr = || {
         let mut command = Command::new("ctr");
-        command.arg("--address").arg(socket).args(["--namespace", NAMESPACE, "images", "import"]);
+        command.arg("--address").arg(socket);
+        command.args(["--timeout", "30m", "--namespace", NAMESPACE, "images", "import"]);
         command
     };
     let help = ctr().arg("--help").output();

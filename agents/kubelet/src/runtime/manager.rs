@@ -410,7 +410,7 @@ impl RuntimeManager {
             }
         }
         let environment = env::environment(pod, spec, &given)?;
-        let (mounts, sub_paths) = self.mounts(pod, spec, ips, attempt, &environment, &locations)?;
+        let (mounts, sub_paths) = self.mounts(pod, spec, ips, attempt, &environment, &locations).await?;
         let devices = devices(spec, &locations)?;
         let inputs = ContainerInputs {
             attempt,
@@ -427,7 +427,7 @@ impl RuntimeManager {
 
     /// Builds a container's mounts. The returned subPath bind mounts must be kept until the container has
     /// started.
-    fn mounts(
+    async fn mounts(
         &self,
         pod: &Pod,
         spec: &Spec,
@@ -467,7 +467,11 @@ impl RuntimeManager {
                 Some(path) => {
                     check_sub_path(&path)?;
                     let bound = self.volumes.sub_path_target(uid, &spec.name, index);
-                    sub_paths.bind(&location.path, &path, &bound).map_err(|error| {
+                    let (volume, part, target) = (location.path.clone(), path.clone(), bound.clone());
+                    // A network file system can hang, which must not stop the node's other work.
+                    let bind = move || sub_paths.bind(&volume, &part, &target).map(|()| sub_paths);
+                    let outcome = tokio::task::spawn_blocking(bind).await;
+                    sub_paths = outcome.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
                         let (volume, container) = (&wanted.name, &spec.name);
                         // Only log the details: they would let a pod probe the host filesystem with symlinks.
                         tracing::warn!(%error, uid, container, volume, path, "failed to mount subPath");

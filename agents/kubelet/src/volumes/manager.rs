@@ -21,13 +21,12 @@ use client::volume_claims::claim_name;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use crate::mounts::unmount_below;
+use crate::mounts;
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::identity::PodIdentity;
 use crate::pod::object_cache::{FetchError, ObjectCache, config_map_entries, secret_entries};
 use crate::pod::spec::{all_containers, fs_group, service_account};
-use crate::tree::remove_tree;
 use crate::volumes::atomic_writer::{self, FileContent, Files};
 use crate::volumes::claim::{self, Backing};
 use crate::volumes::csi::mounter::CsiVolumes;
@@ -394,7 +393,7 @@ impl VolumeManager {
 
 /// Unmounts everything below a directory, then removes it.
 async fn unmount_and_remove(dir: PathBuf) -> io::Result<()> {
-    blocking(move || unmount_below(&dir).and_then(|()| remove_tree(&dir))).await
+    blocking(move || mounts::unmount_and_remove(&dir)).await
 }
 
 /// Runs work whose duration depends on a volume's contents, so that it cannot delay the node's heartbeat.

@@ -42,8 +42,8 @@ pub(crate) fn run(down: &Down) -> Result<()> {
     let runtime = current_thread_runtime()?;
     runtime.block_on(cleanup::clean(&cluster_dir))?;
     if down.purge {
-        // The directory holds volumes and container filesystems, which can be of any depth.
-        kubelet::remove_tree(cluster_dir.path())
+        // The cleanup may have left a volume mounted, whose data is not the cluster's to delete.
+        kubelet::unmount_and_remove(cluster_dir.path())
             .with_context(|| format!("failed to remove {}", cluster_dir.path().display()))?;
     }
     down.output.print(&result(if down.purge { "purged" } else { "stopped" }), "")

@@ -465,11 +465,18 @@ impl CsiVolumes {
     ) -> Result<(), String> {
         let request = VolumePathRequest { volume_id: record.volume_handle.clone(), path: driver.path(path) };
         match call::<_, ()>(&driver.socket, method, OPERATION_TIMEOUT, request).await {
-            Err(status) if status.code() != Code::NotFound => Err(format!("{method}: {}", describe(&status))),
-            _ if is_mounted(&self.root_dir.join(path)).map_err(|error| error.to_string())? => {
-                Err(format!("{method}: driver {} left {} mounted", driver.name, path.display()))
+            Err(status) if status.code() != Code::NotFound => {
+                return Err(format!("{method}: {}", describe(&status)));
             }
-            _ => Ok(()),
+            _ => {}
+        }
+        // Resolving a path that is still mounted can hang with its file system.
+        let target = self.root_dir.join(path);
+        match tokio::task::spawn_blocking(move || is_mounted(&target)).await {
+            Ok(Ok(false)) => Ok(()),
+            Ok(Ok(true)) => Err(format!("{method}: driver {} left {} mounted", driver.name, path.display())),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(error) => Err(error.to_string()),
         }
     }
 }
