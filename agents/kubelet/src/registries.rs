@@ -110,7 +110,8 @@ impl Registries {
             for url in mirror.iter().flat_map(|mirror| &mirror.endpoint) {
                 text += &format!("\n[host.{}]\ncapabilities = [\"pull\", \"resolve\"]\n", quoted(url));
                 // As in k3s, a path replaces `/v2` instead of preceding it.
-                if url.parse::<Uri>().is_ok_and(|uri| !matches!(uri.path().trim_end_matches('/'), "" | "/v2")) {
+                if url.parse::<Uri>().is_ok_and(|uri| !matches!(uri.path().trim_end_matches('/'), "" | "/v2"))
+                {
                     text += "override_path = true\n";
                 }
                 text += &self.tls_settings(&authority(url).unwrap_or_default());

@@ -32,8 +32,9 @@ use crate::response::encode::{CHUNK_BYTES, Encoder};
 /// ones, are known to be current.
 const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmarks");
 const EAGER_BOOKMARK_INTERVAL: Duration = Duration::from_millis(100);
-/// The rate at which a watch may send partial chunks, and the number that it may send without a delay.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(10);
+/// The rate at which a watch may send partial chunks, and the number that it may send without a delay. The interval
+/// must exceed the time that it takes to flush all busy watches once, or it never joins any events.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(30);
 const FLUSH_BURST: u32 = 20;
 /// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
