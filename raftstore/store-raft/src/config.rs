@@ -106,12 +106,13 @@ impl ReplicaConfig {
 ///
 /// A follower that loses contact with the leader first waits for `election_max`, during which it rejects vote
 /// requests, and then for a random time between `election_min` and `election_max` before it campaigns. With
-/// three members and the defaults, the first survivor campaigns after 395 to about 560 ms.
+/// three members and the defaults, the first survivor campaigns after 460 to about 590 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timings {
     /// Heartbeat interval, and the timeout of a heartbeat RPC.
     pub heartbeat: Duration,
-    /// Lower bound of the randomized election timeout. Must exceed `heartbeat`.
+    /// Lower bound of the randomized election timeout. Must exceed `heartbeat`. It is also the timeout of a vote
+    /// request, so no leader is elected unless it covers a round trip and the two syncs of a vote.
     pub election_min: Duration,
     /// Upper bound of the randomized election timeout, and the time for which a follower rejects vote
     /// requests after hearing from the leader. The leader lease lasts half as long.
@@ -126,7 +127,7 @@ impl Default for Timings {
     fn default() -> Timings {
         Timings {
             heartbeat: Duration::from_millis(60),
-            election_min: Duration::from_millis(65),
+            election_min: Duration::from_millis(130),
             election_max: Duration::from_millis(DEFAULT_MILLIS.into()),
             transfer_timeout: Duration::from_secs(2),
             install_timeout: Duration::from_secs(60),

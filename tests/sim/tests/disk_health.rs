@@ -158,6 +158,22 @@ fn leadership_stays_where_all_disks_are_slow() {
 }
 
 #[test]
+fn a_leader_is_elected_when_every_sync_takes_60_ms() {
+    let sync = Duration::from_millis(60);
+    for seed in 1..=3 {
+        let disk = DiskConfig { sync: (sync, sync), stall_one_in: 0, ..DiskConfig::default() };
+        let elect = |world: World| async move {
+            let stores = start(&world).await;
+            assert!(
+                write_for(&world, &stores, Duration::from_secs(8)).await.0.is_some(),
+                "there is a leader"
+            );
+        };
+        assert!(env::passes(WorldConfig { disk, ..WorldConfig::new(seed) }, elect), "seed {seed}");
+    }
+}
+
+#[test]
 fn forwarded_write_has_no_added_latency() {
     let message = Duration::from_millis(1);
     for sync in [1, 40].map(Duration::from_millis) {
