@@ -21,8 +21,6 @@ use crate::service_rules::{RuleBudgets, plan_service};
 
 /// The label that associates an EndpointSlice with its Service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// kube-proxy ignores EndpointSlices with this label, even if their Service has a cluster IP.
-const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// Returns the complete ruleset for the given objects.
 pub fn plan<'a>(
@@ -48,10 +46,9 @@ pub fn plan<'a>(
     assemble(&base(context), &services, &pods)
 }
 
-/// Returns the key of the Service whose traffic goes to the endpoints of an EndpointSlice.
+/// Returns the key of the Service that owns an EndpointSlice.
 pub(crate) fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
-    let labels = slice.metadata.labels.as_ref().filter(|labels| !labels.contains_key(HEADLESS_LABEL))?;
-    let name = labels.get(SERVICE_NAME_LABEL)?;
+    let name = slice.metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?;
     Some(ObjectKey::new(slice.metadata.namespace.clone().unwrap_or_default(), name.clone()))
 }
 

@@ -17,6 +17,8 @@ use crate::ruleset::{
 
 /// Services with this label are handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+/// EndpointSlices with this label are for DNS only, even if their Service has a cluster IP.
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const AFFINITY_SECONDS: u32 = 10_800;
 /// The number of rules that an endpoint with session affinity counts for. The kernel looks up sets linearly.
 const AFFINITY_RULES: usize = 8;
@@ -364,6 +366,9 @@ type PortSlices<'a> = Vec<(&'a EndpointSlice, u16)>;
 fn slices_by_port<'a>(slices: &[&'a EndpointSlice]) -> BTreeMap<(&'a str, Protocol), PortSlices<'a>> {
     let mut found: BTreeMap<_, PortSlices<'a>> = BTreeMap::new();
     for &slice in slices.iter().filter(|slice| slice.address_type == "IPv4") {
+        if slice.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(HEADLESS_LABEL)) {
+            continue;
+        }
         for port in slice.ports.iter().flatten() {
             let number = port.port.and_then(|number| u16::try_from(number).ok());
             if let (Some(protocol), Some(number)) = (Protocol::parse(port.protocol.as_deref()), number) {
