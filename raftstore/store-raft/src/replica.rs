@@ -351,8 +351,8 @@ fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
         // A leader that can send but not receive pauses its heartbeats, so that the others can elect a
-        // reachable one.
-        quorum_loss_probe_interval: Some(2 * ms(timings.election_max)),
+        // reachable one. A follower campaigns after up to twice `election_max` and a tick, so the pause is longer.
+        quorum_loss_probe_interval: Some(3 * ms(timings.election_max)),
         // openraft would transfer leadership without giving up the leader lease first.
         removed_leader_step_down: StepDownPolicy::Never,
         backoff: "20ms 40ms ...200ms".to_owned(),

@@ -155,10 +155,14 @@ impl Client {
         };
         let txn = Txn::new().when(conditions.iter().map(compare).collect::<Vec<_>>());
         let txn = txn.and_then(writes.iter().map(op).collect::<Vec<_>>());
+        // etcd evaluates a transaction that has no operation on the member's own state, which may be stale.
+        let read = conditions.first().filter(|_| writes.is_empty());
+        let txn = txn.or_else(Vec::from_iter(read.map(|read| TxnOp::get(self.shared.key(&read.key), None))));
         let called = self.now();
         let outcome = attempt(self.etcd.txn(txn)).await.map_or(Outcome::Open, |response| {
             let changed = response.op_responses().iter().any(|response| match response {
                 TxnOpResponse::Delete(delete) => delete.deleted() > 0,
+                TxnOpResponse::Get(_) => false,
                 _ => true,
             });
             Outcome::Txn { succeeded: response.succeeded(), changed, revision: revision(response.header()) }
