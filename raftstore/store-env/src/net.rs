@@ -74,6 +74,16 @@ pub trait PeerNet: Clone + Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<Bytes, PeerCallError>> + Send;
 
+    /// Sends [`PeerMethod::Introduce`] to the member at the address of `to`, even if it now has another ID. The
+    /// default suits transports in which an address belongs to one ID.
+    fn introduce(
+        &self,
+        to: &Member,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Bytes, PeerCallError>> + Send {
+        self.call(to, PeerMethod::Introduce, Bytes::new(), timeout)
+    }
+
     /// Sets the handler for incoming peer requests, replacing any previous one.
     fn serve(&self, service: Arc<dyn PeerService>);
 

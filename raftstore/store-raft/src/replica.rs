@@ -92,15 +92,8 @@ impl<E: Env> Replica<E> {
                 .map_err(|source| StartError::Io { what: "failed to record the election timeout", source })?;
         }
         let raft_config = raft_config(&config)?;
-        let OpenedStorage { storage, machine, boot, has_run_before, is_empty, mut must_catch_up } =
+        let OpenedStorage { storage, machine, boot, has_run_before, is_empty, must_catch_up } =
             Storage::open(&env, &config, history).await?;
-        if is_empty && !config.bootstrap {
-            // The member may have been a voter under this ID before it lost its data.
-            let required = storage.log.require_catch_up().await;
-            required
-                .map_err(|error| StartError::Io { what: "failed to write the log", source: error.into() })?;
-            must_catch_up = true;
-        }
         let stage = bootstrap_stage(&config, is_empty, &storage.log.state());
         let is_restricted = must_catch_up || stage != Stage::Done;
         let raft_config = openraft::Config { enable_elect: !is_restricted, ..raft_config };
@@ -317,6 +310,7 @@ where
 /// Returns how far this member has come in the bootstrap. The only member of a cluster needs no confirmation.
 fn bootstrap_stage(config: &ReplicaConfig, is_empty: bool, log: &LogState) -> Stage {
     match log.last {
+        None if is_empty && !config.bootstrap => Stage::Joining,
         _ if !config.bootstrap || config.initial_members.len() == 1 => Stage::Done,
         None if Mutant::EmptyMemberVotes.is_active() => Stage::Done,
         None if is_empty => Stage::Empty,

@@ -306,6 +306,39 @@ async fn wiped_provisioned_member_rejoins_under_a_new_id() -> Result {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn provisioned_member_joins_after_all_initial_members_have_left() -> Result {
+    let fixture = Fixture::new(&["a", "b", "c"])?;
+    let members: Vec<Member> = (fixture.members.iter().zip([MemberId(1), ANONYMOUS, ANONYMOUS]))
+        .map(|((name, address), id)| Member {
+            id,
+            name: (*name).to_owned(),
+            peer_address: address.clone(),
+            client_url: format!("https://{name}"),
+        })
+        .collect();
+    let builder = |index: usize| {
+        let member: &Member = &members[index];
+        Store::builder(fixture.data_dir(&member.name)).provisioned_cluster(ProvisionedCluster {
+            cluster_id: "test".to_owned(),
+            member: member.clone(),
+            members: members[..=index].to_vec(),
+            marker_dir: fixture.root.path().join(&member.name),
+        })
+    };
+    allow_bootstrap(&fixture.root.path().join("a"))?;
+    let a = start(builder(0)).await?;
+    a.put("k", "v").await?;
+    let b = start(builder(1)).await?;
+    b.remove_member(a.member().id).await?;
+    a.shutdown().await;
+
+    let c = start(builder(2)).await?;
+    assert_eq!(value(&c, "k").await?.as_deref(), Some("v"));
+    shutdown_all(vec![b, c]).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_member_is_repaired_only_from_a_quorum_of_the_others() -> Result {
     let fixture = Fixture::new(&["a", "b", "c"])?;
     let stores = fixture.start_all().await?;

@@ -141,7 +141,8 @@ impl Cluster {
             (incarnation, shared.reconfigure.unwrap_or(|config| config))
         };
         let first = self.world.members();
-        let members = first.iter().map(|id| self.world.member(*id)).collect();
+        let members = if first.contains(&id) { first.to_vec() } else { self.members() };
+        let members = members.into_iter().map(|id| self.world.member(id)).collect();
         let config = ReplicaConfig::new("simulated", self.world.member(id), members);
         let config = ReplicaConfig { bootstrap: first.contains(&id), ..config };
         let config = reconfigure(self.parameters.apply(config, self.world.now()));

@@ -27,14 +27,16 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 /// Maximum number of successive memberships that one poll follows. Each comes from a more up-to-date log.
 const MEMBERSHIPS_MAX: usize = 4;
 
-/// The progress of an initial member through the [`bootstrap`](super::bootstrap).
+/// The progress of a member through the [`bootstrap`](super::bootstrap).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The member has no state, so it neither votes nor accepts entries.
     Empty,
+    /// Like `Empty`, for a member that is not an initial one.
+    Joining,
     /// The initial membership is durable here, but perhaps not on all other members.
     Initialized,
-    /// The bootstrap is complete, or this member is not an initial member.
+    /// The member has state, or knows of a leader that it may follow.
     #[default]
     Done,
 }
@@ -61,6 +63,9 @@ impl Voting {
             return Err("it has just started");
         }
         let has_had_leader = last.is_some_and(|last| last.leader_id.term > 0);
+        if self.stage == Stage::Joining {
+            return Err("it has no data and may have lost it");
+        }
         if self.stage == Stage::Empty || (self.stage == Stage::Initialized && !has_had_leader) {
             return Err("not all initial members have confirmed that the cluster is new");
         }
@@ -95,7 +100,7 @@ impl<E: Env> VoteGuard<E> {
     /// acknowledgment counts toward that leader's quorum, just like a vote.
     pub(crate) fn may_follow(&self, term: Term) -> Result<(), &'static str> {
         let voting = self.voting.lock();
-        if voting.stage == Stage::Empty {
+        if matches!(voting.stage, Stage::Empty | Stage::Joining) {
             return Err("it has no data and may have lost it");
         }
         if term < voting.term_min { Err("there is a leader of a later term") } else { Ok(()) }

@@ -93,6 +93,31 @@ async fn member_without_its_log_does_not_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_member_does_not_give_a_deposed_leader_a_quorum() {
+    let mut cluster = Cluster::start(3).await;
+    let deposed = cluster.holder().await;
+    cluster.converge().await;
+    cluster.cut(deposed, true);
+    let is_new = |holder: &u64| *holder != deposed;
+    let leader = cluster.eventually("another leader", |cluster| cluster.holder_now().filter(is_new)).await;
+    put(&cluster.handle(leader), "key", "kept").await.expect("write");
+    let wiped = cluster.ids().into_iter().find(|id| ![deposed, leader].contains(id)).expect("a third member");
+    cluster.cut(leader, true);
+    fs::remove_dir_all(stop(&mut cluster, wiped).await).expect("the directory exists");
+    cluster.run_with(crate::ReplicaConfig { bootstrap: false, ..cluster.config(wiped) }).await;
+
+    cluster.cut(deposed, false);
+    let stale = cluster.handle(deposed);
+    let written = tokio::time::timeout(Duration::from_secs(5), put(&stale, "fork", "1")).await;
+    assert!(!matches!(written, Ok(Ok(_))), "the deposed leader committed a write");
+
+    cluster.cut(leader, false);
+    cluster.holder().await;
+    cluster.converge().await;
+    assert_eq!(get(&cluster.handle(wiped), "key").await.as_deref(), Some("kept"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_member_stops_once_it_learns_that_it_has_run() {
     let mut cluster = Cluster::start(3).await;
     let operations = cluster.replica(2).operations();

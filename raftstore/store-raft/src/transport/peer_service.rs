@@ -124,7 +124,7 @@ impl<E: Env> PeerService for PeerHandler<E> {
                 let members = match replica.votes.stage() {
                     // The other initial members may need the list to start, and the bootstrap waits for them.
                     Stage::Empty => bootstrap::initial_members(&replica.state.config).collect(),
-                    Stage::Initialized | Stage::Done => known.collect(),
+                    Stage::Joining | Stage::Initialized | Stage::Done => known.collect(),
                 };
                 let cluster_id = replica.state.config.cluster_id.clone();
                 Ok(rpc::encode(&ClusterInfo { cluster_id, members }))

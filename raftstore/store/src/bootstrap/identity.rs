@@ -2,6 +2,7 @@
 
 use sha2::{Digest, Sha256};
 use store_api::Member;
+use store_raft::transport::grpc::ANONYMOUS;
 
 /// A member and the cluster it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +16,11 @@ pub(crate) struct Identity {
 impl Identity {
     /// Returns the members other than this one.
     pub(crate) fn peers(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|peer| peer.id != self.member.id)
+        // All provisioned members that are not initial ones are configured as anonymous.
+        let own = &self.member;
+        self.members
+            .iter()
+            .filter(|peer| peer.id != own.id || (peer.id == ANONYMOUS && !peer.shares_address(own)))
     }
 }
 
