@@ -53,6 +53,8 @@ fn default_policy() {
         (&unprivileged, "get core/pods a/b", false),
         (&unprivileged, "post /xebec/v1/join", false),
         (&joining_node, "post /xebec/v1/join", true),
+        (&joining_node, "create certificates.k8s.io/certificatesigningrequests", true),
+        (&joining_node, "update certificates.k8s.io/certificatesigningrequests/approval a", false),
         (&scheduler, "create core/pods/binding a/b", true),
         (&scheduler, "get core/secrets a/b", false),
         (&scheduler, "update coordination.k8s.io/leases kube-system/kube-scheduler", true),

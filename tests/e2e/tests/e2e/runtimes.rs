@@ -178,7 +178,12 @@ fn upstream_kubelet() -> Result<()> {
     let _kubelet = ChildGuard(command.stderr(File::create(dir.join("log"))?).spawn()?);
     let outcome = wait_for_value(&kubectl, &["node", "upstream"], READY, "True").and_then(|()| {
         note(get(&kubectl, &["node", "upstream"], ".status.nodeInfo.kubeletVersion")?);
+        // As upstream, a serving certificate with IP addresses needs an administrator's approval.
         eventually("the serving certificate is issued", TIMEOUT, || {
+            let serving = "--field-selector=spec.signerName=kubernetes.io/kubelet-serving";
+            for request in kubectl.ok(&["get", "csr", serving, "-o", "name"])?.lines() {
+                kubectl.ok(&["certificate", "approve", request])?;
+            }
             kubectl.ok(&["get", "--raw", "/api/v1/nodes/upstream/proxy/healthz"])
         })?;
         run_pod(&kubectl, "app", &cluster.registry()?, "upstream")?;

@@ -320,6 +320,8 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
     // Service proxy uses the node's identity.
     ("xebec:change-feed", "xebec:change-feed", &["group:system:authenticated"]),
     ("xebec:join", "xebec:join", &["group:system:bootstrappers"]),
+    // Upstream's kubelet joins by TLS bootstrapping, like `kubeadm:kubelet-bootstrap`.
+    ("xebec:kubelet-bootstrap", "system:node-bootstrapper", &["group:system:bootstrappers"]),
     (
         "xebec:leader-viewer",
         "xebec:leader-viewer",
