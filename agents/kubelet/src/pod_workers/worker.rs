@@ -17,6 +17,7 @@ use client::kube::{self, Api};
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admission::fit::{AdmittedPods, DEFERRED, FitAdmission, has_started};
@@ -106,6 +107,8 @@ pub(crate) struct Worker {
     error_backoff: Backoff,
     volumes_at: Instant,
     csi_volumes_at: Instant,
+    /// At most one refresh of the CSI volumes. It has its own task because an expansion can take minutes.
+    csi_refresh: JoinSet<()>,
     adopted: bool,
     /// Whether the volumes of a terminal pod have been released.
     released: bool,
@@ -152,6 +155,7 @@ impl Worker {
             error_backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(20)),
             volumes_at: Instant::now(),
             csi_volumes_at: Instant::now(),
+            csi_refresh: JoinSet::new(),
             adopted: false,
             released: false,
             starting_since: None,
@@ -184,6 +188,8 @@ impl Worker {
             let plan = plan::plan(&desired.pod, termination.as_ref(), &observed, &self.sync_state, now);
             if termination.is_some() || plan.is_finished {
                 self.pulls.clear();
+                // A refresh must not publish a volume again after its teardown.
+                self.csi_refresh.shutdown().await;
             }
             self.record_backoff_events(&desired.pod, &last_waiting, &plan);
             last_waiting.clone_from(&plan.waiting);
@@ -197,10 +203,8 @@ impl Worker {
                 let ips = self.shared.runtime.pod_ips(&desired.pod, &observed);
                 self.shared.runtime.refresh_volumes(&desired.pod, &ips, now).await;
                 self.volumes_at = Instant::now();
-                if self.csi_volumes_at.elapsed() >= CSI_VOLUMES_REFRESH && observed.ready_sandbox().is_some()
-                {
-                    self.shared.runtime.refresh_csi_volumes(&desired.pod).await;
-                    self.csi_volumes_at = Instant::now();
+                if observed.ready_sandbox().is_some() {
+                    self.refresh_csi_volumes(&desired);
                 }
             }
             let mut resync_at = plan.resync_at;
@@ -679,6 +683,16 @@ impl Worker {
             self.sync_state.restart_backoff.next(name, now);
         }
         StepResult::Progress
+    }
+
+    /// Starts a refresh of the CSI volumes if one is due and the previous one has finished.
+    fn refresh_csi_volumes(&mut self, desired: &DesiredPod) {
+        self.csi_refresh.try_join_next();
+        if self.csi_refresh.is_empty() && self.csi_volumes_at.elapsed() >= CSI_VOLUMES_REFRESH {
+            let (shared, pod) = (self.shared.clone(), desired.pod.clone());
+            self.csi_refresh.spawn(async move { shared.runtime.refresh_csi_volumes(&pod).await });
+            self.csi_volumes_at = Instant::now();
+        }
     }
 }
 

@@ -43,8 +43,7 @@ use crate::{cgroups, stats};
 const GRACE_MIN: Duration = Duration::from_secs(2);
 /// Timeout of a postStart hook, so that a hung hook cannot block its container indefinitely.
 const POST_START_TIMEOUT: Duration = Duration::from_secs(600);
-
-const CSI_REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a container waits for the list of Services that its environment is built from.
 const SERVICES_WAIT: Duration = Duration::from_secs(10);
 
 /// Executes the steps of pod plans. One instance is shared by all pod workers.
@@ -156,10 +155,9 @@ impl RuntimeManager {
         self.volumes.refresh(&self.content(pod, ips, false, now)).await;
     }
 
-    /// Expands and republishes a pod's CSI volumes. A driver that hangs delays the pod's other work only briefly.
+    /// Expands and republishes a pod's CSI volumes.
     pub(crate) async fn refresh_csi_volumes(&self, pod: &Pod) {
-        // The next refresh repeats an interrupted call.
-        let _ = tokio::time::timeout(CSI_REFRESH_TIMEOUT, Box::pin(self.volumes.refresh_csi(pod))).await;
+        self.volumes.refresh_csi(pod).await;
     }
 
     fn content<'a>(
