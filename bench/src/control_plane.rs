@@ -16,12 +16,14 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use clap::Args;
 use http::Method;
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::client::Client;
+use self::hollow_node::RUN_KEY;
 use self::meter::Meter;
 use self::report::Run;
 
@@ -70,7 +72,7 @@ pub struct Scale {
     #[arg(long, default_value_t = 600)]
     timeout: u32,
     /// Duration of the steady state that follows, with 50 pod writes a second, in seconds.
-    #[arg(long, default_value_t = 30)]
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     steady: u32,
     /// Create the pods directly, already bound to nodes. The nodes watch them but do not report their status, so
     /// they stay Pending and are smaller than running pods.
@@ -89,14 +91,13 @@ pub fn run_api(options: &Api, out: &mut dyn Write) -> Result<bool> {
     run(&options.target, "api", format!("{pods} pods"), workloads, out)
 }
 
-/// Runs `xebec bench scale`. Returns `false` if any operation failed.
+/// Runs `xebec bench scale`. Returns `false` if any operation failed or an objective was missed.
 pub fn run_scale(options: &Scale, out: &mut dyn Write) -> Result<bool> {
     let plan = scale::Plan {
         nodes: options.nodes as usize,
         pods: options.pods as usize,
         timeout: std::time::Duration::from_secs(options.timeout.into()),
         steady_seconds: options.steady as usize,
-        keeps_nodes: options.target.keep,
         preloads: options.preload,
         failover: options.failover.clone(),
     };
@@ -120,7 +121,8 @@ fn run(
     out: &mut dyn Write,
 ) -> Result<bool> {
     let namespace = format!("xebec-bench-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
-    let mut meter = Meter::new(&target.pids)?;
+    let (dir, mut meter) = (target.dir.join(benchmark), Meter::new(&target.pids)?);
+    let earlier = report::load(&dir)?;
     let version = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let client = Client::connect(target.kubeconfig.as_deref(), &namespace).await?;
         let version = client.get("/version").await?["gitVersion"].as_str().unwrap_or_default().to_owned();
@@ -129,15 +131,31 @@ fn run(
         // Not the default account, which exists only where controllers run.
         let account = json!({"metadata": {"name": client::SERVICE_ACCOUNT}});
         client.create(&client.namespaced("serviceaccounts"), &account).await?;
-        let outcome = workloads(&client, &mut meter).await;
-        if !target.keep {
-            let deleted = client.discard(Method::DELETE, &format!("/api/v1/namespaces/{namespace}")).await;
-            return outcome.and(deleted).map(|()| version);
-        }
-        outcome.map(|()| version)
+        let outcome = interruptible(workloads(&client, &mut meter)).await;
+        let deleted = if target.keep { Ok(()) } else { interruptible(clean_up(&client)).await };
+        outcome.and(deleted).map(|()| version)
     })?;
+    let objectives_met = meter.objectives_met();
     let (measurements, verdicts) = meter.finish();
     let run = Run { system: target.name.clone(), version, size, measurements, verdicts };
-    report::record(&target.dir.join(benchmark), &namespace, &run, out)?;
-    Ok(run.measurements.iter().all(|measurement| measurement.errors == 0))
+    report::record(&dir, &namespace, &run, earlier, out)?;
+    Ok(objectives_met && run.measurements.iter().all(|measurement| measurement.errors == 0))
+}
+
+/// Runs `work`, or fails on SIGINT or SIGTERM.
+async fn interruptible(work: impl Future<Output = Result<()>>) -> Result<()> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    tokio::select! {
+        outcome = Box::pin(work) => outcome,
+        _ = interrupt.recv() => Err(anyhow!("interrupted")),
+        _ = terminate.recv() => Err(anyhow!("terminated")),
+    }
+}
+
+/// Deletes the hollow nodes and the namespace of a run.
+async fn clean_up(client: &Client) -> Result<()> {
+    let namespace = &client.namespace;
+    let nodes =
+        client.discard(Method::DELETE, &format!("/api/v1/nodes?labelSelector={RUN_KEY}%3D{namespace}")).await;
+    nodes.and(client.discard(Method::DELETE, &format!("/api/v1/namespaces/{namespace}")).await)
 }

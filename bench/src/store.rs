@@ -51,7 +51,7 @@ pub struct Store {
     #[arg(long)]
     full: bool,
     /// Number of runs per system [default: 3, or 5 with --full].
-    #[arg(long)]
+    #[arg(long, value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     runs: Option<usize>,
     /// Directory for results and the report. Completed runs are not repeated.
     #[arg(long, default_value = "bench-etcd")]

@@ -74,7 +74,9 @@ async fn fan_out(client: &Client, meter: &mut Meter, watchers: usize, writes: us
         let mut watch = client.watch(&format!("{secrets}?watch=1")).await?;
         receivers.spawn(async move {
             for _ in 0..writes {
-                watch.next().await?.context("the server closed a watch")?;
+                let event = watch.next().await?.context("the server closed a watch")?;
+                // Parsing every event would make the client the bottleneck.
+                anyhow::ensure!(!event.starts_with(br#"{"type":"ERROR""#), "a watch failed");
             }
             anyhow::Ok(())
         });

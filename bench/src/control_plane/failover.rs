@@ -49,6 +49,8 @@ pub(super) async fn run(
 
     let written = timeout(RECOVERY_TIMEOUT, first_write(client, pod)).await;
     let (write_time, mut outcomes) = (killed.elapsed(), Outcomes::default());
+    let is_unchanged = client.leader().await.is_ok_and(|leader| leader.term == holder.term);
+    ensure!(written.is_err() || !is_unchanged, "the --failover command did not stop {}", holder.holder);
     let text = if written.is_ok() { "writes resumed after" } else { "writes had not resumed after" };
     outcomes.record(written.map(|()| write_time).context("no write succeeded"));
     meter.stop(write_interval, outcomes)?;

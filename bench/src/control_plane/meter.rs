@@ -111,6 +111,10 @@ impl Meter {
         self.verdicts.push(line);
     }
 
+    pub(super) fn objectives_met(&self) -> bool {
+        self.verdicts.iter().all(|verdict| verdict.starts_with("PASS"))
+    }
+
     /// Runs `operation` for each index below `total`, `clients` at a time.
     pub(super) async fn measure<F: Future<Output = Result<()>>>(
         &mut self,

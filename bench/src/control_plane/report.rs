@@ -17,6 +17,8 @@ use crate::table::percentile;
 
 /// The name of the system that the others are compared with.
 const PEER: &str = "upstream";
+/// The subdirectory that has one JSON file for each run.
+const RUNS_DIR: &str = "runs";
 const METRICS: [(&str, Metric); 5] = [
     ("operations/s", |one| Some(one.per_second)),
     ("p50 ms", |one| Some(one.p50_ms)),
@@ -28,7 +30,7 @@ const METRICS: [(&str, Metric); 5] = [
 type Metric = fn(&Measurement) -> Option<f64>;
 
 /// The results of one invocation.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Run {
     pub(super) system: String,
     pub(super) version: String,
@@ -75,19 +77,24 @@ impl Row<'_> {
     }
 }
 
-/// Saves `run` as `id`, and writes the report of all runs of its size in `dir`.
-pub(super) fn record(dir: &Path, id: &str, run: &Run, out: &mut dyn Write) -> Result<()> {
-    let runs_dir = dir.join("runs");
+/// Returns the runs that are saved in `dir`, which is created if it is missing.
+pub(super) fn load(dir: &Path) -> Result<Vec<Run>> {
+    let runs_dir = dir.join(RUNS_DIR);
     fs::create_dir_all(&runs_dir).with_context(|| format!("failed to create {}", runs_dir.display()))?;
-    fs::write(runs_dir.join(format!("{id}.json")), serde_json::to_vec_pretty(run)?)?;
-    let mut runs: Vec<Run> = Vec::new();
+    let mut runs = Vec::new();
     for file in fs::read_dir(&runs_dir)? {
         let path = file?.path();
-        runs.push(
-            serde_json::from_slice(&fs::read(&path)?)
-                .with_context(|| format!("invalid run {}", path.display()))?,
-        );
+        let run = serde_json::from_slice(&fs::read(&path)?);
+        runs.push(run.with_context(|| format!("invalid run {}; delete it", path.display()))?);
     }
+    Ok(runs)
+}
+
+/// Saves `run` as `id`, and writes the report of it and of the earlier `runs` of its size in `dir`.
+pub(super) fn record(dir: &Path, id: &str, run: &Run, mut runs: Vec<Run>, out: &mut dyn Write) -> Result<()> {
+    fs::write(dir.join(RUNS_DIR).join(format!("{id}.json")), serde_json::to_vec_pretty(run)?)?;
+    runs.retain(|other| other.system != run.system || other.version == run.version);
+    runs.push(run.clone());
     let sizes = plot_sizes(&runs)?;
     runs.retain(|other| other.size == run.size);
     runs.sort_by(|one, other| one.system.cmp(&other.system));
@@ -217,8 +224,15 @@ mod tests {
             let get = json!({"workload": "get", "operations": 1, "per_second": per_second, "p50_ms": 1, "p99_ms": 2, "errors": 1});
             let run = json!({"system": system, "version": "v1", "size": size, "measurements": [get]});
             out.clear();
-            record(dir.path(), &id.to_string(), &serde_json::from_value(run).expect("a run"), &mut out)
-                .expect("recorded");
+            let earlier = load(dir.path()).expect("the saved runs");
+            record(
+                dir.path(),
+                &id.to_string(),
+                &serde_json::from_value(run).expect("a run"),
+                earlier,
+                &mut out,
+            )
+            .expect("recorded");
         }
         let text = String::from_utf8(out).expect("text");
         let row: Vec<&str> = text.lines().nth(1).expect("a row").split_whitespace().collect();

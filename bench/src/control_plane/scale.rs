@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use futures::FutureExt;
-use http::Method;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -13,7 +12,7 @@ use tokio::task::JoinSet;
 use super::client::{Client, JSON, pod_spec};
 use super::failover;
 use super::hollow_node::{Fleet, HEARTBEAT, HollowNode, RUN_KEY};
-use super::meter::{self, Interval, Meter, Outcomes, timed};
+use super::meter::{self, Interval, Meter, Outcomes};
 
 const REGISTRATION_CLIENTS: usize = 16;
 const DEPLOYMENT_REPLICAS: usize = 100;
@@ -36,7 +35,6 @@ pub(super) struct Plan {
     pub(super) pods: usize,
     pub(super) timeout: Duration,
     pub(super) steady_seconds: usize,
-    pub(super) keeps_nodes: bool,
     pub(super) preloads: bool,
     /// The shell command that kills the lease holder.
     pub(super) failover: Option<String>,
@@ -45,7 +43,7 @@ pub(super) struct Plan {
 pub(super) async fn run(client: &Client, meter: &mut Meter, plan: &Plan) -> Result<()> {
     let control = client.with_own_connections()?;
     let workloads = Box::pin(workloads(client, &control, meter, plan));
-    let outcome = if plan.failover.is_some() {
+    if plan.failover.is_some() {
         control.switch_to_holder().await.context("--failover needs a Xebec cluster with a lease holder")?;
         tokio::select! {
             outcome = workloads => outcome,
@@ -53,12 +51,7 @@ pub(super) async fn run(client: &Client, meter: &mut Meter, plan: &Plan) -> Resu
         }
     } else {
         workloads.await
-    };
-    if plan.keeps_nodes {
-        return outcome;
     }
-    let nodes = format!("/api/v1/nodes?labelSelector={RUN_KEY}%3D{}", client.namespace);
-    outcome.and(client.discard(Method::DELETE, &nodes).await)
 }
 
 /// Runs the workloads. The nodes stop when it returns.
@@ -120,10 +113,12 @@ async fn steady_state(
         tokio::time::sleep_until(due).await;
         let path = client.namespaced(&format!("pods/{}", pods[n % pods.len()]));
         if is_write {
-            timed(client.patch(&path, &json!({"metadata": {"annotations": {"n": n.to_string()}}}))).await
+            client.patch(&path, &json!({"metadata": {"annotations": {"n": n.to_string()}}})).await?;
         } else {
-            timed(client.download(&path, JSON)).await
+            client.download(&path, JSON).await?;
         }
+        // Includes the time for which a stalled server kept the request from being sent.
+        Ok(due.elapsed())
     };
     let paced = async |interval: &mut Interval, rate: usize, is_write: bool| {
         meter::run(interval, 4 * rate, plan.steady_seconds * rate, &|n| call(n, rate, is_write).boxed_local())

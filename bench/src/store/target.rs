@@ -84,6 +84,7 @@ impl Target {
     pub(crate) fn lead_first(&self) -> Result<String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
+            tracing::info!(endpoint = self.first(), timeout = ?LEADER_WAIT, "waiting for the member to lead");
             let until = Instant::now() + LEADER_WAIT;
             loop {
                 let error = match self.try_lead_first().await {

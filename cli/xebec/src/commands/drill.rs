@@ -130,8 +130,9 @@ pub(crate) fn run(command: &DrillCommand) -> Result<ExitCode> {
             let links = separate(cluster.nodes.len(), &side);
             ensure!(!links.is_empty(), "name only the nodes of one side, not all nodes");
             cluster.partition(&links, *limit)?;
+            let until = limit.map(|limit| format!(" for {limit:?}")).unwrap_or_default();
             format!(
-                "{} cut off; undo it with `xebec drill heal --dir {}`",
+                "{} cut off{until}; undo it with `xebec drill heal --dir {}`",
                 nodes.join(" and "),
                 dir.display()
             )
@@ -139,7 +140,7 @@ pub(crate) fn run(command: &DrillCommand) -> Result<ExitCode> {
         DrillCommand::Heal(Heal { dir }) => {
             require_root()?;
             LocalCluster::open(dir)?.partition(&[], None)?;
-            "healed".to_owned()
+            "healed: no link is cut".to_owned()
         }
     };
     writeln!(stdout(), "{output}")?;

@@ -69,6 +69,7 @@ fn run_all(jepsen: &Jepsen) -> Result<Verdict> {
     let print = jepsen.report.printer();
     let workloads = select(&jepsen.workload, &Workload::ALL)?;
     let mut nemeses = select(&jepsen.nemesis, &Nemesis::ALL)?;
+    ensure!(jepsen.time >= Duration::from_secs(1), "--time must be at least 1s");
     ensure!([3, 5].contains(&jepsen.members), "--members must be 3 or 5");
     let mut systems = Vec::new();
     if jepsen.endpoints.is_empty() {

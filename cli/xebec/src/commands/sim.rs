@@ -44,7 +44,7 @@ pub(crate) struct Sim {
     )]
     crash_states: Option<u8>,
     /// Duration of fault injection per seed, in seconds of virtual time.
-    #[arg(long, default_value_t = 15)]
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(..=86_400))]
     seconds: u64,
     /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
