@@ -248,18 +248,23 @@ async fn wiped_member_is_rejected_until_it_is_added_under_a_new_id() -> Result {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wiped_provisioned_member_rejoins_under_a_new_id() -> Result {
-    let fixture = Fixture::new(&["a", "b", "c"])?;
+/// Returns a function that issues a member's certificate from a new CA.
+fn peer_issuer() -> Result<impl Fn(MemberId) -> Result<PeerTls> + Clone + Send + Sync + 'static> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "test CA");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = std::sync::Arc::new(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?);
-    let issue = move |id: MemberId| -> Result<PeerTls> {
+    Ok(move |id: MemberId| -> Result<PeerTls> {
         let key = KeyPair::generate()?;
         let cert = CertificateParams::new([peer_name(id), "127.0.0.1".to_owned()])?.signed_by(&key, &ca)?;
         Ok(PeerTls::from_pem(ca.pem().as_bytes(), cert.pem().as_bytes(), key.serialize_pem().as_bytes())?)
-    };
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_provisioned_member_rejoins_under_a_new_id() -> Result {
+    let fixture = Fixture::new(&["a", "b", "c"])?;
+    let issue = peer_issuer()?;
     let members: Vec<Member> = (fixture.members.iter().zip(1..))
         .map(|((name, address), id)| Member {
             id: MemberId(id),
@@ -316,14 +321,17 @@ async fn provisioned_member_joins_after_all_initial_members_have_left() -> Resul
             client_url: format!("https://{name}"),
         })
         .collect();
+    let issue = peer_issuer()?;
     let builder = |index: usize| {
         let member: &Member = &members[index];
-        Store::builder(fixture.data_dir(&member.name)).provisioned_cluster(ProvisionedCluster {
-            cluster_id: "test".to_owned(),
-            member: member.clone(),
-            members: members[..=index].to_vec(),
-            marker_dir: fixture.root.path().join(&member.name),
-        })
+        Store::builder(fixture.data_dir(&member.name))
+            .provisioned_cluster(ProvisionedCluster {
+                cluster_id: "test".to_owned(),
+                member: member.clone(),
+                members: members[..=index].to_vec(),
+                marker_dir: fixture.root.path().join(&member.name),
+            })
+            .per_member_tls(issue.clone())
     };
     allow_bootstrap(&fixture.root.path().join("a"))?;
     let a = start(builder(0)).await?;
