@@ -39,6 +39,7 @@ fn default_policy() {
     let scheduler = user("system:kube-scheduler");
     let deployment = UserInfo::service_account("kube-system", "deployment-controller", "u");
     let controllers = user("system:kube-controller-manager");
+    let kubelet_client = user("system:kube-apiserver");
     let joining_node = UserInfo::new("system:bootstrap:abcdef", ["system:bootstrappers"]);
     for (user, request, allowed) in [
         (&masters, "delete core/secrets a/b", true),
@@ -55,6 +56,8 @@ fn default_policy() {
         (&joining_node, "post /xebec/v1/join", true),
         (&joining_node, "create certificates.k8s.io/certificatesigningrequests", true),
         (&joining_node, "update certificates.k8s.io/certificatesigningrequests/approval a", false),
+        (&kubelet_client, "get core/nodes/proxy a", true),
+        (&kubelet_client, "get core/secrets a/b", false),
         (&scheduler, "create core/pods/binding a/b", true),
         (&scheduler, "get core/secrets a/b", false),
         (&scheduler, "update coordination.k8s.io/leases kube-system/kube-scheduler", true),

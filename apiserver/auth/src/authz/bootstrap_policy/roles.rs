@@ -322,6 +322,8 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
     ("xebec:join", "xebec:join", &["group:system:bootstrappers"]),
     // Upstream's kubelet joins by TLS bootstrapping, like `kubeadm:kubelet-bootstrap`.
     ("xebec:kubelet-bootstrap", "system:node-bootstrapper", &["group:system:bootstrappers"]),
+    // It also authorizes the masters' requests with a SubjectAccessReview.
+    ("xebec:kubelet-client", "system:kubelet-api-admin", &["user:system:kube-apiserver"]),
     (
         "xebec:leader-viewer",
         "xebec:leader-viewer",
