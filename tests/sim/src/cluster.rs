@@ -256,12 +256,14 @@ impl Cluster {
         self.replica(id).is_some_and(|replica| !replica.is_catching_up())
     }
 
-    /// Returns whether every member is caught up and has seen no I/O error since it started.
+    /// Returns whether the cluster must survive the loss of a member: it has had a leader, and every member is
+    /// caught up and has seen no I/O error since it started. The first election needs all initial members.
     pub(crate) fn is_intact(&self) -> bool {
         let errors_at_start = |id| self.shared().up.get(&id).map(|incarnation| incarnation.earlier_errors);
         let is_intact =
             |id| self.is_caught_up(id) && errors_at_start(id) == Some(self.world.disk(id).errors());
-        self.members().into_iter().all(is_intact)
+        let has_applied = |id| self.handle(id).is_some_and(|store| store.status().applied.0 > 0);
+        self.members().into_iter().all(is_intact) && self.members().into_iter().any(has_applied)
     }
 
     /// Returns the violations among unexpected stops, failed starts and task panics.
