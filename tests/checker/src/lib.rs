@@ -26,6 +26,7 @@ pub mod faults;
 pub mod history;
 pub mod import;
 pub mod key_history;
+mod matching;
 pub mod members;
 pub mod pods;
 pub mod registers;

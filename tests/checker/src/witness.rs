@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::history::{Action, Condition, History, Operation, Outcome, Write};
+use crate::matching::Matching;
 use crate::replay::{self, Replay, State};
 use crate::verdict::Verdict;
 
@@ -80,8 +81,8 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
             None => open_deletes.push(index),
         }
     }
-    // If several deletes match a revision, the earliest invocation is the least constrained choice.
-    open_deletes.sort_by_key(|index| open[*index].0.called);
+    let first_completions = first_completions(&by_revision);
+    let mut matching = Matching::default();
     let mut placed = Vec::new();
     let mut state = State::new();
     let revisions: BTreeSet<u64> = replay.revisions().chain(by_revision.keys().copied()).collect();
@@ -116,21 +117,26 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
                 let by_value = made
                     .iter()
                     .find_map(|write| open_puts.remove(&(write.key.as_str(), write.value.as_deref()?)));
-                let found = match by_value {
-                    Some(index) => Some(index).filter(fits),
-                    None => open_deletes.iter().position(fits).map(|at| open_deletes.remove(at)),
+                let fitting: Vec<usize> = match by_value {
+                    Some(index) => [index].into_iter().filter(fits).collect(),
+                    None => open_deletes.iter().copied().filter(fits).collect(),
                 };
-                match found {
-                    Some(index) => authors.push(open[index].0),
-                    None => {
-                        return Err(Verdict::violation(
+                let deadline = first_completions.range(revision..).next().map_or(u64::MAX, |(_, at)| *at);
+                let (in_time, too_late): (Vec<usize>, _) =
+                    fitting.into_iter().partition(|index| open[*index].0.called <= deadline);
+                // A delete can fit several revisions, so a later one may need the delete that an earlier one took.
+                if !matching.add(in_time) {
+                    let late = too_late.first().ok_or_else(|| {
+                        Verdict::violation(
                             format!("revision {revision} does not match any complete client write"),
                             format!(
                                 "{made:?}\n{}",
                                 show_all(others.iter().map(|(operation, ..)| *operation))
                             ),
-                        ));
-                    }
+                        )
+                    })?;
+                    // `real_time` reports it together with the operation that it would precede.
+                    authors.push(open[*late].0);
                 }
             }
             if authors.len() > 1 {
@@ -163,6 +169,21 @@ fn check_responses<'a>(history: &'a History, replay: &Replay) -> Result<Vec<Plac
         }
     }
     Ok(placed)
+}
+
+/// Returns, for each revision, the earliest time at which a client knew that the store had reached it.
+fn first_completions(by_revision: &BTreeMap<u64, Vec<&Operation>>) -> BTreeMap<u64, u64> {
+    let mut earliest = u64::MAX;
+    let completion = |(revision, operations): (&u64, &Vec<&Operation>)| {
+        let ordered = operations.iter().filter(|operation| is_ordered_in_real_time(operation));
+        earliest = ordered.filter_map(|operation| operation.returned).fold(earliest, u64::min);
+        (*revision, earliest)
+    };
+    by_revision.iter().rev().map(completion).collect()
+}
+
+fn is_ordered_in_real_time(operation: &Operation) -> bool {
+    !matches!(operation.action, Action::Read { linearizable: false, .. } | Action::Read { at: Some(_), .. })
 }
 
 /// Clones the state only if a counterexample may need it, since cloning at every revision is too expensive.
@@ -209,12 +230,7 @@ fn read(state: &State, operation: &Operation) -> Result<(), Verdict> {
 }
 
 fn real_time(mut placed: Vec<Placed<'_>>) -> Verdict {
-    placed.retain(|p| {
-        !matches!(
-            p.operation.action,
-            Action::Read { linearizable: false, .. } | Action::Read { at: Some(_), .. }
-        )
-    });
+    placed.retain(|p| is_ordered_in_real_time(p.operation));
     // An indeterminate write may take effect after its client has timed out.
     let mut returns: Vec<(u64, u64, &Operation)> = placed
         .iter()

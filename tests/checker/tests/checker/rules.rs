@@ -1,8 +1,8 @@
 //! One test per rule, with a history that satisfies it and histories that violate it.
 
 use checker::{
-    KeyChange, KeyHistoryLog, LeaseClaim, Operation, Outcome, ReplicaSample, Span, Verdict, WatchItem,
-    registers,
+    Action, History, KeyChange, KeyHistoryLog, LeaseClaim, Operation, Outcome, ReplicaSample, Span, Verdict,
+    WatchItem, registers,
 };
 
 use crate::build::*;
@@ -71,6 +71,25 @@ fn earliest_indeterminate_delete_is_matched() {
     let mut history = sample(vec![delete(90), delete(45)], vec![]);
     history.operations.remove(2);
     check_pass(&history);
+}
+
+/// Revision 4 fits both deletes, and revision 6 only the one that was invoked first.
+#[test]
+fn indeterminate_deletes_may_take_effect_out_of_order() {
+    let unconditional = |called| {
+        let action = Action::Txn { conditions: vec![], writes: vec![delete_write("a")] };
+        operation((called, called + 1), action, Outcome::Open)
+    };
+    let with_deletes = |deletes: Vec<Operation>| {
+        let mut history = sample([deletes, vec![read((90, 95), Span::key("a"), 6, vec![])]].concat(), vec![]);
+        history.operations.remove(2);
+        history.watches[0].items.push(events(6, vec![deleted(kv("a", "a3", 5, 5, 1))]));
+        History { final_revision: Some(6), ..history }
+    };
+    let conditional = cas((50, 60), (3, Some("a2")), delete_write("a"), Outcome::Open);
+    check_pass(&with_deletes(vec![unconditional(45), conditional.clone(), unconditional(100)]));
+    check_violation(&with_deletes(vec![unconditional(45)]), "revision 6 does not match");
+    check_violation(&with_deletes(vec![conditional, unconditional(100)]), "a write was ordered before");
 }
 
 #[test]
