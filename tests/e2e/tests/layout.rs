@@ -10,6 +10,8 @@ use serde_json::Value;
 /// any crate except the store's internal ones.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
+    ("component-base", &[]),
+    ("transport", &["component-base"]),
     ("store-api", &[]),
     ("store-probes", &[]),
     ("store-env", &["store-api"]),
@@ -68,6 +70,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("bench", &["client", "store-api", "store-env", "store-raft"]),
 ];
 
+/// Crates that hold one shared mechanism each, which any other crate may use.
+const FOUNDATIONS: &[&str] = &["component-base", "transport"];
+
 /// Large external dependencies and the only crate that may use each.
 const EXCLUSIVE: &[(&str, &str)] = &[
     ("openraft", "store-raft"),
@@ -103,8 +108,10 @@ fn crate_dependencies_follow_the_architecture() -> Result<()> {
             wrong.push(format!("{crate_name} is missing from ALLOWED"));
             continue;
         };
-        for other in named.iter().filter(|other| ours.contains(other) && !allowed.contains(&other.as_str())) {
-            wrong.push(format!("{crate_name} must not depend on {other}"));
+        for other in named.iter().filter(|other| ours.contains(other)) {
+            if !allowed.contains(&other.as_str()) && !FOUNDATIONS.contains(&other.as_str()) {
+                wrong.push(format!("{crate_name} must not depend on {other}"));
+            }
         }
     }
     for internal in names["xebec"].iter().filter(|name| name.starts_with("store-")) {

@@ -1,0 +1,1 @@
+//! What every Xebec process needs: backoff, supervised tasks and child processes, and the size of the host.
