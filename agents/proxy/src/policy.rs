@@ -1,4 +1,4 @@
-//! NetworkPolicy enforcement (ADR 30). Kubernetes leaves this to the network plugin; the closest counterparts are
+//! NetworkPolicy enforcement (ADR 14). Kubernetes leaves this to the network plugin; the closest counterparts are
 //! kube-router's policy controller and `kube-network-policies`.
 //!
 //! A node filters only for its own pods, after DNAT and before SNAT: egress where the client runs, and ingress where

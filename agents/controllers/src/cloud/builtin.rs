@@ -1,4 +1,4 @@
-//! The built-in provider, for machines without a cloud API (ADR 31). With a pool it assigns addresses as MetalLB does;
+//! The built-in provider, for machines without a cloud API (ADR 15). With a pool it assigns addresses as MetalLB does;
 //! without one it publishes the nodes' own, as k3s's ServiceLB does. The nodes' proxies serve them.
 
 use std::collections::{BTreeMap, BTreeSet};

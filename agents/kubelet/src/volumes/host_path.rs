@@ -13,7 +13,7 @@ pub(crate) const DIR_MODE: u32 = 0o755;
 /// The root directory of upstream's kubelet, which the manifests of CSI drivers name.
 pub(crate) const UPSTREAM_ROOT_DIR: &str = "/var/lib/kubelet";
 
-/// Maps a path below [`UPSTREAM_ROOT_DIR`] into this kubelet's root directory (ADR 32).
+/// Maps a path below [`UPSTREAM_ROOT_DIR`] into this kubelet's root directory (ADR 16).
 pub(crate) fn relocate(path: &Path, root_dir: &Path) -> PathBuf {
     match path.strip_prefix(UPSTREAM_ROOT_DIR) {
         Ok(relative) if !path.starts_with(root_dir) => root_dir.join(relative),

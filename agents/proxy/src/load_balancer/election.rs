@@ -1,4 +1,4 @@
-//! Decides which node holds a load balancer address, from the ARP traffic of the link alone (ADR 31). The protocol is a
+//! Decides which node holds a load balancer address, from the ARP traffic of the link alone (ADR 15). The protocol is a
 //! simplified VRRP (RFC 5798):
 //!
 //! - The holder announces the address every second. A candidate takes over when the announcements stop.

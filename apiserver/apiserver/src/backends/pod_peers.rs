@@ -1,4 +1,4 @@
-//! `podpeers.internal.xebec.io`: pods reduced to what NetworkPolicy enforcement needs (ADR 30). Nodes may list and
+//! `podpeers.internal.xebec.io`: pods reduced to what NetworkPolicy enforcement needs (ADR 14). Nodes may list and
 //! watch it, although they may read only their own pods. This is a Xebec extension with no upstream counterpart.
 //!
 //! Nothing is stored: it is a view of the pods, with their resourceVersions. It is absent from discovery, so generic

@@ -1,4 +1,4 @@
-//! The limit on the total size of a namespace's NetworkPolicies, which every node caches (ADR 30). Upstream has none.
+//! The limit on the total size of a namespace's NetworkPolicies, which every node caches (ADR 14). Upstream has none.
 
 use apimachinery::{ApiError, GroupResource, object};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Replaces the cluster's three CAs in one master's PKI directory (ADR 21). The counterparts are `k3s certificate
+//! Replaces the cluster's three CAs in one master's PKI directory (ADR 13). The counterparts are `k3s certificate
 //! rotate-ca` and Kubernetes' manual CA rotation.
 //!
 //! | phase | `NAME.crt` | `NAME.key` | `NAME-chain.crt` |

@@ -1,4 +1,4 @@
-//! Takes all masters through the phases of a CA rotation (ADR 21). No master enters a phase before all have
+//! Takes all masters through the phases of a CA rotation (ADR 13). No master enters a phase before all have
 //! completed the previous one, and an interrupted command can be repeated.
 
 use std::time::{Duration, Instant};
