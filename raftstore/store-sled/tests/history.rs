@@ -155,7 +155,11 @@ impl Drop for SmallDisk {
 async fn full_disk_causes_no_corruption_or_data_loss() {
     if fs::metadata("/proc/self").expect("stat /proc/self").uid() != 0 {
         // Write to stderr directly, because the test harness captures `eprintln!`.
-        writeln!(io::stderr(), "skipped: the full-disk test requires root to mount a tmpfs").ok();
+        writeln!(
+            io::stderr(),
+            "test full_disk_causes_no_corruption_or_data_loss ... skipped (requires root)"
+        )
+        .ok();
         return;
     }
     let disk = SmallDisk::mount();

@@ -40,23 +40,27 @@ impl Output {
     }
 }
 
-/// Returns Cargo's target directory, derived from the path of the test executable.
-pub fn target_dir() -> Result<PathBuf> {
+/// Returns the directory of the Cargo profile that built this test, which is at `PROFILE/deps/TEST`.
+fn profile_dir() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
-    own.ancestors()
-        .find(|dir| dir.file_name().is_some_and(|name| name == "debug" || name == "release"))
-        .and_then(Path::parent)
-        .map(Path::to_path_buf)
-        .ok_or_else(|| anyhow!("{} is not inside a Cargo target directory", own.display()))
+    let dir = own.ancestors().nth(2).map(Path::to_path_buf);
+    dir.ok_or_else(|| anyhow!("{} is not inside a Cargo target directory", own.display()))
 }
 
-/// Returns the binary under test: `$XEBEC`, or the debug build in the target directory.
+/// Returns Cargo's target directory.
+pub fn target_dir() -> Result<PathBuf> {
+    let mut dir = profile_dir()?;
+    dir.pop();
+    Ok(dir)
+}
+
+/// Returns the binary under test: `$XEBEC`, or the one built with the same profile as this test.
 pub fn binary() -> Result<PathBuf> {
     let binary = match std::env::var_os("XEBEC") {
         Some(path) => PathBuf::from(path),
-        None => target_dir()?.join("debug/xebec"),
+        None => profile_dir()?.join("xebec"),
     };
-    ensure!(binary.exists(), "{} is missing: run `cargo build -p xebec` first", binary.display());
+    ensure!(binary.exists(), "{} is missing: build it with the same profile first", binary.display());
     Ok(binary)
 }
 

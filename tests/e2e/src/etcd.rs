@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::binary::target_dir;
 use crate::host::free_url;
+use crate::programs;
 use crate::scenario::eventually;
 
 /// Maximum wait for etcd to become healthy.
@@ -16,14 +16,10 @@ const READY: Duration = Duration::from_secs(20);
 
 /// Returns the path of `etcd`, `etcdctl` or `etcdutl`, downloading it on first use.
 pub fn program(name: &str) -> Result<PathBuf> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/etcd");
-    let output = Command::new(script).arg(target_dir()?.join("etcd")).arg(name).output()?;
-    ensure!(
-        output.status.success(),
-        "failed to download {name}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
+    match std::env::var_os(format!("{}_BIN", name.to_uppercase())) {
+        Some(path) => Ok(PathBuf::from(path)),
+        None => Ok(programs::install("etcd", &[name])?.join(name)),
+    }
 }
 
 /// Runs an etcd binary, expects it to succeed, and returns its standard output.

@@ -47,6 +47,15 @@ pub struct HostState {
     parts: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
+impl HostState {
+    /// Omits the cgroups, which all sandboxes of a host share.
+    #[must_use]
+    pub fn without_cgroups(mut self) -> HostState {
+        self.parts.remove("cgroups");
+        self
+    }
+}
+
 /// Captures processes, mounts, namespaces, links, addresses, routes, rules, firewall rules, sysctls, cgroups
 /// and the directories that container tooling writes to.
 pub fn snapshot() -> HostState {

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::binary::Output;
+use crate::programs;
 use crate::scenario::scaled_timeout;
 
 /// A kubectl binary bound to a kubeconfig, and optionally to a context and a namespace.
@@ -33,16 +34,11 @@ fn scale_timeout_flag(arg: &str) -> String {
 impl Kubectl {
     /// Creates a wrapper for kubectl `version`, which is `1.36` or `1.32`.
     pub fn new(version: &str, kubeconfig: &Path) -> Result<Kubectl> {
-        let dir = std::env::var_os("KUBECTL_DIR").map_or_else(
-            || crate::binary::target_dir().map(|target| target.join("kubectl")),
-            |dir| Ok(PathBuf::from(dir)),
-        )?;
+        let dir = match std::env::var_os("KUBECTL_DIR") {
+            Some(dir) => PathBuf::from(dir),
+            None => programs::install("kubectl", &[])?,
+        };
         let program = dir.join(format!("kubectl-{version}"));
-        if !program.exists() {
-            let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/kubectl");
-            let status = Command::new(script).arg(&dir).status()?;
-            ensure!(status.success(), "failed to download kubectl into {}", dir.display());
-        }
         Ok(Kubectl { program, kubeconfig: kubeconfig.to_owned(), context: None, namespace: None })
     }
 

@@ -19,7 +19,9 @@ pub mod kubectl;
 pub mod latency;
 pub mod leaks;
 pub mod masters;
+pub mod programs;
 pub mod registry;
+pub mod runner;
 pub mod s3;
 pub mod scenario;
 pub mod store;
@@ -31,7 +33,8 @@ pub use binary::Output;
 pub use cluster::Cluster;
 pub use kubectl::Kubectl;
 pub use leaks::PodResources;
+pub use runner::{Group, run_all};
 pub use scenario::{
-    Scenario, check_interrupt, eventually, is_acceptance, note, p50_and_max, report_file, rounds, run_all,
+    Scenario, check_interrupt, eventually, is_acceptance, note, p50_and_max, report_file, rounds,
     scaled_timeout,
 };

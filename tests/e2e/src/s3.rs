@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use crate::binary::target_dir;
 use crate::host::ChildGuard;
+use crate::programs;
 use crate::scenario::eventually;
 
 const READY: Duration = Duration::from_secs(120);
@@ -24,9 +24,7 @@ pub struct S3 {
 impl S3 {
     /// Starts the server on the default ports of `address`, installing it on first use.
     pub fn start(dir: &Path, address: &str) -> Result<S3> {
-        let prefix = target_dir()?.join("seaweedfs");
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/seaweedfs");
-        ensure!(Command::new(script).arg(&prefix).status()?.success(), "failed to install SeaweedFS");
+        let prefix = programs::install("seaweedfs", &[])?;
         fs::create_dir_all(dir)?;
         let credentials = [json!({"accessKey": "xebec", "secretKey": "secret"})];
         let user = json!({"name": "xebec", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]});

@@ -8,18 +8,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::api::Api;
-use crate::binary::target_dir;
 use crate::host::{ChildGuard, free_url};
+use crate::programs;
 use crate::scenario::eventually;
 
 const READY: Duration = Duration::from_secs(180);
 
 /// Returns the path of a program of `scripts/upstream`, building it on first use, which can take minutes.
 pub fn program(name: &str) -> Result<PathBuf> {
-    let dir = target_dir()?.join("upstream");
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/upstream");
-    ensure!(Command::new(script).arg(&dir).arg(name).status()?.success(), "failed to build {name}");
-    Ok(dir.join("bin").join(name))
+    Ok(programs::install("upstream", &[name])?.join("bin").join(name))
 }
 
 /// Writes CAs, a ServiceAccount key, a serving certificate and `admin.crt` to `dir`. `key` is the openssl command

@@ -9,7 +9,6 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use e2e::binary::target_dir;
 use e2e::host::ChildGuard;
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually, note, p50_and_max};
 use http::Method;
@@ -33,11 +32,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 /// Installs the programs and returns their directory.
 fn install() -> Result<PathBuf> {
-    let dir = target_dir()?.join("ecosystem");
-    let script =
-        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/ecosystem")).arg(&dir).output()?;
-    Output::from(script).ok().context("failed to install the programs")?;
-    Ok(dir)
+    e2e::programs::install("ecosystem", &[])
 }
 
 /// Returns a function that runs an installed program against `cluster`.
@@ -169,10 +164,7 @@ fn cloud_provider() -> Result<()> {
 
 /// Upstream's scheduler and proxy, CoreDNS, and a network plugin that a DaemonSet installs replace the built-in ones.
 fn replacements() -> Result<()> {
-    let dir = target_dir()?.join("replacements");
-    let script =
-        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/replacements")).arg(&dir).output()?;
-    Output::from(script).ok().context("failed to install the programs")?;
+    let dir = e2e::programs::install("replacements", &[])?;
     let cluster =
         Cluster::up(&["--masters=1", "--workers=1", "--disable=cni,proxy,dns,scheduler,local-path"])?;
     let (image, system) = (cluster.registry()?, cluster.kubectl()?.within("kube-system"));
