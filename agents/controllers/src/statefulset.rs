@@ -166,10 +166,10 @@ fn label_of(revision: &ControllerRevision) -> String {
     name.unwrap_or_else(|| hash_of(revision))
 }
 
-/// Returns whether a pod was created from `revision`. Pods from earlier releases always carry the hash.
+/// Returns whether a pod was created from `revision`.
 fn has_revision(pod: &Pod, revision: &ControllerRevision) -> bool {
     let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_HASH));
-    label.is_some_and(|label| *label == label_of(revision) || *label == hash_of(revision))
+    label == Some(&label_of(revision))
 }
 
 /// Returns the actions that sync a StatefulSet.

@@ -3,7 +3,7 @@
 //!
 //! A master's host needs no route to pod IPs: it sends an HTTP `CONNECT` to the kubelet of the pod's node, over the
 //! mutually authenticated connection that logs and exec use. It dials the address itself if there is no node, or if
-//! the kubelet is unreachable or has no tunnel, as in earlier releases.
+//! the kubelet is unreachable.
 
 use std::io;
 use std::sync::Arc;

@@ -142,17 +142,12 @@ impl FlowControl {
     }
 }
 
-/// Adds the missing mandatory objects, and with `all` the suggested ones too. Earlier releases did not
-/// validate the mandatory objects, so one that refers to another level is corrected.
+/// Adds the missing mandatory objects, and with `all` the suggested ones too.
 fn with_defaults(mut stored: Vec<Value>, defaults: Vec<Value>, all: bool) -> Vec<Value> {
     for default in defaults {
-        let is_mandatory = defaults::is_mandatory(object::name(&default));
-        match stored.iter_mut().find(|found| object::name(found) == object::name(&default)) {
-            Some(found) if is_mandatory && found["spec"]["type"] != "Exempt" => {
-                found["spec"] = default["spec"].clone();
-            }
-            None if is_mandatory || all => stored.push(default),
-            _ => {}
+        let name = object::name(&default);
+        if (all || defaults::is_mandatory(name)) && stored.iter().all(|found| object::name(found) != name) {
+            stored.push(default);
         }
     }
     stored

@@ -3,7 +3,7 @@
 //!
 //! Pruning, defaulting and validation read the CRD's OpenAPI schema directly, and share it with the OpenAPI
 //! documents. It is decoded, and its patterns and CEL rules are compiled, on first use.
-//! No code here assumes that the schema is valid, because earlier releases stored CRDs without checking it.
+//! No code here assumes that the schema is valid, because imported CRDs are stored without a check.
 
 pub(crate) mod approval;
 pub(crate) mod coercion;

@@ -47,8 +47,7 @@ pub async fn bootstrap(
     objects.extend(auth::bootstrap_policy());
     create_missing(registry, objects).await?;
     match create_missing(registry, dns_service(registry).into_iter().collect()).await {
-        // The DNS address is already allocated, either by another master or to a Service that predates this
-        // one.
+        // The DNS address is already allocated, either by another master or to an imported Service.
         Err(error) if error.code == 422 => {}
         created => created?,
     }

@@ -18,7 +18,7 @@ pub(crate) struct ContinueToken {
     /// Revision shared by all pages, or `None` for an inconsistent continuation from the latest revision
     /// after the original token expired.
     pub(crate) revision: Option<Revision>,
-    /// Expiry as a Unix time. Tokens issued by earlier releases have none.
+    /// Expiry as a Unix time. An inconsistent continuation has none.
     pub(crate) until: Option<i64>,
     /// First key of the next page, relative to the collection prefix.
     pub(crate) start: String,

@@ -151,7 +151,7 @@ impl Registry {
         current: &StoredObject,
     ) -> Result<Decision, ApiError> {
         let mut old = convert::decode(kind, current).await?;
-        // Objects stored by an earlier release may lack newer defaults. Apply them to the old object too, or
+        // A stored object may lack defaults, such as after an import. Apply them to the old object too, or
         // they would look like a client's change, which immutable Pod and Job fields reject.
         kind.apply_defaults(&mut old);
         let mut new = (update.change)(&old)?;

@@ -42,8 +42,6 @@ pub enum PeerMethod {
     Introduce,
     /// A query for the voters of a member's latest membership, sent by a member that must catch up.
     Voters,
-    /// Raft AppendEntries from a leader whose election timeout is overridden, together with that timeout.
-    TimedAppend,
 }
 
 /// A failed peer RPC. Unless the error is `Unreachable`, the peer may have processed the request.

@@ -2,7 +2,7 @@
 //! is valid in itself, so the evidence has to be kept outside its directory.
 //!
 //! The extent is a lower bound. It is written at every open and rotation, and only after what it describes is
-//! durable, so no crash can leave it ahead of an intact log. Neither can a release that does not update it.
+//! durable, so no crash can leave it ahead of an intact log.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -364,7 +364,7 @@ mod tests {
         assert_eq!(Header::decode(&later), Err(BadHeader::Format(2)));
     }
 
-    /// A frame written by the first release, which all later releases must be able to read.
+    /// A frame written by release 0.2.0, which all later releases must be able to read.
     #[test]
     fn format_1_stays_readable() {
         let frame = "1b0000004d50272205000000000000000400000000000000010000000100000001000000000000\

@@ -331,7 +331,7 @@ async fn segment_from_an_earlier_run_must_catch_up() -> TestResult {
     Ok(())
 }
 
-/// A crash during a rotation, or a release without the extent file, leaves the log ahead of that file.
+/// A crash during a rotation leaves the log ahead of the extent file.
 #[tokio::test]
 async fn outdated_or_invalid_extent_never_rejects_an_intact_log() -> TestResult {
     let dir = tempfile::tempdir()?;

@@ -37,9 +37,9 @@ use crate::view::View;
 use crate::yield_now::yield_now;
 
 const MAGIC: &[u8] = b"xebec snapshot";
-/// The current format, with origins frames.
+/// The format that is written.
 const FORMAT: u32 = 3;
-/// The previous format. It is still written when there are no origins, so that older members can read it.
+/// The number under which release 0.2.0 writes the same format if the snapshot has no origins.
 const FORMAT_WITHOUT_ORIGINS: u32 = 2;
 /// Approximate encoded size of one revision's provenance.
 const ORIGIN_BYTES: usize = 48;
@@ -145,8 +145,7 @@ impl SnapshotWriter {
         let state = self.view.state();
         let mut out = vec![HEADER];
         codec::put_bytes(&mut out, MAGIC);
-        let format = if self.has_origins() { FORMAT } else { FORMAT_WITHOUT_ORIGINS };
-        codec::put_u64(&mut out, u64::from(format));
+        codec::put_u64(&mut out, u64::from(FORMAT));
         let (LogIndex(index), Term(term)) = state.applied;
         let numbers = [index, term, state.revision.0, state.compacted.0, state.chain_before_compacted];
         for number in numbers {

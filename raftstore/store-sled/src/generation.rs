@@ -157,9 +157,8 @@ fn blocks_in(db: &sled::Db) -> sled::Result<Vec<(Revision, BlockMark, usize)>> {
                     "block is stored under the wrong key {key:?}"
                 )));
             }
-            let earlier =
-                |_| sled::Error::Unsupported("database has the layout of an earlier release".to_owned());
-            let shard = u64::from_be_bytes(shard.as_ref().try_into().map_err(earlier)?);
+            let invalid = |_| sled::Error::ReportableBug(format!("invalid tree name {shard:?}"));
+            let shard = u64::from_be_bytes(shard.as_ref().try_into().map_err(invalid)?);
             found.push((Revision(shard), mark, block.len()));
         }
     }

@@ -122,16 +122,11 @@ fn unhealthy_condemned_pod_waits_for_lower_ordinals() {
 }
 
 #[test]
-fn revision_label_matches_by_name_or_hash() {
+fn revision_label_is_the_name_of_the_revision() {
     let mut cluster = cluster(2, "OrderedReady", Value::Null);
     cluster.converge();
     let labels = cluster.pods[0].metadata.labels.clone().unwrap_or_default();
     assert_eq!(json!(labels[REVISION_HASH]), cluster.set["status"]["updateRevision"]);
-    for pod in &mut cluster.pods {
-        let labels = Arc::make_mut(pod).metadata.labels.get_or_insert_default();
-        labels.insert(REVISION_HASH.to_owned(), hash_of(&cluster.revisions[0]));
-    }
-    assert_eq!(cluster.converge(), [] as [String; 0]);
     assert_eq!(cluster.set["status"]["updatedReplicas"], 2);
 }
 

@@ -12,8 +12,8 @@ pub fn equivalent<T: Serialize + PartialEq>(go_type: &str, left: &T, right: &T) 
     left == right || go_type.equivalent(json!(left), json!(right))
 }
 
-/// Returns whether two templates create the same pods. Earlier releases stored zero values as given, and the
-/// ReplicaSets and ControllerRevisions that they wrote must keep matching their owners.
+/// Returns whether two templates create the same pods. They may differ in zero values, which the API server
+/// does not normalize in the data of a ControllerRevision.
 pub fn same_template(left: &PodTemplateSpec, right: &PodTemplateSpec) -> bool {
     equivalent("core/v1.PodTemplateSpec", left, right)
 }

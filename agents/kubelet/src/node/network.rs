@@ -76,8 +76,8 @@ impl Peer {
         Peer { pod_cidr: pod_cidr(node), address: internal_ip(node), link }
     }
 
-    /// Returns whether `self` reaches `other` without a router. A node of an earlier release publishes no subnet,
-    /// and is looked for in the `local` subnets.
+    /// Returns whether `self` reaches `other` without a router. A node that has published no subnet
+    /// is looked for in the `local` subnets.
     fn shares_link(&self, other: &Peer, local: &[Subnet]) -> bool {
         let has = |subnet: &Subnet, peer: &Peer| peer.address.is_some_and(|address| subnet.contains(address));
         match self.link.zip(other.link) {
@@ -275,7 +275,7 @@ mod tests {
             let (a, b) = (peer(a), peer(b));
             assert_eq!([a.shares_link(&b, &[]), b.shares_link(&a, &[])], [expected; 2], "{a:?} {b:?}");
         }
-        let (own, earlier) = (peer("10.0.0.1/24"), Peer { link: None, ..peer("10.0.0.2/24") });
-        assert!(own.shares_link(&earlier, own.link.as_slice()));
+        let (own, unknown) = (peer("10.0.0.1/24"), Peer { link: None, ..peer("10.0.0.2/24") });
+        assert!(own.shares_link(&unknown, own.link.as_slice()));
     }
 }

@@ -2,8 +2,8 @@
 //! CRDs. The upstream counterparts are the naming and finalizer controllers in
 //! `k8s.io/apiextensions-apiserver/pkg/controller`.
 //!
-//! The leader lease holder acts on each change. The other masters pick up what it leaves, as it does if it runs an
-//! earlier release. Every write is conditional on the CRD's identity, so concurrent passes do no harm.
+//! The leader lease holder acts on each change. The other masters periodically pick up what it leaves.
+//! Every write is conditional on the CRD's identity, so concurrent passes do no harm.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,8 +16,6 @@ use crate::metrics::flow_control::{FlowControlMetrics, FlowMetrics};
 
 /// The part of the smoothed demand that remains after a period of one second. Upstream keeps 0.977 after ten.
 const SMOOTHING: f64 = 0.9977;
-/// Validation allows no larger hand, but that of earlier releases did.
-const HAND_SIZE_MAX: u64 = 60;
 
 /// The spec of a PriorityLevelConfiguration, converted to seats.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +54,7 @@ impl Settings {
             upper: nominal + percent("borrowingLimitPercent").unwrap_or(seats),
             queuing: queuing.is_object().then(|| Queuing {
                 queues: positive("queues"),
-                hand_size: positive("handSize").min(HAND_SIZE_MAX),
+                hand_size: positive("handSize"),
                 length_limit: positive("queueLengthLimit"),
             }),
         }

@@ -233,7 +233,7 @@ async fn deletion_waits_for_the_objects_and_then_frees_the_names() {
 }
 
 #[tokio::test]
-async fn crd_stored_by_an_earlier_release_becomes_established() {
+async fn crd_stored_without_accepted_names_becomes_established() {
     let api = Api::start().await;
     let mut stored = crd(json!({}));
     stored["metadata"]["uid"] = json!("1");

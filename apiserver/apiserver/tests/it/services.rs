@@ -225,7 +225,7 @@ async fn external_ip_may_not_be_in_the_service_range() {
         assert_eq!(rejected["details"]["causes"][0]["field"], "spec.externalIPs[1]");
         api.patch(&path, merge, &json!({"spec": external(address)})).await.expect(422);
     }
-    // A Service stored by an earlier release can still be updated.
+    // An imported Service that breaks the rule can still be updated.
     let mut stored = api.get(&path).await.expect(200);
     stored["spec"]["externalIPs"] = json!(["10.96.0.1"]);
     api.write_stored("/registry/core/services/default/web", &stored).await;

@@ -40,7 +40,7 @@ async fn zero_values_are_kept_only_behind_pointers() {
 }
 
 #[tokio::test]
-async fn objects_of_an_earlier_release_survive_a_go_client() {
+async fn objects_stored_with_zero_values_survive_a_go_client() {
     let api = Api::start().await;
     api.with_namespace("old").await;
     let pod = json!({"metadata": {"name": "d"}, "spec": spec_with_zero_values()});

@@ -321,7 +321,7 @@ impl TokenVerifier {
     }
 
     fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
-        // The key ID is ignored, because the tokens of earlier releases name the same key by another one.
+        // The key ID is only a hint (RFC 7515), and there are few keys, so each is tried.
         for (algorithm, key) in &self.keys {
             // The caller checks the audience, and the validity period against the time that it was given.
             let mut validation = Validation::new(*algorithm);

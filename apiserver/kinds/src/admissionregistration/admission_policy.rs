@@ -145,8 +145,8 @@ fn validate_common_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-/// Compiles the expressions, unless the spec is unchanged: a policy that an earlier release stored without
-/// compiling it must still accept changes to its metadata.
+/// Compiles the expressions, unless the spec is unchanged: an imported policy that does not compile here
+/// must still accept changes to its metadata.
 fn validate_expressions(policy: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     if old.is_none_or(|old| old.value["spec"] != policy.value["spec"]) {
         PolicyExpressions::compile(policy.value).validate(errors);

@@ -205,7 +205,7 @@ fn validate_policies(spec: &FieldRef<'_>, is_create: bool, errors: &mut FieldErr
     }
 
     spec.get2("ordinals", "start").non_negative(errors);
-    // These are immutable, so what an earlier release accepted is not revalidated.
+    // These are immutable, so an update does not revalidate them.
     if is_create {
         spec.get("serviceName").check_name(errors, names::dns1123_label);
         for claim in spec.get("volumeClaimTemplates").items() {

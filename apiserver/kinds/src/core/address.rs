@@ -47,8 +47,7 @@ pub(crate) fn strings_of<'a>(old: Option<&FieldRef<'a>>) -> BTreeSet<&'a str> {
 
 /// Validates a CIDR and returns it if it can be parsed.
 ///
-/// Validation ratchets: a value that occurs anywhere in `old` is accepted, because earlier releases were more
-/// lenient.
+/// Validation ratchets: a value that occurs anywhere in `old` is accepted, as upstream (KEP-4858).
 pub(crate) fn validate_cidr(
     cidr: &FieldRef<'_>,
     old: Option<&BTreeSet<&str>>,

@@ -46,7 +46,7 @@ impl Strategy for PersistentVolumeClaimStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        // A claim that an earlier release stored with only one of the two fields stays as it is.
+        // An imported claim with only one of the two fields stays as it is.
         let count =
             ["dataSource", "dataSourceRef"].iter().filter(|name| !old["spec"][name].is_null()).count();
         if count != 1

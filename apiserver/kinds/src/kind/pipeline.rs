@@ -123,7 +123,7 @@ impl Kind {
 
     /// Validates an update of the main resource.
     ///
-    /// An unchanged spec is not revalidated, so an object stored under the rules of an earlier release can
+    /// An unchanged spec is not revalidated, so an imported object that breaks a rule can
     /// still be labeled and have its finalizers removed.
     pub fn validate_update(&self, new: &Value, old: &Value) -> FieldErrors {
         let (new_root, old_root) = (FieldRef::root(new), FieldRef::root(old));

@@ -155,8 +155,8 @@ async fn delete(registry: &Registry, resource: &str, found: &Value) -> Result<()
     settled(registry.delete(&context, kind, "", object::name(found), &options, &NoAdmission).await)
 }
 
-/// Ignores lost races, and objects that an earlier release stored and this one finds invalid: neither may keep
-/// the server from becoming ready.
+/// Ignores lost races, and imported objects that are invalid here: neither may keep the server
+/// from becoming ready.
 fn settled<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
     match result {
         Err(error) if !matches!(error.code, 404 | 409 | 422) => Err(error),

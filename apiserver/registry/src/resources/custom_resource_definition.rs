@@ -122,7 +122,7 @@ fn accept_names(
             if holder == owner {
                 continue;
             }
-            // A master of an earlier release deletes a CRD without releasing its names.
+            // A claim outlives its CRD if a client has removed the name from `status.acceptedNames`.
             if context.read_local(&definition_key(&holder))?.is_some() {
                 taken = Some(name);
             } else {

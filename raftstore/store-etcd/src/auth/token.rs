@@ -5,10 +5,9 @@
 //! idle for longer than its TTL. Each member tracks idle time separately.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use aws_lc_rs::{hmac, pbkdf2, rand};
+use aws_lc_rs::{hmac, rand};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bcrypt::Version;
@@ -22,11 +21,6 @@ use crate::errors::{self, EtcdError};
 const BCRYPT_COST: u32 = 10;
 /// bcrypt would silently truncate longer passwords.
 const PASSWORD_BYTES_MAX: usize = 72;
-/// Length of the hashes written by earlier releases: a salt followed by a PBKDF2 hash. bcrypt hashes have 60
-/// bytes.
-const PBKDF2_BYTES: usize = 48;
-const PBKDF2_SALT_BYTES: usize = 16;
-const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(100_000).expect("invariant: not zero");
 /// Maximum number of tokens whose last use is tracked. Beyond it, the least recently used one is evicted.
 const TRACKED_TOKENS_MAX: usize = 4096;
 
@@ -50,11 +44,6 @@ pub(crate) fn hash_password(password: &str) -> Result<Bytes, EtcdError> {
 
 /// Returns whether `password` matches the stored hash. As slow as [`hash_password`].
 pub(crate) fn verify_password(password: &str, stored: &[u8]) -> bool {
-    if stored.len() == PBKDF2_BYTES {
-        let (salt, hash) = stored.split_at(PBKDF2_SALT_BYTES);
-        let password = password.as_bytes();
-        return pbkdf2::verify(pbkdf2::PBKDF2_HMAC_SHA256, PBKDF2_ITERATIONS, salt, password, hash).is_ok();
-    }
     std::str::from_utf8(stored).is_ok_and(|stored| matches!(bcrypt::verify(password, stored), Ok(true)))
 }
 
@@ -161,12 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn etcd_and_legacy_hashes_are_accepted() {
+    fn etcd_hashes_are_accepted() {
         assert!(verify_password("secret", b"$2a$10$abcdefghijklmnopqrstuuqflPDzB6gcMhKa1rZqKiun2YGL5sa2u"));
-        let mut stored = [7; PBKDF2_BYTES];
-        let (salt, hash) = stored.split_at_mut(PBKDF2_SALT_BYTES);
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, PBKDF2_ITERATIONS, salt, b"secret", hash);
-        assert!(verify_password("secret", &stored));
-        assert!(!verify_password("Secret", &stored));
     }
 }

@@ -196,7 +196,7 @@ mod tests {
         }
     }
 
-    /// These bytes were written by the first release and must stay readable.
+    /// These bytes were written by release 0.2.0 and must stay readable.
     #[test]
     fn the_first_format_stays_readable() {
         let written: &[u8] = &[1, 1, 7, 1, 251, 44, 1, 1, 5, 1, b'u', 3, b'p', b'u', b't', 0, 0, 0, 0, 0, 0];

@@ -13,6 +13,9 @@ use crate::encoding::raft_values::{PositionWire, VoteWire};
 
 /// The format version of peer messages.
 const PEER_FORMAT: u8 = 1;
+/// The format version of an [`Append`] that is followed by the leader's election timeout. A member that does not
+/// know it rejects the request, and so never acknowledges a timeout that it would not honor.
+const APPEND_WITH_TIMEOUT_FORMAT: u8 = 2;
 
 /// Encodes a peer message.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
@@ -21,8 +24,11 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
 
 /// Decodes a request from a peer.
 pub(crate) fn decode_call<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PeerCallError> {
-    codec::decode(PEER_FORMAT, bytes)
-        .map_err(|error| PeerCallError::Refused(format!("failed to decode request: {error}")))
+    codec::decode(PEER_FORMAT, bytes).map_err(invalid_call)
+}
+
+fn invalid_call(error: CodecError) -> PeerCallError {
+    refused(format!("failed to decode request: {error}"))
 }
 
 /// Decodes a reply from a peer.
@@ -64,14 +70,27 @@ pub(crate) struct Append {
     pub(crate) lease_left_ms: u64,
 }
 
-/// An [`Append`] whose acknowledgment promises to honor the leader's election timeout.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TimedAppend {
-    pub(crate) election_millis: u32,
-    pub(crate) append: Append,
+impl Append {
+    /// Encodes the request. An acknowledgment promises to honor `election_millis`, the leader's election timeout,
+    /// or the cluster's if there is none.
+    pub(crate) fn encode(&self, election_millis: Option<u32>) -> Bytes {
+        match election_millis {
+            None => encode(self),
+            Some(millis) => codec::encode(APPEND_WITH_TIMEOUT_FORMAT, &(self, millis)),
+        }
+    }
+
+    /// The inverse of [`Append::encode`].
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Append, Option<u32>), PeerCallError> {
+        if bytes.first() != Some(&APPEND_WITH_TIMEOUT_FORMAT) {
+            return Ok((decode_call(bytes)?, None));
+        }
+        let (append, millis) = codec::decode(APPEND_WITH_TIMEOUT_FORMAT, bytes).map_err(invalid_call)?;
+        Ok((append, Some(millis)))
+    }
 }
 
-/// The reply to [`Append`] and [`TimedAppend`].
+/// The reply to [`Append`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendReply {
     Success,
@@ -197,22 +216,13 @@ pub(crate) enum ReadIndexReply {
     NoQuorum(String),
 }
 
-/// A request for the chain hash at a revision, which earlier releases send through
-/// [`store_env::PeerMethod::Status`]. LatestSnapshot releases use [`store_env::PeerMethod::StateHash`]
-/// instead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HashCall {
-    pub(crate) revision: Revision,
-}
-
-/// The reply to either hash request. The hash is `None` if the revision or entry is not yet applied or is too
-/// old.
+/// The reply to a state hash request. The hash is `None` if the entry is not yet applied or is too old.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HashReply {
     pub(crate) hash: Option<u64>,
 }
 
-/// The reply to a status request with an empty body.
+/// The reply to a status request, which has an empty body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StatusReply {
     pub(crate) member: MemberId,
@@ -273,7 +283,6 @@ pub(crate) enum MembershipReply {
     NotLearner,
     /// Another member has this address.
     AddressTaken(String),
-    /// The change may or may not take effect. Peers receive this as a failed call, which every release treats
-    /// as an unknown outcome.
+    /// The change may or may not take effect. Peers receive this as a failed call.
     Unknown(String),
 }

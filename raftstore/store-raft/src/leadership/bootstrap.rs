@@ -7,8 +7,8 @@
 //! 2. It votes once all the others report that they have written it too.
 //!
 //! So no leader exists before every member has state, and an empty member that finds history on a peer has
-//! lost its own. It stops if the cluster has recorded its start. Otherwise, as in a cluster that an earlier
-//! release created without it, it catches up from a leader whose quorum does not depend on it.
+//! lost its own. It stops if the cluster has recorded its start. Otherwise it catches up from a leader whose
+//! quorum does not depend on it.
 //!
 //! The same holds for an empty member that is not an initial one. It may have forgotten a vote that deposed a
 //! leader, and its acknowledgments would give that leader a quorum again.

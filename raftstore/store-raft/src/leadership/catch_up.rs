@@ -183,11 +183,7 @@ impl<E: Env> VoteGuard<E> {
                 voters.iter().filter(|voter| last_of(voter) > newest).max_by_key(|voter| last_of(voter));
             let Some(ahead) = ahead else { return all_responded.then_some(newest) };
             newest = last_of(ahead);
-            match self.ask_one(ahead, PeerMethod::Voters).await {
-                Some(theirs) => voters = theirs,
-                // An earlier release does not support the query.
-                None => return all_responded.then_some(newest),
-            }
+            voters = self.ask_one(ahead, PeerMethod::Voters).await?;
         }
         None
     }

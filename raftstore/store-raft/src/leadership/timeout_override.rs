@@ -4,9 +4,8 @@
 //! # Why the leader lease stays safe
 //! An acknowledgment promises the leader that the follower withholds its vote for the *leader's* timeout.
 //! - A plain append stands for the cluster's timeout, the one that a member would run without an override.
-//! - A leader with an override sends [`PeerMethod::TimedAppend`](store_env::PeerMethod::TimedAppend), which
-//!   names its timeout. If the follower rejects that, as earlier releases do, the leader sends plain appends and
-//!   shortens the lease that they renew to what the cluster's timeout allows.
+//! - A leader with an override names its timeout in each append. If the follower rejects that, the leader sends
+//!   plain appends and shortens the lease that they renew to what the cluster's timeout allows.
 //! - A follower accepts a timeout above the cluster's only once it has recorded one at least as long in its data
 //!   directory. After a restart, it withholds its vote for the longer of the two, whatever its new flags say.
 

@@ -15,8 +15,6 @@
 //!
 //! The majority decides only among members with the same log. If the logs differ, the minority may be right;
 //! see [`crate::maintenance::contradiction`].
-//!
-//! Members of earlier releases compare per-revision chain hashes instead; those requests are still served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -27,7 +25,7 @@ use store_api::{LogIndex, MemberId};
 use store_env::{Env, PeerMethod};
 
 use crate::deadline::Deadline;
-use crate::encoding::rpc::{self, HashCall, HashReply, StatusReply};
+use crate::encoding::rpc::{self, HashReply, StatusReply};
 use crate::leadership::status::Leadership;
 use crate::leadership::transfer;
 use crate::state::ReplicaState;
@@ -182,11 +180,6 @@ pub(crate) async fn state_hash<E: Env>(state: &ReplicaState<E>, entry: LogIndex)
     // The caller may be slightly ahead of this member.
     Deadline::<E>::after(state.config.timings.election_max).limit(progress.wait_for_index(entry)).await;
     HashReply { hash: progress.state_hash_after(entry) }
-}
-
-/// Handles a request from an earlier release for the chain hash at a revision.
-pub(crate) fn chain_hash<E: Env>(state: &ReplicaState<E>, call: HashCall) -> HashReply {
-    HashReply { hash: state.storage.reader.view().chain_hash_at(call.revision).ok() }
 }
 
 #[cfg(test)]

@@ -28,8 +28,7 @@ pub(crate) const LOG_DIR: &str = "log";
 /// The file that records which member owns the directory.
 const IDENTITY: &str = "identity";
 const IDENTITY_FORMAT: u8 = 1;
-/// Identity followed by an election timeout profile. Releases without profiles cannot read this format, which
-/// keeps them from starting with timeouts that the other members no longer use.
+/// Identity followed by an election timeout profile.
 const PROFILE_FORMAT: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -294,8 +294,7 @@ fn apply_envelope(
         }
         _ if window.is_expired(at, envelope.not_after) => ApplyResult::Expired,
         _ => {
-            // Record the author only together with a timestamp: an older release could not read a snapshot
-            // that contains authors.
+            // Record the author only together with a timestamp, since both belong to feature level 2.
             let written = written_at.map(|at| Written { at, author: Some(&envelope.author) });
             let applied = entry.apply(&envelope.command, envelope.fence, written.unwrap_or_default());
             effect = applied.effect;

@@ -131,7 +131,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a cluster at the feature level of an earlier release.
+    /// Starts a cluster whose members are capped at `level`.
     pub(crate) async fn start_at_level(count: u64, level: u32) -> Cluster {
         let mut cluster = Cluster::empty(count, SnapshotConfig::default());
         cluster.set_level(level);

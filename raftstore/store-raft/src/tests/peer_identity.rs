@@ -8,7 +8,7 @@ use super::cluster::{WAIT, retry_change};
 use super::{Cluster, member};
 use crate::encoding::raft_values::VoteWire;
 use crate::encoding::rpc::{
-    self, Append, Forward, ForwardReply, MembershipCall, MembershipReply, TimedAppend, Transfer, VoteCall,
+    self, Append, Forward, ForwardReply, MembershipCall, MembershipReply, Transfer, VoteCall,
 };
 use crate::transport::grpc::ANONYMOUS;
 
@@ -20,8 +20,8 @@ async fn caller_cannot_act_as_another_member() {
     let campaign = rpc::encode(&VoteCall { vote, last: None, transfer: true });
     let (impostor, anonymous) = ((2, "cannot act as member 3"), (ANONYMOUS.0, "without a member ID"));
     for ((from, expected), method, body) in [
-        (impostor, PeerMethod::Append, rpc::encode(&append)),
-        (impostor, PeerMethod::TimedAppend, rpc::encode(&TimedAppend { election_millis: 500, append })),
+        (impostor, PeerMethod::Append, append.encode(None)),
+        (impostor, PeerMethod::Append, append.encode(Some(500))),
         (impostor, PeerMethod::Vote, campaign.clone()),
         (impostor, PeerMethod::PreVote, campaign.clone()),
         (

@@ -19,7 +19,7 @@ use crate::encoding::raft_types::{Proposal, RaftLogId};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_id_from_stored};
 use crate::encoding::rpc::{
     self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, KeepAliveReply, LeaseTtlReply,
-    MembershipCall, MembershipReply, SnapshotChunk, StatusReply, TimedAppend, Transfer, TransferReply,
+    MembershipCall, MembershipReply, SnapshotChunk, StatusReply, Transfer, TransferReply,
     VoteCall, VoteReply, refused,
 };
 use crate::leadership::bootstrap;
@@ -68,16 +68,15 @@ impl<E: Env> PeerService for PeerHandler<E> {
         }
         match method {
             PeerMethod::Append => {
-                let timeout = replica.promises.cluster_timeout();
-                append(&replica, from, rpc::decode_call(&body)?, timeout).await.map(|a| rpc::encode(&a))
-            }
-            PeerMethod::TimedAppend => {
-                let call: TimedAppend = rpc::decode_call(&body)?;
-                if !TimeoutOverride::MILLIS_RANGE.contains(&call.election_millis) {
-                    return Err(refused("election timeout is out of range"));
-                }
-                let timeout = Duration::from_millis(call.election_millis.into());
-                append(&replica, from, call.append, timeout).await.map(|a| rpc::encode(&a))
+                let (call, election_millis) = Append::decode(&body)?;
+                let timeout = match election_millis {
+                    None => replica.promises.cluster_timeout(),
+                    Some(millis) if TimeoutOverride::MILLIS_RANGE.contains(&millis) => {
+                        Duration::from_millis(millis.into())
+                    }
+                    Some(_) => return Err(refused("election timeout is out of range")),
+                };
+                append(&replica, from, call, timeout).await.map(|a| rpc::encode(&a))
             }
             PeerMethod::Vote => {
                 vote(&replica, from, rpc::decode_call(&body)?, false).await.map(|a| rpc::encode(&a))
@@ -104,9 +103,6 @@ impl<E: Env> PeerService for PeerHandler<E> {
                 Forward::LeaseTtl(id) => Ok(rpc::encode(&replica.leases.lease_ttl_as_leader(id).await)),
             },
             PeerMethod::ReadIndex => Ok(rpc::encode(&replica.reads.read_index_as_leader().await)),
-            PeerMethod::Status if !body.is_empty() => {
-                Ok(rpc::encode(&corruption_check::chain_hash(&replica.state, rpc::decode_call(&body)?)))
-            }
             PeerMethod::Status => Ok(rpc::encode(&status(&replica))),
             PeerMethod::StateHash => {
                 let reply = corruption_check::state_hash(&replica.state, rpc::decode_call(&body)?).await;
@@ -164,7 +160,6 @@ fn reject_non_member<E: Env>(
             _ => Some(rpc::encode(&MembershipReply::NotLeader)),
         },
         PeerMethod::Append
-        | PeerMethod::TimedAppend
         | PeerMethod::Vote
         | PeerMethod::PreVote
         | PeerMethod::Snapshot

@@ -27,7 +27,7 @@ use crate::deadline::Deadline;
 use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot, StoredMembership};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
 use crate::encoding::rpc::{
-    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, TimedAppend, Transfer, TransferReply,
+    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, Transfer, TransferReply,
     VoteCall, VoteReply,
 };
 use crate::leadership::leader_lease::LeaseTracker;
@@ -50,8 +50,8 @@ const FULL_MESSAGE_BYTES: usize = 128 << 10;
 /// Number of consecutive timeouts of one snapshot chunk after which the transfer is handed back to openraft.
 const CHUNK_TIMEOUTS_MAX: u32 = 5;
 
-/// Time for which a peer that rejected a timed append is sent plain ones.
-const TIMED_APPEND_RETRY: Duration = Duration::from_secs(1);
+/// Time for which a peer that rejected the leader's election timeout is sent appends without it.
+const OVERRIDE_RETRY: Duration = Duration::from_secs(1);
 
 /// The state that the Raft clients share with the rest of the replica. openraft needs the clients at startup,
 /// before the replica's other components exist.
@@ -78,7 +78,7 @@ pub(crate) struct RaftClient<E: Env> {
     context: Arc<ClientContext<E>>,
     to: Member,
     membership: watch::Receiver<Arc<StoredMembership>>,
-    /// The time until which appends are plain, because the peer rejected a timed one.
+    /// The time until which appends name no election timeout, because the peer rejected it.
     plain_until: BootInstant,
 }
 
@@ -120,19 +120,20 @@ impl<E: Env> RaftClient<E> {
     /// Sends an append. Returns the reply and the election timeout that an acknowledgment promises to honor.
     async fn send_append(
         &mut self,
-        mut append: Append,
+        append: Append,
         timeout: Duration,
     ) -> Result<(AppendReply, Duration), PeerCallError> {
-        let config = &self.context.config;
-        if config.timeout_override.is_some() && self.context.env.now() >= self.plain_until {
-            let timed = TimedAppend { election_millis: config.timings.election_millis(), append };
-            match self.call(PeerMethod::TimedAppend, &timed, timeout).await {
-                Err(PeerCallError::Refused(_)) => append = timed.append,
-                reply => return Ok((reply?, config.timings.election_max)),
+        let ClientContext { env, config, cluster_timeout, .. } = &*self.context;
+        if config.timeout_override.is_some() && env.now() >= self.plain_until {
+            let body = append.encode(Some(config.timings.election_millis()));
+            match env.net().call(&self.to, PeerMethod::Append, body, timeout).await {
+                // The peer has not recorded this timeout yet.
+                Err(PeerCallError::Refused(_)) => self.plain_until = env.now().plus(OVERRIDE_RETRY),
+                reply => return Ok((rpc::decode_reply(&reply?)?, config.timings.election_max)),
             }
-            self.plain_until = self.context.env.now().plus(TIMED_APPEND_RETRY);
         }
-        Ok((self.call(PeerMethod::Append, &append, timeout).await?, self.context.cluster_timeout))
+        let reply = env.net().call(&self.to, PeerMethod::Append, append.encode(None), timeout).await?;
+        Ok((rpc::decode_reply(&reply)?, *cluster_timeout))
     }
 
     fn failed(&self, error: PeerCallError, action: RPCTypes, timeout: Duration) -> RPCError<Config<E>> {

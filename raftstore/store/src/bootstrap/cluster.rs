@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn derived_ids_match_earlier_releases() {
+    fn derived_ids_are_stable() {
         let a = identity("a");
         assert_eq!(
             (a.cluster_id.as_str(), a.member.id),

@@ -386,7 +386,7 @@
   - with: {spec: {clusterIP: 10.96.0.6}}
     errors: |
       spec.clusterIPs[0]: Invalid value: ["10.96.0.6"]: may not change once set
-  # Values accepted by an earlier release remain valid.
+  # Values that are already stored remain valid.
   - given: {spec: {loadBalancerSourceRanges: [10.0.0.1/8]}}
     with: {spec: {selector: {app: other}}}
     errors: ""

@@ -108,8 +108,8 @@ impl Reply {
     }
 }
 
-/// The wire number of each method. Numbers are never reused.
-const METHODS: [(u32, PeerMethod); 15] = [
+/// The wire number of each method. Numbers are never reused, and 15 is retired.
+const METHODS: [(u32, PeerMethod); 14] = [
     (1, PeerMethod::Append),
     (2, PeerMethod::Vote),
     (3, PeerMethod::PreVote),
@@ -124,7 +124,6 @@ const METHODS: [(u32, PeerMethod); 15] = [
     (12, PeerMethod::StateHash),
     (13, PeerMethod::Profile),
     (14, PeerMethod::Voters),
-    (15, PeerMethod::TimedAppend),
 ];
 
 fn number(method: PeerMethod) -> u32 {

@@ -202,7 +202,6 @@ async fn canceled_call_cancels_its_handler() {
     listener.shutdown().await;
 }
 
-/// Earlier releases use tonic's client.
 #[tokio::test]
 async fn serves_a_standard_grpc_client() {
     let two = TonicNet::new(MemberId(2), PeerAuth::Plain);
