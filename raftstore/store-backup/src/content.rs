@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use store_api::{KeyRange, KeyValue, LogIndex, Range, ReadError, Revision, Setting, Term, election_timeout};
-use store_mvcc::{Mvcc, SnapshotError, SnapshotReader, StoreLease, View};
+use store_mvcc::{ContentsError, Mvcc, SnapshotError, SnapshotReader, StoreLease, View};
 
 /// The default amount by which a restore raises the revision. It exceeds any number of revisions that the
 /// store can have issued since the backup, and is the value recommended for `etcdutl snapshot restore
@@ -24,6 +24,9 @@ pub enum BackupError {
     /// The backup is corrupt.
     #[error("backup is corrupt: {0}")]
     Damaged(String),
+    /// The keys do not form a valid state.
+    #[error("backup is corrupt: {0}")]
+    Contents(ContentsError),
     /// A snapshot in the native format is invalid.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
@@ -96,6 +99,6 @@ impl Content {
         let leases = self.leases.iter().copied();
         let settings = self.settings.iter().cloned();
         Mvcc::from_contents(revision, applied, self.kvs.iter().cloned(), leases, settings)
-            .map_err(BackupError::Damaged)
+            .map_err(BackupError::Contents)
     }
 }

@@ -34,7 +34,7 @@ pub(crate) async fn handle(
         "/health" => match health(&ctx, has_param("serializable=true"), has_param("exclude=NOSPACE")).await {
             Ok(()) => plain(StatusCode::OK, JSON, json!({ "health": "true", "reason": "" }).to_string()),
             Err(reason) => {
-                let body = json!({ "health": "false", "reason": reason }).to_string();
+                let body = json!({ "health": "false", "reason": reason.to_string() }).to_string();
                 plain(StatusCode::SERVICE_UNAVAILABLE, JSON, body)
             }
         },
@@ -49,12 +49,22 @@ pub(crate) async fn handle(
     }
 }
 
-/// Checks the member's health. The error is the reason, worded as in etcd.
-async fn health(ctx: &ServerContext, serializable: bool, ignore_nospace: bool) -> Result<(), String> {
+/// Why a member is unhealthy, worded as in etcd.
+#[derive(Debug, thiserror::Error)]
+enum Unhealthy {
+    #[error("ALARM {}", .0.as_str_name())]
+    Alarm(AlarmType),
+    #[error("RAFT NO LEADER")]
+    NoLeader,
+    #[error("RANGE ERROR:{}", .0.message())]
+    Read(tonic::Status),
+}
+
+async fn health(ctx: &ServerContext, serializable: bool, ignore_nospace: bool) -> Result<(), Unhealthy> {
     for alarm in ctx.alarms.all(ctx.member_id) {
         match AlarmType::try_from(alarm.alarm) {
             Ok(AlarmType::Nospace) if ignore_nospace => {}
-            Ok(alarm) => return Err(format!("ALARM {}", alarm.as_str_name())),
+            Ok(alarm) => return Err(Unhealthy::Alarm(alarm)),
             Err(_) => {}
         }
     }
@@ -63,7 +73,7 @@ async fn health(ctx: &ServerContext, serializable: bool, ignore_nospace: bool) -
         return Ok(());
     }
     if ctx.operations.member_status().leader.is_none() {
-        return Err("RAFT NO LEADER".to_owned());
+        return Err(Unhealthy::NoLeader);
     }
-    ctx.linearize().await.map_err(|error| format!("RANGE ERROR:{}", error.message()))
+    ctx.linearize().await.map_err(Unhealthy::Read)
 }

@@ -29,5 +29,5 @@ pub struct SnapshotBlob {
 #[async_trait]
 pub trait SnapshotSource: Send + Sync + 'static {
     /// Takes a snapshot. The error message is returned to the client.
-    async fn take(&self, format: SnapshotFormat) -> Result<SnapshotBlob, String>;
+    async fn take(&self, format: SnapshotFormat) -> io::Result<SnapshotBlob>;
 }

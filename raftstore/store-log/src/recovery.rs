@@ -28,6 +28,15 @@ const SCAN_BYTES: usize = 64 * 1024;
 /// Number of the spare that becomes the first segment. Any other spare proves that a log existed.
 const FIRST_SPARE: u64 = 0;
 
+/// Why an entry with a valid checksum cannot be part of the log.
+#[derive(Debug, thiserror::Error)]
+enum InvalidEntry {
+    #[error("entry {index} does not follow entry {last}")]
+    Gap { index: LogIndex, last: LogIndex },
+    #[error("the segment is too long")]
+    SegmentTooLong,
+}
+
 /// The state recovered from the segment files.
 pub(crate) struct Replayed<F> {
     pub(crate) entries: EntryIndex,
@@ -285,10 +294,10 @@ impl Replay {
         if let Body::Entry { position, .. } = body {
             segment.record_entry(position.index);
         }
-        self.apply(body, segment.generation, offset).map_err(|what| OpenError::Corrupt {
+        self.apply(body, segment.generation, offset).map_err(|invalid| OpenError::Corrupt {
             file: segment.path.clone(),
             offset,
-            what,
+            what: invalid.to_string(),
         })?;
         self.next_sequence += 1;
         self.epoch = head.epoch;
@@ -296,16 +305,16 @@ impl Replay {
         Ok(Some(end))
     }
 
-    fn apply(&mut self, body: Body<'_>, segment: u64, offset: u64) -> Result<(), String> {
+    fn apply(&mut self, body: Body<'_>, segment: u64, offset: u64) -> Result<(), InvalidEntry> {
         match body {
             Body::Entry { position, payload } => {
                 let index = position.index;
                 if let Some(last) = self.entries.last()
                     && last.index.0 + 1 != index.0
                 {
-                    return Err(format!("entry {index} does not follow entry {}", last.index));
+                    return Err(InvalidEntry::Gap { index, last: last.index });
                 }
-                let offset = u32::try_from(offset).map_err(|_| "the segment is too long".to_owned())?;
+                let offset = u32::try_from(offset).map_err(|_| InvalidEntry::SegmentTooLong)?;
                 let payload = Bytes::copy_from_slice(payload);
                 self.entries.push(LogEntry { position, payload }, Location::Stored { segment, offset });
                 self.entries.evict(self.cache_bytes_max);

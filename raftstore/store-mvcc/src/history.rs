@@ -46,6 +46,20 @@ pub enum HistoryError {
     Closed,
 }
 
+/// Why bytes are not a valid block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BlockError {
+    /// The block ends early.
+    #[error("block is truncated")]
+    Truncated,
+    /// The digest does not match the contents.
+    #[error("block digest mismatch")]
+    Digest,
+    /// The format version is unknown.
+    #[error("unsupported block format {0}")]
+    Format(u64),
+}
+
 /// The identity of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockMark {
@@ -106,10 +120,10 @@ impl Block {
         Bytes::from(out)
     }
 
-    fn decode(bytes: &Bytes) -> Result<(BlockMark, Block), String> {
+    fn decode(bytes: &Bytes) -> Result<(BlockMark, Block), BlockError> {
         let body = checked(bytes)?;
         let mut decoder = Decoder(body);
-        let short = "block is truncated";
+        let short = BlockError::Truncated;
         let mark = take_mark(&mut decoder)?;
         let count = decoder.u64().ok_or(short)?;
         let mut values = Vec::new();
@@ -126,7 +140,7 @@ impl Block {
         let block = match Block::decode(bytes) {
             Ok((found, block)) if found == mark => Ok(block),
             Ok((found, _)) => Err(format!("found block {found:?}, expected {mark:?}")),
-            Err(what) => Err(what),
+            Err(error) => Err(error.to_string()),
         };
         block.map_err(HistoryError::Damaged)
     }
@@ -141,25 +155,25 @@ impl Block {
     }
 }
 
-/// Verifies a block's digest and returns its mark, or a description of the problem. Implementations of
-/// [`History`] use it when they open existing data.
-pub fn verify_block(bytes: &[u8]) -> Result<BlockMark, String> {
+/// Verifies a block's digest and returns its mark. Implementations of [`History`] use it when
+/// they open existing data.
+pub fn verify_block(bytes: &[u8]) -> Result<BlockMark, BlockError> {
     take_mark(&mut Decoder(checked(bytes)?))
 }
 
-fn checked(bytes: &[u8]) -> Result<&[u8], String> {
-    let (body, digest) = bytes.split_last_chunk::<8>().ok_or("block is truncated")?;
+fn checked(bytes: &[u8]) -> Result<&[u8], BlockError> {
+    let (body, digest) = bytes.split_last_chunk::<8>().ok_or(BlockError::Truncated)?;
     if hash::bytes(body) != u64::from_le_bytes(*digest) {
-        return Err("block digest mismatch".to_owned());
+        return Err(BlockError::Digest);
     }
     Ok(body)
 }
 
-fn take_mark(decoder: &mut Decoder<'_>) -> Result<BlockMark, String> {
-    let mut number = || decoder.u64().ok_or("block is truncated");
+fn take_mark(decoder: &mut Decoder<'_>) -> Result<BlockMark, BlockError> {
+    let mut number = || decoder.u64().ok_or(BlockError::Truncated);
     let (format, first, last, _applied, chain_hash) = (number()?, number()?, number()?, number()?, number()?);
     if format != FORMAT {
-        return Err(format!("unsupported block format {format}"));
+        return Err(BlockError::Format(format));
     }
     Ok(BlockMark { first: Revision(first), last: Revision(last), chain_hash })
 }

@@ -46,12 +46,12 @@ pub mod watch;
 mod yield_now;
 
 pub use archive::{Archive, ArchiveConfig, Pin};
-pub use history::{BlockMark, History, HistoryError, MemoryHistory, verify_block};
+pub use history::{BlockError, BlockMark, History, HistoryError, MemoryHistory, verify_block};
 pub use key_history::Search;
 pub use lease::StoreLease;
 pub use provenance::Written;
-pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
+pub use snapshot::{Corruption, SnapshotError, SnapshotReader, SnapshotWriter};
 pub use state::RevisionRecord;
-pub use state_machine::{Applied, Effect, Entry, LeaseChange, Mvcc};
+pub use state_machine::{Applied, ContentsError, Effect, Entry, LeaseChange, Mvcc};
 pub use view::{Reader, View};
 pub use watch::WatchHub;

@@ -74,12 +74,44 @@ pub enum SnapshotError {
     Corrupt {
         /// The offset of the frame.
         at: u64,
-        /// A description of the corruption.
-        what: String,
+        /// What is wrong with it.
+        what: Corruption,
     },
     /// The snapshot is truncated.
     #[error("snapshot is truncated after {0} bytes")]
     Incomplete(u64),
+}
+
+/// What is wrong with a frame of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Corruption {
+    /// The length is zero or above the limit.
+    #[error("invalid frame length")]
+    Length,
+    /// The CRC of the frame, or the digest of all frames, is wrong.
+    #[error("checksum mismatch")]
+    Checksum,
+    /// The frame cannot follow the previous one.
+    #[error("frame is out of order")]
+    Order,
+    /// The header lacks the magic bytes.
+    #[error("not a snapshot: invalid magic")]
+    Magic,
+    /// The payload cannot be decoded.
+    #[error("frame is truncated or malformed")]
+    Malformed,
+    /// A revision is out of sequence, has no changes, or deletes a missing key.
+    #[error("revision {0} does not follow from the previous ones")]
+    Revision(Revision),
+    /// A key refers to a store lease that the snapshot lacks.
+    #[error("a key is attached to the unknown store lease {0}")]
+    UnknownLease(StoreLeaseId),
+    /// An origin refers to a revision that the snapshot lacks.
+    #[error("origin refers to the unknown revision {0}")]
+    UnknownRevision(Revision),
+    /// The replay did not reproduce the source state.
+    #[error("hashes of the restored state do not match the trailer")]
+    StateHash,
 }
 
 /// Produces a snapshot one frame at a time, so that the caller can write it at its own pace while the store
@@ -383,7 +415,7 @@ impl SnapshotReader {
             let [l0, l1, l2, l3, c0, c1, c2, c3] = *head;
             let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
             if len == 0 || len > FRAME_BYTES_MAX {
-                return Err(self.corrupt("invalid frame length"));
+                return Err(self.corrupt(Corruption::Length));
             }
             if self.pending.len() < FRAME_HEAD_BYTES + len {
                 return Ok(());
@@ -391,7 +423,7 @@ impl SnapshotReader {
             let frame = self.pending.split_to(FRAME_HEAD_BYTES + len).freeze();
             let payload = frame.slice(FRAME_HEAD_BYTES..);
             if crc32c::crc32c(&payload) != u32::from_le_bytes([c0, c1, c2, c3]) {
-                return Err(self.corrupt("checksum mismatch"));
+                return Err(self.corrupt(Corruption::Checksum));
             }
             self.take(payload)?;
             self.digest.update(&frame);
@@ -413,8 +445,8 @@ impl SnapshotReader {
         View::new(&self.state, &self.archive)
     }
 
-    fn corrupt(&self, what: &str) -> SnapshotError {
-        SnapshotError::Corrupt { at: self.at, what: what.into() }
+    fn corrupt(&self, what: Corruption) -> SnapshotError {
+        SnapshotError::Corrupt { at: self.at, what }
     }
 
     fn take(&mut self, payload: Bytes) -> Result<(), SnapshotError> {
@@ -427,16 +459,15 @@ impl SnapshotReader {
             || follows(self.last)
             || kind == EXTRA && self.last == SETTINGS;
         if !in_order {
-            return Err(self.corrupt("frame is out of order"));
+            return Err(self.corrupt(Corruption::Order));
         }
         self.last = kind;
-        let short = || "frame is truncated".to_owned();
         let done = match kind {
             HEADER => return self.take_header(Decoder(rest)),
-            BASE => self.take_base(Decoder(rest)).ok_or_else(short),
+            BASE => self.take_base(Decoder(rest)).ok_or(Corruption::Malformed),
             RECORDS => self.take_records(Decoder(rest)),
             LEASES => self.take_leases(Decoder(rest)),
-            SETTINGS => self.take_settings(Decoder(rest)).ok_or_else(short),
+            SETTINGS => self.take_settings(Decoder(rest)).ok_or(Corruption::Malformed),
             ORIGINS => self.take_origins(Decoder(rest)),
             EXTRA => {
                 self.extra.extend_from_slice(rest);
@@ -444,12 +475,12 @@ impl SnapshotReader {
             }
             _ => self.take_trailer(Decoder(rest)),
         };
-        done.map_err(|what| SnapshotError::Corrupt { at: self.at, what })
+        done.map_err(|what| self.corrupt(what))
     }
 
     fn take_header(&mut self, mut decoder: Decoder<'_>) -> Result<(), SnapshotError> {
         if decoder.bytes() != Some(MAGIC) {
-            return Err(self.corrupt("not a snapshot: invalid magic"));
+            return Err(self.corrupt(Corruption::Magic));
         }
         let format = decoder.u64().and_then(|format| u32::try_from(format).ok()).unwrap_or(u32::MAX);
         if ![FORMAT, FORMAT_WITHOUT_ORIGINS].contains(&format) {
@@ -458,7 +489,7 @@ impl SnapshotReader {
         let mut number = || decoder.u64();
         let numbers = (|| Some([number()?, number()?, number()?, number()?, number()?]))();
         let [index, term, revision, compacted, chain] =
-            numbers.ok_or_else(|| self.corrupt("header is truncated"))?;
+            numbers.ok_or_else(|| self.corrupt(Corruption::Malformed))?;
         self.revision = Revision(revision);
         self.state.applied = (LogIndex(index), Term(term));
         self.state.compacted = Revision(compacted);
@@ -475,12 +506,12 @@ impl SnapshotReader {
         Some(())
     }
 
-    fn take_records(&mut self, mut decoder: Decoder<'_>) -> Result<(), String> {
+    fn take_records(&mut self, mut decoder: Decoder<'_>) -> Result<(), Corruption> {
         while !decoder.is_empty() {
-            let short = "record is truncated";
+            let short = Corruption::Malformed;
             let revision = decoder.u64().ok_or(short)?;
             if Revision(revision) != self.state.revision.next() {
-                return Err(format!("revision {revision} does not follow {}", self.state.revision));
+                return Err(Corruption::Revision(Revision(revision)));
             }
             let mut draft = Draft::default();
             for _ in 0..decoder.u64().ok_or(short)? {
@@ -488,7 +519,7 @@ impl SnapshotReader {
                 let key = decoder.bytes().ok_or(short)?;
                 if deleted {
                     if self.state.get(key).is_none() {
-                        return Err(format!("revision {revision} deletes a missing key"));
+                        return Err(Corruption::Revision(Revision(revision)));
                     }
                     self.state.delete(key, &mut draft);
                 } else {
@@ -499,7 +530,7 @@ impl SnapshotReader {
             }
             if self.state.commit(draft).is_none() {
                 if Revision(revision) != self.state.compacted {
-                    return Err(format!("revision {revision} has no changes"));
+                    return Err(Corruption::Revision(Revision(revision)));
                 }
                 self.state.commit_empty();
             }
@@ -507,16 +538,16 @@ impl SnapshotReader {
         Ok(())
     }
 
-    fn take_leases(&mut self, mut decoder: Decoder<'_>) -> Result<(), String> {
+    fn take_leases(&mut self, mut decoder: Decoder<'_>) -> Result<(), Corruption> {
         while !decoder.is_empty() {
-            let (id, ttl_seconds) = (decoder.u64().zip(decoder.u64())).ok_or("store lease is truncated")?;
+            let (id, ttl_seconds) = (decoder.u64().zip(decoder.u64())).ok_or(Corruption::Malformed)?;
             self.state.grant(StoreLease { id: StoreLeaseId(id), ttl_seconds });
         }
         // Attach keys now, not during replay, because an old value's lease may have been revoked since.
         let read = self.state.clone();
         for kv in read.live_in(&KeyRange::all()).map(Packed::fields) {
             if kv.lease != StoreLeaseId(0) && !self.state.leases.contains_key(&kv.lease) {
-                return Err(format!("a key is attached to the unknown store lease {}", kv.lease));
+                return Err(Corruption::UnknownLease(kv.lease));
             }
             self.state.attach(kv.key, kv.lease);
         }
@@ -532,25 +563,25 @@ impl SnapshotReader {
         Some(())
     }
 
-    fn take_origins(&mut self, decoder: Decoder<'_>) -> Result<(), String> {
-        for (revision, provenance) in provenance::decode(decoder).ok_or("malformed origins frame")? {
+    fn take_origins(&mut self, decoder: Decoder<'_>) -> Result<(), Corruption> {
+        for (revision, provenance) in provenance::decode(decoder).ok_or(Corruption::Malformed)? {
             let record = self.state.records.get_mut(Revision(revision));
-            record.ok_or_else(|| format!("origin refers to the unknown revision {revision}"))?.provenance =
+            record.ok_or(Corruption::UnknownRevision(Revision(revision)))?.provenance =
                 provenance;
         }
         Ok(())
     }
 
-    fn take_trailer(&mut self, mut decoder: Decoder<'_>) -> Result<(), String> {
-        let mut number = || decoder.u64().ok_or("trailer is truncated");
+    fn take_trailer(&mut self, mut decoder: Decoder<'_>) -> Result<(), Corruption> {
+        let mut number = || decoder.u64().ok_or(Corruption::Malformed);
         let State { chain_hash, live_hash, lease_hash, settings_hash, revision, .. } = self.state;
         if [number()?, number()?, number()?, number()?] != [chain_hash, live_hash, lease_hash, settings_hash]
             || revision != self.revision
         {
-            return Err("hashes of the restored state do not match the trailer".into());
+            return Err(Corruption::StateHash);
         }
         if decoder.bytes() != Some(self.digest.clone().finalize().as_slice()) {
-            return Err("digest mismatch".into());
+            return Err(Corruption::Checksum);
         }
         Ok(())
     }

@@ -17,6 +17,17 @@ use crate::state::{Draft, RevisionRecord, State};
 use crate::txn::TxnPath;
 use crate::view::{CurrentState, Reader, View};
 
+/// Why [`Mvcc::from_contents`] rejected a key.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ContentsError {
+    /// The key is empty, or was modified at or after the store's revision.
+    #[error("key {:?} is empty or has a future revision", String::from_utf8_lossy(.0))]
+    InvalidKey(Bytes),
+    /// The key occurs twice.
+    #[error("duplicate key {:?}", String::from_utf8_lossy(.0))]
+    DuplicateKey(Bytes),
+}
+
 /// Maximum TTL of a store lease, as in etcd.
 const TTL_SECONDS_MAX: u64 = 9_000_000_000;
 
@@ -85,14 +96,14 @@ impl Mvcc {
     }
 
     /// Creates a store at `revision` from another store's live keys, leases and settings, with all earlier
-    /// revisions compacted. Fails with a description if they do not form a valid state.
+    /// revisions compacted. Fails if they do not form a valid state.
     pub fn from_contents(
         revision: Revision,
         applied: (LogIndex, Term),
         kvs: impl Iterator<Item = KeyValue>,
         leases: impl Iterator<Item = StoreLease>,
         settings: impl Iterator<Item = (String, Setting)>,
-    ) -> Result<Mvcc, String> {
+    ) -> Result<Mvcc, ContentsError> {
         let mut state = State::new();
         state.applied = applied;
         for (name, setting) in settings {
@@ -103,17 +114,14 @@ impl Mvcc {
         }
         for kv in kvs {
             if kv.key.is_empty() || kv.mod_revision >= revision {
-                return Err(format!(
-                    "key {:?} is empty or has a future revision",
-                    String::from_utf8_lossy(&kv.key)
-                ));
+                return Err(ContentsError::InvalidKey(kv.key));
             }
             let known = kv.lease == StoreLeaseId(0) || state.leases.contains_key(&kv.lease);
             // The key's lease was just revoked and the key was about to be deleted. Keep it without a lease.
             let kv = if known { kv } else { KeyValue { lease: StoreLeaseId(0), ..kv } };
             state.attach(&kv.key, kv.lease);
             if !state.insert_base(&Fields::of(&kv)) {
-                return Err("duplicate key".to_owned());
+                return Err(ContentsError::DuplicateKey(kv.key));
             }
         }
         state.begin_at(revision);

@@ -134,7 +134,7 @@ impl<E: Env> Replica<E> {
         let (components, reads) = assemble(&state, &context, voting, boot, profile_version, promised);
         state.env.net().serve(Arc::new(PeerHandler::new(&components)));
         if is_empty && state.config.bootstrap && stage == Stage::Done {
-            bootstrap::initialize(&state).await.map_err(StartError::Raft)?;
+            bootstrap::initialize(&state).await.map_err(|error| StartError::Raft(error.to_string()))?;
         }
         let mut tasks = spawn_tasks(&components, context.membership.clone(), reads, proposals);
         if is_restricted {

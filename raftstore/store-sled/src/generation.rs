@@ -151,7 +151,7 @@ fn blocks_in(db: &sled::Db) -> sled::Result<Vec<(Revision, BlockMark, usize)>> {
     for shard in db.tree_names() {
         for item in db.open_tree(&shard)?.iter() {
             let (key, block) = item?;
-            let mark = verify_block(&block).map_err(sled::Error::ReportableBug)?;
+            let mark = verify_block(&block).map_err(|error| sled::Error::ReportableBug(error.to_string()))?;
             if key.as_ref() != name(mark.first) {
                 return Err(sled::Error::ReportableBug(format!(
                     "block is stored under the wrong key {key:?}"

@@ -112,20 +112,20 @@ struct Snapshots {
 
 #[async_trait]
 impl SnapshotSource for Snapshots {
-    async fn take(&self, format: SnapshotFormat) -> Result<SnapshotBlob, String> {
+    async fn take(&self, format: SnapshotFormat) -> io::Result<SnapshotBlob> {
         let (view, _pin) = self.backups.view();
         let revision = view.revision().0;
-        let file = unlinked_file(&self.data_dir).map_err(|error| error.to_string())?;
+        let file = unlinked_file(&self.data_dir)?;
         let mut out = &file;
         let bytes = match format {
             SnapshotFormat::Etcd => {
-                store_backup::etcd::export(&view, out).await.map_err(|error| error.to_string())?
+                store_backup::etcd::export(&view, out).await.map_err(io::Error::other)?
             }
             SnapshotFormat::Native => {
-                write_frames(&view, &mut out).await.map_err(|error| error.to_string())?
+                write_frames(&view, &mut out).await?
             }
         };
-        let pieces = chunks(file).map_err(|error| error.to_string())?;
+        let pieces = chunks(file)?;
         Ok(SnapshotBlob { bytes, revision, pieces })
     }
 }

@@ -25,11 +25,11 @@ struct Snapshots(Arc<dyn Backups>);
 
 #[async_trait]
 impl SnapshotSource for Snapshots {
-    async fn take(&self, format: SnapshotFormat) -> Result<SnapshotBlob, String> {
+    async fn take(&self, format: SnapshotFormat) -> std::io::Result<SnapshotBlob> {
         assert_eq!(format, SnapshotFormat::Etcd, "etcd clients request only this format");
         let (view, _pin) = self.0.view();
         let mut file = Cursor::new(Vec::new());
-        let bytes = etcd::export(&view, &mut file).await.map_err(|error| error.to_string())?;
+        let bytes = etcd::export(&view, &mut file).await.map_err(std::io::Error::other)?;
         let pieces = stream::iter([Ok(Bytes::from(file.into_inner()))]).boxed();
         Ok(SnapshotBlob { bytes, revision: view.revision().0, pieces })
     }

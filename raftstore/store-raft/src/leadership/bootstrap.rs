@@ -77,13 +77,24 @@ pub(crate) fn initial_members(config: &ReplicaConfig) -> impl Iterator<Item = Me
     config.initial_members.iter().map(|member| Member { client_url: String::new(), ..member.clone() })
 }
 
+/// Why a member cannot take part in the bootstrap.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BootstrapError {
+    #[error("failed to write the initial membership: {0}")]
+    Initialize(Box<dyn std::error::Error + Send + Sync>),
+    #[error("member {name} ({id:x}) has already been bootstrapped, but lost its data")]
+    LostData { name: String, id: u64 },
+    #[error(transparent)]
+    Log(#[from] store_log::WriteError),
+}
+
 /// Durably writes the initial membership.
-pub(crate) async fn initialize<E: Env>(state: &ReplicaState<E>) -> Result<(), String> {
+pub(crate) async fn initialize<E: Env>(state: &ReplicaState<E>) -> Result<(), BootstrapError> {
     let members: BTreeMap<u64, Peer> =
         initial_members(&state.config).map(|member| (member.id.0, Peer(member))).collect();
     match state.raft.initialize(members).await {
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(BootstrapError::Initialize(error.into())),
     }
 }
 
@@ -111,8 +122,13 @@ pub(crate) async fn run<E: Env>(state: &ReplicaState<E>, votes: &VoteGuard<E>) {
             Step::Finish => return votes.update(|voting| voting.stage = Stage::Done),
             Step::Join => join(state, votes, &peers).await,
         };
-        if let Err(reason) = outcome {
-            return state.stop(&reason);
+        match outcome {
+            Ok(()) => {}
+            Err(error @ BootstrapError::LostData { .. }) => {
+                let remedy = "remove it from the cluster and add it again with an empty data directory";
+                return state.stop(&format!("{error}; {remedy}"));
+            }
+            Err(error) => return state.stop(&error.to_string()),
         }
         if round % WARN_EVERY == WARN_EVERY / 10 {
             if step == Step::Join {
@@ -138,7 +154,7 @@ async fn join<E: Env>(
     state: &ReplicaState<E>,
     votes: &VoteGuard<E>,
     peers: &[&Member],
-) -> Result<(), String> {
+) -> Result<(), BootstrapError> {
     // The fastest peer decides, so that a lost host does not delay the replacement of its member.
     let mut outcomes: FuturesUnordered<_> = peers.iter().map(|peer| discover(state, peer)).collect();
     while let Some(outcome) = outcomes.next().await {
@@ -146,17 +162,14 @@ async fn join<E: Env>(
             Discovery::Nothing => {}
             Discovery::LostData => {
                 let Member { id, name, .. } = &state.config.member;
-                let reason =
-                    format!("member {name} ({:x}) has already been bootstrapped, but lost its data", id.0);
-                if let Err(error) = data_dir::quarantine(&state.env, &reason).await {
+                let lost = BootstrapError::LostData { name: name.clone(), id: id.0 };
+                if let Err(error) = data_dir::quarantine(&state.env, &lost.to_string()).await {
                     tracing::error!(%error, "failed to write quarantine marker");
                 }
-                return Err(format!(
-                    "{reason}; remove it from the cluster and add it again with an empty data directory"
-                ));
+                return Err(lost);
             }
             Discovery::Leader(term) => {
-                state.storage.log.require_catch_up().await.map_err(|error| error.to_string())?;
+                state.storage.log.require_catch_up().await?;
                 votes.update(|voting| {
                     (voting.stage, voting.must_catch_up, voting.term_min) = (Stage::Done, true, term);
                 });

@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{AsyncRuntime, ReadPolicy};
 use store_api::{Consistency, LogIndex, ReadError, Revision};
-use store_env::{Env, PeerMethod, PeerNet};
+use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
 use store_probes::Mutant;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,8 +20,22 @@ use crate::state::ReplicaState;
 /// Capacity of the read queue. A full queue applies backpressure to readers.
 const QUEUE_MAX: usize = 4096;
 
-/// The result of one ReadIndex round: the index to wait for, or an error message.
-type RoundResult = Result<LogIndex, String>;
+/// Why a ReadIndex round failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum RoundError {
+    #[error("no leader is known")]
+    NoLeader,
+    #[error("member {0} is not the leader")]
+    NotLeader(String),
+    #[error("leader {leader}: {error}")]
+    Call { leader: String, error: PeerCallError },
+    /// The leader failed to confirm its leadership, for the reason that it gave.
+    #[error("{0}")]
+    Unconfirmed(String),
+}
+
+/// The result of one ReadIndex round: the index to wait for.
+type RoundResult = Result<LogIndex, RoundError>;
 
 /// Readers waiting for the next round. A round serves all readers that were queued before it started.
 type ReadQueue = mpsc::Sender<oneshot::Sender<RoundResult>>;
@@ -69,13 +83,13 @@ impl<E: Env> ReadBarrier<E> {
     }
 
     async fn linearize(&self, deadline: Deadline<E>) -> Result<(), ReadError> {
-        let mut last_error = String::from("no leader is known");
+        let mut last_error = RoundError::NoLeader;
         loop {
             let (sender, receiver) = oneshot::channel();
             match deadline.limit(self.reads.send(sender)).await {
                 Some(Ok(())) => {}
                 Some(Err(_)) => return Err(stopped_error(&self.state)),
-                None => return Err(ReadError::NoQuorum(last_error)),
+                None => return Err(ReadError::NoQuorum(last_error.to_string())),
             }
             match deadline.limit(receiver).await {
                 Some(Ok(Ok(index))) if self.state.storage.progress.applied() >= index => return Ok(()),
@@ -90,13 +104,13 @@ impl<E: Env> ReadBarrier<E> {
                 }
                 Some(Ok(Err(reason))) => last_error = reason,
                 Some(Err(_)) => return Err(stopped_error(&self.state)),
-                None => return Err(ReadError::NoQuorum(last_error)),
+                None => return Err(ReadError::NoQuorum(last_error.to_string())),
             }
             if self.state.stop_reason().is_some() {
                 return Err(stopped_error(&self.state));
             }
             if deadline.limit(E::Runtime::sleep(RETRY_DELAY)).await.is_none() {
-                return Err(ReadError::NoQuorum(last_error));
+                return Err(ReadError::NoQuorum(last_error.to_string()));
             }
         }
     }
@@ -126,7 +140,8 @@ impl<E: Env> ReadBarrier<E> {
     /// Runs one ReadIndex round: the leader confirms its leadership with a quorum and returns the index that
     /// reads must wait for.
     async fn read_index(&self) -> RoundResult {
-        let Some(leader) = self.state.leader() else { return Err("no leader is known".to_owned()) };
+        let leader = self.state.leader().ok_or(RoundError::NoLeader)?;
+        let name = || self.state.member_name(leader.member.id);
         let reply = if leader.is_self {
             self.read_index_as_leader().await
         } else {
@@ -134,20 +149,13 @@ impl<E: Env> ReadBarrier<E> {
             let timeout = self.state.config.timings.election_max + self.state.config.timings.heartbeat;
             let nothing = bytes::Bytes::new();
             let call = self.state.env.net().call(&leader.member, PeerMethod::ReadIndex, nothing, timeout);
-            match call.await.and_then(|bytes| rpc::decode_reply(&bytes)) {
-                Ok(reply) => reply,
-                Err(error) => ReadIndexReply::NoQuorum(format!(
-                    "leader {}: {error}",
-                    self.state.member_name(leader.member.id)
-                )),
-            }
+            let reply = call.await.and_then(|bytes| rpc::decode_reply(&bytes));
+            reply.map_err(|error| RoundError::Call { leader: name(), error })?
         };
         match reply {
             ReadIndexReply::At(index) => Ok(index),
-            ReadIndexReply::NotLeader => {
-                Err(format!("member {} is not the leader", self.state.member_name(leader.member.id)))
-            }
-            ReadIndexReply::NoQuorum(reason) => Err(reason),
+            ReadIndexReply::NotLeader => Err(RoundError::NotLeader(name())),
+            ReadIndexReply::NoQuorum(reason) => Err(RoundError::Unconfirmed(reason)),
         }
     }
 
