@@ -566,8 +566,7 @@ impl SnapshotReader {
     fn take_origins(&mut self, decoder: Decoder<'_>) -> Result<(), Corruption> {
         for (revision, provenance) in provenance::decode(decoder).ok_or(Corruption::Malformed)? {
             let record = self.state.records.get_mut(Revision(revision));
-            record.ok_or(Corruption::UnknownRevision(Revision(revision)))?.provenance =
-                provenance;
+            record.ok_or(Corruption::UnknownRevision(Revision(revision)))?.provenance = provenance;
         }
         Ok(())
     }

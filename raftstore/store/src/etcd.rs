@@ -118,12 +118,8 @@ impl SnapshotSource for Snapshots {
         let file = unlinked_file(&self.data_dir)?;
         let mut out = &file;
         let bytes = match format {
-            SnapshotFormat::Etcd => {
-                store_backup::etcd::export(&view, out).await.map_err(io::Error::other)?
-            }
-            SnapshotFormat::Native => {
-                write_frames(&view, &mut out).await?
-            }
+            SnapshotFormat::Etcd => store_backup::etcd::export(&view, out).await.map_err(io::Error::other)?,
+            SnapshotFormat::Native => write_frames(&view, &mut out).await?,
         };
         let pieces = chunks(file)?;
         Ok(SnapshotBlob { bytes, revision, pieces })

@@ -12,6 +12,7 @@
 //! - Calls for one volume never overlap.
 
 mod api;
+pub(crate) mod error;
 mod expand;
 pub(crate) mod mounter;
 mod node_info;

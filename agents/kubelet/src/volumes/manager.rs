@@ -124,7 +124,7 @@ impl VolumeManager {
             if let Ok((_, Backing::Csi(source))) = self.resolve(pod, volume).await
                 && let Err(error) = self.csi.set_up(pod, &source, &self.tokens).await
             {
-                tracing::warn!(volume = source.name, error, "failed to refresh CSI volume");
+                tracing::warn!(volume = source.name, %error, "failed to refresh CSI volume");
             }
         }
     }
@@ -200,7 +200,9 @@ impl VolumeManager {
             Backing::Csi(source) => {
                 read_only |= source.read_only;
                 (
-                    Box::pin(self.csi.set_up(pod, &source, &self.tokens)).await.map_err(failed)?,
+                    Box::pin(self.csi.set_up(pod, &source, &self.tokens))
+                        .await
+                        .map_err(|error| failed(error.to_string()))?,
                     source.is_block(),
                 )
             }

@@ -19,8 +19,8 @@ use crate::encoding::raft_types::{Proposal, RaftLogId};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_id_from_stored};
 use crate::encoding::rpc::{
     self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, KeepAliveReply, LeaseTtlReply,
-    MembershipCall, MembershipReply, SnapshotChunk, StatusReply, Transfer, TransferReply,
-    VoteCall, VoteReply, refused,
+    MembershipCall, MembershipReply, SnapshotChunk, StatusReply, Transfer, TransferReply, VoteCall,
+    VoteReply, refused,
 };
 use crate::leadership::bootstrap;
 use crate::leadership::catch_up::Stage;

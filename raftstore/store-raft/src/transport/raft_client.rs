@@ -27,8 +27,8 @@ use crate::deadline::Deadline;
 use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot, StoredMembership};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
 use crate::encoding::rpc::{
-    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, Transfer, TransferReply,
-    VoteCall, VoteReply,
+    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, Transfer, TransferReply, VoteCall,
+    VoteReply,
 };
 use crate::leadership::leader_lease::LeaseTracker;
 use crate::leadership::monitor::MembershipSender;

@@ -23,9 +23,10 @@ use tokio::sync::OwnedMutexGuard;
 use tonic::Code;
 
 use super::api::{
-    Capability, NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest, OPERATION_TIMEOUT,
-    Strings, VolumePathRequest, call, describe,
+    Capability, CapacityRange, NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
+    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, OPERATION_TIMEOUT, Strings, call,
 };
+use super::error::CsiError;
 use super::registration::{Driver, Drivers, PluginWatcher};
 use super::source::Source;
 use super::{expand, node_info};
@@ -178,7 +179,7 @@ impl CsiVolumes {
                 if published.as_ref() != Some(&wanted) {
                     outcome = node_info::publish(&self.client, &node, &wanted.1)
                         .await
-                        .map_err(|error| error.to_string());
+                        .map_err(CsiError::api("publish the CSI drivers"));
                     published = outcome.is_ok().then_some(wanted);
                 }
                 if !volumes_in_use(&node).iter().eq(&self.in_use()) {
@@ -186,7 +187,7 @@ impl CsiVolumes {
                 }
                 if let (Err(error), false) = (&outcome, std::mem::replace(&mut has_warned, outcome.is_err()))
                 {
-                    tracing::warn!(error, "failed to publish the CSI state of the node; retrying");
+                    tracing::warn!(%error, "failed to publish the CSI state of the node; retrying");
                 }
             }
             tokio::time::sleep(SCAN_INTERVAL).await;
@@ -204,11 +205,10 @@ impl CsiVolumes {
         pod: &Pod,
         source: &Source,
         tokens: &TokenManager,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, CsiError> {
         let driver = self.drivers.get(&source.csi.driver)?;
         let declared = Api::<CSIDriver>::all(self.client.clone()).get_opt(&path_segment(&driver.name)).await;
-        let declared =
-            declared.map_err(|error| format!("failed to get CSIDriver {}: {error}", driver.name))?;
+        let declared = declared.map_err(CsiError::api(format!("get CSIDriver {}", driver.name)))?;
         let declared = declared.map(|object| object.spec).unwrap_or_default();
         source.check_lifecycle(&declared)?;
         let dir = pod_dir(&pod.uid().unwrap_or_default()).join(&source.name);
@@ -222,10 +222,7 @@ impl CsiVolumes {
         let new = Mount { record, phase: Phase::AwaitingAttachment };
         let Mount { record, phase } = self.mounts.lock().entry(dir.clone()).or_insert(new).clone();
         if record.volume() != volume {
-            return Err(format!(
-                "an inline volume and a PersistentVolume are both named {}; rename the inline one",
-                source.name
-            ));
+            return Err(CsiError::NameConflict(source.name.clone()));
         }
         let mut operation = Operation { pod, source, driver, declared, dir, record };
         let is_due = phase != Phase::Published || operation.declared.requires_republish == Some(true);
@@ -247,9 +244,8 @@ impl CsiVolumes {
             let was_applied = std::mem::replace(&mut operation.record.has_ownership, true);
             if !was_applied && source.takes_fs_group(&operation.driver, &operation.declared) {
                 let applied = fs_group::apply_for(pod, &target).await;
-                applied.map_err(|error| {
-                    format!("applyFSGroup failed for vol {}: {error}", source.csi.volume_handle)
-                })?;
+                applied
+                    .map_err(|error| CsiError::FsGroup { volume: source.csi.volume_handle.clone(), error })?;
             }
             self.advance(&operation, Phase::Published)?;
         }
@@ -264,14 +260,19 @@ impl CsiVolumes {
 
     /// Unpublishes a pod's volumes, and unstages those that no other pod uses. The caller must not remove the pod's
     /// directory unless this succeeds.
-    pub(crate) async fn tear_down(&self, uid: &str) -> Result<(), String> {
+    pub(crate) async fn tear_down(&self, uid: &str) -> Result<(), CsiError> {
         let root = &self.root_dir;
         for (dir, Mount { record, phase }) in self.mounts_of(uid) {
             let volume = record.volume();
             let mut state = self.lock(volume.clone()).await;
             if phase != Phase::AwaitingAttachment {
                 let driver = self.drivers.get(&record.driver_name)?;
-                self.undo(&driver, "/csi.v1.Node/NodeUnpublishVolume", &record, &dir.join(TARGET)).await?;
+                let target = dir.join(TARGET);
+                let request = NodeUnpublishVolumeRequest {
+                    volume_id: record.volume_handle.clone(),
+                    target_path: driver.path(&target),
+                };
+                self.undo(&driver, "/csi.v1.Node/NodeUnpublishVolume", request, &target).await?;
                 let is_shared = self.mounts.lock().iter().any(|(other, mount)| {
                     *other != dir
                         && mount.phase != Phase::AwaitingAttachment
@@ -280,11 +281,16 @@ impl CsiVolumes {
                 if record.is_staged_by(&driver) && !is_shared {
                     *state = VolumeState::default();
                     let staging = record.staging_dir();
-                    self.undo(&driver, "/csi.v1.Node/NodeUnstageVolume", &record, &staging).await?;
+                    let request = NodeUnstageVolumeRequest {
+                        volume_id: record.volume_handle.clone(),
+                        staging_target_path: driver.path(&staging),
+                    };
+                    self.undo(&driver, "/csi.v1.Node/NodeUnstageVolume", request, &staging).await?;
                     // Whatever the driver has left there may be the volume's data.
                     staging.ancestors().take(2).for_each(|dir| _ = fs::remove_dir(root.join(dir)));
                 }
-                fs::remove_file(root.join(&dir).join(RECORD_FILE)).map_err(|error| error.to_string())?;
+                let file = root.join(&dir).join(RECORD_FILE);
+                fs::remove_file(&file).map_err(CsiError::io(&file))?;
             }
             self.mounts.lock().remove(&dir);
         }
@@ -304,11 +310,11 @@ impl CsiVolumes {
         state.lock_owned().await
     }
 
-    fn advance(&self, operation: &Operation<'_>, phase: Phase) -> Result<(), String> {
+    fn advance(&self, operation: &Operation<'_>, phase: Phase) -> Result<(), CsiError> {
         let Operation { dir, record, .. } = operation;
         record
             .save(&self.root_dir.join(dir))
-            .map_err(|error| format!("failed to save {RECORD_FILE}: {error}"))?;
+            .map_err(CsiError::io(self.root_dir.join(dir).join(RECORD_FILE)))?;
         self.mounts.lock().insert(dir.clone(), Mount { record: record.clone(), phase });
         Ok(())
     }
@@ -322,17 +328,17 @@ impl CsiVolumes {
             .collect()
     }
 
-    async fn report_in_use(&self) -> Result<(), String> {
+    async fn report_in_use(&self) -> Result<(), CsiError> {
         let _turn = self.reporting.lock().await;
         let patch = json!({"status": {"volumesInUse": Some(self.in_use()).filter(|all| !all.is_empty())}});
         let nodes = Api::<Node>::all(self.client.clone());
         let patched =
             nodes.patch_status(&self.node_name, &PatchParams::default(), &Patch::Merge(patch)).await;
-        patched.map(drop).map_err(|error| format!("failed to report the volumes in use: {error}"))
+        patched.map(drop).map_err(CsiError::api("report the volumes in use"))
     }
 
     /// Waits until the volume is attached, if it has to be, and returns the `publish_context`.
-    async fn wait_for_attachment(&self, operation: &Operation<'_>) -> Result<Strings, String> {
+    async fn wait_for_attachment(&self, operation: &Operation<'_>) -> Result<Strings, CsiError> {
         if operation.record.is_ephemeral || operation.declared.attach_required == Some(false) {
             return Ok(Strings::new());
         }
@@ -350,36 +356,37 @@ impl CsiVolumes {
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(ATTACHMENT_POLL.1);
         }
-        Err(format!("timed out waiting for VolumeAttachment {name}; check the driver's external-attacher"))
+        Err(CsiError::NotAttached(name))
     }
 
-    async fn secrets(&self, reference: Option<&SecretReference>) -> Result<Strings, String> {
+    async fn secrets(&self, reference: Option<&SecretReference>) -> Result<Strings, CsiError> {
         let Some(SecretReference { namespace: Some(namespace), name: Some(name) }) = reference else {
             return Ok(Strings::new());
         };
         let secret = Api::<Secret>::namespaced(self.client.clone(), &path_segment(namespace))
             .get(&path_segment(name))
             .await;
-        let secret = secret.map_err(|error| format!("failed to get secret {namespace}/{name}: {error}"))?;
+        let secret = secret.map_err(CsiError::api(format!("get secret {namespace}/{name}")))?;
         let entries = secret.data.iter().flatten();
         Ok(entries
             .map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned()))
             .collect())
     }
 
-    async fn stage(&self, operation: &Operation<'_>, publish_context: Strings) -> Result<(), String> {
+    async fn stage(&self, operation: &Operation<'_>, publish_context: Strings) -> Result<(), CsiError> {
         let Operation { pod, source, driver, record, .. } = operation;
-        fs::create_dir_all(self.root_dir.join(record.staging_dir())).map_err(|error| error.to_string())?;
+        let staging = self.root_dir.join(record.staging_dir());
+        fs::create_dir_all(&staging).map_err(CsiError::io(&staging))?;
         let request = NodeStageVolumeRequest {
             volume_id: record.volume_handle.clone(),
             publish_context,
             staging_target_path: operation.staging_path(),
-            volume_capability: source.capability(pod, driver),
+            volume_capability: Some(source.capability(pod, driver)),
             secrets: self.secrets(source.csi.node_stage_secret_ref.as_ref()).await?,
             volume_context: source.csi.volume_attributes.clone().unwrap_or_default(),
         };
         let staged = call(&driver.socket, "/csi.v1.Node/NodeStageVolume", OPERATION_TIMEOUT, request).await;
-        staged.map_err(|status| format!("NodeStageVolume: {}", describe(&status)))
+        staged.map_err(|status| CsiError::Call { method: "NodeStageVolume", status })
     }
 
     async fn publish(
@@ -387,14 +394,14 @@ impl CsiVolumes {
         operation: &Operation<'_>,
         publish_context: Strings,
         tokens: &TokenManager,
-    ) -> Result<(), String> {
+    ) -> Result<(), CsiError> {
         let Operation { pod, source, driver, declared, dir, record } = operation;
         let mut request = NodePublishVolumeRequest {
             volume_id: record.volume_handle.clone(),
             publish_context,
             staging_target_path: operation.staging_path(),
             target_path: driver.path(&dir.join(TARGET)),
-            volume_capability: source.capability(pod, driver),
+            volume_capability: Some(source.capability(pod, driver)),
             readonly: source.read_only,
             secrets: self.secrets(source.csi.node_publish_secret_ref.as_ref()).await?,
             volume_context: source.context(pod, declared),
@@ -404,7 +411,8 @@ impl CsiVolumes {
             let (identity, seconds) = (PodIdentity::of(pod), wanted.expiration_seconds.unwrap_or(3600));
             let token = tokens
                 .get(&identity, service_account(pod), Some(&wanted.audience), seconds, Timestamp::now())
-                .await?;
+                .await
+                .map_err(|error| CsiError::Token(error.into()))?;
             issued.insert(
                 &wanted.audience,
                 json!({"token": token.token, "expirationTimestamp": Time(token.expires)}),
@@ -417,10 +425,10 @@ impl CsiVolumes {
         }
         call(&driver.socket, "/csi.v1.Node/NodePublishVolume", OPERATION_TIMEOUT, request)
             .await
-            .map_err(|status| describe(&status))
+            .map_err(CsiError::Driver)
     }
 
-    async fn expand(&self, operation: &Operation<'_>, state: &mut VolumeState) -> Result<(), String> {
+    async fn expand(&self, operation: &Operation<'_>, state: &mut VolumeState) -> Result<(), CsiError> {
         let Operation { pod, source, driver, dir, record, .. } = operation;
         let Some(claim) =
             source.claim.as_ref().filter(|_| !source.read_only && driver.has(Capability::ExpandVolume))
@@ -432,9 +440,9 @@ impl CsiVolumes {
         let request = NodeExpandVolumeRequest {
             volume_id: record.volume_handle.clone(),
             volume_path: driver.path(&dir.join(TARGET)),
-            capacity_range: bytes,
+            capacity_range: Some(CapacityRange { required_bytes: bytes }),
             staging_target_path: operation.staging_path(),
-            volume_capability: source.capability(pod, driver),
+            volume_capability: Some(source.capability(pod, driver)),
             secrets: self.secrets(source.csi.node_expand_secret_ref.as_ref()).await?,
         };
         let outcome = call(&driver.socket, "/csi.v1.Node/NodeExpandVolume", OPERATION_TIMEOUT, request).await;
@@ -445,9 +453,9 @@ impl CsiVolumes {
                 &claim.namespace().unwrap_or_default(),
             );
             let patched = claims.patch_status(&claim.name_any(), &PatchParams::default(), &patch).await;
-            patched.map_err(|error| format!("failed to update the claim's status: {error}"))?;
+            patched.map_err(CsiError::api("update the claim's status"))?;
         }
-        outcome.map_err(|status| describe(&status))?;
+        outcome?;
         state.bytes = Some(bytes);
         let message =
             format!("MountVolume.NodeExpandVolume succeeded for volume {:?} {}", source.name, self.node_name);
@@ -460,23 +468,21 @@ impl CsiVolumes {
         &self,
         driver: &Driver,
         method: &'static str,
-        record: &Record,
+        request: impl prost::Message + 'static,
         path: &Path,
-    ) -> Result<(), String> {
-        let request = VolumePathRequest { volume_id: record.volume_handle.clone(), path: driver.path(path) };
+    ) -> Result<(), CsiError> {
         match call::<_, ()>(&driver.socket, method, OPERATION_TIMEOUT, request).await {
             Err(status) if status.code() != Code::NotFound => {
-                return Err(format!("{method}: {}", describe(&status)));
+                return Err(CsiError::Call { method, status });
             }
             _ => {}
         }
         // Resolving a path that is still mounted can hang with its file system.
         let target = self.root_dir.join(path);
-        match tokio::task::spawn_blocking(move || is_mounted(&target)).await {
-            Ok(Ok(false)) => Ok(()),
-            Ok(Ok(true)) => Err(format!("{method}: driver {} left {} mounted", driver.name, path.display())),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(error) => Err(error.to_string()),
+        let checked = tokio::task::spawn_blocking(move || is_mounted(&target)).await;
+        if checked.map_err(io::Error::other).flatten().map_err(CsiError::io(path))? {
+            return Err(CsiError::StillMounted { method, path: path.to_owned() });
         }
+        Ok(())
     }
 }

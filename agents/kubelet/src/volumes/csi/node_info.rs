@@ -24,9 +24,8 @@ pub(super) async fn publish(
     let (name, params) = (node.name_any(), PatchParams::default());
     // The labels come first, because a provisioner fails on a topology key that the Node lacks.
     if !drivers.is_empty() || node.annotations().contains_key(NODE_ID) {
-        let ids: BTreeMap<_, _> = drivers.iter().map(|(name, driver)| (name, &driver.info.node_id)).collect();
-        let labels: BTreeMap<_, _> =
-            drivers.values().flat_map(|driver| &driver.info.accessible_topology.segments).collect();
+        let ids: BTreeMap<_, _> = drivers.iter().map(|(name, driver)| (name, &driver.node_id)).collect();
+        let labels: BTreeMap<_, _> = drivers.values().flat_map(|driver| &driver.topology).collect();
         let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
         let patch = json!({"metadata": {"labels": labels, "annotations": {NODE_ID: ids}}});
         Api::<Node>::all(client.clone()).patch(&name, &params, &Patch::Merge(patch)).await?;
@@ -59,11 +58,11 @@ pub(super) async fn publish(
 }
 
 fn entry(driver: &Driver) -> CSINodeDriver {
-    let keys: Vec<String> = driver.info.accessible_topology.segments.keys().cloned().collect();
-    let limit = Some(driver.info.max_volumes_per_node).filter(|limit| *limit > 0);
+    let keys: Vec<String> = driver.topology.keys().cloned().collect();
+    let limit = Some(driver.max_volumes_per_node).filter(|limit| *limit > 0);
     CSINodeDriver {
         name: driver.name.clone(),
-        node_id: driver.info.node_id.clone(),
+        node_id: driver.node_id.clone(),
         topology_keys: Some(keys).filter(|keys| !keys.is_empty()),
         allocatable: limit
             .map(|limit| VolumeNodeResources { count: Some(limit.try_into().unwrap_or(i32::MAX)) }),

@@ -9,7 +9,10 @@ use client::kube::ResourceExt;
 use client::volume_claims::claim_name;
 use sha2::{Digest, Sha256};
 
-use super::api::{AccessMode, Capability, MountVolume, Strings, VolumeCapability};
+use super::api::volume_capability::access_mode::Mode;
+use super::api::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
+use super::api::{Capability, Strings, VolumeCapability};
+use super::error::CsiError;
 use super::registration::Driver;
 use crate::pod::spec::{fs_group, service_account};
 
@@ -70,37 +73,41 @@ impl Source {
     }
 
     /// Checks that the driver, with the given CSIDriver object, accepts this kind of volume.
-    pub(super) fn check_lifecycle(&self, declared: &CSIDriverSpec) -> Result<(), String> {
+    pub(super) fn check_lifecycle(&self, declared: &CSIDriverSpec) -> Result<(), CsiError> {
         let mode = if self.claim.is_some() { "Persistent" } else { "Ephemeral" };
         let persistent = ["Persistent".to_owned()];
         let modes = declared.volume_lifecycle_modes.as_deref().unwrap_or(&persistent);
         if modes.iter().any(|supported| supported == mode) {
             return Ok(());
         }
-        Err(format!(
-            "volume mode {mode:?} not supported by driver {} (only supports {modes:?})",
-            self.csi.driver
-        ))
+        Err(CsiError::UnsupportedMode { mode, driver: self.csi.driver.clone(), supported: modes.to_vec() })
     }
 
     pub(super) fn capability(&self, pod: &Pod, driver: &Driver) -> VolumeCapability {
-        let access_mode = match (
+        let mode = match (
             self.access_modes().first().map(String::as_str),
             driver.has(Capability::SingleNodeMultiWriter),
         ) {
-            (Some("ReadOnlyMany"), _) => AccessMode::MultiNodeReaderOnly,
-            (Some("ReadWriteMany"), _) => AccessMode::MultiNodeMultiWriter,
-            (Some("ReadWriteOncePod"), true) => AccessMode::SingleNodeSingleWriter,
-            (_, true) => AccessMode::SingleNodeMultiWriter,
-            (_, false) => AccessMode::SingleNodeWriter,
+            (Some("ReadOnlyMany"), _) => Mode::MultiNodeReaderOnly,
+            (Some("ReadWriteMany"), _) => Mode::MultiNodeMultiWriter,
+            (Some("ReadWriteOncePod"), true) => Mode::SingleNodeSingleWriter,
+            (_, true) => Mode::SingleNodeMultiWriter,
+            (_, false) => Mode::SingleNodeWriter,
         };
         let group = fs_group(pod).filter(|_| driver.has(Capability::VolumeMountGroup));
-        let mount = (!self.is_block()).then(|| MountVolume {
-            fs_type: self.csi.fs_type.clone().unwrap_or_default(),
-            mount_flags: self.spec.mount_options.clone().unwrap_or_default(),
-            volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
-        });
-        VolumeCapability { block: self.is_block().then_some(()), mount, access_mode: access_mode as i32 }
+        let access_type = if self.is_block() {
+            AccessType::Block(BlockVolume {})
+        } else {
+            AccessType::Mount(MountVolume {
+                fs_type: self.csi.fs_type.clone().unwrap_or_default(),
+                mount_flags: self.spec.mount_options.clone().unwrap_or_default(),
+                volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
+            })
+        };
+        VolumeCapability {
+            access_type: Some(access_type),
+            access_mode: Some(AccessMode { mode: mode.into() }),
+        }
     }
 
     /// Returns the `volume_context` of `NodePublishVolume`, without tokens.

@@ -1,0 +1,49 @@
+//! Why a CSI volume could not be set up or torn down. The messages appear in events, and keep upstream's wording.
+
+use std::io;
+use std::path::PathBuf;
+
+use client::kube;
+use tonic::Status;
+
+use super::api::describe;
+
+/// A failed operation on a CSI volume.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CsiError {
+    #[error("driver name {0} not found in the list of registered CSI drivers")]
+    UnknownDriver(String),
+    #[error("volume mode {mode:?} not supported by driver {driver} (only supports {supported:?})")]
+    UnsupportedMode { mode: &'static str, driver: String, supported: Vec<String> },
+    #[error("an inline volume and a PersistentVolume are both named {0}; rename the inline one")]
+    NameConflict(String),
+    #[error("timed out waiting for VolumeAttachment {0}; check the driver's external-attacher")]
+    NotAttached(String),
+    #[error("{}", describe(.0))]
+    Driver(#[from] Status),
+    #[error("{method}: {}", describe(.status))]
+    Call { method: &'static str, status: Status },
+    #[error("{method}: the driver left {} mounted", .path.display())]
+    StillMounted { method: &'static str, path: PathBuf },
+    #[error("applyFSGroup failed for vol {volume}: {error}")]
+    FsGroup { volume: String, error: io::Error },
+    #[error("failed to {action}: {error}")]
+    Api { action: String, error: Box<kube::Error> },
+    #[error("{}: {error}", .path.display())]
+    Io { path: PathBuf, error: io::Error },
+    /// A ServiceAccount token for the driver could not be issued.
+    #[error("{0}")]
+    Token(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl CsiError {
+    /// Returns the conversion for a failed API request. `action` completes "failed to".
+    pub(super) fn api(action: impl Into<String>) -> impl FnOnce(kube::Error) -> CsiError {
+        |error| CsiError::Api { action: action.into(), error: Box::new(error) }
+    }
+
+    /// Returns the conversion for a failed operation on the file `path`.
+    pub(super) fn io(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> CsiError {
+        |error| CsiError::Io { path: path.into(), error }
+    }
+}
