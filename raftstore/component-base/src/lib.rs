@@ -1,1 +1,18 @@
 //! What every Xebec process needs: backoff, supervised tasks and child processes, and the size of the host.
+//! The upstream counterpart is `k8s.io/component-base`.
+//!
+//! # Invariants
+//! - A background job never ends or hangs silently: [`Tasks`] restarts it, and [`Health`] reports it (ADR 18).
+//! - A call that can hang in the kernel runs on a thread that nothing else needs and that nobody joins. See
+//!   [`Tasks::spawn_isolated`], [`BlockingQueue`] and [`process::Child`].
+
+mod backoff;
+mod blocking;
+pub mod health;
+pub mod process;
+mod tasks;
+
+pub use backoff::Backoff;
+pub use blocking::{BlockingError, BlockingQueue};
+pub use health::{Health, Impact, Job, Task};
+pub use tasks::Tasks;
