@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::ApiError;
+use component_base::Backoff;
 use registry::Registry;
 use registry::bootstrap::flow_control::{self, Configuration};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::state::ServerState;
 
 /// Delay between bootstrap attempts.
-const BOOTSTRAP_RETRY: Duration = Duration::from_millis(250);
+const BOOTSTRAP_RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(250));
 
 /// Interval between checks for deleted bootstrap objects.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,30 +21,20 @@ const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 const FLOW_DEFAULTS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Creates the bootstrap objects, retrying until it succeeds, then recreates the essential ones whenever they
-/// are deleted. Runs until `stop` is canceled.
-pub(crate) async fn run(server: Arc<ServerState>, stop: CancellationToken) {
-    loop {
-        let attempt = tokio::select! {
-            () = stop.cancelled() => return,
-            attempt = Box::pin(create_objects(&server)) => attempt,
-        };
-        match attempt {
-            Ok(()) => {
-                server.flow_control.reload(&server.registry, &mut Configuration::default());
-                server.readiness.mark_bootstrapped();
-                let maintenance =
-                    futures::future::join(restore(&server), maintain_flow_control(&server.registry));
-                stop.run_until_cancelled(maintenance).await;
-                return;
-            }
-            Err(error) if error.code == 504 => tracing::debug!(%error, "bootstrap is waiting for quorum"),
-            Err(error) => tracing::warn!(%error, "bootstrap failed; retrying"),
+/// are deleted. Runs until it is dropped.
+pub(crate) async fn run(server: &ServerState) {
+    let mut backoff = BOOTSTRAP_RETRY;
+    while let Err(error) = Box::pin(create_objects(server)).await {
+        if error.code == 504 {
+            tracing::debug!(%error, "bootstrap is waiting for quorum");
+        } else {
+            tracing::warn!(%error, "bootstrap failed; retrying");
         }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(BOOTSTRAP_RETRY) => {}
-        }
+        backoff.wait().await;
     }
+    server.flow_control.reload(&server.registry, &mut Configuration::default());
+    server.readiness.mark_bootstrapped();
+    futures::future::join(restore(server), maintain_flow_control(&server.registry)).await;
 }
 
 async fn create_objects(server: &ServerState) -> Result<(), ApiError> {

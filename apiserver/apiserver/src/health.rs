@@ -1,5 +1,8 @@
 //! The `/livez`, `/readyz` and `/healthz` endpoints. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/server/healthz`.
+//!
+//! Each background job is a check named `task/NAME`. One whose failure does not affect readiness is listed with
+//! `[!]`, which has no upstream counterpart.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -7,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
+use component_base::health::{Health, Impact, Report};
 use http::{Response, StatusCode};
 use store_api::{Consistency, StoreHandle};
 use tokio::sync::Mutex;
@@ -25,6 +29,7 @@ const QUORUM_MAX_AGE: Duration = Duration::from_millis(800);
 /// State of the readiness checks.
 pub(crate) struct Readiness {
     store: StoreHandle,
+    jobs: Health,
     quorum_timeout: Duration,
     bootstrapped: AtomicBool,
     /// Time and result of the last quorum probe. The lock makes concurrent callers share one probe.
@@ -32,10 +37,16 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
-    pub(crate) fn new(store: StoreHandle) -> Readiness {
+    pub(crate) fn new(store: StoreHandle, jobs: Health) -> Readiness {
         let election_timeout = Duration::from_millis(store.status().election_millis.into());
         let quorum_timeout = election_timeout.clamp(QUORUM_TIMEOUT, DISTANT_QUORUM_TIMEOUT);
-        Readiness { store, quorum_timeout, bootstrapped: AtomicBool::new(false), quorum: Mutex::new(None) }
+        Readiness {
+            store,
+            jobs,
+            quorum_timeout,
+            bootstrapped: AtomicBool::new(false),
+            quorum: Mutex::new(None),
+        }
     }
 
     /// Checks that a linearizable read succeeds. The result is cached for [`QUORUM_MAX_AGE`].
@@ -54,6 +65,14 @@ impl Readiness {
         };
         *cached = Some((Instant::now(), result.clone()));
         result
+    }
+
+    /// Returns the jobs that `probe` covers, each under the name of its check.
+    fn jobs(&self, probe: Probe) -> Vec<(String, Report)> {
+        if probe == Probe::Live {
+            return Vec::new();
+        }
+        self.jobs.reports().into_iter().map(|job| (format!("task/{}", job.name), job)).collect()
     }
 
     /// Records that the bootstrap objects exist.
@@ -156,7 +175,17 @@ pub(crate) async fn serve(
     query: &str,
 ) -> Response<Body> {
     let query = Query::parse(query);
+    let jobs = readiness.jobs(probe);
     if let Some(only) = only {
+        if let Some((_, job)) = jobs.iter().find(|(name, _)| name == only) {
+            return match &job.problem {
+                None => response::text(StatusCode::OK, "ok"),
+                Some(problem) => response::text(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    format!("internal server error: {problem}\n"),
+                ),
+            };
+        }
         return match probe.checks().find(|(name, _)| *name == only) {
             None => response::text(StatusCode::NOT_FOUND, "404 page not found\n"),
             Some((_, check)) => match readiness.run(check).await {
@@ -192,6 +221,24 @@ pub(crate) async fn serve(
                 failed = true;
                 let _ = writeln!(report, "[-]{check} failed: {reason}");
             }
+        }
+    }
+    for (check, job) in &jobs {
+        if excluded.remove(check.as_str()) {
+            let _ = writeln!(report, "[+]{check} excluded: ok");
+            continue;
+        }
+        let Some(problem) = &job.problem else {
+            let _ = writeln!(report, "[+]{check} ok");
+            continue;
+        };
+        // Anyone may read this, so the reason, which can name files and objects, is only in the single check.
+        let summary = format!("{} for {}s; {}", problem.state, problem.seconds, problem.remedy);
+        if job.impact == Impact::Unready {
+            failed = true;
+            let _ = writeln!(report, "[-]{check} failed: {summary}");
+        } else {
+            let _ = writeln!(report, "[!]{check} {}: {summary}", job.impact);
         }
     }
     if !excluded.is_empty() {

@@ -36,6 +36,7 @@ mod filters;
 mod flow_control;
 mod handlers;
 mod health;
+mod jobs;
 mod keyed_semaphore;
 mod listener;
 mod lookup;

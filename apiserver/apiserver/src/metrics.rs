@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use apimachinery::GroupVersion;
 use async_trait::async_trait;
+use component_base::Health;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -235,6 +236,12 @@ impl Metrics {
                 self.api_service_outages.get_or_create(&labels).inner().store(count, Ordering::Relaxed);
             }
         }
+    }
+
+    /// Adds the health of the background jobs.
+    pub(crate) fn with_health(mut self, health: &Health) -> Metrics {
+        self.registry.register_collector(Box::new(health.clone()));
+        self
     }
 
     pub(crate) fn add_source(&self, source: Arc<dyn MetricsSource>) {

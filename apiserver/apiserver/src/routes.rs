@@ -338,6 +338,7 @@ async fn status(State(server): Shared) -> Response<Body> {
         "fsyncMicroseconds": u64::try_from(status.counters.log_syncs.total.as_micros()).unwrap_or(u64::MAX),
         "pid": std::process::id(),
         "members": members,
+        "tasks": server.tasks.jobs.health().reports(),
         "nodeIdleMilliseconds": server.node_activity.idle_milliseconds(),
     });
     response::value(StatusCode::OK, &value, Encoding::Json)

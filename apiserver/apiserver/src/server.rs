@@ -11,7 +11,7 @@ use admission::Admission;
 use auth::{Authenticator, TokenSigner, UserInfo};
 use axum::body::Body;
 use bytes::Bytes;
-use futures::FutureExt;
+use component_base::Health;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use kinds::SharedCatalog;
@@ -46,7 +46,7 @@ use crate::state::ServerState;
 use crate::tasks::Tasks;
 use crate::webhook_client::WebhookClient;
 use crate::zpages::ZPages;
-use crate::{bootstrap, resources};
+use crate::{jobs, resources};
 
 /// Target port of the `kubernetes` Service if the server has no listeners.
 const DEFAULT_PORT: u16 = 6443;
@@ -83,6 +83,8 @@ pub struct ApiServerConfig {
     pub front_proxy: Option<FrontProxy>,
     /// Audit log sink, or `None` to disable auditing.
     pub audit: Option<Arc<dyn AuditSink>>,
+    /// The process's background jobs, which `/readyz` and `/metrics` report. The server adds its own.
+    pub health: Health,
     /// Grace period for in-flight requests during [`ApiServer::shutdown`].
     pub drain: Duration,
 }
@@ -129,14 +131,14 @@ impl ApiServer {
         let addresses: Vec<SocketAddr> =
             listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
 
-        let metrics = Arc::new(Metrics::new().with_store(config.store.clone()));
+        let metrics = Arc::new(Metrics::new().with_store(config.store.clone()).with_health(&config.health));
         let registry =
             Registry::new(config.store.clone(), config.kinds, config.environment, config.service_ranges);
         let observer = Arc::clone(&metrics);
         registry.observe_commits(move |verb, duration| observer.observe_commit(verb, duration));
         let registry = Arc::new(registry);
         let lookup = Arc::new(RegistryLookup::new(Arc::clone(&registry)));
-        let tasks = Tasks::new();
+        let tasks = Tasks::new(&config.health);
         let egress = Egress::new(Arc::clone(&registry), config.nodes.clone());
         let webhook_client = Arc::new(WebhookClient::new(Arc::clone(&registry), egress.clone()));
         let server = Arc::new(ServerState {
@@ -162,11 +164,11 @@ impl ApiServer {
             openapi_v3: OpenApiV3::default(),
             zpages: ZPages::new(registry.now()),
             quorum: QuorumMonitor::default(),
-            readiness: Readiness::new(config.store.clone()),
+            readiness: Readiness::new(config.store.clone(), config.health),
             nodes: config.nodes,
             node_activity: crate::node_activity::NodeActivity::default(),
             audit: config.audit,
-            tasks: tasks.clone(),
+            tasks,
             encodings: Arc::default(),
             kubelet_dials: KeyedSemaphore::new(crate::node_proxy::DIALS_MAX),
             quota_locks: KeyedSemaphore::new(1),
@@ -176,49 +178,7 @@ impl ApiServer {
             registry,
         });
         server.authorizer.built_in.load(&server.registry);
-        tasks.spawn({
-            let server = Arc::clone(&server);
-            async move { server.authorizer.built_in.run(&server.registry, &server.tasks.stop).await }
-        });
-        tasks.spawn({
-            let server = Arc::clone(&server);
-            async move {
-                server.tasks.stop.run_until_cancelled(server.quorum.run(&server.store)).await;
-            }
-        });
-        tasks.spawn({
-            let server = Arc::clone(&server);
-            async move {
-                server.tasks.stop.run_until_cancelled(server.flow_control.run(&server.registry)).await;
-            }
-        });
-        tasks.spawn(
-            tasks
-                .stop
-                .clone()
-                .run_until_cancelled_owned(Arc::clone(&server.custom_resources).run())
-                .map(drop),
-        );
-        tasks.spawn({
-            let server = Arc::clone(&server);
-            async move {
-                server.tasks.stop.run_until_cancelled(server.encodings.expire()).await;
-            }
-        });
-        tasks.spawn({
-            let server = Arc::clone(&server);
-            async move {
-                server.tasks.stop.run_until_cancelled(Box::pin(server.aggregator.run())).await;
-            }
-        });
-        tasks.spawn({
-            let server = Arc::clone(&server);
-            async move {
-                let checks = crate::dynamic_admission::policy::check_types(&server.registry);
-                server.tasks.stop.run_until_cancelled(Box::pin(checks)).await;
-            }
-        });
-        tasks.spawn(bootstrap::run(Arc::clone(&server), tasks.stop.clone()));
+        jobs::start(&server);
         let mut backends = Backends::new(CatalogBackend::new(resources::builtin()));
         backends.register(metrics_api::group_version(), MetricsBackend::default());
         backends.register(pod_peers::group_version(), PodPeersBackend);

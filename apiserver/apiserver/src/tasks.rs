@@ -1,14 +1,18 @@
 //! Task ownership and graceful shutdown.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use component_base::Health;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Tracks the server's tasks and coordinates their shutdown.
 #[derive(Clone, Debug)]
 pub(crate) struct Tasks {
-    /// All tasks of the server, so that shutdown can wait for them.
+    /// The background jobs, which are restarted and report their health. They end when `stop` is canceled.
+    pub(crate) jobs: Arc<component_base::Tasks>,
+    /// The tasks of connections and requests, so that shutdown can wait for them.
     pub(crate) tracker: TaskTracker,
     /// Canceled when the server must stop accepting requests and end long-running ones.
     pub(crate) stop: CancellationToken,
@@ -17,9 +21,10 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    pub(crate) fn new() -> Tasks {
+    pub(crate) fn new(health: &Health) -> Tasks {
         let stop = CancellationToken::new();
-        Tasks { tracker: TaskTracker::new(), stop, abort: CancellationToken::new() }
+        let jobs = Arc::new(component_base::Tasks::until(health, &stop));
+        Tasks { jobs, tracker: TaskTracker::new(), stop, abort: CancellationToken::new() }
     }
 
     /// Spawns a task that is dropped at the end of the drain period if it is still running.
@@ -39,6 +44,7 @@ impl Tasks {
         }
         self.abort.cancel();
         self.tracker.wait().await;
+        self.jobs.stop().await;
     }
 }
 

@@ -162,6 +162,7 @@ fn config(store: &Store) -> Result<ApiServerConfig> {
         nodes: None,
         front_proxy: None,
         audit: None,
+        health: Default::default(),
         drain: Duration::ZERO,
     })
 }

@@ -126,6 +126,7 @@ impl Api {
                 key: signing_key.serialize_pem(),
             }),
             audit: None,
+            health: Default::default(),
             drain: Duration::from_secs(1),
         };
         adjust(&mut config);

@@ -97,6 +97,7 @@ pub(crate) async fn start_api_server(
         nodes: Some(Arc::new(KubeletDialer::new(config)?)),
         front_proxy: Some(front_proxy::issue(&config.pki, OffsetDateTime::now_utc())?),
         audit,
+        health: Default::default(),
         drain: DRAIN,
     })
     .await
