@@ -38,10 +38,10 @@ use std::collections::HashMap;
 use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
 
+use component_base::{Health, Tasks};
 use kube::{Client, Resource};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 mod decode;
 mod dynamic;
@@ -154,22 +154,23 @@ struct Running {
 }
 
 /// The informer factory of a process. Starts one informer per kind and field selector, on first use.
+/// Dropping it stops them.
 pub struct Informers {
     client: Client,
     running: Mutex<Running>,
-    tasks: TaskTracker,
-    stop: CancellationToken,
+    tasks: Tasks,
 }
 
 impl Informers {
     /// Creates a factory whose informers list and watch through `client`.
     pub fn new(client: Client) -> Informers {
-        Informers {
-            client,
-            running: Mutex::default(),
-            tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
-        }
+        Informers { client, running: Mutex::default(), tasks: Tasks::new(&Health::default()) }
+    }
+
+    /// Returns the list of jobs in which each informer reports that it cannot list or watch. The agents that
+    /// share these informers add their own jobs to it.
+    pub fn health(&self) -> &Health {
+        self.tasks.health()
     }
 
     /// Returns the client that the informers use.
@@ -205,7 +206,7 @@ impl Informers {
         {
             return DynamicInformer { store: store.clone(), stop: None };
         }
-        let stop = self.stop.child_token();
+        let stop = CancellationToken::new();
         let collection = Collection { kind: resource.kind.clone().into(), path, fields: None };
         let store = self.spawn(&mut running, collection, decode::<Metadata>, stop.clone());
         DynamicInformer { store, stop: Some(stop) }
@@ -230,9 +231,7 @@ impl Informers {
 
     /// Stops all informers and waits for their tasks to exit.
     pub async fn stop(&self) {
-        self.stop.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.tasks.stop().await;
     }
 
     fn typed<K: Kind>(&self, collection: Collection) -> Informer<K> {
@@ -245,7 +244,7 @@ impl Informers {
         if let Some(store) = running.shared.get(&key) {
             return store.clone();
         }
-        let store = self.spawn(&mut running, collection, decode, self.stop.clone());
+        let store = self.spawn(&mut running, collection, decode, CancellationToken::new());
         running.shared.insert(key, store.clone());
         store
     }
@@ -261,9 +260,15 @@ impl Informers {
         let buffer = Arc::new(StandbyBuffer::new(store.clone(), running.is_standby));
         running.buffers.retain(|buffer| buffer.strong_count() > 0);
         running.buffers.push(Arc::downgrade(&buffer));
-        self.tasks.spawn(
-            stop.run_until_cancelled_owned(Reflector::new(self.client.clone(), collection, buffer).run()),
-        );
+        let job = reflector::JOB.named(format!("informer/{}", collection.kind));
+        let reflector = Arc::new(Reflector::new(self.client.clone(), collection, buffer));
+        self.tasks.spawn(job, move |task| {
+            let (reflector, stop) = (reflector.clone(), stop.clone());
+            async move {
+                stop.run_until_cancelled(reflector.run(&task)).await;
+                task.finish();
+            }
+        });
         store
     }
 }

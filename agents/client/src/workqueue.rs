@@ -12,6 +12,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use component_base::Backoff;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -28,7 +29,7 @@ const DELAY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 pub struct Workqueue<T> {
     state: Mutex<State<T>>,
     changed: Notify,
-    backoff_max: Duration,
+    retry: Backoff,
 }
 
 struct State<T> {
@@ -45,7 +46,7 @@ struct State<T> {
     delayed: BTreeMap<T, Instant>,
     /// The entries of `delayed`, ordered by deadline.
     due: BTreeSet<(Instant, T)>,
-    failures: BTreeMap<T, u32>,
+    failures: BTreeMap<T, Backoff>,
     /// The end of each key's backoff period.
     backoff_until: BTreeMap<T, Instant>,
     metrics: Option<QueueMetrics>,
@@ -80,7 +81,7 @@ impl<T: Clone + Ord> Workqueue<T> {
                 metrics: None,
             }),
             changed: Notify::new(),
-            backoff_max,
+            retry: Backoff::new(BACKOFF_MIN, backoff_max),
         }
     }
 
@@ -138,22 +139,16 @@ impl<T: Clone + Ord> Workqueue<T> {
         let delay = {
             let mut state = self.state.lock();
             state.record(|metrics| metrics.retries.inc());
-            let failures = state.failures.entry(key.clone()).or_insert(0);
-            let delay = BACKOFF_MIN.saturating_mul(1 << (*failures).min(20));
-            *failures += 1;
-            delay.min(self.backoff_max)
+            state.failures.entry(key.clone()).or_insert(self.retry).next_delay()
         };
         self.add_after(key, delay);
     }
 
     /// Starts a backoff period for a key, during which [`Workqueue::add_after`] does not make it ready. The
-    /// period doubles from `min` to `max` with each consecutive failure, so that a failing key cannot starve
-    /// others.
-    pub fn back_off(&self, key: &T, min: Duration, max: Duration) {
+    /// period follows `backoff` over consecutive failures, so that a failing key cannot starve others.
+    pub fn back_off(&self, key: &T, backoff: Backoff) {
         let mut state = self.state.lock();
-        let failures = state.failures.entry(key.clone()).or_insert(0);
-        let delay = min.saturating_mul(1 << (*failures).min(20)).min(max);
-        *failures += 1;
+        let delay = state.failures.entry(key.clone()).or_insert(backoff).next_delay();
         state.backoff_until.insert(key.clone(), Instant::now() + delay);
     }
 
@@ -344,17 +339,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn backoff_period_overrides_shorter_delays() {
         let queue = Workqueue::default();
-        let (started, second) = (Instant::now(), Duration::from_secs(1));
-        for seconds in [1, 3, 5] {
-            queue.back_off(&"a", second, 2 * second);
+        let second = Duration::from_secs(1);
+        for period in [second, 2 * second, 2 * second] {
+            let started = Instant::now();
+            queue.back_off(&"a", Backoff::new(second, 2 * second));
             queue.add_after("a", Duration::from_millis(100));
             queue.take().await.finish();
-            assert_eq!(started.elapsed().as_secs(), seconds);
+            assert!((period * 3 / 4..=period).contains(&started.elapsed()));
         }
+        let started = Instant::now();
         queue.forget(&"a");
         queue.add_after("a", Duration::ZERO);
         queue.take().await.finish();
-        assert_eq!(started.elapsed().as_secs(), 5);
+        assert_eq!(started.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
@@ -395,7 +392,7 @@ mod tests {
             queue.take().await.finish();
             delays.push(started.elapsed().as_millis());
         }
-        assert_eq!(delays, [5, 10, 20, 5]);
+        assert!(matches!(delays[..], [4..=5, 8..=10, 15..=20, 4..=5]), "{delays:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,30 +1,28 @@
-//! Per-key exponential backoff, the counterpart of `Backoff` in `k8s.io/client-go/util/flowcontrol`.
+//! The failure counts behind CrashLoopBackOff and ImagePullBackOff, the counterpart of `Backoff` in `k8s.io/client-go/util/flowcontrol`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use component_base::Backoff;
 use jiff::{SignedDuration, Timestamp};
 
-/// Per-key delays that double from `first` up to `max`. A key resets after twice `max` without a failure. The
+/// The schedule that Kubernetes documents. It has no jitter, because pod statuses quote the delays.
+const SCHEDULE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
+
+/// The position of each key in [`SCHEDULE`]. A key resets after twice the longest delay without a failure. The
 /// caller bounds the number of keys, which are the containers or images of one pod.
-#[derive(Clone, Debug)]
-pub(crate) struct Backoff {
-    first: Duration,
-    max: Duration,
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Attempts {
     entries: BTreeMap<String, Entry>,
 }
 
 #[derive(Clone, Debug)]
 struct Entry {
-    delay: Duration,
+    failures: u32,
     updated: Timestamp,
 }
 
-impl Backoff {
-    pub(crate) fn new(first: Duration, max: Duration) -> Backoff {
-        Backoff { first, max, entries: BTreeMap::new() }
-    }
-
+impl Attempts {
     /// Returns the delay of `key` and its expiry, or `None` if it has expired by `now`. The delay is measured
     /// from `since`, the end of the last attempt.
     pub(crate) fn waiting(
@@ -34,29 +32,32 @@ impl Backoff {
         now: Timestamp,
     ) -> Option<(Duration, Timestamp)> {
         let entry = self.entries.get(key)?;
-        if self.is_stale(entry, now) {
+        if entry.is_stale(now) {
             return None;
         }
-        let until = after(since, entry.delay);
-        (until > now).then_some((entry.delay, until))
+        let delay = SCHEDULE.exact_delay(entry.failures);
+        let until = after(since, delay);
+        (until > now).then_some((delay, until))
     }
 
     /// Records an attempt at `now` and increases the delay.
     pub(crate) fn next(&mut self, key: &str, now: Timestamp) {
-        let delay = match self.entries.get(key) {
-            Some(entry) if !self.is_stale(entry, now) => (entry.delay * 2).min(self.max),
-            _ => self.first,
+        let failures = match self.entries.get(key) {
+            Some(entry) if !entry.is_stale(now) => entry.failures.saturating_add(1),
+            _ => 1,
         };
-        self.entries.insert(key.to_owned(), Entry { delay, updated: now });
+        self.entries.insert(key.to_owned(), Entry { failures, updated: now });
     }
 
     /// Clears the delay of `key`.
     pub(crate) fn reset(&mut self, key: &str) {
         self.entries.remove(key);
     }
+}
 
-    fn is_stale(&self, entry: &Entry, now: Timestamp) -> bool {
-        after(entry.updated, self.max * 2) <= now
+impl Entry {
+    fn is_stale(&self, now: Timestamp) -> bool {
+        after(self.updated, SCHEDULE.max() * 2) <= now
     }
 }
 
@@ -82,7 +83,7 @@ mod tests {
 
     #[test]
     fn delays_double_up_to_the_maximum_and_expire() {
-        let mut backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
+        let mut backoff = Attempts::default();
         let start = Timestamp::UNIX_EPOCH;
         assert_eq!(backoff.waiting("a", start, start), None);
         let mut delays = Vec::new();

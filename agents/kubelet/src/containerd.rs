@@ -12,24 +12,16 @@ mod settings;
 mod shared_dirs;
 pub(crate) mod teardown;
 
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use component_base::Tasks;
 
 use crate::config::{Containerd, KubeletConfig};
 use crate::containerd::process::{Process, check_version};
 use crate::cri::Cri;
 use crate::error::KubeletError;
 
-/// A connection to a ready containerd, and its supervisor task.
-pub(crate) struct Running {
-    pub(crate) cri: Cri,
-    /// Empty if containerd is managed externally.
-    pub(crate) supervisor: JoinSet<()>,
-}
-
 /// Connects to containerd and checks for CRI v1. A managed instance is started first and gets the pause
-/// image.
-pub(crate) async fn start(config: &KubeletConfig, stop: &CancellationToken) -> Result<Running, KubeletError> {
+/// image. It runs until `tasks` stop.
+pub(crate) async fn start(config: &KubeletConfig, tasks: &Tasks) -> Result<Cri, KubeletError> {
     match &config.containerd {
         Containerd::Endpoint(socket) => {
             let cri = Cri::connect(socket).await.map_err(|error| {
@@ -46,17 +38,16 @@ pub(crate) async fn start(config: &KubeletConfig, stop: &CancellationToken) -> R
                      (SystemdCgroup = false), or omit its socket to let the worker run its own containerd".to_owned(),
                 ));
             }
-            Ok(Running { cri, supervisor: JoinSet::new() })
+            Ok(cri)
         }
         Containerd::Managed(managed) => {
-            let mut process = Process::adopt_or_start(config, managed)?;
-            let cri = process.wait_until_ready().await?;
+            let (process, child) = Process::adopt_or_start(config, managed).await?;
+            let cri = process.wait_until_ready(&child).await?;
             import::pause_image(&cri).await.map_err(|error| {
                 KubeletError::Containerd(format!("failed to import the pause image: {error}"))
             })?;
-            let mut supervisor = JoinSet::new();
-            supervisor.spawn(process.supervise(cri.clone(), stop.clone()));
-            Ok(Running { cri, supervisor })
+            process.supervise(child, cri.clone(), tasks);
+            Ok(cri)
         }
     }
 }

@@ -16,7 +16,7 @@
 //! # Modules
 //! Each layer depends only on the layers listed after it, and on itself.
 //!
-//! - Entry points: `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
+//! - Entry points: `jobs`, `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
 //!   (node status, lease and routes) and `shutdown`.
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
 //! - Node resources: `eviction`, `images`, `volumes`, `stats`, `containerd`, `cgroups` and `admission`.
@@ -33,6 +33,7 @@ mod cri;
 mod error;
 mod eviction;
 mod images;
+mod jobs;
 #[cfg(test)]
 mod live_tests;
 mod metrics;
@@ -62,9 +63,8 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::{Informers, Recorder, kube};
-use futures::FutureExt;
+use component_base::Tasks;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -107,13 +107,11 @@ pub async fn run(
     let reserved = machine::reserved(&config).map_err(KubeletError::Configuration)?;
     let listener = listener::listen(&config.server, config.node_ip).await?;
     // containerd must outlive every task that uses it.
-    let containerd_stop = CancellationToken::new();
-    let mut running = containerd::start(&config, &containerd_stop).await?;
+    let containerd = Tasks::new(informers.health());
+    let cri = containerd::start(&config, &containerd).await?;
     let limits = Limits { thresholds, reserved };
-    let result = serve(config, limits, &informers, running.cri, listener, stop).await;
-    containerd_stop.cancel();
-    // A panic in the supervisor has already been logged.
-    while running.supervisor.join_next().await.is_some() {}
+    let result = serve(config, limits, &informers, cri, listener, stop).await;
+    containerd.stop().await;
     result
 }
 
@@ -179,47 +177,30 @@ async fn serve(
         pods: pods.clone(),
         tunnels: Arc::new(Semaphore::new(server::tunnel::TUNNELS_MAX)),
         streams: server::stream_limit::StreamLimit::default(),
+        health: informers.health().clone(),
         stop: stop.clone(),
         tasks: TaskTracker::new(),
     });
-    let loops = [
-        node::status_updater::run(node.clone(), eviction.clone(), machine, allocatable).boxed(),
-        node::lease::run(node.clone(), heartbeats).boxed(),
-        node::network::run(node.clone(), node.nodes.clone()).boxed(),
-        volumes::local_path::run(node.clone(), node.nodes.clone()).boxed(),
-        csi.run(node.nodes.clone()).boxed(),
-        runtime::log_rotation::run(node.clone()).boxed(),
-        writer.run().boxed(),
-        shutdown::run(node.clone(), eviction.clone(), admitted.clone(), pods.clone(), stop.clone()).boxed(),
-        eviction::run(
-            eviction,
-            node.clone(),
-            stats.clone(),
-            image_gc.clone(),
-            pods.clone(),
-            limits.thresholds,
-        )
-        .boxed(),
-        stats::run(stats, node.clone(), pods.clone()).boxed(),
-        cgroups::run(node, admitted, unreserved.cpu_milli, unreserved.memory_bytes).boxed(),
-        image_gc.run().boxed(),
-    ];
-    let mut tasks = JoinSet::new();
-    for task in loops {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(task));
-    }
-    // The listener and the sync loop observe `stop` themselves and shut down gracefully.
-    tasks.spawn(listener::serve(listener, server).map(Some));
-    tasks.spawn(stop.clone().run_until_cancelled_owned(archives.clone().watch()));
-    // A pod that started before its image is imported would try to pull it.
-    stop.run_until_cancelled(archives.wait_for_first_scan()).await;
-    tasks.spawn(pod_workers::sync_loop::run(workers, pods, stop.clone()).map(Some));
-    stop.cancelled().await;
-    while let Some(ended) = tasks.join_next().await {
-        if let Err(error) = ended {
-            tracing::error!(%error, "kubelet task failed");
-        }
-    }
+    let parts = jobs::Parts {
+        node,
+        workers,
+        pods,
+        heartbeats,
+        stats,
+        csi,
+        archives,
+        image_gc,
+        machine,
+        allocatable,
+        unreserved,
+        thresholds: limits.thresholds,
+        stop: stop.clone(),
+    };
+    let tasks = Tasks::until(informers.health(), &stop);
+    jobs::start(parts, &tasks);
+    // These two cannot be restarted, so a panic in them ends the worker.
+    tokio::join!(listener::serve(listener, server), stop.run_until_cancelled(Box::pin(writer.run())));
+    tasks.stop().await;
     Ok(())
 }
 

@@ -29,6 +29,8 @@ use client::k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
 use client::k8s_openapi::api::networking::v1::NetworkPolicy;
 use client::kube::ResourceExt;
 use client::{EventQueue, Informer, Informers, ObjectKey, Recorder, event_queue};
+use component_base::health::with_causes;
+use component_base::{Impact, Job};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -37,6 +39,7 @@ use crate::br_netfilter;
 use crate::config::ProxyConfig;
 use crate::error::ProxyError;
 use crate::nft::{NftError, Table};
+use crate::sync::{CHECK_NFTABLES, RETRY};
 pub use gate::{Gate, GateError};
 use peers::PodPeer;
 use plan::LocalPod;
@@ -48,7 +51,6 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a namespace that exceeds a limit is tried again, since its peers may have become fewer.
 const LIMIT_RETRY: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_secs(1);
 /// Maximum time that the first sync waits for the kubelet to report the sandboxes that it has adopted.
 const ADOPTION_WAIT: Duration = Duration::from_secs(20);
 /// The annotation of a mirror pod, whose sandbox is reported under the UID of its static pod.
@@ -201,6 +203,9 @@ impl Enforcer {
             // On a timeout, the addresses in the pods' statuses stand in.
             let _ = tokio::time::timeout(ADOPTION_WAIT, self.wait_for_adoption()).await;
         }
+        let task =
+            self.informers.health().register(Job::new("network-policy", Impact::Degraded, CHECK_NFTABLES));
+        let mut backoff = RETRY;
         let mut limits_retried_at = Instant::now();
         loop {
             let (started, generation) = (Instant::now(), self.gate.generation());
@@ -217,13 +222,12 @@ impl Enforcer {
             };
             self.report_limits();
             if let Err(error) = result {
-                tracing::error!(
-                    error = &error as &dyn std::error::Error,
-                    "failed to sync NetworkPolicy rules"
-                );
-                tokio::time::sleep(RETRY).await;
+                task.fail(&with_causes(&error));
+                backoff.wait().await;
                 continue;
             }
+            task.succeed();
+            backoff.reset();
             self.gate.set_applied(generation);
             tokio::time::sleep_until(started + BATCH_INTERVAL).await;
             if self.kernel.lock().installed == Installed::Nothing {

@@ -10,6 +10,8 @@ use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use client::load_balancer::is_eligible;
 use client::{Informer, Informers, ObjectKey, Recorder, event_queue};
+use component_base::health::with_causes;
+use component_base::{Backoff, Impact, Job, Task};
 use futures::future::OptionFuture;
 use hickory_proto::rr::Name;
 use network::{Links, Subnet};
@@ -37,7 +39,9 @@ use crate::service_rules::{RuleBudgets, is_wide, plan_service};
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which an idle proxy checks that its table still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-const RETRY: Duration = Duration::from_secs(1);
+pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
+/// The remedy for rules that cannot be installed.
+pub(crate) const CHECK_NFTABLES: &str = "check that the kernel supports nftables, with `nft list ruleset`";
 
 /// The objects that need replanning. Bounded by the number of objects.
 #[derive(Default)]
@@ -95,7 +99,8 @@ pub async fn run(
         let announcing = speaker::run(&config, balanced.clone(), events);
         let checking =
             OptionFuture::from((!config.replaced.services).then(|| health::run(config.node_ip, balanced)));
-        tokio::join!(syncer.run(), announcing, checking, writer.run())
+        let task = informers.health().register(Job::new("service-rules", Impact::Degraded, CHECK_NFTABLES));
+        tokio::join!(syncer.run(task), announcing, checking, writer.run())
     }));
     let serving = OptionFuture::from(listeners.map(|listeners| dns.clone().serve(listeners, stop.clone())));
     tokio::join!(serving, syncing);
@@ -167,7 +172,8 @@ impl Syncer {
         }
     }
 
-    async fn run(mut self) {
+    async fn run(mut self, task: Task) {
+        let mut backoff = RETRY;
         // The rules of the previous run keep serving until the informers have synced.
         tokio::join!(
             self.services.wait_for_version(1),
@@ -189,6 +195,8 @@ impl Syncer {
             };
             match done.inspect_err(|_| metrics::record_failure()) {
                 Ok(()) => {
+                    task.succeed();
+                    backoff.reset();
                     metrics::record_sync(started.elapsed());
                     clear_stale_conntrack(installed.as_ref().unwrap_or(&Ruleset::default()), &wanted);
                     installed = Some(wanted);
@@ -207,12 +215,9 @@ impl Syncer {
                     );
                 }
                 Err(error) => {
-                    tracing::error!(
-                        error = &error as &dyn std::error::Error,
-                        "failed to sync nftables rules"
-                    );
+                    task.fail(&with_causes(&error));
                     self.published.send_modify(|published| published.is_synced = false);
-                    tokio::time::sleep(RETRY).await;
+                    backoff.wait().await;
                 }
             }
             self.plan(&mut context);

@@ -15,6 +15,7 @@ use client::{
     Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, catch_panic,
     event_queue, quarantine, while_held,
 };
+use component_base::Backoff;
 use http::Request;
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -39,8 +40,7 @@ const POPULATE_BATCH: usize = 256;
 const UNSCHEDULABLE_RETRY: Duration = Duration::from_secs(30);
 /// The exponential backoff for unschedulable pods, as upstream. It keeps many such pods from starving
 /// schedulable ones.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 /// Minimum interval between identical `FailedScheduling` events for one pod.
 const EVENT_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum interval between attempts while a pod's volumes are being provisioned.
@@ -169,7 +169,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
             queue.add_after(taken.key().clone(), quarantine::RECHECK_DELAY);
         } else if outcome.is_err() {
             tracing::error!(pod = %taken.key().key, "scheduling attempt panicked; will retry");
-            queue.back_off(taken.key(), BACKOFF_MIN, BACKOFF_MAX);
+            queue.back_off(taken.key(), BACKOFF);
             queue.add_after(taken.key().clone(), UNSCHEDULABLE_RETRY);
         }
         taken.finish();
@@ -236,7 +236,7 @@ impl Scheduler {
                 metrics::record_attempt("unschedulable", started.elapsed());
                 self.assume(&pod, None);
                 self.handle_unschedulable(&pod, &view, &why).await;
-                self.queue.back_off(queued, BACKOFF_MIN, BACKOFF_MAX);
+                self.queue.back_off(queued, BACKOFF);
                 self.queue.add_after(queued.clone(), UNSCHEDULABLE_RETRY);
             }
         }

@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use component_base::{Backoff, Impact, Job, Task};
 use futures::AsyncBufReadExt;
 use http::HeaderValue;
 use http::header::ACCEPT_ENCODING;
@@ -20,8 +21,19 @@ use serde_json::value::RawValue;
 use super::decode::{parse_version, split_event};
 use super::standby::StandbyBuffer;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+/// A stale cache is only a warning, because the cause is usually elsewhere, such as a conversion webhook. The
+/// tolerance covers a failover, which interrupts every watch.
+pub(super) const JOB: Job = Job::new(
+    "informer",
+    Impact::Warning,
+    "check that `kubectl get` can list the resource, and that the masters are reachable and have a quorum",
+)
+.tolerating(Duration::from_secs(10));
+/// The time after which a request without a response is reported. The server's own timeout is shorter.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(75);
+/// The time for which a watch without events must stay open to count as working.
+const WATCH_STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Server-side watch timeout, which bounds how long a stalled stream goes unnoticed.
 const WATCH_TIMEOUT_SECONDS: u32 = 290;
 const LIST_PAGE_SIZE: u32 = 500;
@@ -106,46 +118,51 @@ impl Reflector {
         Reflector { client, collection, sink }
     }
 
-    /// Runs until the future is dropped. Failures are retried with exponential backoff, which resets on progress.
-    pub(super) async fn run(self) {
+    /// Runs until the future is dropped. Failures are reported to `task` and retried with backoff.
+    pub(super) async fn run(&self, task: &Task) {
         let mut state = State::List;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         loop {
-            let error = match &mut state {
-                State::List => match self.list().await {
+            let (verb, error) = match &mut state {
+                State::List => match self.list(task).await {
                     Ok(resource_version) => {
-                        (state, backoff) = (State::Watch { resource_version }, BACKOFF_MIN);
+                        state = State::Watch { resource_version };
+                        backoff.reset();
+                        task.succeed();
                         continue;
                     }
-                    Err(error) => error,
+                    Err(error) => ("list", error),
                 },
                 State::Watch { resource_version } => {
                     let start = resource_version.clone();
-                    let Err(error) = self.watch(resource_version).await;
+                    let Err(error) = self.watch(resource_version, task).await;
                     if *resource_version != start {
-                        backoff = BACKOFF_MIN;
+                        backoff.reset();
+                        task.succeed();
                     }
-                    error
+                    ("watch", error)
                 }
             };
             if matches!(error, ReflectorError::Expired) {
-                (state, backoff) = (State::List, BACKOFF_MIN);
+                state = State::List;
+                backoff.reset();
                 continue;
             }
             tracing::debug!(kind = %self.collection.kind, %error, "list or watch interrupted; retrying");
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            task.fail(&format!("failed to {verb} {}: {error}", self.collection.path));
+            backoff.wait().await;
         }
     }
 
     /// Replaces the store's contents with a full list and returns the list's resourceVersion.
-    async fn list(&self) -> Result<String, ReflectorError> {
+    async fn list(&self, task: &Task) -> Result<String, ReflectorError> {
         let requests = Request::new(&self.collection.path);
         let mut params = ListParams { limit: Some(LIST_PAGE_SIZE), ..ListParams::default() };
         params.field_selector.clone_from(&self.collection.fields);
         let mut items: Vec<Box<str>> = Vec::new();
         let resource_version = loop {
-            let body = self.client.request_text(requests.list(&params)?).await.map_err(Box::new)?;
+            let response = self.client.request_text(requests.list(&params)?);
+            let body = task.expect_within(RESPONSE_TIME_MAX, "a list", response).await.map_err(Box::new)?;
             let page: Page = serde_json::from_str(&body)?;
             items.extend(page.items.iter().map(|item| item.get().into()));
             let ListMetadata { resource_version, continue_token } = page.metadata;
@@ -159,26 +176,36 @@ impl Reflector {
     }
 
     /// Applies watch events and advances `resource_version` until the watch ends.
-    async fn watch(&self, resource_version: &mut String) -> Result<Infallible, ReflectorError> {
+    async fn watch(&self, resource_version: &mut String, task: &Task) -> Result<Infallible, ReflectorError> {
         let mut params = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
         params.field_selector.clone_from(&self.collection.fields);
         let mut request = Request::new(&self.collection.path).watch(&params, resource_version)?;
         // Compression would buffer events.
         request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        let stream = self.client.request_stream(request).await.map_err(|error| match error {
+        let response = task.expect_within(RESPONSE_TIME_MAX, "a watch", self.client.request_stream(request));
+        let stream = response.await.map_err(|error| match error {
             kube::Error::Api(status) if status.code == 410 => ReflectorError::Expired,
             error => Box::new(error).into(),
         })?;
         let mut stream = std::pin::pin!(stream);
-        let mut line = Vec::new();
-        loop {
-            line.clear();
-            line.shrink_to(LINE_BUFFER_BYTES);
-            if stream.read_until(b'\n', &mut line).await? == 0 {
-                return Err(ReflectorError::Closed);
+        let events = async {
+            let mut line = Vec::new();
+            loop {
+                line.clear();
+                line.shrink_to(LINE_BUFFER_BYTES);
+                if stream.read_until(b'\n', &mut line).await? == 0 {
+                    return Err(ReflectorError::Closed);
+                }
+                self.apply_event(&line, resource_version)?;
             }
-            self.apply_event(&line, resource_version)?;
+        };
+        // A server can accept every watch and then fail it at once.
+        let mut events = std::pin::pin!(events);
+        if let Ok(ended) = tokio::time::timeout(WATCH_STABLE_AFTER, &mut events).await {
+            return ended;
         }
+        task.succeed();
+        events.await
     }
 
     fn apply_event(&self, line: &[u8], resource_version: &mut String) -> Result<(), ReflectorError> {

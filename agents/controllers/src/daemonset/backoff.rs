@@ -4,16 +4,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use component_base::Backoff;
 use jiff::Timestamp;
 
-const INITIAL_DELAY: Duration = Duration::from_secs(1);
-const MAX_DELAY: Duration = Duration::from_secs(15 * 60);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
 
 /// The backoff of each node, for one DaemonSet generation. Entries expire after twice the maximum delay.
 #[derive(Clone, Debug, Default)]
 pub struct Backoffs {
     generation: Option<i64>,
-    nodes: BTreeMap<String, (Timestamp, Duration)>,
+    /// The time of the last failure and the number of failures.
+    nodes: BTreeMap<String, (Timestamp, u32)>,
 }
 
 impl Backoffs {
@@ -22,20 +23,18 @@ impl Backoffs {
         if self.generation != generation {
             *self = Backoffs { generation, nodes: BTreeMap::new() };
         }
-        self.nodes.retain(|_, (since, _)| now.duration_since(*since).unsigned_abs() <= 2 * MAX_DELAY);
+        self.nodes.retain(|_, (since, _)| now.duration_since(*since).unsigned_abs() <= 2 * BACKOFF.max());
     }
 
     /// Returns the remaining backoff for `node`. If there is none, returns `None` and records a new failure.
     pub fn wait(&mut self, node: &str, now: Timestamp) -> Option<Duration> {
-        let Some((since, delay)) = self.nodes.get_mut(node) else {
-            self.nodes.insert(node.to_owned(), (now, INITIAL_DELAY));
-            return None;
-        };
-        let left = delay.saturating_sub(now.duration_since(*since).unsigned_abs());
+        let (since, failures) = self.nodes.entry(node.to_owned()).or_insert((now, 0));
+        let left = BACKOFF.exact_delay(*failures).saturating_sub(now.duration_since(*since).unsigned_abs());
         if !left.is_zero() {
             return Some(left);
         }
-        (*since, *delay) = (now, (*delay * 2).min(MAX_DELAY));
+        *since = now;
+        *failures = failures.saturating_add(1);
         None
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use component_base::Backoff;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -27,9 +28,8 @@ const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 /// The annotation that holds the index's ignored failure count before this pod.
 const INDEX_IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
-/// The delay after the first failure. It doubles with each consecutive failure.
-const BACKOFF: Duration = Duration::from_secs(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// The delay before a failed pod is replaced, as Kubernetes documents it.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 /// The maximum length of a `generateName` prefix; the API server appends five characters.
 const GENERATED_NAME_MAX: usize = 58;
 
@@ -69,8 +69,7 @@ fn finished_at(pod: &Pod) -> Option<Timestamp> {
 
 /// Returns the remaining backoff after `failures` consecutive failures, the last at `since`.
 fn backoff_left(failures: u32, since: Option<Timestamp>, now: Timestamp) -> Option<Duration> {
-    let doublings = failures.checked_sub(1)?.min(16);
-    let delay = BACKOFF.saturating_mul(1 << doublings).min(BACKOFF_MAX);
+    let delay = BACKOFF.exact_delay(failures);
     let passed = now.duration_since(since?);
     let passed = if passed.is_negative() { Duration::ZERO } else { passed.unsigned_abs() };
     delay.checked_sub(passed).filter(|left| !left.is_zero())

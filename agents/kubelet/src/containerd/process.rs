@@ -1,16 +1,15 @@
 //! Spawns, adopts, supervises and terminates the containerd process.
 
-use std::fs::{self, OpenOptions};
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
+use std::{fs, io};
 
-use nix::sys::signal::{Signal, kill};
+use async_trait::async_trait;
+use component_base::process::{self, Child, KILL_TIMEOUT, Launch, Program, Restart};
+use component_base::{Backoff, Impact, Job, Tasks};
 use nix::unistd::Pid;
-use tokio::process::{Child, Command};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::{KubeletConfig, ManagedContainerd};
 use crate::containerd::{orphans, settings, shared_dirs};
@@ -20,11 +19,13 @@ use crate::error::{KubeletError, io_error};
 /// Maximum time from spawning the process to the first response of its CRI plugin.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between SIGTERM and SIGKILL.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-const RESTART_MIN: Duration = Duration::from_millis(500);
+const RESTART: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
-const RESTART_MAX: Duration = Duration::from_secs(30);
+const JOB: Job = Job::new("containerd", Impact::Unready, "see containerd.log in the worker's directory")
+    .with_grace(STOP_TIMEOUT.saturating_add(KILL_TIMEOUT));
 
 /// Time that a new containerd needs to recover or abandon the tasks of its predecessor.
 const CLEANUP_DELAY: Duration = Duration::from_secs(10);
@@ -63,21 +64,22 @@ pub(crate) async fn check_version(cri: &Cri) -> Result<(), KubeletError> {
     }
 }
 
-/// A containerd process: either a child of this kubelet or adopted from a previous one.
-pub(crate) struct Process {
+/// The files of a managed containerd, whose process is either a child of this kubelet or adopted from a previous
+/// one.
+#[derive(Clone)]
+pub(super) struct Process {
     managed: ManagedContainerd,
     config_path: PathBuf,
     log_path: PathBuf,
     pid_path: PathBuf,
-    child: Option<Child>,
-    pid: Pid,
 }
 
 impl Process {
-    pub(super) fn adopt_or_start(
+    /// Writes the configuration, and adopts or starts the process.
+    pub(super) async fn adopt_or_start(
         config: &KubeletConfig,
         managed: &ManagedContainerd,
-    ) -> Result<Process, KubeletError> {
+    ) -> Result<(Process, Child), KubeletError> {
         let config_path = settings::write(config, managed).map_err(io_error(format!(
             "write the containerd configuration under {:?}",
             config.containerd_root()
@@ -85,22 +87,15 @@ impl Process {
         let log_path = config.containerd_root().join("containerd.log");
         let pid_path = managed.state_dir.join("containerd.pid");
         shared_dirs::record_missing_dirs();
-        let mut process = Process {
-            managed: managed.clone(),
-            config_path,
-            log_path,
-            pid_path,
-            child: None,
-            pid: Pid::from_raw(0),
-        };
-        match process.find_running() {
-            Some(pid) => {
-                tracing::info!(%pid, "adopting running containerd");
-                process.pid = pid;
-            }
-            None => process.spawn()?,
-        }
-        Ok(process)
+        let process = Process { managed: managed.clone(), config_path, log_path, pid_path };
+        let child = process.start().await.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => KubeletError::Containerd(format!(
+                "executable {:?} not found: install containerd 1.6 or later, or specify the socket of a running instance",
+                managed.binary
+            )),
+            _ => KubeletError::Containerd(error.to_string()),
+        })?;
+        Ok((process, child))
     }
 
     /// Returns the PID of a containerd that a previous kubelet started with the same configuration file.
@@ -109,50 +104,38 @@ impl Process {
         is_ours(pid, &self.config_path).then_some(Pid::from_raw(pid))
     }
 
-    fn spawn(&mut self) -> Result<(), KubeletError> {
-        let too_large = fs::metadata(&self.log_path).is_ok_and(|log| log.len() > LOG_BYTES_MAX);
-        let log = OpenOptions::new()
-            .create(true)
-            .append(!too_large)
-            .write(true)
-            .truncate(too_large)
-            .open(&self.log_path)
-            .map_err(io_error(format!("open {:?}", self.log_path)))?;
-        let errors = log.try_clone().map_err(io_error(format!("open {:?}", self.log_path)))?;
+    async fn start(&self) -> io::Result<Child> {
+        if let Some(pid) = self.find_running() {
+            tracing::info!(%pid, "adopting running containerd");
+            let config_path = self.config_path.clone();
+            let exists = move || is_ours(pid.as_raw(), &config_path);
+            return Child::adopt(pid, Box::new(exists));
+        }
+        if fs::metadata(&self.log_path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
+            fs::write(&self.log_path, "")?;
+        }
         let path = match std::env::var("PATH") {
             Ok(path) => format!("{path}:{PATH}"),
             Err(_) => PATH.to_owned(),
         };
-        let child = Command::new(&self.managed.binary)
-            .arg("--config")
-            .arg(&self.config_path)
-            .env("PATH", path)
-            .env_remove("NOTIFY_SOCKET") // Only the worker reports to systemd.
-            .stdin(Stdio::null())
-            .stdout(log)
-            .stderr(errors)
-            .process_group(0)
-            .spawn()
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => KubeletError::Containerd(format!(
-                    "executable {:?} not found: install containerd 1.6 or later, or specify the socket of a running instance",
-                    self.managed.binary
-                )),
-                _ => KubeletError::Containerd(format!("failed to start {:?}: {error}", self.managed.binary)),
-            })?;
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or_default();
-        fs::write(&self.pid_path, pid.to_string()).map_err(io_error(format!("write {:?}", self.pid_path)))?;
-        self.pid = Pid::from_raw(pid);
-        self.child = Some(child);
-        Ok(())
+        let mut command = Command::new(&self.managed.binary);
+        command.arg("--config").arg(&self.config_path).env("PATH", path).stdin(Stdio::null());
+        let mut child =
+            Child::spawn(Launch { command, log: Some(self.log_path.clone()), pid_file: None }).await?;
+        // The file outlives the process, because its modification time tells what an earlier instance leaked.
+        if let Err(error) = fs::write(&self.pid_path, child.pid().to_string()) {
+            child.terminate(Duration::ZERO).await;
+            return Err(io::Error::other(format!("failed to write {}: {error}", self.pid_path.display())));
+        }
+        Ok(child)
     }
 
     /// Waits until the CRI plugin responds.
-    pub(super) async fn wait_until_ready(&mut self) -> Result<Cri, KubeletError> {
+    pub(super) async fn wait_until_ready(&self, child: &Child) -> Result<Cri, KubeletError> {
         let deadline = Instant::now() + START_TIMEOUT;
         let socket = self.managed.socket();
         loop {
-            if self.has_exited() {
+            if !child.is_running() {
                 return Err(KubeletError::Containerd(format!(
                     "process exited during startup: {}",
                     self.log_tail()
@@ -177,60 +160,26 @@ impl Process {
         }
     }
 
-    fn has_exited(&mut self) -> bool {
-        match &mut self.child {
-            Some(child) => !matches!(child.try_wait(), Ok(None)),
-            None => !is_ours(self.pid.as_raw(), &self.config_path),
-        }
-    }
-
     fn log_tail(&self) -> String {
         let log = fs::read_to_string(&self.log_path).unwrap_or_default();
         let lines: Vec<&str> = log.lines().rev().take(3).collect();
         lines.into_iter().rev().collect::<Vec<_>>().join(" | ")
     }
 
-    /// Restarts containerd with backoff whenever it exits, and terminates it once `stop` is cancelled.
-    pub(super) async fn supervise(mut self, cri: Cri, stop: CancellationToken) {
-        let mut delay = RESTART_MIN;
-        let mut started = Instant::now();
-        // Clean up after the first start too: the previous kubelet's containerd may have been killed.
-        let (mut cleanup_at, mut cleanups) = (started + CLEANUP_DELAY, EARLY_CLEANUPS);
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => break,
-                () = self.wait_for_exit() => {}
-                // By now the new instance has recovered all live tasks, so the rest has leaked.
-                () = tokio::time::sleep_until(cleanup_at) => {
-                    self.clean_up(&cri).await;
-                    cleanups = cleanups.saturating_sub(1);
-                    cleanup_at = Instant::now() + if cleanups > 0 { CLEANUP_DELAY } else { CLEANUP_INTERVAL };
-                    continue;
-                }
-            }
-            if started.elapsed() > RESTART_MAX {
-                delay = RESTART_MIN;
-            }
-            tracing::warn!(?delay, log_tail = self.log_tail(), "containerd exited; restarting");
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(delay) => {}
-            }
-            delay = (delay * 2).min(RESTART_MAX);
-            if let Err(error) = self.spawn() {
-                tracing::error!(%error, "failed to restart containerd");
-            }
-            started = Instant::now();
-            (cleanup_at, cleanups) = (started + CLEANUP_DELAY, EARLY_CLEANUPS);
-        }
-        self.terminate().await;
+    /// Restarts containerd whenever it exits, and terminates it when `tasks` stop.
+    pub(super) fn supervise(self, child: Child, cri: Cri, tasks: &Tasks) {
+        let mut first = Some(child);
+        tasks.spawn(JOB, move |task| {
+            let mut program = Supervised { process: self.clone(), cri: cri.clone(), first: first.take() };
+            async move { process::supervise(&mut program, RESTART, STOP_TIMEOUT, &task).await }
+        });
     }
 
-    async fn clean_up(&self, cri: &Cri) {
+    async fn clean_up(&self, cri: &Cri, pid: Pid) {
         let (socket, state) = (self.managed.socket(), self.managed.state_dir.join("state"));
         // Remove bundles first, so that their shims are killed in the same pass.
         orphans::remove_dead_bundles(&state, &self.pid_path);
-        if let Err(error) = orphans::kill_orphaned_shims(cri, self.pid, &socket, &state).await {
+        if let Err(error) = orphans::kill_orphaned_shims(cri, pid, &socket, &state).await {
             tracing::warn!(%error, "failed to kill orphaned shims");
         }
         orphans::remove_dead_sockets().await;
@@ -244,29 +193,42 @@ impl Process {
             tracing::warn!(%error, "failed to delete stale containerd leases");
         }
     }
+}
 
-    async fn wait_for_exit(&mut self) {
-        match &mut self.child {
-            Some(child) => {
-                let _ = child.wait().await;
-            }
-            None => {
-                while is_ours(self.pid.as_raw(), &self.config_path) {
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                }
-            }
+struct Supervised {
+    process: Process,
+    cri: Cri,
+    /// The process that the kubelet waited for at startup.
+    first: Option<Child>,
+}
+
+#[async_trait]
+impl Program for Supervised {
+    async fn start(&mut self) -> io::Result<Child> {
+        match self.first.take() {
+            Some(child) => Ok(child),
+            None => self.process.start().await,
         }
     }
 
-    pub(super) async fn terminate(mut self) {
-        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-            // The process may have exited already.
-            let _ = kill(self.pid, signal);
-            if tokio::time::timeout(STOP_TIMEOUT, self.wait_for_exit()).await.is_ok() {
-                break;
-            }
+    /// Cleans up after the first start too: the previous kubelet's containerd may have been killed.
+    async fn monitor(&mut self, pid: Pid) -> Restart {
+        let mut early_cleanups = EARLY_CLEANUPS;
+        loop {
+            tokio::time::sleep(if early_cleanups > 0 { CLEANUP_DELAY } else { CLEANUP_INTERVAL }).await;
+            // By now this instance has recovered all live tasks, so the rest has leaked.
+            self.process.clean_up(&self.cri, pid).await;
+            early_cleanups = early_cleanups.saturating_sub(1);
         }
-        let _ = fs::remove_file(&self.pid_path);
+    }
+
+    fn failed(&mut self, reason: &str, restart_in: Duration) {
+        tracing::warn!(
+            reason,
+            ?restart_in,
+            log_tail = self.process.log_tail(),
+            "containerd exited; restarting"
+        );
     }
 }
 

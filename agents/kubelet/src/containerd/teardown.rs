@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use crate::cgroups;
 use crate::config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork};
 use crate::containerd::orphans;
-use crate::containerd::process::Process;
+use crate::containerd::process::{Process, STOP_TIMEOUT};
 use crate::containerd::shared_dirs::remove_recorded_dirs;
 use crate::cri::{Cri, CriError};
 use crate::error::{KubeletError, io_error};
@@ -50,8 +50,8 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
     if !super::settings::config_path(config).exists() {
         return Ok(());
     }
-    let mut process = Process::adopt_or_start(config, managed)?;
-    match process.wait_until_ready().await {
+    let (process, mut child) = Process::adopt_or_start(config, managed).await?;
+    match process.wait_until_ready(&child).await {
         Ok(cri) => {
             if let Err(error) = remove_sandboxes(&cri).await {
                 tracing::warn!(%error, "failed to remove sandboxes; killing their processes");
@@ -59,7 +59,7 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
         }
         Err(error) => tracing::warn!(%error, "containerd is unresponsive; killing its shims"),
     }
-    process.terminate().await;
+    child.terminate(STOP_TIMEOUT).await;
     kill_shims(&managed.socket());
     orphans::remove_dead_sockets().await;
     Ok(())

@@ -8,28 +8,27 @@ use client::k8s_openapi::api::core::v1::Node;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use client::kube::api::PostParams;
 use client::kube::{self, Api};
+use component_base::{Backoff, Task};
 use jiff::Timestamp;
 
 use crate::context::NodeContext;
 
 const NAMESPACE: &str = "kube-node-lease";
 /// Delay before retrying a failed renewal. Several attempts fit into one lease duration.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 /// Renews the Lease periodically. `client` must not share a request queue with pod traffic.
-pub(crate) async fn run(node: Arc<NodeContext>, client: kube::Client) {
+pub(crate) async fn run(node: Arc<NodeContext>, client: kube::Client, task: Task) {
     let api: Api<Lease> = Api::namespaced(client, NAMESPACE);
     let mut cached: Option<Lease> = None;
+    let mut backoff = RETRY;
     loop {
-        match renew(&api, &node, cached.take()).await {
-            Ok(lease) => {
-                cached = Some(lease);
-                tokio::time::sleep(node.config.lease_renew_interval).await;
-            }
-            Err(error) => {
-                tracing::warn!(%error, node = node.config.node_name, "failed to renew node lease");
-                tokio::time::sleep(RETRY).await;
-            }
+        cached = task.report(renew(&api, &node, cached).await);
+        if cached.is_some() {
+            backoff.reset();
+            tokio::time::sleep(node.config.lease_renew_interval).await;
+        } else {
+            backoff.wait().await;
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Node;
 use client::kube::ResourceExt;
+use component_base::Task;
 use network::cni::{self, BridgeNetwork};
 use network::{Link, LinkError, Links, Namespace, Route, Subnet, overlay, sysctl};
 use tokio::sync::Notify;
@@ -33,12 +34,13 @@ const ETHERNET_MTU: u32 = 1500;
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Reconciles the pod network. Returns immediately if the network is managed externally.
-pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
+pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>, task: Task) {
     let PodNetwork::Bridge { bridge, mtu } = node.config.pod_network.clone() else {
         // An earlier run may have had the built-in network.
         if let Err(error) = cni::remove(&node.config.cni_conf_dir()) {
             tracing::warn!(%error, "failed to remove the built-in CNI configuration");
         }
+        task.finish();
         return;
     };
     let changed = Arc::new(Notify::new());
@@ -50,13 +52,8 @@ pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
     });
     let mut state = State { node, bridge, mtu, configured: None, tunnels: None };
     loop {
-        let pause = match state.sync(&nodes.list()).await {
-            Ok(()) => RESYNC_INTERVAL,
-            Err(error) => {
-                tracing::warn!(%error, "failed to sync pod network");
-                RETRY
-            }
-        };
+        let synced = task.report(state.sync(&nodes.list()).await);
+        let pause = if synced.is_some() { RESYNC_INTERVAL } else { RETRY };
         // The timeout is the periodic resync.
         let _ = tokio::time::timeout(pause, changed.notified()).await;
     }

@@ -8,6 +8,7 @@ use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::{Node, NodeStatus};
 use client::kube::api::{Patch, PatchParams, PostParams};
 use client::kube::{self, Api};
+use component_base::{Backoff, Task};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -23,7 +24,7 @@ const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// Poll interval while the node is not ready. It is short so that readiness is reported promptly.
 const UNREADY_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed write.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 /// Registers the Node and keeps its status up to date.
 pub(crate) async fn run(
@@ -31,7 +32,9 @@ pub(crate) async fn run(
     eviction: Arc<EvictionManager>,
     machine: MachineInfo,
     allocatable: NodeResources,
+    task: Task,
 ) {
+    let mut backoff = RETRY;
     let api: Api<Node> = Api::all(node.client.clone());
     let mut registered: Option<Node> = None;
     let mut written: Option<(NodeStatus, Instant)> = None;
@@ -46,8 +49,8 @@ pub(crate) async fn run(
                     known
                 }
                 Err(error) => {
-                    tracing::warn!(%error, node = node.config.node_name, "failed to register node; retrying");
-                    tokio::time::sleep(RETRY).await;
+                    task.fail(&format!("failed to register node: {error}"));
+                    backoff.wait().await;
                     continue;
                 }
             },
@@ -104,12 +107,14 @@ pub(crate) async fn run(
                     continue;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, node = node.config.node_name, "failed to update node status");
-                    tokio::time::sleep(RETRY).await;
+                    task.fail(&format!("failed to update node status: {error}"));
+                    backoff.wait().await;
                     continue;
                 }
             }
         }
+        task.succeed();
+        backoff.reset();
         let pause = if ready { node.config.node_status_interval } else { UNREADY_INTERVAL };
         // The timeout is the normal case; new pressure triggers an early update.
         let _ = tokio::time::timeout(pause, eviction.pressure_changed.notified()).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::admission::Rejection;
-use crate::backoff::Backoff;
+use crate::backoff::Attempts;
 use crate::pod::start_failure::Waiting;
 use crate::prober::manager::ProbeKind;
 use crate::resize::Resize;
@@ -16,9 +16,9 @@ use crate::resize::Resize;
 #[derive(Clone, Debug)]
 pub(crate) struct SyncState {
     /// Restart backoff, by container name.
-    pub(crate) restart_backoff: Backoff,
+    pub(crate) restart_backoff: Attempts,
     /// Pull backoff, by image.
-    pub(crate) pull_backoff: Backoff,
+    pub(crate) pull_backoff: Attempts,
     /// The last failed pull, by image.
     pub(crate) pull_failures: BTreeMap<String, PullFailure>,
     /// Start errors and their retry times, by container name.
@@ -46,10 +46,9 @@ pub(crate) struct SyncState {
 
 impl Default for SyncState {
     fn default() -> SyncState {
-        let backoff = || Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
         SyncState {
-            restart_backoff: backoff(),
-            pull_backoff: backoff(),
+            restart_backoff: Attempts::default(),
+            pull_backoff: Attempts::default(),
             pull_failures: BTreeMap::new(),
             blocked: BTreeMap::new(),
             stopped_sandboxes: BTreeSet::new(),

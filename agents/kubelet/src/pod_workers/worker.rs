@@ -14,6 +14,7 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::kube::api::{DeleteParams, Preconditions};
 use client::kube::{self, Api};
+use component_base::Backoff;
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::sync::{Notify, mpsc, watch};
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::admission::fit::{AdmittedPods, DEFERRED, FitAdmission, has_started};
 use crate::admission::{Rejection, security};
-use crate::backoff::{Backoff, after};
+use crate::backoff::after;
 use crate::context::NodeContext;
 use crate::eviction::EvictionManager;
 use crate::eviction::policy::Victim;
@@ -236,14 +237,11 @@ impl Worker {
                         if status_delay.is_some() {
                             reported = self.report(&desired, &observed, now).await;
                         }
-                        let now = Timestamp::now();
-                        self.error_backoff.next("", now);
-                        let (_, until) = self.error_backoff.waiting("", now, now).unwrap_or_default();
-                        resync_at = Some(until);
+                        resync_at = Some(after(Timestamp::now(), self.error_backoff.next_delay()));
                     }
                 }
             } else {
-                self.error_backoff.reset("");
+                self.error_backoff.reset();
             }
             if self.sync_state.resize_rejection.as_ref().is_some_and(|rejection| rejection.reason == DEFERRED)
             {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::methods::Methods;
+use component_base::Impact;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
@@ -51,7 +52,7 @@ async fn route(
         return Ok(text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned()));
     }
     match endpoint {
-        Endpoint::Health => Ok(text(StatusCode::OK, "ok".to_owned())),
+        Endpoint::Health => Ok(health(server)),
         Endpoint::Tunnel => tunnel::handle(server, request).await,
         Endpoint::Pods => Ok(pods(server)),
         Endpoint::Metrics => Ok(text(StatusCode::OK, metrics::render(server))),
@@ -152,6 +153,23 @@ fn pod(server: &Server, namespace: &str, name: &str) -> Result<Arc<Pod>, HttpErr
     found.ok_or_else(|| {
         HttpError::not_found(format!("pod {name:?} in namespace {namespace:?} is not on this node"))
     })
+}
+
+/// Fails, and lists every problem, if a job that pods depend on is not healthy.
+fn health(server: &Server) -> Response<Body> {
+    let mut is_healthy = true;
+    let mut lines = String::new();
+    for report in server.health.reports() {
+        if let Some(problem) = report.problem {
+            is_healthy &= report.impact != Impact::Unready;
+            lines += &format!("[-]{} {problem}\n", report.name);
+        }
+    }
+    if is_healthy {
+        text(StatusCode::OK, "ok".to_owned())
+    } else {
+        text(StatusCode::INTERNAL_SERVER_ERROR, lines)
+    }
 }
 
 fn pods(server: &Server) -> Response<Body> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Pod;
+use component_base::Health;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -18,6 +19,8 @@ use crate::stats::Stats;
 
 /// State shared by the request handlers.
 pub(crate) struct Server {
+    /// The worker's background jobs, for `/healthz`.
+    pub(crate) health: Health,
     pub(crate) node: Arc<NodeContext>,
     pub(crate) delegation: Delegation,
     pub(crate) stats: Arc<Stats>,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{ArgAction, Args, ValueEnum};
+use component_base::Backoff;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -17,8 +18,7 @@ use crate::selection::{Selection, Target};
 use crate::session::Session;
 use crate::terminal::{self, Progress};
 
-const POLL_MIN: Duration = Duration::from_millis(20);
-const POLL_MAX: Duration = Duration::from_millis(500);
+const POLL: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Delete objects by name, selector or file, and wait until they are gone.
 #[derive(Args, Clone, Debug)]
@@ -152,7 +152,7 @@ impl Delete {
 
 /// Waits until the object is absent or has been replaced by another of the same name.
 async fn wait_until_gone(session: &Session, target: &Target, uid: &Value, progress: &Progress) -> Result<()> {
-    let mut pause = POLL_MIN;
+    let mut backoff = POLL;
     loop {
         let object = match session.api.get(&target.path()).await {
             // A user may be allowed to delete an object but not to read it.
@@ -164,7 +164,6 @@ async fn wait_until_gone(session: &Session, target: &Target, uid: &Value, progre
         }
         let finalizers: Vec<&str> = items(&object["metadata"]["finalizers"]).iter().map(text).collect();
         progress.show(&format!("waiting for {} to go away {}", target.title(), finalizers.join(" ")));
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(POLL_MAX);
+        backoff.wait().await;
     }
 }

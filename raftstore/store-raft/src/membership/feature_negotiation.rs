@@ -10,20 +10,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use component_base::Backoff;
 use store_api::{Member, MemberId};
 use store_env::{Env, PeerMethod, PeerNet};
 
 use crate::encoding::rpc::{self, StatusReply};
 use crate::state::ReplicaState;
 
-/// Initial polling interval, doubled after each attempt.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// Maximum polling interval.
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The intervals at which the other members are polled.
+const POLL: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 /// Polls until every member supports this member's feature level or the replica stops.
 pub(crate) async fn run<E: Env>(state: &ReplicaState<E>) {
-    let mut pause = INITIAL_BACKOFF;
+    let mut backoff = POLL;
     let levels = &state.storage.feature_gate;
     let own = state.config.feature_level;
     while levels.reached() < own {
@@ -31,10 +30,11 @@ pub(crate) async fn run<E: Env>(state: &ReplicaState<E>) {
         if levels.reached() >= own {
             return;
         }
+        // The seed keeps simulations deterministic.
+        let pause = backoff.next_delay_from(state.config.member.id.0);
         if state.sleep_or_stop(pause).await.is_break() {
             return;
         }
-        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }
 

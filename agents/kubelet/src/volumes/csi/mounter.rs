@@ -14,6 +14,7 @@ use client::kube::api::{Patch, PatchParams};
 use client::kube::{Api, Client, ResourceExt};
 use client::volume_claims::{attachment_name, unique_volume_name, volumes_in_use};
 use client::{EventQueue, Informer, ObjectKey, path_segment};
+use component_base::{Backoff, Task};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -40,8 +41,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const POD_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 const RECORD_FILE: &str = "vol_data.json";
 const TARGET: &str = "mount";
-/// The interval at which a VolumeAttachment is polled grows from the first to the second value.
-const ATTACHMENT_POLL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// The intervals at which a VolumeAttachment is polled.
+const ATTACHMENT_POLL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// The contents of [`RECORD_FILE`].
@@ -167,9 +168,9 @@ impl CsiVolumes {
     }
 
     /// Registers drivers, and keeps the Node and the CSINode up to date.
-    pub(crate) async fn run(self: Arc<Self>, nodes: Informer<Node>) {
+    pub(crate) async fn run(self: Arc<Self>, nodes: Informer<Node>, task: Task) {
         let mut watcher = PluginWatcher::new(&self.root_dir, &self.drivers);
-        let (mut published, mut has_warned) = (None, false);
+        let mut published = None;
         loop {
             let node = nodes.get(&ObjectKey::new("", &self.node_name));
             watcher.scan(node.as_deref()).await;
@@ -185,10 +186,7 @@ impl CsiVolumes {
                 if !volumes_in_use(&node).iter().eq(&self.in_use()) {
                     outcome = outcome.and(self.report_in_use().await);
                 }
-                if let (Err(error), false) = (&outcome, std::mem::replace(&mut has_warned, outcome.is_err()))
-                {
-                    tracing::warn!(%error, "failed to publish the CSI state of the node; retrying");
-                }
+                task.report(outcome);
             }
             tokio::time::sleep(SCAN_INTERVAL).await;
         }
@@ -345,7 +343,8 @@ impl CsiVolumes {
         self.report_in_use().await?;
         let name = attachment_name(&operation.source.csi, &self.node_name);
         let attachments = Api::<VolumeAttachment>::all(self.client.clone());
-        let (deadline, mut delay) = (tokio::time::Instant::now() + OPERATION_TIMEOUT, ATTACHMENT_POLL.0);
+        let deadline = tokio::time::Instant::now() + OPERATION_TIMEOUT;
+        let mut backoff = ATTACHMENT_POLL;
         while tokio::time::Instant::now() < deadline {
             // The node authorizer responds with 403 until the object exists.
             let found =
@@ -353,8 +352,7 @@ impl CsiVolumes {
             if let Some(status) = found.and_then(|found| found.status).filter(|status| status.attached) {
                 return Ok(status.attachment_metadata.unwrap_or_default());
             }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(ATTACHMENT_POLL.1);
+            backoff.wait().await;
         }
         Err(CsiError::NotAttached(name))
     }

@@ -1,0 +1,93 @@
+//! The kubelet's background jobs. The upstream counterpart is `Kubelet.Run`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::k8s_openapi::api::core::v1::Pod;
+use client::{Informer, kube};
+use component_base::{Impact, Job, Task, Tasks};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+
+use crate::context::NodeContext;
+use crate::eviction::thresholds::Threshold;
+use crate::images::archives::Archives;
+use crate::images::gc::ImageGc;
+use crate::node::machine::{MachineInfo, NodeResources};
+use crate::pod_workers::sync_loop;
+use crate::pod_workers::worker::WorkerContext;
+use crate::stats::Stats;
+use crate::volumes::csi::mounter::CsiVolumes;
+use crate::{cgroups, eviction, node, runtime, shutdown, stats, volumes};
+
+const CHECK_MASTERS: &str = "check that this node reaches the masters, and run `xebec status`";
+const CHECK_HOST: &str = "check containerd and the file systems of the worker's directory and logs";
+/// Covers a failover, and a new node's wait for its first objects.
+const API_TOLERANCE: Duration = Duration::from_secs(5);
+/// The time for the sync loop to abort its pod workers.
+const SYNC_LOOP_GRACE: Duration = Duration::from_secs(10);
+
+/// What the jobs share. Each run of a job gets a clone.
+#[derive(Clone)]
+pub(crate) struct Parts {
+    pub(crate) node: Arc<NodeContext>,
+    pub(crate) workers: Arc<WorkerContext>,
+    pub(crate) pods: Informer<Pod>,
+    /// A client without the concurrency limit, so that a burst of pods cannot delay the node lease.
+    pub(crate) heartbeats: kube::Client,
+    pub(crate) stats: Arc<Stats>,
+    pub(crate) csi: Arc<CsiVolumes>,
+    pub(crate) archives: Arc<Archives>,
+    pub(crate) image_gc: Arc<ImageGc>,
+    pub(crate) machine: MachineInfo,
+    pub(crate) allocatable: NodeResources,
+    pub(crate) unreserved: NodeResources,
+    pub(crate) thresholds: Vec<Threshold>,
+    pub(crate) stop: CancellationToken,
+}
+
+/// Starts all jobs.
+pub(crate) fn start(parts: Parts, tasks: &Tasks) {
+    let spawn = |job: Job, run: fn(Parts, Task) -> BoxFuture<'static, ()>| {
+        let parts = parts.clone();
+        tasks.spawn(job, move |task| run(parts.clone(), task));
+    };
+    let api = |name| Job::new(name, Impact::Degraded, CHECK_MASTERS).tolerating(API_TOLERANCE);
+    let host = |name| Job::new(name, Impact::Degraded, CHECK_HOST);
+    spawn(api("node-status"), |it, task| {
+        node::status_updater::run(it.node, it.workers.eviction.clone(), it.machine, it.allocatable, task)
+            .boxed()
+    });
+    spawn(api("node-lease"), |it, task| node::lease::run(it.node, it.heartbeats, task).boxed());
+    let network =
+        Job::new("pod-network", Impact::Degraded, "check the host's links, routes and kernel modules");
+    spawn(network, |it, task| node::network::run(it.node.clone(), it.node.nodes.clone(), task).boxed());
+    spawn(host("local-path"), |it, _| {
+        volumes::local_path::run(it.node.clone(), it.node.nodes.clone()).boxed()
+    });
+    spawn(api("csi"), |it, task| it.csi.run(it.node.nodes.clone(), task).boxed());
+    spawn(host("log-rotation"), |it, _| runtime::log_rotation::run(it.node).boxed());
+    spawn(host("shutdown"), |it, _| {
+        shutdown::run(it.node, it.workers.eviction.clone(), it.workers.admitted.clone(), it.pods, it.stop)
+            .boxed()
+    });
+    spawn(host("eviction"), |it, _| {
+        eviction::run(it.workers.eviction.clone(), it.node, it.stats, it.image_gc, it.pods, it.thresholds)
+            .boxed()
+    });
+    spawn(host("stats"), |it, _| stats::run(it.stats, it.node, it.pods).boxed());
+    spawn(host("cgroups"), |it, _| {
+        let NodeResources { cpu_milli, memory_bytes, .. } = it.unreserved;
+        cgroups::run(it.node, it.workers.admitted.clone(), cpu_milli, memory_bytes).boxed()
+    });
+    spawn(host("image-gc"), |it, _| it.image_gc.run().boxed());
+    spawn(host("image-archives"), |it, _| it.archives.watch().boxed());
+    spawn(Job::new("sync-loop", Impact::Unready, CHECK_HOST).with_grace(SYNC_LOOP_GRACE), |it, _| {
+        Box::pin(async move {
+            // A pod that started before its image is imported would try to pull it.
+            it.stop.run_until_cancelled(it.archives.wait_for_first_scan()).await;
+            sync_loop::run(it.workers, it.pods, it.stop).await;
+        })
+    });
+}
