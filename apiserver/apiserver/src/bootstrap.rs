@@ -1,6 +1,5 @@
 //! The background task that creates and restores the bootstrap objects, like upstream's post-start hooks.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::ApiError;

@@ -215,6 +215,10 @@ pub async fn supervise(program: &mut dyn Program, mut backoff: Backoff, grace: D
             Err(error) => error.to_string(),
             Ok(mut child) => {
                 let restart = watch_child(program, &mut child, healthy_after, task).await;
+                if let Restart::Failed(reason) = &restart {
+                    // The process must not look healthy while it is being killed.
+                    Episode::extend(&mut task.record().failure, reason.clone());
+                }
                 child.terminate(grace).await;
                 match restart {
                     Restart::Planned if task.is_stopping() => return,

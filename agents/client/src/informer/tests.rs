@@ -101,6 +101,28 @@ async fn paginated_list_and_watch_populate_the_cache() {
     informers.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn informer_that_cannot_list_or_watch_says_so_until_it_can() {
+    let forbidden = json!({"kind": "Status", "code": 403, "reason": "Forbidden", "message": "denied"});
+    let cannot_watch = Script::default().then(200, list(5, None, &[]));
+    for (mut script, verb) in [(Script::default(), "list"), (cannot_watch, "watch")] {
+        for _ in 0..20 {
+            script = script.then(403, forbidden.to_string());
+        }
+        let recovery = if verb == "list" { list(9, None, &[]) } else { bookmark(9) };
+        let informers = script.then(200, recovery).informers();
+        let maps = informers.of::<ConfigMap>();
+        let problem = || informers.health().reports().remove(0).problem;
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        assert_eq!(problem(), None, "an interruption as short as a failover is not reported");
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        let reason = problem().expect("a problem").reason;
+        assert!(reason.starts_with(&format!("failed to {verb} /api/v1/configmaps")), "{reason}");
+        maps.wait_for_version(9).await;
+        assert_eq!(problem(), None);
+    }
+}
+
 #[test]
 fn only_the_managed_fields_of_the_object_itself_are_skipped() {
     let skipped = |before: &str, after: &str| {

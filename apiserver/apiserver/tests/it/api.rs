@@ -56,6 +56,11 @@ impl Api {
         Api::start_with(None).await
     }
 
+    pub(crate) async fn start_with_health(health: component_base::Health) -> Api {
+        Api::start_adjusted(StoreHandle::new(Arc::new(TestStore::new())), |config| config.health = health)
+            .await
+    }
+
     pub(crate) async fn start_with(nodes: Option<Arc<dyn NodeDialer>>) -> Api {
         Api::start_on(StoreHandle::new(Arc::new(TestStore::new())), nodes, None).await
     }

@@ -1,5 +1,7 @@
 //! The health endpoints under upstream's check names.
 
+use component_base::{Health, Impact, Job};
+
 use crate::api::Api;
 
 #[tokio::test]
@@ -16,6 +18,32 @@ async fn checks_can_be_requested_and_excluded_by_name() {
     assert!(report.contains("[+]etcd excluded: ok\n"), "{report}");
     let end = "warn: some health checks cannot be excluded: no matches for \"none\"\nreadyz check passed\n";
     assert!(report.ends_with(end), "{report}");
+}
+
+#[tokio::test]
+async fn failing_job_is_reported_and_fails_readiness_only_if_required() {
+    let health = Health::default();
+    let api = Api::start_with_health(health.clone()).await;
+    let get = async |path| {
+        let reply = api.get(path).await;
+        (reply.code, String::from_utf8_lossy(&reply.bytes).into_owned())
+    };
+    let optional = health.register(Job::new("optional", Impact::Warning, "mend it"));
+    optional.fail(&"/private/path");
+    let (code, report) = get("/readyz?verbose").await;
+    assert!(code == 200 && report.contains("[!]task/optional warning: failing for "), "{report}");
+    assert!(report.contains("mend it") && !report.contains("/private/path"), "{report}");
+    assert!(get("/readyz/task/optional").await.1.contains("/private/path"));
+    assert!(get("/metrics").await.1.contains("xebec_task_healthy{name=\"optional\",impact=\"warning\"} 0\n"));
+
+    let required = health.register(Job::new("required", Impact::Unready, "mend it"));
+    required.fail(&"broken");
+    let (code, report) = get("/readyz").await;
+    assert!(code == 500 && report.contains("[-]task/required failed"), "{report}");
+    assert_eq!(get("/readyz?exclude=task/required").await.0, 200);
+    assert_eq!(get("/livez").await.0, 200);
+    required.succeed();
+    assert_eq!(get("/readyz").await.0, 200);
 }
 
 #[tokio::test]
