@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::library::regex::Pattern;
 use crate::types::Type;
 
 /// A compilation error at a character offset of the source.
@@ -63,8 +62,6 @@ pub(crate) struct Call {
     /// Whether the first argument is a receiver.
     pub(crate) member: bool,
     pub(crate) args: Vec<Expr>,
-    /// The regular expression argument, if the checker compiled it.
-    pub(crate) pattern: Option<Box<Pattern>>,
 }
 
 /// An element of a literal. An optional one (`[?x]`) is omitted if it has no value.

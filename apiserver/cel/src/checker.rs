@@ -4,17 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::ast::{Call, Comprehension, Entry, Expr, Issue, Literal, Macro, Node, Selection};
 use crate::decl::Decl;
-use crate::library::regex::Pattern;
 use crate::library::{signatures, time};
-use crate::meter::Meter;
+use crate::pattern::Pattern;
 use crate::types::Type;
 
 const MAX_ISSUES: usize = 10;
 /// A type written with more names than this is treated as `dyn`.
 const MAX_TYPE_SIZE: usize = 32;
-/// What compiling the regular expressions of one expression may cost: a fixed part, and a part for each byte of
-/// its source. This keeps a program's memory proportional to its source. The rest are compiled at each use.
-const PATTERN_COST: (u64, u64) = (1024, 16);
 const TYPE_NAMES: [&str; 15] = [
     "bool",
     "int",
@@ -45,7 +41,6 @@ pub(crate) struct Declarations {
 pub(crate) struct Checker<'d> {
     declarations: &'d Declarations,
     locals: Vec<(String, Type)>,
-    pub(crate) patterns: Meter,
     /// Whether list and map literals may mix types, as in the argument of `format`.
     mixed_literals: bool,
     pub(crate) referenced: BTreeMap<String, Decl>,
@@ -53,11 +48,10 @@ pub(crate) struct Checker<'d> {
 }
 
 impl<'d> Checker<'d> {
-    pub(crate) fn new(declarations: &'d Declarations, source_len: usize, pattern_cost_max: u64) -> Self {
+    pub(crate) fn new(declarations: &'d Declarations) -> Self {
         Self {
             declarations,
             locals: Vec::new(),
-            patterns: Meter::new(pattern_cost_max.min(PATTERN_COST.0 + PATTERN_COST.1 * source_len as u64)),
             mixed_literals: false,
             referenced: BTreeMap::new(),
             issues: Vec::new(),
@@ -205,17 +199,14 @@ impl<'d> Checker<'d> {
         )
     }
 
-    fn literal_arguments(&mut self, call: &mut Call) {
+    fn literal_arguments(&mut self, call: &Call) {
         let is_pattern = matches!(&*call.name, "matches" | "find" | "findAll");
         let Some(arg) = call.args.get(usize::from(is_pattern)) else { return };
         let Some(text) = arg.string_literal() else { return };
         let valid = match &*call.name {
             "duration" => time::parse_duration(text).is_some(),
             "timestamp" => time::parse_timestamp(text).is_some(),
-            _ if is_pattern => {
-                call.pattern = Pattern::compile(text, &mut self.patterns).ok().map(Box::new);
-                call.pattern.is_some() || self.patterns.work(0).is_err()
-            }
+            _ if is_pattern => !Pattern::is_malformed(text),
             _ => true,
         };
         if !valid {

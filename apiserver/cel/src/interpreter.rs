@@ -170,7 +170,7 @@ impl<'p, 'a> Interpreter<'p, 'a> {
         });
         self.meter.cost(cost::call(&call.name, &operands.collect::<Vec<_>>()))?;
         let authorizer = self.bindings.authorizer.map(|(authorizer, principal, _)| (authorizer, principal));
-        library::call(&call.name, args, call.pattern.as_deref(), authorizer, &mut self.meter)
+        library::call(&call.name, args, authorizer, &mut self.meter)
     }
 
     /// Evaluates `&&` or `||`. An operand that equals `decisive` overrides the errors of the others.

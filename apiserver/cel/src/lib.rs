@@ -24,6 +24,8 @@
 //! - Compilation is bounded by the length and the nesting depth of the expression.
 //! - Evaluation is bounded in time and memory by its [`Budget`]. It is synchronous and may take a large
 //!   fraction of a second, so callers run it off the async runtime's threads.
+//! - Evaluation stops at the thread's [interrupt](apimachinery::interrupt). Compilation does not, so its result
+//!   may be cached.
 
 mod ast;
 mod bindings;
@@ -36,6 +38,7 @@ mod lexer;
 mod library;
 mod meter;
 mod parser;
+mod pattern;
 mod program;
 mod types;
 mod value;
@@ -43,9 +46,9 @@ mod value;
 pub use bindings::Bindings;
 pub use decl::{Decl, escape};
 pub use library::authz::{AccessCheck, Authorizer, Decision, Principal};
-pub use library::regex::Pattern;
 pub use meter::{Budget, EvalError};
 pub use parser::is_identifier;
+pub use pattern::Pattern;
 pub use program::{CompileError, Env, Output, Program};
 pub use types::{Fields, Type};
 

@@ -9,7 +9,7 @@ pub(crate) mod lists;
 mod network;
 mod operators;
 mod quantity;
-pub(crate) mod regex;
+mod regex;
 pub(crate) mod semver;
 pub(crate) mod signatures;
 mod standard;
@@ -17,12 +17,12 @@ mod strings;
 pub(crate) mod time;
 pub(crate) mod url;
 
-use crate::meter::{Meter, Outcome, no_overload};
+use crate::meter::{Meter, Outcome, PARSE_WORK, no_overload};
 use crate::value::Val;
 
 type Library = for<'a> fn(&str, &[Val<'a>], &mut Meter) -> Outcome<Option<Val<'a>>>;
 
-const LIBRARIES: [Library; 9] = [
+const LIBRARIES: [Library; 10] = [
     standard::call,
     strings::call,
     lists::call,
@@ -32,12 +32,15 @@ const LIBRARIES: [Library; 9] = [
     url::call,
     semver::call,
     format::call,
+    regex::call,
 ];
+
+/// The functions that allocate for every few bytes of their arguments.
+const PARSERS: [&str; 6] = ["duration", "semver", "isSemver", "getQuery", "fieldSelector", "labelSelector"];
 
 pub(crate) fn call<'a>(
     name: &str,
     args: &[Val<'a>],
-    pattern: Option<&regex::Pattern>,
     authorizer: Option<(&dyn authz::Authorizer, &authz::Principal)>,
     meter: &mut Meter,
 ) -> Outcome<Val<'a>> {
@@ -45,14 +48,12 @@ pub(crate) fn call<'a>(
         return Ok(result);
     }
     // This pays for one pass over the text of the arguments, and for a result of similar size.
-    meter.work(args.iter().map(Val::byte_len).sum())?;
+    let bytes: usize = args.iter().map(Val::byte_len).sum();
+    meter.work(if PARSERS.contains(&name) { bytes * PARSE_WORK } else { bytes })?;
     for library in LIBRARIES {
         if let Some(result) = library(name, args, meter)? {
             return Ok(result);
         }
     }
-    match regex::call(name, args, pattern, meter)? {
-        Some(result) => Ok(result),
-        None => authz::call(name, args, authorizer)?.ok_or_else(no_overload),
-    }
+    authz::call(name, args, authorizer)?.ok_or_else(no_overload)
 }

@@ -72,7 +72,7 @@ fn build(offset: usize, node: Node) -> Parsed {
 }
 
 fn call(offset: usize, name: &str, member: bool, args: Vec<Expr>) -> Parsed {
-    build(offset, Node::Call(Call { name: name.to_owned(), member, args, pattern: None }))
+    build(offset, Node::Call(Call { name: name.to_owned(), member, args }))
 }
 
 struct Parser {

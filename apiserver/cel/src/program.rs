@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::interrupt;
 use serde_json::Value;
 
 use crate::ast::Issue;
@@ -64,17 +65,9 @@ impl Env {
 
     /// Parses and checks an expression.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
-        self.compile_within(source, &mut Budget::new(u64::MAX))
-    }
-
-    /// Like [`Env::compile`], for one of many expressions. The regular expressions that their programs retain are
-    /// charged to `patterns`. Once that has run out, they are compiled at each use.
-    pub fn compile_within(&self, source: &str, patterns: &mut Budget) -> Result<Program, CompileError> {
         let mut expr = parser::parse(source).map_err(|issue| CompileError::new(source, vec![issue]))?;
-        let mut checker = Checker::new(&self.0, source.len(), patterns.remaining());
-        checker.check(&mut expr);
-        // Running out is not an error of the expression.
-        let _ = patterns.charge(checker.patterns.spent().min(checker.patterns.limit));
+        let mut checker = Checker::new(&self.0);
+        interrupt::uninterrupted(|| checker.check(&mut expr));
         if !checker.issues.is_empty() {
             return Err(CompileError::new(source, checker.issues));
         }

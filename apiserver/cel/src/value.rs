@@ -18,7 +18,7 @@ use crate::library::authz::{Decision, Query};
 use crate::library::semver::Semver;
 use crate::library::time;
 use crate::library::url::Url;
-use crate::meter::{Meter, Outcome, STEP, failure, no_overload};
+use crate::meter::{Meter, Outcome, PARSE_WORK, STEP, failure, no_overload};
 use crate::types::Type;
 
 /// The limit for the nesting of constructed values, which bounds every recursion over them.
@@ -298,7 +298,7 @@ impl<'a> Val<'a> {
                 (_, value, _) => Self::Double(value),
             },
             Value::String(text) if matches!(ty, Type::Bytes | Type::Duration | Type::Timestamp) => {
-                meter.work(text.len())?;
+                meter.work(text.len() * if matches!(ty, Type::Duration) { PARSE_WORK } else { 1 })?;
                 match ty {
                     Type::Bytes => BASE64_STANDARD.decode(text).ok().map(|bytes| Self::Bytes(bytes.into())),
                     Type::Duration => time::parse_schema_duration(text).map(Self::Duration),

@@ -1,7 +1,10 @@
 //! The language, its libraries and its limits, through the public interface.
 #![allow(clippy::unwrap_used)]
 
-use cel::{AccessCheck, Authorizer, Bindings, Budget, Decision, Decl, Env, EvalError, Principal, Type};
+use apimachinery::interrupt::{Interrupt, Interrupted};
+use cel::{
+    AccessCheck, Authorizer, Bindings, Budget, Decision, Decl, Env, EvalError, Pattern, Principal, Type,
+};
 use serde_json::{Value, json};
 
 fn eval(source: &str, decl: &Decl, value: &Value) -> Result<Value, EvalError> {
@@ -136,6 +139,11 @@ fn expensive_expressions_stop_at_the_cost_limit() {
         "self.replace('a', self)".to_owned(),
         "lists.range(2000).map(x, self).join()".to_owned(),
         "self.matches('(a{99}){99}b')".to_owned(),
+        "''.matches('((){1000}){1000}' + '')".to_owned(),
+        format!("''.matches(r'(?i){}' + '')", r"[\x00-\x{10FFFF}]".repeat(1000)),
+        format!("''.matches(r'{}' + '')", r"\pL".repeat(5000)),
+        "lists.range(999).all(n, !''.matches('(a{99}){99}' + string(n)))".to_owned(),
+        "lists.range(99).all(n, duration(self) > duration('0'))".to_owned(),
         format!("[self]{}", ".map(x, x + x)".repeat(40)),
         format!("[self]{}", ".map(x, [x, x])".repeat(40)),
     ] {
@@ -185,4 +193,99 @@ fn variables_are_lazy_and_the_authorizer_sees_the_check() {
     let mut budget = Budget::new(800_000);
     assert_eq!(program.eval(&bindings, &mut budget).unwrap().as_bool(), Some(true));
     assert!(budget.remaining() < 100_000);
+}
+
+fn is_match(pattern: &str, text: &str) -> Result<bool, EvalError> {
+    Pattern::is_match(pattern, text, &mut Budget::new(cel::PER_CALL_LIMIT))
+}
+
+#[test]
+fn patterns_match_as_in_go() {
+    for (pattern, matching, other) in [
+        (r"^\d+$", "12", "١٢"),
+        (r"^\s$", "\x0c", "\x0b"),
+        (r"a\b", "aé", "ab"),
+        (r"^[\w-.]{1,253}$", "a-b.c", "é"),
+        (r"^[[a]&&$", "[&&", "b&&"),
+        (r"^{a}\<a{,2}$", "{a}<a{,2}", "{a}<aa"),
+        (r"^[[:alpha:]][[:^digit:]]\Q.*\E+$", "ab.**", "a1.*"),
+        (r"^[^]a]$", "b", "]"),
+        (r"^a$", "a", "a\n"),
+        (r"(?m)^a$", "b\na\n", "ba"),
+        (r"^.(?s:.)$", "a\n", "\na"),
+        (r"^(?i)k(?-i)k$", "\u{212a}k", "kK"),
+        (r"^((?i)a|b)c$", "Bc", "bC"),
+        (r"^(?i)[^a]\W$", "b-", "A-"),
+        (r"^\p{Greek}\PL\p{^Lu}\p{Zl}$", "α1a\u{2028}", "α1A\u{2028}"),
+        (r"^\101\x42\x{43}[\x{D800}-\x{DFFF}]?$", "ABC", "ABC\u{e000}"),
+        (r"^(?P<a>a*)*(?:b{2,3}){2,}$", "aabbbbb", "abbb"),
+    ] {
+        assert_eq!(
+            (is_match(pattern, matching), is_match(pattern, other)),
+            (Ok(true), Ok(false)),
+            "{pattern}"
+        );
+    }
+    let lines = r"
+        'abab'.find('a|ab') == 'a' && 'xaab'.find('a+?') == 'a' && 'xaab'.find('(?U)a+?') == 'aa' && 'ab'.find('b*') == ''
+        'baaéa'.findAll('a*') == ['', 'aa', 'a'] && 'aaa'.findAll('^a') == ['a'] && 'a b c'.findAll(r'\b\w', 2) == ['a', 'b']
+    ";
+    assert_all_hold(lines, &Decl::dynamic(), &Value::Null);
+}
+
+#[test]
+fn malformed_patterns_are_reported_as_in_go() {
+    for (pattern, message) in [
+        ("(a", "missing closing ): `(a`"),
+        ("a)", "unexpected ): `a)`"),
+        ("a[b", "missing closing ]: `[b`"),
+        ("*", "missing argument to repetition operator: `*`"),
+        ("a**", "invalid nested repetition operator: `**`"),
+        ("a{2,1}", "invalid repeat count: `{2,1}`"),
+        ("[b-a]", "invalid character class range: `b-a`"),
+        (r"\p{None}", r"invalid character class range: `\p{None}`"),
+        (r"(a)\1", r"invalid escape sequence: `\1`"),
+        ("(?!a)", "invalid or unsupported Perl syntax: `(?!`"),
+    ] {
+        assert_eq!(is_match(pattern, ""), Err(EvalError::Failed(format!("error parsing regexp: {message}"))));
+    }
+    assert!(is_match(&"(".repeat(10_000), "").unwrap_err().to_string().contains("nests too deeply"));
+}
+
+#[test]
+fn ordinary_patterns_cost_little() {
+    for (pattern, text) in [
+        (r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{0,256}$", "Größe".to_owned()),
+        (r"(?i)^[\s\S]{0,1000}$", "text".to_owned()),
+        (r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.){0,126}[a-z]{1,63}$", "example.com".to_owned()),
+        (r"^(.{1,1000}\n)*$", "a line of text\n".repeat(5000)),
+    ] {
+        assert_eq!(Pattern::is_match(pattern, &text, &mut Budget::new(100_000)), Ok(true), "{pattern}");
+    }
+}
+
+#[test]
+fn an_interrupt_stops_an_evaluation_and_leaves_no_verdict() {
+    /// Ends the request in the middle of an evaluation.
+    struct HangsUp(Interrupt, std::sync::atomic::AtomicUsize);
+    impl Authorizer for HangsUp {
+        fn authorize(&self, _: &Principal, _: &AccessCheck) -> Decision {
+            self.0.trigger();
+            self.1.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            Decision::default()
+        }
+    }
+    let (env, check) = (Env::new().authorizer(), "authorizer.requestResource.check('get').allowed()");
+    let source = format!("{check} || lists.range(9999).exists(n, n < 0) || {check} || true");
+    let (program, authorizer) = (env.compile(&source).unwrap(), HangsUp(Interrupt::default(), 0.into()));
+    let (user, request) = (Principal::default(), AccessCheck::default());
+    let bindings = Bindings::new().authorizer(&authorizer, &user, &request);
+    authorizer.0.scope(|| {
+        let result = program.eval(&bindings, &mut Budget::new(cel::RUNTIME_COST_BUDGET));
+        assert_eq!(result, Err(EvalError::Interrupted(Interrupted)));
+        assert_eq!(is_match("^interrupted$", "interrupted"), Err(EvalError::Interrupted(Interrupted)));
+        assert!(env.compile("''.matches('a')").is_ok() && env.compile("''.matches('(')").is_err());
+    });
+    assert_eq!(authorizer.1.into_inner(), 1);
+    assert_eq!(is_match("^interrupted$", "interrupted"), Ok(true));
 }

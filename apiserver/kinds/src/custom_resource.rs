@@ -9,7 +9,6 @@ pub(crate) mod approval;
 pub(crate) mod coercion;
 mod formats;
 mod merge_schema;
-pub(crate) mod pattern;
 pub(crate) mod rules;
 pub(crate) mod structural;
 pub(crate) mod validation;
@@ -200,7 +199,6 @@ fn kind_of(crd: &Value, version: &Value, definition: &Arc<Definition>) -> Kind {
         .strategy(CustomResourceStrategy {
             is_expensive: is_expensive(schema),
             schema: Arc::clone(lazy),
-            versions: definition.schemas.len(),
             rules: OnceLock::new(),
             scale: scale.clone(),
             columns: printer_columns(version),
@@ -283,8 +281,6 @@ fn printer_columns(version: &Value) -> Vec<(Column, Option<JsonPath>)> {
 struct CustomResourceStrategy {
     schema: Arc<LazySchema>,
     is_expensive: bool,
-    /// The number of versions of the CRD.
-    versions: usize,
     rules: OnceLock<Rules>,
     scale: Option<ScalePaths>,
     columns: Vec<(Column, Option<JsonPath>)>,
@@ -309,9 +305,7 @@ impl CustomResourceStrategy {
         }
         let schema = Structural(self.schema.get());
         // Errors in the rules themselves were reported when the CRD was written.
-        let rules = self
-            .rules
-            .get_or_init(|| Rules::compile(schema, self.versions, &Path::root(), &mut FieldErrors::new()));
+        let rules = self.rules.get_or_init(|| Rules::compile(schema, &Path::root(), &mut FieldErrors::new()));
         rules.check(schema, new, old, errors);
     }
 }

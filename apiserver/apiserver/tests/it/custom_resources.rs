@@ -425,7 +425,9 @@ async fn validation_that_multiplies_schema_and_object_runs_out_of_budget() {
     api.post(&format!("{WIDGETS}?dryRun=All"), &widget(json!({"enum": ["a"], "pattern": ["a"]})))
         .await
         .expect(201);
-    for spec in [json!({"enum": vec!["a"; 10_000]}), json!({"junctor": text}), json!({"pattern": [text]})] {
+    for spec in
+        [json!({"enum": vec!["a"; 10_000]}), json!({"junctor": text}), json!({"pattern": vec!["a"; 20_000]})]
+    {
         assert_mentions(&api.post(WIDGETS, &widget(spec)).await.expect(422), &["ran out of cost budget"]);
     }
 }

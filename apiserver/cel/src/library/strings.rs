@@ -47,7 +47,7 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
         }
         ("replace", [Val::String(old), Val::String(new), rest @ ..]) => {
             let count = text.matches(&**old).take(limit(rest)?).count();
-            meter.work(count.saturating_mul(new.len() + 4))?;
+            meter.work(count.saturating_mul(new.len() + STEP))?;
             Val::string(text.replacen(&**old, new, count))
         }
         ("split", [Val::String(separator), rest @ ..]) => {
@@ -137,7 +137,8 @@ fn interpolate(template: &str, values: &List<'_>, meter: &mut Meter) -> Outcome<
             .ok_or_else(|| failure("could not parse formatting clause: invalid precision"))?;
         let verb = chars.next().ok_or_else(|| failure("unexpected end of string"))?;
         let clause = clause(verb, precision, &values.get(next, meter)?, meter)?;
-        meter.work(clause.len())?;
+        // The exact digits of a floating-point number take arithmetic on big integers.
+        meter.work(clause.len() * if matches!(verb, 'e' | 'f') { STEP } else { 1 })?;
         out += &clause;
         next += 1;
     }

@@ -4,9 +4,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use apimachinery::names;
 use base64::Engine as _;
-use cel::Budget;
-
-use super::pattern;
+use cel::{Budget, Pattern};
 
 /// Returns whether `text` has the format. As upstream, an unknown format accepts everything.
 pub(super) fn matches(format: &str, text: &str, budget: &mut Budget) -> bool {
@@ -16,7 +14,9 @@ pub(super) fn matches(format: &str, text: &str, budget: &mut Budget) -> bool {
         "datetime" => {
             let time = r"^([01]\d|2[0-3]):[0-5]\d:[0-5]\d(.\d+)?([zZ]|[+-]\d\d:\d\d)$";
             let parts = text.split_once(['T', 't']);
-            return parts.is_some_and(|(date, rest)| is_date(date) && pattern::is_match(time, rest, budget));
+            return parts.is_some_and(|(date, rest)| {
+                is_date(date) && Pattern::is_match(time, rest, budget) == Ok(true)
+            });
         }
         "ipv4" => return text.contains('.') && text.parse::<IpAddr>().is_ok(),
         "ipv6" => return text.parse::<Ipv6Addr>().is_ok(),
@@ -49,7 +49,7 @@ pub(super) fn matches(format: &str, text: &str, budget: &mut Budget) -> bool {
         "ssn" => r"^\d{3}[- ]?\d{2}[- ]?\d{4}$",
         _ => return true,
     };
-    pattern::is_match(source, text, budget)
+    Pattern::is_match(source, text, budget) == Ok(true)
 }
 
 fn is_date(text: &str) -> bool {

@@ -6,10 +6,9 @@ use std::collections::BTreeMap;
 use apimachinery::field_error::{FieldErrorKind, LazyPath};
 use apimachinery::json_path::JsonPath;
 use apimachinery::{FieldError, FieldErrors, Path};
-use cel::{Bindings, Budget, Decl, Env, EvalError, Program, Type};
+use cel::{Bindings, Budget, CompileError, Decl, Env, EvalError, Program, Type};
 use serde_json::Value;
 
-use super::pattern;
 use super::structural::Structural;
 use super::validation::shown;
 use crate::field_ref::FieldRef;
@@ -38,7 +37,7 @@ pub(crate) struct Rules {
 struct Rule {
     source: String,
     /// The program, or the reason why every value is rejected.
-    program: Result<Program, String>,
+    program: Result<Program, RuleError>,
     message: String,
     message_program: Option<Program>,
     reason: String,
@@ -46,20 +45,28 @@ struct Rule {
     optional_old_self: bool,
 }
 
+/// Why a rule or a `messageExpression` has no program.
+#[derive(Debug, thiserror::Error)]
+enum RuleError {
+    #[error("rule declared on schema that does not support validation rules")]
+    UnsupportedSchema,
+    #[error("compilation failed: {0}")]
+    Rule(CompileError),
+    #[error("messageExpression compilation failed: {0}")]
+    Message(CompileError),
+    #[error("cel expression must evaluate to a bool")]
+    RuleType,
+    #[error("messageExpression must evaluate to a string")]
+    MessageType,
+}
+
 impl Rules {
-    /// Compiles the rules of a resource's schema, and reports their errors relative to `path`. The `versions` of a
-    /// CRD share the memory for compiled patterns.
-    pub(crate) fn compile(
-        schema: Structural<'_>,
-        versions: usize,
-        path: &Path,
-        errors: &mut FieldErrors,
-    ) -> Rules {
+    /// Compiles the rules of a resource's schema, and reports their errors relative to `path`.
+    pub(crate) fn compile(schema: Structural<'_>, path: &Path, errors: &mut FieldErrors) -> Rules {
         if !has_rules(schema) {
             return Rules::default();
         }
-        let patterns = Budget::new(pattern::COMPILE_COST_MAX / versions.max(1) as u64);
-        let mut compiler = Compiler { errors, total_cost: 0, patterns };
+        let mut compiler = Compiler { errors, total_cost: 0 };
         let decl = Decl::from_schema(schema.0, true);
         let site =
             Site { path: path.clone(), decl: decl.as_ref(), occurrences: Some(1), uncorrelatable: None };
@@ -122,7 +129,6 @@ struct Site<'a> {
 struct Compiler<'a> {
     errors: &'a mut FieldErrors,
     total_cost: u64,
-    patterns: Budget,
 }
 
 impl Compiler<'_> {
@@ -169,10 +175,12 @@ impl Compiler<'_> {
             rule.get("fieldPath").invalid(self.errors, "must be a valid path");
             Vec::new()
         });
-        let program = compile(source.text(), site, optional.is_true(), &Type::Bool, &mut self.patterns);
+        let program = compile(source.text(), site, optional.is_true(), &Type::Bool);
         match &program {
             _ if source.text().trim().is_empty() => source.required(self.errors, "rule is not specified"),
-            Err(reason) => self.errors.push(FieldError::invalid(&source.path, rule.value.clone(), reason)),
+            Err(reason) => {
+                self.errors.push(FieldError::invalid(&source.path, rule.value.clone(), reason.to_string()))
+            }
             Ok(program) => {
                 let size = site.decl.map_or(0, Decl::min_serialized_size);
                 let occurrences = site.occurrences.unwrap_or(cel::MAX_REQUEST_BYTES / (size + 1));
@@ -193,14 +201,16 @@ impl Compiler<'_> {
         }
         let expression = rule.get("messageExpression");
         let message_program = (!expression.is_zero())
-            .then(|| compile(expression.text(), site, optional.is_true(), &Type::String, &mut self.patterns));
+            .then(|| compile(expression.text(), site, optional.is_true(), &Type::String));
         match &message_program {
             Some(Ok(program)) => {
                 self.charge(&expression, "estimated messageExpression cost", program.max_cost())
             }
-            Some(Err(reason)) => {
-                self.errors.push(FieldError::invalid(&expression.path, rule.value.clone(), reason))
-            }
+            Some(Err(reason)) => self.errors.push(FieldError::invalid(
+                &expression.path,
+                rule.value.clone(),
+                reason.to_string(),
+            )),
             None => {}
         }
         Rule {
@@ -227,18 +237,17 @@ fn compile(
     site: &Site<'_>,
     optional_old_self: bool,
     result: &Type,
-    patterns: &mut Budget,
-) -> Result<Program, String> {
-    let decl = site.decl.ok_or("rule declared on schema that does not support validation rules")?;
+) -> Result<Program, RuleError> {
+    let decl = site.decl.ok_or(RuleError::UnsupportedSchema)?;
     let old = if optional_old_self { decl.optional() } else { decl.clone() };
-    let (prefix, wrong_type) = match result {
-        Type::Bool => ("", "cel expression must evaluate to a bool"),
-        _ => ("messageExpression ", "messageExpression must evaluate to a string"),
-    };
-    let program =
-        Env::new().variable("self", decl.clone()).variable("oldSelf", old).compile_within(source, patterns);
-    let program = program.map_err(|error| format!("{prefix}compilation failed: {error}"))?;
-    if program.result_type() == result { Ok(program) } else { Err(wrong_type.to_owned()) }
+    let program = Env::new().variable("self", decl.clone()).variable("oldSelf", old).compile(source);
+    match (program, result) {
+        (Ok(program), _) if program.result_type() == result => Ok(program),
+        (Ok(_), Type::Bool) => Err(RuleError::RuleType),
+        (Ok(_), _) => Err(RuleError::MessageType),
+        (Err(error), Type::Bool) => Err(RuleError::Rule(error)),
+        (Err(error), _) => Err(RuleError::Message(error)),
+    }
 }
 
 /// Returns the field names of a `fieldPath`, if the schema declares them.
@@ -290,9 +299,9 @@ impl Evaluation<'_> {
                 return;
             }
             // A rule that is skipped or constant costs nothing in upstream's model.
-            if self.visits.charge(1).is_err() {
+            if let Err(error) = self.visits.charge(1) {
                 self.is_stopped = true;
-                let detail = EvalError::BudgetExhausted.to_string();
+                let detail = error.to_string();
                 return self.errors.push(FieldError::invalid(&shown(path), schema.type_name(), detail));
             }
             let error = self.rule(rule, schema, value, old, is_unchanged, path);
@@ -355,9 +364,7 @@ impl Evaluation<'_> {
                         "'{error}': no further validation rules will be run due to call cost exceeds limit for \
                          rule: {name}"
                     ),
-                    _ => "validation failed due to running out of cost budget, no further validation rules will \
-                          be run"
-                        .to_owned(),
+                    _ => error.to_string(),
                 })
             }
         }

@@ -10,12 +10,12 @@ use std::collections::HashSet;
 
 use apimachinery::field_error::LazyPath;
 use apimachinery::status::quote;
-use apimachinery::{FieldError, FieldErrors, GroupVersion, Path, names, weight};
-use cel::Budget;
+use apimachinery::{FieldError, FieldErrors, GroupVersion, Path, interrupt, names, weight};
+use cel::{Budget, Pattern};
 use serde_json::{Number, Value};
 
+use super::formats;
 use super::structural::Structural;
-use super::{formats, pattern};
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, list, text};
 use crate::schema::object_meta_schema;
@@ -46,6 +46,9 @@ impl Validator<'_> {
             return;
         }
         // What was found is incomplete, and may be due to a check that was cut short.
+        if let Err(interrupted) = interrupt::check() {
+            return self.errors.push(FieldError::forbidden(&shown(path), interrupted.to_string()));
+        }
         let detail = "schema validation ran out of cost budget; make the object smaller, or use fewer allOf, anyOf, \
                       oneOf and enum entries and simpler patterns in the schema";
         self.errors.push(FieldError::forbidden(&shown(path), detail));
@@ -163,14 +166,14 @@ impl Validator<'_> {
         let (pattern, format) = (text(schema.0, &["pattern"]), text(schema.0, &["format"]));
         // Parsing a format takes longer than counting characters.
         let scanned = value.len() * if format.is_empty() { 1 } else { 16 };
-        if !self.charge(0, scanned + pattern.len() + 16 * format.len()) {
+        if !self.charge(0, scanned + 16 * format.len()) {
             return;
         }
         if let Some(max) = limit(schema, "maxLength").filter(|max| value.chars().count() > *max) {
             self.errors.push(FieldError::too_long(&shown(path), max));
         } else if let Some(min) = limit(schema, "minLength").filter(|min| value.chars().count() < *min) {
             self.invalid(path, value, format_args!("should be at least {min} chars long"));
-        } else if !pattern.is_empty() && !pattern::is_match(pattern, value, self.budget) {
+        } else if !pattern.is_empty() && Pattern::is_match(pattern, value, self.budget) != Ok(true) {
             self.invalid(path, value, format_args!("should match '{pattern}'"));
         }
         if !format.is_empty() && !formats::matches(format, value, self.budget) {

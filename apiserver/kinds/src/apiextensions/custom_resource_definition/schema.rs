@@ -8,10 +8,10 @@ use apimachinery::{FieldError, FieldErrors};
 use cel::{Budget, EvalError, Pattern};
 use serde_json::json;
 
+use crate::custom_resource::coercion;
 use crate::custom_resource::rules::{KEYWORD, Rules};
 use crate::custom_resource::structural::Structural;
 use crate::custom_resource::validation::{COST_MAX, Validator};
-use crate::custom_resource::{coercion, pattern};
 use crate::field_ref::FieldRef;
 use crate::json::list;
 
@@ -19,6 +19,8 @@ use crate::json::list;
 /// them in the path of every item.
 const LIST_KEYS_MAX: usize = 16;
 const LIST_KEY_BYTES_MAX: usize = 512;
+/// Maximum cost of compiling the distinct patterns of one CRD: several thousand typical ones.
+const PATTERNS_COST_MAX: u64 = 1_000_000;
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 const UNSUPPORTED: [&str; 6] =
     ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"];
@@ -55,7 +57,6 @@ fn properties<'a>(node: &FieldRef<'a>) -> impl Iterator<Item = (&'a str, FieldRe
 /// Validates the schemas of one CRD, which share their budgets.
 pub(super) struct Checker<'a> {
     errors: &'a mut FieldErrors,
-    versions: usize,
     /// For the traversal and for validating defaults.
     budget: Budget,
     pattern_budget: Budget,
@@ -64,9 +65,9 @@ pub(super) struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    pub(super) fn new(errors: &'a mut FieldErrors, versions: usize) -> Self {
-        let (budget, pattern_budget) = (Budget::new(COST_MAX), Budget::new(pattern::COMPILE_COST_MAX));
-        Self { errors, versions, budget, pattern_budget, valid_patterns: BTreeSet::new() }
+    pub(super) fn new(errors: &'a mut FieldErrors) -> Self {
+        let (budget, pattern_budget) = (Budget::new(COST_MAX), Budget::new(PATTERNS_COST_MAX));
+        Self { errors, budget, pattern_budget, valid_patterns: BTreeSet::new() }
     }
 
     pub(super) fn validate(&mut self, root: &FieldRef<'_>) {
@@ -85,7 +86,7 @@ impl<'a> Checker<'a> {
             );
         } else {
             // The types of CEL expressions can be derived only from a structural schema.
-            Rules::compile(Structural(root.value), self.versions, &root.path, self.errors);
+            Rules::compile(Structural(root.value), &root.path, self.errors);
         }
     }
 

@@ -26,7 +26,7 @@ pub(super) fn validate(versions: &FieldRef<'_>, errors: &mut FieldErrors) {
     if let Some(first) = items.first() {
         first.get("name").with_path(Path::new("spec.version")).check_name(errors, names::dns1035_label);
     }
-    let mut checker = schema::Checker::new(errors, items.len());
+    let mut checker = schema::Checker::new(errors);
     for schema in distinct(&items, "schema", "validation") {
         if !schema.get("openAPIV3Schema").is_absent() {
             checker.validate(&schema.get("openAPIV3Schema"));

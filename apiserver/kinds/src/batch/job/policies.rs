@@ -130,33 +130,41 @@ pub(crate) fn validate_success_policy(spec: &FieldRef<'_>, errors: &mut FieldErr
     }
 }
 
+/// What is wrong with a list of completion indexes.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum IndexError {
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotANumber(String),
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+    #[error("non-increasing order, previous: {0}, current: {1}")]
+    OutOfOrder(i64, i64),
+    #[error(
+        "the fragment {0:?} violates the requirement that an index interval can have at most two parts separated by '-'"
+    )]
+    TooManyParts(String),
+}
+
 /// Parses a list such as `1,3-5` into intervals. Indexes must be increasing and less than `completions`.
-pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
-    let number = |text: &str| -> Result<i64, String> {
-        let index =
-            text.parse().map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
-        if index >= completions { Err(format!("too large index: {text:?}")) } else { Ok(index) }
+pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, IndexError> {
+    let number = |text: &str| match text.parse::<i64>() {
+        Ok(index) if index < completions => Ok(index),
+        Ok(_) => Err(IndexError::TooLarge(text.to_owned())),
+        Err(_) => Err(IndexError::NotANumber(text.to_owned())),
     };
-    let out_of_order =
-        |last: i64, next: i64| format!("non-increasing order, previous: {last}, current: {next}");
     let mut last = None;
     let mut intervals = Vec::new();
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let (first, end) = match part.split('-').collect::<Vec<_>>()[..] {
             [one] => (number(one)?, None),
             [first, end] => (number(first)?, Some(number(end)?)),
-            _ => {
-                return Err(format!(
-                    "the fragment {part:?} violates the requirement that an index interval can have at \
-                     most two parts separated by '-'"
-                ));
-            }
+            _ => return Err(IndexError::TooManyParts(part.to_owned())),
         };
         if let Some(end) = end.filter(|end| first >= *end) {
-            return Err(out_of_order(first, end));
+            return Err(IndexError::OutOfOrder(first, end));
         }
         if let Some(last) = last.filter(|last| *last >= first) {
-            return Err(out_of_order(last, first));
+            return Err(IndexError::OutOfOrder(last, first));
         }
         let end = end.unwrap_or(first);
         intervals.push((first, end));

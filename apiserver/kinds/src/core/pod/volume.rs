@@ -2,10 +2,9 @@
 //! `pkg/apis/core/validation`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
 
 use apimachinery::{FieldError, FieldErrors, names};
-use regex::Regex;
+use cel::{Budget, Pattern};
 use resources::Quantity;
 
 use crate::core::persistent_volume_claim::validate_claim_spec;
@@ -241,10 +240,10 @@ fn validate_flocker(source: &FieldRef<'_>, errors: &mut FieldErrors) {
 
 /// Returns whether an iSCSI name has the form that its prefix announces.
 fn is_iscsi_name(name: &str) -> bool {
-    static FORMS: LazyLock<Regex> = LazyLock::new(|| {
-        Regex::new(r"iqn\.[0-9]{4}-[0-9]{2}\.[-.[:alnum:]]+:[^,;*&$|[:space:]]+$|^eui.[[:alnum:]]{16}$|^naa.[[:alnum:]]{32}$").expect("invariant: a valid pattern")
-    });
-    FORMS.is_match(name)
+    let forms =
+        r"iqn\.\d{4}-\d{2}\.[-.[:alnum:]]+:[^,;*&$|[:space:]]+$|^eui.[[:alnum:]]{16}$|^naa.[[:alnum:]]{32}$";
+    // The search is linear in the name.
+    Pattern::is_match(forms, name, &mut Budget::new(u64::MAX)) == Ok(true)
 }
 
 fn validate_iscsi(source: &FieldRef<'_>, errors: &mut FieldErrors) {
